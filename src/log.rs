@@ -370,8 +370,8 @@ mod tests {
         }
     }
 
-    /// Also checks that a suppressed line does not suppress the next one from another call site, as a `tracing-subscriber` filter
-    /// would.
+    /// The last message checks that suppressing one call site's line does not also drop the next line from another call site.
+    /// That would happen if the rate limiter were a `tracing-subscriber` filter.
     #[test]
     fn log_call_sites_are_rate_limited_except_at_verbose_levels() {
         let lines = logged(LogFormat::Plain, LogLevel::Verbose, |_| {

@@ -64,7 +64,7 @@ fn serve(settings: Settings, said: &str) -> ExitCode {
         Err(error) => return ended(Err(error)),
     }
     let result = runtime::run(settings, cli::import::load_at_start);
-    // The operator will look for the reason in the log file.
+    // Write the fatal error to the log file too, if there is one, since operators will look for it there.
     if let (Err(error), Some(_)) = (&result, &config.log_file) {
         tracing::error!("{error}");
     }

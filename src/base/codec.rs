@@ -37,7 +37,7 @@ pub(crate) fn put_varint(out: &mut impl BufMut, mut value: u64) {
         len += 1;
     }
     bytes[len] = value as u8;
-    // A single append, because each append checks the buffer's capacity.
+    // Append all bytes at once, which checks the buffer's capacity only once.
     out.put_slice(&bytes[..=len]);
 }
 

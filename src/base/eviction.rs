@@ -14,7 +14,7 @@ pub(crate) enum EvictionOrder {
     Random,
 }
 
-/// A `maxmemory-policy` that evicts.
+/// A value of `maxmemory-policy` other than `noeviction`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EvictionPolicy {
     pub(crate) order: EvictionOrder,
@@ -41,7 +41,7 @@ impl EvictionPolicy {
     }
 }
 
-/// A value of `max-data` other than 0.
+/// The limit on a node's data size, as set by a nonzero `max-data`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MaxData {
     Bytes(u64),
@@ -50,7 +50,8 @@ pub(crate) enum MaxData {
 }
 
 impl MaxData {
-    /// Parses the canonical text of the setting.
+    /// Parses a data size limit given as a number of bytes or a percentage, such as `80%`. Returns `None` for zero or invalid
+    /// text.
     pub(crate) fn parse(text: &str) -> Option<MaxData> {
         let positive = |digits: &str| digits.parse::<u64>().ok().filter(|it| *it > 0);
         match text.strip_suffix('%') {

@@ -346,8 +346,8 @@ impl<'a> Decimal<'a> {
         Some(digits.divided_by(divisor))
     }
 
-    /// The fast path for short literals: dividing digits below 2^64 by a power of ten below 2^60 in `u128` keeps at least 68
-    /// bits.
+    /// Divides a short decimal literal's digits by 10^`power`, and returns the binary mantissa and exponent. The digits must be
+    /// below 2^64 and the divisor below 2^60, so that one `u128` division yields the 68 bits used for rounding.
     fn short(&self, power: u32) -> (u128, i64) {
         let digits = self
             .digits()

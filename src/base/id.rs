@@ -53,7 +53,7 @@ impl Term {
         node: NodeId(0),
     };
 
-    /// The first term of `node` after this one.
+    /// Returns the term with the next higher number and `node` as its coordinator.
     pub fn next(self, node: NodeId) -> Term {
         Term {
             number: self.number.saturating_add(1),

@@ -33,7 +33,7 @@ pub(crate) struct Violation {
     pub(crate) message: String,
 }
 
-/// Asserts a condition in every build and with any setting. The message says what is wrong.
+/// Asserts an invariant. Unlike `check!`, it cannot be turned off. The message describes the violation.
 macro_rules! enforce {
     ($holds:expr, $($message:tt)+) => {{
         let holds: bool = $holds;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// The number of buckets per power of two.
 const PARTS: u64 = 8;
-/// The number of doublings that the buckets cover above 8 microseconds.
+/// The number of powers of two that the buckets cover, starting at 8 microseconds.
 const OCTAVES: u64 = 23;
 pub(crate) const BUCKETS: usize = ((OCTAVES + 1) * PARTS) as usize;
 
@@ -41,7 +41,6 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Records one latency.
     pub(crate) fn note(&self, took: Duration) {
         self.0[bucket_of(took)].fetch_add(1, Ordering::Relaxed);
     }
@@ -117,7 +116,6 @@ impl Default for DecayingWindow {
 }
 
 impl DecayingWindow {
-    /// Adds one sample.
     pub(crate) fn note(&mut self, took: Duration) {
         self.weights[bucket_of(took)] += 1.0;
         self.total += 1.0;
@@ -137,7 +135,7 @@ impl DecayingWindow {
         self.total = self.weights.iter().sum();
     }
 
-    /// The total weight of the samples.
+    /// Returns the effective number of samples, in which older samples count for less than one.
     pub(crate) fn weight(&self) -> f32 {
         self.total
     }

@@ -200,7 +200,8 @@ fn shortest(value: f64, text: &mut FloatText) {
     place_point(digits.as_bytes(), scale, text);
 }
 
-/// Writes the significant digits to `digits`, and returns the power of ten of the last one.
+/// Copies the digits of the formatted float `printed` to `digits`, without leading and trailing zeros. Returns the power of ten
+/// of the last digit copied.
 fn significant(printed: &[u8], digits: &mut FloatText) -> i32 {
     let mark = printed
         .iter()

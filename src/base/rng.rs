@@ -33,7 +33,6 @@ impl Rng {
         items.get(self.below(items.len() as u64) as usize)
     }
 
-    /// Puts `items` in random order.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for i in (1..items.len()).rev() {
             items.swap(i, self.below(i as u64 + 1) as usize);

@@ -1,10 +1,11 @@
-//! The settings of streams.
+//! Settings of the Redis stream type: approximate trimming and deduplication of entries.
 
 use std::ops::RangeInclusive;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamSettings {
-    /// How many entries an approximate trim removes at a time; 0 for no bound.
+    /// `stream-node-max-entries`: approximate trimming (`~`) removes entries in whole blocks of this size. 0 means that the block
+    /// size is unlimited.
     pub(crate) block: u64,
     /// The default deduplication window of a new stream.
     pub(crate) window: IdempotencyWindow,
@@ -15,7 +16,7 @@ pub struct StreamSettings {
 pub struct IdempotencyWindow {
     /// How long a duplicate of an entry is detected, counted from the timestamp in its id.
     pub seconds: u64,
-    /// The number of entries that are remembered per producer.
+    /// The number of recent idempotency ids that are kept per producer to detect duplicates.
     pub size: u64,
 }
 

@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use super::id::{ActorId, Db, NodeId, Partition, Region, Term};
 
-/// A value with an encoding of at least one byte.
+/// A type with a binary encoding. Every value must encode to at least one byte.
 pub trait Wire: Sized {
     /// Appends the value's encoding to `out`.
     fn encode(&self, out: &mut BytesMut);

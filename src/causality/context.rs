@@ -40,7 +40,6 @@ pub struct Sealer {
     pub key: ContextKey,
 }
 
-/// Why a context was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
     /// The text is not a valid encoding of a context.

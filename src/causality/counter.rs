@@ -6,8 +6,8 @@
 //! `value = base + Σ over shares (sum − latest recorded sum)`. If a share has several live versions, the highest dot counts. A
 //! version at or before the recorded dot contributes nothing.
 //!
-//! With one coordinator per key, SET and DEL leave no metadata. Their records of other actors' shares (a counter tombstone, or a
-//! value's `seen`) are never garbage-collected.
+//! If only one coordinator ever writes a key, SET and DEL leave no metadata. Otherwise they record the sums of the other actors'
+//! shares (in a counter tombstone, or a value's `seen`), and those records are never garbage-collected.
 
 use bytes::BufMut;
 use smallvec::SmallVec;
@@ -58,7 +58,8 @@ impl Seen {
             .for_each(|(share, counter, sum)| self.note(*share, *counter, *sum));
     }
 
-    /// Returns the last dot counter and the sum that the write saw of one counter share, identified by its first dot `share`.
+    /// Returns the state in which the write saw the counter share whose first dot is `share`: the sequence number of the share's
+    /// latest dot, and its sum.
     pub fn of(&self, share: Dot) -> Option<(u64, i128)> {
         self.iter()
             .find(|(name, ..)| *name == share)

@@ -17,7 +17,8 @@ pub enum Payload {
     Value(Value),
     /// One actor's part of a counter.
     Share(CounterShare),
-    /// The sums that a counter had when it was deleted: see rule 3 (counters).
+    /// Marks a counter as deleted. It records the sums of the counter shares that the deletion saw, so that only concurrent
+    /// increments still count: see rule 3 (counters).
     CounterTombstone(Seen),
     /// The result of EXPIRE or PERSIST, which applies to the values that the command saw: see rule 10 (expiry).
     Expiry(Expiry),

@@ -4,9 +4,10 @@
 //! for a prepend. An actor that keeps pushing reuses one `place` with rising counters. So pushes do not lengthen positions,
 //! concurrent runs of pushes do not interleave, and positions are unique.
 //!
-//! An insertion between two elements continues a neighbour's run if that run has the same direction. Otherwise it takes the
-//! midpoint, or adds a level to the path if there is no gap. Repeated insertions in one direction add one level in total;
-//! alternating insertions add one level per sixty.
+//! An element inserted between two others reuses a neighbour's `place` if the same actor inserted that neighbour in the same
+//! direction. Otherwise it takes the midpoint of their `place` values, or lengthens the path by one step if there is no gap.
+//! Repeated insertions in one direction lengthen the path only once; alternating insertions lengthen it once per sixty
+//! insertions.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -100,7 +101,7 @@ impl Position {
         (low < middle && middle < high).then_some((above, middle))
     }
 
-    /// Returns a child of this list position, which sorts after it.
+    /// Returns a new list position that sorts after this one, by appending one component to this position's path.
     fn below(&self, dot: Dot) -> Position {
         let step = Step {
             place: 0,
@@ -147,8 +148,8 @@ impl Position {
 }
 
 impl Step {
-    /// Returns the `Step` for a list element that the write `dot` appends after the element at `self`. Returns `None` if `place`
-    /// would overflow.
+    /// Returns a list position component that sorts after `self`, for an element that the write `dot` appends. Returns `None` if
+    /// the component's integer `place` would overflow.
     fn behind(self, dot: Dot) -> Option<Step> {
         let next = Step {
             counter: signed(dot),
@@ -164,8 +165,8 @@ impl Step {
         })
     }
 
-    /// Returns a [`Step`] that sorts before this one, for the position of a list element written with `dot`. Returns `None` if
-    /// `place` would underflow.
+    /// A list position is a sequence of [`Step`]s. Returns one that sorts before `self`, to position an element written with
+    /// `dot`; `None` if the field `place` would underflow.
     fn before(self, dot: Dot) -> Option<Step> {
         let next = Step {
             counter: -signed(dot),
@@ -181,8 +182,9 @@ impl Step {
         })
     }
 
-    /// Returns a copy of this component of a list position with `counter` as its counter, to continue one actor's series of
-    /// inserts. Returns `None` if `dot` has another actor, or if the direction (the counter's sign) differs.
+    /// Returns the position component for an element inserted next to this one by the same actor: a copy with the new `counter`.
+    /// Returns `None` if `dot` belongs to another actor, or if one insert appends and the other prepends (the counters' signs
+    /// differ).
     fn goes_on(self, dot: Dot, counter: i64) -> Option<Step> {
         let same = self.actor == dot.actor && self.counter.signum() == counter.signum();
         same.then_some(Step { counter, ..self })
@@ -297,8 +299,8 @@ mod tests {
         }
     }
 
-    /// Positions are part of row keys, whose length is limited. Inserting alternately before and after the last element
-    /// is the worst case.
+    /// Positions must stay short because they are part of row keys, whose length is limited. The worst case is inserting
+    /// alternately before and after the most recently inserted element.
     #[test]
     fn positions_stay_short_after_many_pushes_or_insertions_at_one_index() {
         const MANY: usize = 3_000;

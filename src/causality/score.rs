@@ -22,7 +22,8 @@ pub struct ScoreReached {
     pub(crate) beside: u64,
 }
 
-/// Hashes the dots of the row's versions other than `own`, to detect later changes that invalidate a stored score.
+/// Hashes the dots of a sorted set member's versions other than `own`. The hash is used to detect that those versions have
+/// changed since a score was computed from them.
 pub(crate) fn beside(row: &[Version], own: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
     for dot in row

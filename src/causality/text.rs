@@ -46,7 +46,6 @@ pub enum LargeText {
     Lent(Loan),
 }
 
-/// Why the bytes of a value cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// The value is large, and was neither loaded into memory nor opened for reading.
@@ -76,7 +75,8 @@ pub struct Paged {
     pub(crate) has_pages: bool,
     /// Whether any of the value may be stored in sector rows, which hold small writes.
     pub(crate) has_sectors: bool,
-    /// Whether every byte was written, so that a gap means corruption and not zeros. Version 0.2 ignores and resets this flag.
+    /// Whether every byte of the value was explicitly written. If so, a missing range means corruption; otherwise it reads as
+    /// zeros. Version 0.2 ignores and resets this flag.
     pub(crate) is_dense: bool,
     /// The ranges that are stored in blob files, sorted by offset.
     pub(crate) extents: Vec<Extent>,
@@ -94,7 +94,7 @@ pub(crate) struct Extent {
 /// A value with uncommitted partial writes. Cloning is cheap, so a script can take a savepoint before each command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Edited {
-    /// The stored version that supplies the bytes not overwritten. `None` means zeros.
+    /// The stored version to which the writes apply. If `None`, all bytes that were not written are zero.
     pub base: Option<(Dot, Text)>,
     len: usize,
     /// Non-overlapping writes, keyed by offset.
@@ -104,7 +104,7 @@ pub struct Edited {
 /// A value expressed as its difference from a version that the same change supersedes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Patch {
-    /// The version to which the patch applies. With `None`, the patch applies to a string of zero bytes.
+    /// The version to which the patch applies. With `None`, all bytes that the patch does not write are 0.
     pub base: Option<Dot>,
     /// The length of the patched value.
     pub len: usize,

@@ -48,7 +48,7 @@ fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<C
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()?;
-    // If the child has already exited, its standard error has the reason.
+    // Ignore a failed write: if the child has already exited, its standard error reports why.
     let _ = child
         .stdin
         .take()

@@ -132,7 +132,8 @@ fn shortfall(outcomes: &[NodeOutcome]) -> Option<String> {
             nodes.join(", ")
         ));
     }
-    // The node that finished last has seen the most backup files.
+    // Each node reports which backup files were missing when it finished. Use the report with the fewest, since nodes that
+    // finished early could not see the files written later.
     let seen: Vec<BackupCoverage> = outcomes
         .iter()
         .map(NodeOutcome::coverage)

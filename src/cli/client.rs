@@ -1,4 +1,4 @@
-//! The client of the command line: a blocking [`Connection`] to a node or a Redis, and the login of the subcommands.
+//! The Redis client that the command-line tools use: a blocking [`Connection`] to a node or a Redis server, and authentication.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Error, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};

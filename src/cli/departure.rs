@@ -1,4 +1,4 @@
-//! Members that leave or are removed: warnings about data loss, and waiting for completion.
+//! Command-line support for taking members out of a cluster: warns about possible data loss, and waits until they are gone.
 
 use std::io;
 

@@ -148,7 +148,7 @@ impl Node {
         })
     }
 
-    /// The command that starts this node by hand.
+    /// Returns the shell command with which a user can start this node manually. Secrets are replaced by placeholders.
     fn command(&self, program: &[String]) -> String {
         program
             .iter()
@@ -314,7 +314,7 @@ struct Cluster<'p> {
     output: Output,
     /// The nodes' standard inputs. A node stops when its pipe is closed.
     lifelines: Vec<ChildStdin>,
-    /// Set when nodes are to be killed.
+    /// Sending `true` kills the node processes.
     kill: watch::Sender<bool>,
     deaths: UnboundedReceiver<(usize, io::Result<ExitStatus>)>,
     alive: usize,

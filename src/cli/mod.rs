@@ -90,7 +90,7 @@ pub enum SurveyView {
     Status,
     /// The status as JSON, for programs.
     Json,
-    /// A continuously updated display.
+    /// `redynamo top`: a continuously updated display of the cluster's state.
     Top,
     /// A list of problems with suggested fixes.
     Doctor,

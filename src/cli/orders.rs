@@ -339,7 +339,7 @@ impl Order {
                 return Ok(stalled);
             }
             if let ["DYNAMO.replace", _, by] = change {
-                // The replaced node is already removed, so only its replacement still has to join.
+                // The refused request has still removed the old node, so the retry only needs to make its replacement join.
                 words = vec!["DYNAMO.JOIN", *by];
             }
         }
@@ -372,7 +372,8 @@ impl Order {
 
     /// Waits for a layout change to complete, printing its progress. On a terminal, one line is updated in place.
     ///
-    /// If the change `removes` members, also waits for staged removals, but gives up if other members stay down.
+    /// If `removes` is set, also waits for staged removals of members to complete. Gives up if they are blocked by other members
+    /// that stay down.
     async fn follow(&self, client: &mut NodeClient, removes: bool) -> io::Result<Followed> {
         let live = io::stderr().is_terminal();
         let mut last = String::new();

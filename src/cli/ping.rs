@@ -61,7 +61,8 @@ pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
     }
 }
 
-/// Warns if members are down and one more failure would lose a quorum. They may never return, so `wait` does not wait for them.
+/// Warns if members are down and one more failure would lose a quorum. `redynamo wait` does not wait for those members, because
+/// they may never return.
 fn warn_of_missing_nodes(own: &Own) {
     let (live, all) = (own.number("nodes_live"), own.number("nodes"));
     if live < all && own.number("failures_tolerated") < 1.0 {

@@ -19,7 +19,7 @@ use crate::server::observe::survey::NoReport;
 pub(crate) use crate::server::observe::survey::{Own, Survey, SurveyedNode};
 use crate::tls::{self, TlsError};
 
-/// Settings that `doctor` compares.
+/// The `CONFIG GET` pattern for the settings that `redynamo doctor` compares between nodes.
 const SETTINGS: &str = "*";
 
 /// The address, credentials and TLS settings for connecting to a node.
@@ -95,7 +95,8 @@ impl Survey {
         let own = &own;
         let asked = items(&members).iter().map(|member| async move {
             let node = SurveyedNode::of(member);
-            // Reuse the first node's report: behind a tunnel, its announced address may be unreachable.
+            // The node that supplied the member list has already reported its status. Do not connect to it again: if it was
+            // reached through a tunnel, its announced address may be unreachable.
             let own = if *field(member, "myself") == Reply::Bool(true) {
                 Ok(own.clone())
             } else {

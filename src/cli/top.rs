@@ -103,7 +103,7 @@ impl Screen {
             let (_, earlier) = before
                 .answered()
                 .find(|(earlier, _)| earlier.name == node.name)?;
-            // A restart resets a node's counters.
+            // Clamp the difference at 0, because a restart resets a node's counters.
             Some((own.number(name) - earlier.number(name)).max(0.0))
         });
         // An empty float sum is -0.0; adding 0.0 drops the sign.

@@ -93,7 +93,7 @@ pub(crate) enum Doubt {
 pub enum Verdict {
     /// The peer responds.
     Live,
-    /// The peer responded until recently.
+    /// The peer is still considered live, but a call to it has failed or its reply is overdue.
     Suspect,
     /// This node cannot reach the peer, but others can: the network is partitioned.
     Cut,
@@ -160,7 +160,7 @@ struct Peer {
     unsent: Option<Duration>,
     /// When the peer refused a connection or sends to it kept failing. A reply clears this field.
     refused: Option<Duration>,
-    /// When the peer last reported the members that it does not reach, and those members.
+    /// The time of the peer's latest report of members that it cannot reach, and the members in that report.
     misses: Option<(Duration, Vec<NodeId>)>,
     /// For each node asked about the peer: when it was asked, and whether it reaches the peer.
     testimony: BTreeMap<NodeId, (Duration, bool)>,

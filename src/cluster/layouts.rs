@@ -37,7 +37,7 @@ pub struct Layouts {
     change: Option<LayoutChange>,
     /// The latest requested placement of each member.
     edits: BTreeMap<NodeId, StagedPlace>,
-    /// The requested replication factor, as (request version, N).
+    /// The default replication factor requested for the next layout, as (version of the request, N).
     replicas: Option<(u64, u8)>,
     /// The requested replication factor of individual databases, as (request version, N). N = 0 means no override.
     own_replicas: BTreeMap<Db, (u64, u8)>,
@@ -90,7 +90,8 @@ impl Layouts {
     pub(super) fn merge(&mut self, other: &Layouts) {
         let version = |layouts: &Layouts| layouts.settled.as_ref().map(|layout| layout.version());
         let before = version(self);
-        // If two initial layouts were made while members were joining, the one with more members wins.
+        // Prefer the layout with the higher version. Nodes can create different layouts with the same version while the first
+        // members are joining; then prefer the one with more members.
         let order =
             |layout: &Arc<Layout>| (layout.version(), layout.members().len(), layout.hash());
         if other.settled != self.settled
@@ -103,7 +104,8 @@ impl Layouts {
             version(self) >= before.max(version(other)),
             "the active layout version decreased"
         );
-        // A change whose parent is not the active layout has either completed or lost to another change.
+        // Keep a layout change only if it starts from the active layout. Any other has either completed or been overridden by a
+        // concurrent change.
         let settled = self.settled.as_ref().map(|layout| layout.hash());
         let follows = |change: &LayoutChange| Some(change.next.parent()) == settled;
         self.change = self.change.take().filter(follows);

@@ -41,7 +41,7 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
 /// [`crate::peer::Response::Finished`].
 pub const OUTCOMES: u64 = 1 << 13;
 
-/// The node verifies the identity of the peer that answers its handshake: see rule 15 (identity).
+/// Feature bit: the node verifies the identity of the peer that answers its handshake. See rule 15 (identity).
 pub const IDENTITY: u64 = 1 << 14;
 
 /// Feature bit: the node can decode the peer response [`crate::peer::Response::Cleared`].
@@ -53,10 +53,10 @@ pub(crate) const BACKUP_CATALOG: u64 = 1 << 17;
 /// Feature bit: the node supports key eviction and its peer request, [`Fill`](crate::peer::ClusterRequest::Fill).
 pub(crate) const EVICTION: u64 = 1 << 25;
 
-/// The node reads backups that are compressed and include ACL users.
+/// Feature bit: the node can read backups that are compressed and include ACL users.
 pub(crate) const BACKUP_FORMAT_2: u64 = 1 << 23;
 
-/// The node stores JSON documents and Bloom filters.
+/// Feature bit: the node can store JSON documents and Bloom filters.
 pub(crate) const MODULE_TYPES: u64 = 1 << 24;
 
 /// Feature bit: the node supports the atomic commit protocol ([`crate::peer::Request::Step`]).
@@ -72,11 +72,13 @@ pub(crate) const SPREADS_COORDINATORS: u64 = 1 << 19;
 /// Feature bit: the node shares server state, such as cluster-wide settings, with peers ([`crate::peer::Request::Server`]).
 pub(crate) const SHARED_STATE: u64 = 1 << 21;
 
-/// The feature bits of 0.2.0, the oldest supported peer version. They are announced because 0.2.0 checks each one. This version
-/// requires them in the handshake, but not in stored member records, which may date from before an upgrade.
+/// The feature bits of 0.2.0, the oldest supported peer version. This node announces them because a 0.2.0 peer checks each one. A
+/// peer must have them all in its handshake, but its stored member record need not, since the record may date from before an
+/// upgrade.
 const REQUIRED_FEATURES: u64 = (1 << 13) - 1;
 
-/// Returns whether a node with these features may be a peer. Version 0.1.0 has only the lowest seven bits.
+/// Returns whether a node with these feature bits has all the features required of a peer. A node of version 0.1.0, which sets
+/// only the lowest seven bits, does not.
 pub(crate) fn is_supported(features: u64) -> bool {
     features & REQUIRED_FEATURES == REQUIRED_FEATURES
 }
@@ -118,7 +120,8 @@ impl MemberState {
 pub struct Member {
     /// A random id, generated when the data directory is created.
     pub id: NodeId,
-    /// Incremented at every start. The description with the higher incarnation wins a merge.
+    /// A number that increases at every start of the node. When two records of a member are merged, the description with the
+    /// higher incarnation wins.
     pub incarnation: u64,
     pub name: String,
     /// The node's host name or IP address.
@@ -404,7 +407,7 @@ impl Membership {
 /// Hashes with which nodes compare their membership and layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Digest {
-    /// Hash of the members.
+    /// The hash of the member list.
     pub members: u64,
     pub(crate) layout_version: u64,
     /// Hash of the layout. Nodes with the same members but different layouts would write to different owners.

@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use crate::base::codec::{Decoded, Reader, put_varint};
 use crate::base::id::NodeId;
 
-/// How long the best sample of a peer's clock is kept. Samples expire because clocks drift.
+/// The length of one period of samples of a peer's clock offset. Only the current and the previous period are used, because
+/// clocks drift.
 const KEPT_MS: u64 = 60_000;
 /// The maximum number of unreachable members decoded from one ping.
 const MOST: usize = 1 << 16;
@@ -47,8 +48,9 @@ impl Outlook {
 
 /// Estimates of the peers' monotonic clocks, used to express a forwarded command's deadline in its coordinator's time.
 ///
-/// Monotonic clocks have a constant offset. A peer reads its clock before its reply arrives, so every sample is a lower bound and
-/// the largest is the most accurate. The estimate is never ahead of the peer's clock.
+/// Two nodes' monotonic clocks differ by a constant offset. A peer reads its clock before its reply arrives here, so each reply
+/// gives a lower bound on that offset, and the largest bound is the most accurate. The estimate is never ahead of the peer's
+/// clock.
 #[derive(Debug, Default)]
 pub(crate) struct Uptimes(Mutex<BTreeMap<NodeId, Sight>>);
 

@@ -310,7 +310,8 @@ impl ClusterView {
         self.epoch.pending_owners.contains_key(&partition)
     }
 
-    /// Returns the second owner set in which writes need a quorum during a layout change.
+    /// Returns the second set of owners that a region has during a layout change, or an empty list. A write needs a quorum in
+    /// this set as well as among the current owners.
     pub(crate) fn pending_owners(&self, region: Region) -> &[NodeId] {
         self.epoch
             .pending_owners
@@ -404,7 +405,8 @@ impl ClusterView {
             .collect()
     }
 
-    /// Returns a replica slot for an unused stand-in that is in the zone of `owner` and counts in quorums.
+    /// Finds a stand-in in the same zone as `owner`, and returns the owner's replica slot filled by it. The stand-in must count
+    /// in quorums and satisfy `is_free`.
     pub(crate) fn stand_in_beside(
         &self,
         region: Region,
@@ -444,7 +446,7 @@ impl ClusterView {
         self.nodes.contains_key(&node)
     }
 
-    /// Whether a member has announced a bit of [`super::FEATURES`].
+    /// Returns whether `node` has announced support for `feature`, one of the bits of [`super::FEATURES`].
     pub(crate) fn can(&self, node: NodeId, feature: u64) -> bool {
         self.nodes
             .get(&node)

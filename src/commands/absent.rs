@@ -170,6 +170,7 @@ mod tests {
         assert_eq!(unlisted.collect::<Vec<_>>(), Vec::<String>::new());
     }
 
-    /// The summary of `ACL LOG`, which contains "refused" although the command is supported.
+    /// The help summary of `ACL LOG`. The test finds unsupported commands by the word "refused" in their summaries, and must skip
+    /// this one.
     const SHOWS_REFUSALS: &str = "Lists recent commands and logins that this node has refused.";
 }

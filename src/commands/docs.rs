@@ -194,7 +194,8 @@ fn key_specs(spec: &Spec) -> Vec<Reply> {
         Keys::Counted { at, .. } => searched(spec, &[KeySearch::At(1), KeySearch::Counted(at, 1)]),
         Keys::Range { first, last, .. } if spec.access.len() > 1 => (0..spec.access.len())
             .map(|at| {
-                // The last specification covers all remaining keys.
+                // Each key specification describes one key. If the number of keys is variable, the last one describes all
+                // remaining keys.
                 let last = if last < 0 && at + 1 == spec.access.len() {
                     last as i64
                 } else {

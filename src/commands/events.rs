@@ -141,7 +141,8 @@ impl Event {
 /// Returns the events for a call's changes since the draft's last savepoint, in Redis' order.
 pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     let mut events = Vec::new();
-    // Reads cause no events. Return early, because in a script the draft still lists the previous write's changes.
+    // Reads cause no events. In a script, the draft still lists the previous write's changes, which must not be reported a second
+    // time.
     if matches!(call.spec.run, Handler::Read(_)) {
         return events;
     }
@@ -213,7 +214,7 @@ fn of_fields(row: &RowKey, name: &'static str, fields: Vec<Bytes>) -> Option<Eve
     })
 }
 
-/// The events that a call at `now` causes for one key.
+/// Returns the keyspace events that a command run at time `now` causes for one key.
 fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Event; 2]> {
     let (spec, db, key) = (call.spec, row.db, &row.key);
     let (before, after) = (ends(&became.before, now), ends(&became.after, now));
@@ -306,7 +307,8 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
     events
 }
 
-/// Builds a command's declared keyspace event for `key`, when the command ran key by key on several nodes.
+/// Builds the keyspace event that a command declares, for `key`. Used when a multi-key command was split into single-key commands
+/// on several nodes.
 pub(crate) fn own(spec: &Spec, db: Db, key: &Bytes) -> Event {
     Event::new(class_of(spec), own_event(spec), db, key)
 }

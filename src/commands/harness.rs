@@ -30,7 +30,6 @@ use redynamo::ring::partition::Partitions;
 
 use super::testing::FakeHost;
 
-/// How many databases there are.
 const DATABASES: u8 = 16;
 
 /// One database's rows, causal clock and last issued dot counter.

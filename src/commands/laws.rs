@@ -19,7 +19,7 @@ enum TestAction {
     End,
     Remove,
     RemoveAll,
-    /// Receives all changes that another replica has.
+    /// The replica merges all changes from another replica.
     Receive,
 }
 
@@ -66,7 +66,8 @@ const SCORES: Family = Family {
     count: "ZCOUNT z -inf +inf",
 };
 
-/// Enough elements that deleting the key uses a range tombstone instead of removing each element.
+/// The number of elements in the test collection. It is large enough that deleting the key uses a range tombstone instead of
+/// removing each element.
 const ELEMENTS: usize = 6;
 const SIDES: usize = 3;
 
@@ -203,7 +204,8 @@ fn check(family: &Family, steps: &[Step]) -> Result<(), TestCaseError> {
             action => world.act(family, *side, *action, *element),
         }
     }
-    // One replica receives only its missing changes, one receives all changes again, and an empty one receives all in reverse.
+    // Deliver the changes in three ways, which must all give the same result: one replica receives only those that it lacks, one
+    // receives all of them again, and an empty one receives all in reverse order.
     let all: Vec<&[News]> = world.history.iter().map(|done| &done.news[..]).collect();
     let lacks = (0..all.len())
         .filter(|at| !world.sides[0].1.contains(at))

@@ -551,7 +551,7 @@ fn declared_key_positions_agree_with_arity_and_flags() {
     for spec in everything() {
         let (name, least) = (spec.full_name(), usize::from(spec.arity.unsigned_abs()));
         if let Keys::Range { first, last, step } = spec.keys {
-            // `SUNSUBSCRIBE` without arguments means all channels.
+            // The arity of `SUNSUBSCRIBE` allows a call without channels, so check its key positions against a call with one.
             let least = if name == "sunsubscribe" { 2 } else { least };
             assert!(0 < first && first < least && step > 0, "{name}");
             assert!(last < 0 || last.unsigned_abs() < least, "{name}");

@@ -1,8 +1,8 @@
 //! MULTI, DISCARD, WATCH and UNWATCH. The server's connection queues the commands in between, and
 //! runs EXEC.
 //!
-//! A transaction normally commits as one atomic, isolated step. The fallback for keys in several regions runs the commands in
-//! order, without isolation.
+//! A transaction normally commits as one atomic, isolated step. If that is not possible and its keys are in several regions, its
+//! commands run one after another, without isolation.
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};

@@ -36,7 +36,7 @@ pub struct BucketConfig {
     pub name: String,
     /// The prefix of all object keys: empty, or ending in a slash.
     pub(crate) prefix: String,
-    /// The URL of the service.
+    /// The URL of the S3-compatible service.
     pub endpoint: String,
     /// The region that requests are signed for.
     pub region: String,
@@ -124,11 +124,13 @@ impl BucketConfig {
             ));
         }
         let virtual_host = match values.named("backup-s3-url-style") {
-            // Amazon's wildcard certificate does not cover a name with dots.
+            // Use path-style URLs for a custom endpoint, and for a bucket name with dots, which Amazon's wildcard TLS certificate
+            // does not cover.
             "auto" => endpoint.is_none() && !name.contains('.'),
             style => style == "virtual",
         };
-        // Credentials are taken as a set: a token from the environment does not belong to a key from the settings.
+        // Take all S3 credentials from the settings, or else all from the environment. A session token from one source would not
+        // match an access key from the other.
         let mut credentials = [
             "backup-s3-access-key",
             "backup-s3-secret-key",
@@ -143,7 +145,8 @@ impl BucketConfig {
             ]
             .map(|name| values.bucket_variable(name).cloned());
         }
-        // Incomplete static credentials must not fall back to a role, which is a different identity.
+        // Use an IAM role only if no static credential is set. Otherwise, incomplete credentials would silently make the node use
+        // a different AWS identity.
         let role =
             RoleSource::read(values, &region).filter(|_| credentials.iter().all(Option::is_none));
         let [access_key, secret_key, session_token] = credentials;

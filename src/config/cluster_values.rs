@@ -80,7 +80,8 @@ impl ClusterValues {
         Some(&record.setting.1).filter(|set| *set != text)
     }
 
-    /// Whether a value of the node's own configuration was added or changed since its previous start.
+    /// Returns whether `setting` was added to or changed in this node's configuration since its previous start, other than by
+    /// `CONFIG REWRITE`.
     pub(crate) fn is_edited(&self, setting: &SettingText) -> bool {
         let before = self.declared.as_ref();
         before.is_some_and(|it| !it.contains(setting)) && !self.rewritten.contains(setting)

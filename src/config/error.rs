@@ -14,7 +14,7 @@ pub(crate) enum Origin {
     Environment(String),
     /// The command line.
     Flags,
-    /// A conflict between settings, rather than a single statement.
+    /// The configuration as a whole: several settings conflict, and no single statement is at fault.
     Whole,
 }
 

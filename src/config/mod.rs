@@ -53,5 +53,6 @@ pub(crate) use value::SettingKind;
 
 pub(crate) const ENVIRONMENT_PREFIX: &str = "REDYNAMO_";
 
-/// The prefix of the environment variables that carry the secrets of a command line.
+/// The prefix of the environment variables to which secret command-line arguments are moved, to keep them out of the process
+/// list.
 pub(crate) const HIDDEN_PREFIX: &str = "REDYNAMO_HIDDEN_";

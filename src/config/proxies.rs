@@ -1,4 +1,5 @@
-//! The proxy variables, read as curl reads them. `HTTP_PROXY` counts in upper case too, as in the AWS SDKs.
+//! Reads the proxy environment variables, such as `https_proxy`, as curl does. Unlike curl, and like the AWS SDKs, it also
+//! accepts `HTTP_PROXY` in upper case.
 
 use std::net::IpAddr;
 

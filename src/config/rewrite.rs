@@ -22,7 +22,8 @@ pub(super) fn rewrite(
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         old => old?,
     };
-    // Comments keep their encoding, except UTF-16, which cannot be mixed with the UTF-8 written here.
+    // Convert a UTF-16 file to UTF-8, because it cannot be mixed with the UTF-8 lines written here. Files in other encodings are
+    // not converted, so their comments keep their bytes.
     let wide = old.starts_with(&[0xff, 0xfe]) || old.starts_with(&[0xfe, 0xff]);
     let old = if wide {
         statement::decode(&old).into_bytes()

@@ -8,7 +8,7 @@ use super::types::Secret;
 /// A service that issues the credentials of a role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RoleSource {
-    /// STS, in exchange for the token of a Kubernetes service account.
+    /// The AWS Security Token Service (STS), which issues credentials in exchange for a Kubernetes service account token.
     WebIdentity {
         /// The URL of STS.
         endpoint: String,
@@ -20,7 +20,7 @@ pub(crate) enum RoleSource {
     },
     /// Credentials come from the container agent of Amazon ECS or EKS Pod Identity.
     Container {
-        /// The URL of the credentials.
+        /// The URL from which the credentials are fetched.
         url: String,
         /// The `Authorization` header.
         token: Option<Secret>,

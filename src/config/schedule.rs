@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
-/// Recurring times, as seconds since the Unix epoch.
+/// A cron schedule in UTC. Its methods take and return seconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Schedule(Box<Cron>);
 

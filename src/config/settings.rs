@@ -76,7 +76,7 @@ impl Settings {
         self.config.load()
     }
 
-    /// The configuration file, absolute; `None`: the node was started without one.
+    /// Returns the absolute path of the configuration file, or `None` if the node was started without one.
     pub(crate) fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }
@@ -96,8 +96,9 @@ impl Settings {
         &self.users.declared
     }
 
-    /// Returns a configured ACL user as it would be under `acl-pubsub-default allchannels`, or `None` if that setting is given
-    /// explicitly. The caller uses it so as not to treat a user as edited when only the default channel access differs.
+    /// Returns an ACL user from the configuration, parsed as if `acl-pubsub-default` were `allchannels`; `None` if that setting
+    /// is given explicitly. Startup uses this to recognize a user whose rules are unchanged and only the default differs, since
+    /// an edited user would overwrite the cluster's copy.
     pub(crate) fn user_with_all_channels(&self, name: &[u8]) -> Option<&User> {
         self.users.with_all_channels.as_ref()?.get(name)
     }
@@ -204,7 +205,8 @@ impl Settings {
                 continue;
             };
             let mut next = values.clone();
-            // Parse against the defaults, so that a list is replaced rather than extended as by `CONFIG SET`.
+            // Parse the value on top of the defaults, not of the current settings. A list-valued setting is thus replaced,
+            // whereas `CONFIG SET` would extend it.
             let config = read(directive, text, &Values::default()).and_then(|text| {
                 next.put(directive, text);
                 Config::from_values(&next).map_err(|unfit| unfit.why)
@@ -231,8 +233,8 @@ impl Settings {
         changed
     }
 
-    /// `CONFIG REWRITE`: writes what differs from the defaults into the file that the node was started with, keeping
-    /// its comments and order. The error is Redis' reply.
+    /// Implements `CONFIG REWRITE`: writes the settings that differ from their defaults to the node's configuration file, keeping
+    /// its comments and order. On failure, returns the error reply for the client.
     pub(crate) fn rewrite(&self, users: &Declared) -> Result<(), String> {
         let Some(path) = self.file() else {
             return Err("ERR The server is running without a config file".to_owned());
@@ -297,9 +299,8 @@ fn shown(values: &Values, directive: &Directive) -> String {
 /// A directive, the name or alias that the client used, and the new value.
 type Assignment<'v> = (&'static Directive, &'static str, &'v [u8]);
 
-/// Looks up the directives, and checks in Redis' order: unknown, immutable, named twice. An
-/// immutable setting that is given its current value is skipped, because tools write back what they
-/// have read.
+/// Looks up the settings that a `CONFIG SET` names. Rejects unknown, immutable and duplicate names, in that order as in Redis. An
+/// immutable setting that is given its current value is skipped, because tools write back what they have read.
 fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
     pairs: &'v [(N, V)],
     values: &Values,

@@ -15,7 +15,6 @@ use super::{users, words};
 /// The suffix of `REDYNAMO_DEFAULTS`, which names the configuration file of lowest precedence.
 const DEFAULTS: &str = "DEFAULTS";
 
-/// All sources of configuration values.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     /// A file in redis.conf format.
@@ -24,7 +23,7 @@ pub struct Sources {
     pub stdin: Option<String>,
     /// Environment variables; only `REDYNAMO_*`, `AWS_*` and the proxy variables are read.
     pub environment: Vec<(String, String)>,
-    /// Arguments from the first `--directive` on.
+    /// The command-line arguments, starting at the first `--directive`.
     pub flags: Vec<String>,
 }
 
@@ -269,7 +268,7 @@ impl Loader {
                     ));
                 }
                 Some(directive) => statements.push(statement(directive.name)),
-                // `include` is not in the table of settings.
+                // `include` needs its own case, because it is not in the table of settings.
                 None if part == "INCLUDE" => statements.push(statement("include")),
                 None if part == DEFAULTS || variable.starts_with(super::HIDDEN_PREFIX) => {}
                 None => self.notes.push(format!(
@@ -323,7 +322,8 @@ impl Loader {
     }
 }
 
-/// Splits a list given as one argument with spaces, as from the environment or in quotes.
+/// Returns a directive's arguments. If the directive takes a list but was given a single argument, as in an environment variable
+/// or a quoted string, splits that argument into words.
 fn spread(directive: &Directive, arguments: &[String]) -> Result<Vec<String>, String> {
     match arguments {
         [] if directive.may_be_bare => Ok(vec![String::new()]),

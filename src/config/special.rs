@@ -11,7 +11,7 @@ pub type WordsParser = fn(&[String], &str) -> Result<String, String>;
 /// The maximum number of addresses in `bind`, as in Redis.
 const MAX_BIND_ADDRESSES: usize = 16;
 
-/// Parses `bind`. Each statement replaces the addresses; `""` clears them.
+/// Parses `bind`. The addresses replace those of any earlier `bind` statement; `""` means no addresses.
 pub(super) fn bind(words: &[String], _previous: &str) -> Result<String, String> {
     if words.len() > MAX_BIND_ADDRESSES {
         return Err("Too many bind addresses specified.".to_owned());
@@ -57,7 +57,7 @@ pub(super) fn save(words: &[String], previous: &str) -> Result<String, String> {
     Ok(text.join(" "))
 }
 
-/// `client-output-buffer-limit`: classes that a statement does not name keep their limits.
+/// Parses `client-output-buffer-limit`. Client classes that `words` does not name keep their limits from `previous`.
 pub(super) fn output_limits(words: &[String], previous: &str) -> Result<String, String> {
     let (groups, []) = words.as_chunks::<4>() else {
         return Err("Wrong number of arguments in buffer limit configuration.".to_owned());
@@ -100,7 +100,7 @@ pub(super) fn output_limits(words: &[String], previous: &str) -> Result<String, 
     Ok(text.join(" "))
 }
 
-/// The largest allowed quorum; see `replicas`.
+/// The largest allowed R or W, equal to the maximum replication factor.
 const MAX_QUORUM: u8 = 16;
 
 /// Parses the `database R W` triples of `database-quorum`, merges them into the `previous` value, and returns the result sorted
@@ -177,7 +177,7 @@ pub(super) fn host_name(words: &[String], _previous: &str) -> Result<String, Str
     Ok(name)
 }
 
-/// `oom-score-adj-values`: three numbers.
+/// Parses `oom-score-adj-values`: three integers from -2000 to 2000.
 pub(super) fn oom_scores(words: &[String], _previous: &str) -> Result<String, String> {
     if words.len() != 3 {
         return Err("wrong number of arguments".to_owned());
@@ -213,8 +213,8 @@ pub(super) fn percentiles(words: &[String], _previous: &str) -> Result<String, S
     Ok(text.join(" "))
 }
 
-/// Parses `notify-keyspace-events` into Redis' order, with `A` for all of `g$lshzxetd`. Unlike Redis, it keeps `n` next to `A`,
-/// because the printed text is also the stored value.
+/// Parses `notify-keyspace-events`, and returns its flags in Redis' order, with `A` for all of `g$lshzxetd`. Redis omits `n` when
+/// it prints `A`. Here `n` is kept, because this text is also the stored value and the flag would be lost.
 pub(super) fn keyspace_events(words: &[String], _previous: &str) -> Result<String, String> {
     const ALL: &str = "g$lshzxetd";
     let [word] = words else {

@@ -55,7 +55,7 @@ pub(crate) enum Reload {
     StrictDatabases,
     /// The division of `maxmemory` among components.
     Memory,
-    /// The threshold of `LATENCY`.
+    /// The threshold above which the latency monitor (`LATENCY`) records an event.
     LatencyMonitor,
     /// The fraction of commands whose traces are exported (`trace-one-in`).
     Tracing,

@@ -12,7 +12,7 @@ const MAX_SESSIONS: usize = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
     No,
-    /// Accepted but not required.
+    /// The other end may use TLS or present a certificate, but need not.
     Optional,
     Yes,
 }
@@ -34,7 +34,7 @@ pub struct TlsConfig {
     pub port: Option<u16>,
     /// TLS between nodes.
     pub cluster: Requirement,
-    /// TLS on the port of cluster mode.
+    /// Whether TLS is required on the port for Redis Cluster clients.
     pub(crate) cluster_port: Requirement,
     /// Whether clients of `sentinel-port` speak TLS.
     pub(crate) sentinel_port: Requirement,

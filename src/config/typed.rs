@@ -28,7 +28,7 @@ const LOOPBACK: &str = "127.0.0.1 -::1";
 pub struct Config {
     /// Addresses for clients and for the admin port.
     pub(crate) bind: Vec<Bind>,
-    /// Port of standalone mode; `None`: not served.
+    /// The port for standalone (non-cluster) clients; `None` if it is disabled.
     pub port: Option<u16>,
     /// Port of cluster mode; `None`: not served.
     pub(crate) cluster_port: Option<u16>,
@@ -102,7 +102,7 @@ pub struct Config {
     pub dir: PathBuf,
     /// When writes are forced to disk.
     pub(crate) fsync: Fsync,
-    /// Bytes that must be free on the disk; 0: no limit.
+    /// The free disk space, in bytes, that the node requires to accept writes other than deletions; 0 for no limit.
     pub(crate) disk_free_min: u64,
     /// How long a disk write may make no progress before it counts as hung; `None`: no limit.
     pub(crate) disk_stall_timeout: Option<Duration>,
@@ -175,7 +175,7 @@ pub struct Config {
     pub(crate) latency_percentiles: String,
     /// Whether only local clients are served when no password is set.
     pub(crate) protected_mode: bool,
-    /// Password of clients.
+    /// The password with which clients authenticate as the user `default`.
     pub(crate) requirepass: Option<Secret>,
     /// Which ports speak TLS, and how.
     pub tls: TlsConfig,

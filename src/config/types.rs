@@ -64,7 +64,7 @@ pub(crate) enum Fsync {
     Always,
     /// Once a second.
     EverySecond,
-    /// Left to the operating system.
+    /// The operating system decides when written data is synced to disk.
     No,
 }
 
@@ -83,7 +83,7 @@ impl Fsync {
 pub enum LogLevel {
     /// Everything, including what happens for each request.
     Debug,
-    /// Details of background work.
+    /// Also logs the details of background work.
     Verbose,
     /// Normal operational events.
     Notice,

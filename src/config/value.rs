@@ -9,7 +9,7 @@ use crate::base::num;
 pub enum SettingKind {
     /// `yes` or `no`.
     Bool,
-    /// A whole number, both bounds included.
+    /// An integer from `min` to `max`, inclusive.
     Int {
         min: i128,
         max: i128,
@@ -29,7 +29,7 @@ pub enum SettingKind {
     PortOrOff,
     /// One of the listed keywords.
     Choice(&'static [&'static str]),
-    /// Any combination of the listed keywords. The first keyword means no flags.
+    /// Any combination of the listed keywords. The first keyword, such as `default`, stands for the empty combination.
     Flags(&'static [&'static str]),
     Text,
     /// A path, stored as absolute so that it does not depend on the working directory.

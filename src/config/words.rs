@@ -32,7 +32,7 @@ pub(super) fn quote(word: &str) -> String {
             '\n' => quoted.push_str("\\n"),
             '\r' => quoted.push_str("\\r"),
             '\t' => quoted.push_str("\\t"),
-            // The parser treats an unescaped U+FFFD as invalid UTF-8.
+            // Escape U+FFFD, because the configuration parser would mistake the literal character for invalid UTF-8.
             char::REPLACEMENT_CHARACTER => quoted.push_str("\\xef\\xbf\\xbd"),
             c if c.is_ascii_control() => quoted.push_str(&format!("\\x{:02x}", u32::from(c))),
             c => quoted.push(c),

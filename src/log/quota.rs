@@ -16,15 +16,15 @@ use crate::metrics;
 const MOST: u32 = 50;
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// The log rate limiter. It wraps the writer because, with a filter, the subscriber would remember a rejection and drop the next
-/// event too.
+/// The log rate limiter. It wraps the output writer instead of being a `tracing-subscriber` filter, because an event rejected by
+/// such a filter would cause the next event to be dropped too.
 #[derive(Debug)]
 pub(crate) struct Quota<W> {
     output: W,
     places: Mutex<HashMap<Identifier, Said>>,
 }
 
-/// How much a call site has logged lately.
+/// The number of lines that a call site has logged in the current rate-limiting period.
 #[derive(Debug)]
 struct Said {
     since: Instant,

@@ -33,7 +33,8 @@ const COMPILED: u64 = 8 * 1024 * 1024;
 /// The number of Lua instructions between checks whether to stop the script: a fraction of a millisecond.
 const PACE: u32 = 10_000;
 
-/// A script that contains this word may pass thousands of arguments, so it gets a `redis.call` that accepts that many.
+/// A script whose source contains `unpack` may pass thousands of arguments to `redis.call`, so it gets a variant of that function
+/// that accepts so many.
 const SPREADS: &[u8] = b"unpack";
 
 /// An interpreter that holds more bytes than this after a script is discarded, so that the next script has nearly the full limit.
@@ -422,7 +423,8 @@ impl Engine {
                 Err(mlua::Error::external(Raised::Command(text)))
             }
             Called::Answered(reply) => {
-                // Lift the memory limit if the reply surely fits: under a limit, mlua wraps each allocation in a slow `pcall`.
+                // Lift Lua's memory limit while converting a reply that is certain to fit. This is faster, because under a limit
+                // mlua wraps each allocation in a `pcall`.
                 let most = most_memory(lua);
                 let fits = most_taken(&reply) < most.saturating_sub(lua.used_memory());
                 lua.set_memory_limit(if fits { 0 } else { most })?;

@@ -230,7 +230,8 @@ impl Writer {
             Value::Table(table) => self.table(table, depth.saturating_add(1))?,
             other => return Err(cannot(other, "type not supported")),
         }
-        // A table that contains itself several times produces exponential output long before it reaches the depth limit.
+        // Limit the output size as well as the depth: a table that contains itself several times produces exponential output long
+        // before it reaches the depth limit.
         if is_too_long(self.out.len()) {
             Err("Cannot serialise, the text is too long".into())
         } else {
@@ -367,7 +368,6 @@ fn cannot(value: &Value, why: &str) -> Failure {
     .into()
 }
 
-/// A token of JSON text.
 enum Token {
     Object,
     ObjectEnd,

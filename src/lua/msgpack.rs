@@ -84,8 +84,8 @@ fn unpack_some(
     Ok(values)
 }
 
-/// Unpacks up to `most` values, and returns them with the number of bytes read. Leftover input fails with the message `too_many`,
-/// unless that is empty.
+/// Decodes up to `most` MessagePack values, and returns them with the number of bytes read. If input remains, fails with the
+/// message `too_many`; pass an empty message to allow remaining input.
 fn unpack_all(
     lua: &Lua,
     text: &[u8],

@@ -198,7 +198,8 @@ fn to_reply_at(
 ) -> mlua::Result<Reply> {
     *count += 1;
     Ok(match value {
-        // A table may reference one long string many times, and each reference is copied.
+        // Check free memory before copying a string into the reply. A Lua table may reference one long string many times, so the
+        // reply can be far larger than the script's own memory.
         Value::String(text) if HEADROOM.check(2 * text.as_bytes().len()).is_err() => {
             NoHeadroom.into()
         }

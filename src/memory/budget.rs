@@ -118,7 +118,8 @@ impl Budget {
         (HEADROOM.fits(bytes) && share.grow(bytes)).then_some(share)
     }
 
-    /// Admits an entry to a queue, unless the queue is full. An entry that exceeds the whole limit is admitted alone.
+    /// Reserves `bytes` for one queue entry, or returns `None` if that would exceed the limit on bytes or entries. An entry
+    /// larger than the byte limit is accepted if nothing else is reserved.
     pub fn enter(self: &Arc<Self>, bytes: usize) -> Option<Share> {
         let fits =
             self.shares() < self.max_shares && (self.has_capacity(bytes) || self.used() == 0);

@@ -36,7 +36,7 @@ pub(crate) struct MemoryShares {
     pub(crate) in_flight: usize,
     /// The memory for the commands that this node coordinates.
     pub(crate) commands: usize,
-    /// The memory for changes that are still being replicated after their reply.
+    /// The memory for writes that are still being replicated after the client has received its reply.
     pub(crate) deltas: usize,
     /// The memory for cached scripts.
     pub(crate) scripts: usize,
@@ -64,7 +64,8 @@ impl MemoryShares {
         let in_flight = max_in_flight.unwrap_or(maxmemory.map_or(chosen, |_| all / 4));
         let others = BASE + blocks + segment * SEGMENTS + maxmemory.map_or(0, |_| in_flight);
         let min_rows = all / 64;
-        // Queues are limited only if `maxmemory` is set. They are seldom all full, so no memory is set aside for them.
+        // Queues get a memory share only if `maxmemory` is set. They are seldom all full, so their shares are not subtracted from
+        // the row cache's.
         let queue = |one_in: u64| maxmemory.map_or(usize::MAX, |_| as_size(all / one_in));
         MemoryShares {
             all,

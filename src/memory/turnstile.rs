@@ -17,7 +17,7 @@ const PLACES: usize = 128;
 /// stored it.
 const BYTES_ONE_IN: usize = 64;
 
-/// A semaphore whose permits are held for a limited time.
+/// A semaphore that limits concurrent work. A permit is released after `longest` even if its work is still running.
 pub(crate) struct Turnstile {
     places: Semaphore,
     longest: Duration,

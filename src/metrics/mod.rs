@@ -29,7 +29,6 @@ pub enum MetricKind {
     Histogram,
 }
 
-/// A metric's declaration.
 #[derive(Debug)]
 pub struct Metric {
     pub name: &'static str,
@@ -177,7 +176,7 @@ pub(crate) enum Acknowledged {
     NonVoting,
 }
 
-/// Counts an acknowledgement that arrived before the client's reply.
+/// Counts a replica's acknowledgement of a write, received before the reply was sent to the client.
 pub(crate) fn acknowledged(by: Acknowledged) {
     ACKNOWLEDGEMENTS.add(by as usize, 1);
 }
@@ -217,7 +216,7 @@ macro_rules! splits {
     ($($name:ident = $text:literal $label:literal $values:expr, $help:literal;)*) => {
         $(#[doc = $help] pub static $name: Split = Split::new($text, &[$label], &$values, $help);)*
 
-        /// All counters with one label.
+        /// All counter metrics that are broken down by a single label.
         pub static SPLITS: &[&Split] = &[$(&$name),*];
     };
 }
@@ -236,7 +235,7 @@ macro_rules! families {
         $(#[doc = $help] pub static $name: Metric =
             Metric { name: $text, kind: MetricKind::$kind, labels: &$labels, help: $help };)*
 
-        /// The metrics that are looked up at scrape time.
+        /// The metrics whose values are read from the node's state on each Prometheus scrape.
         pub static FAMILIES: &[&Metric] = &[$(&$name),*];
     };
 }

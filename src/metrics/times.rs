@@ -31,7 +31,7 @@ const DOUBLING: usize = 12;
 /// The maximum number of series in one histogram.
 const MOST_SERIES: usize = 8;
 
-/// A histogram for each of a few combinations of labels.
+/// A histogram metric of durations, with one series for each of a fixed set of label combinations.
 #[derive(Debug)]
 pub struct Times {
     metric: Metric,

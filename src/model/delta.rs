@@ -72,8 +72,9 @@ impl Delta {
             && self.rows.iter().all(|(_, change)| adds_shares(change))
     }
 
-    /// Returns the counter rows that a replica with `clock` must fetch: all that this delta increments, if the command read a
-    /// version that the replica lacks. Otherwise a later `INCR` on that replica could return the same number again.
+    /// Returns the counter rows that a replica with `clock` must fetch because it may have missed increments. If the delta's
+    /// command read a version that is not in `clock`, these are all rows that the delta increments; otherwise there are none.
+    /// Without the fetch, a later `INCR` on that replica could repeat an earlier reply.
     pub(crate) fn counters_ahead_of(
         &self,
         clock: &Clock,
@@ -88,7 +89,8 @@ impl Delta {
             .map(|(row, _)| row)
     }
 
-    /// Returns whether a superseded `dot` was issued by this delta's own command.
+    /// Returns whether `dot`, which this delta supersedes, was issued by the delta's own command, as when a transaction writes a
+    /// key twice.
     pub(crate) fn passed(&self, dot: Dot) -> bool {
         self.first
             .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)

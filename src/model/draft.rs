@@ -56,8 +56,8 @@ pub struct DraftContext {
     pub actor: ActorId,
     /// The last dot counter issued in the region. The draft continues from it.
     pub counter: u64,
-    /// This node may have lost its increments up to this dot counter, so it must not add to the running sums that it had started
-    /// by then: see rule 3 (counters).
+    /// This node may have lost its own increments with dot counters up to this value. It must start a new counter share instead
+    /// of adding to one that it had started by then: see rule 3 (counters).
     pub forgot: u64,
 }
 
@@ -201,7 +201,8 @@ impl<'a> Draft<'a> {
         self.has_read
     }
 
-    /// Returns whether a client context contained a dot that this actor has not issued yet: see rule 6 (amnesia).
+    /// Returns whether a client's context contained a dot of this node's actor that the node has no record of issuing. If so, the
+    /// node may have lost writes: see rule 6 (amnesia).
     pub(crate) fn names_unissued(&self) -> bool {
         self.names_unissued
     }
@@ -327,8 +328,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Replaces the string that the command read and keeps its time to live, as APPEND does. Siblings are kept, because the new
-    /// value does not include them and they may be acknowledged writes.
+    /// Replaces the string that the command read with `data`, and keeps its time to live, as APPEND does. Its siblings are kept:
+    /// they may be acknowledged writes, and `data` was not derived from them.
     pub(crate) fn amend(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
         self.amend_text(key, data.into())
     }
@@ -540,8 +541,8 @@ impl Row {
                 self.made.contains(&dot),
                 "version {dot} was added to its row but is not marked as new"
             );
-            // An actor may add only to its own counter share, and only if this node cannot have lost a later sum of that share.
-            // See rule 3 (counters).
+            // An actor may add only to its own counter share, and only if this node certainly has that share's latest sum. Adding
+            // to an outdated sum would lose increments. See rule 3 (counters).
             if let Some((share, _)) = share_of(version).filter(|(share, _)| *share != dot) {
                 check!(
                     share.actor == actor && share.counter > forgot,

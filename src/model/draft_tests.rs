@@ -318,7 +318,8 @@ fn overwriting_a_counter_with_keepttl_stores_the_deadline_in_the_new_value() {
     assert_eq!(rows.payloads("k").len(), 1);
 }
 
-/// The value that APPEND reads may be unacknowledged; replacing its siblings too would lose acknowledged data.
+/// `APPEND` replaces only the value that it read. That value may come from an unacknowledged write, so replacing its siblings too
+/// could lose an acknowledged one.
 #[test]
 fn append_keeps_siblings_and_its_result_remains_the_winning_value() {
     let (mut one, mut other) = (Rows::new(1), Rows::new(2));

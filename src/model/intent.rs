@@ -81,7 +81,8 @@ impl Intent {
             .map(|part| (part.region.partition, part.term))
     }
 
-    /// Returns the parts, across all intents, that determine whether the step commits.
+    /// Returns the parts of this intent's step that a majority must store for the step to commit, including parts in the step's
+    /// other intents.
     pub fn step(&self) -> Vec<Part> {
         self.parts()
             .chain(&self.elsewhere)
@@ -168,8 +169,9 @@ pub(crate) fn replace_pieces(
     Ok(())
 }
 
-/// Issues an extra dot if the region has no changes or a row only loses versions. Every part of a step thus has a dot, and `WAIT`
-/// can see from a clock whether a replica has applied a deletion.
+/// Issues an extra dot if a step has no changes in this region, or changes a row only by deleting versions. Neither would
+/// otherwise issue a dot, but each part of a step needs one as its id, and `WAIT` needs one to tell from a replica's clock
+/// whether it has applied the deletion.
 pub(crate) fn mark(actor: ActorId, (changed, counter): &mut RegionChanges) {
     *counter += u64::from(changed.is_empty());
     if let Some(row) = changed.iter_mut().find(|row| row.made.is_empty()) {
@@ -203,7 +205,8 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Returns whether `part` was proposed in an earlier term and this fence has not kept it.
+    /// Returns whether this fence rejects `part`: it was proposed in an earlier term, and is not among the parts that the new
+    /// coordinator accepted.
     pub fn rejects(&self, part: &Part) -> bool {
         part.term < self.term && !self.kept.contains(part.dot)
     }

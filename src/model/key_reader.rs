@@ -188,7 +188,7 @@ pub(crate) type Parts = SmallVec<[KindSummary; 1]>;
 /// A key's head row with the summaries of its collections.
 pub struct HeadFacts {
     pub head: Arc<Cell>,
-    /// The summaries as changed by a draft. If `None`, the head row's stored summary applies.
+    /// The collection summaries including a draft's uncommitted changes. If `None`, the summary stored in the head row applies.
     pub(crate) changed: Option<Parts>,
 }
 

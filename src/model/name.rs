@@ -1,5 +1,5 @@
-//! In a row key, a member or field is prefixed with eight bytes of its hash. So a scan cursor is a stateless hash, one seek finds
-//! a random element, and all sets share one order.
+//! The encoding of members and fields in row keys: each is prefixed with eight bytes of its hash, so rows sort by hash. A scan
+//! cursor is therefore just a hash, one seek finds a random element, and all sets store their members in the same order.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;

@@ -28,7 +28,7 @@ pub(crate) fn generation_in_place(cell: &Cell, next: Dot) -> Option<Dot> {
 pub(crate) fn as_put<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
     let first = |row: &T| cell(row).versions().iter().find_map(first_write);
     let writer = |row: &T| first(row).map(|(dot, _)| dot.actor);
-    // Counters of different actors are not comparable, so fall back to the last write time.
+    // Dot counters give the insertion order only if one actor inserted all rows. Otherwise sort by the last write time.
     if rows
         .windows(2)
         .all(|pair| writer(&pair[0]) == writer(&pair[1]))

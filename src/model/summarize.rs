@@ -199,7 +199,7 @@ pub(crate) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
 /// Returns the row key of the element that an index row refers to.
 pub(crate) fn indexed_by(head: &[u8], index: &[u8]) -> Option<Bytes> {
     let (tag, place) = RowKey::split(index)?;
-    // Skip the index row's sort prefix, which has the same length for a deadline as for a score.
+    // Get the element's name by skipping the score or deadline by which the index is sorted. Both take `SCORE_BYTES`.
     let named = || place.get(SCORE_BYTES..);
     Some(match tag {
         Tag::ZSET_INDEX => RowKey::element(head, Kind::Zset.tag(), &name_of(named()?)),

@@ -15,9 +15,11 @@ use crate::memory::{Budget, COUNTED_FROM};
 /// not agree, and the simulator uses tiny ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TextSizes {
-    /// A partially modified value above this size is stored in pages, because rewriting it would cost more than writing a sector.
+    /// A value above this size is stored in pages once a command modifies part of it. Writing only the changed sectors is then
+    /// cheaper than rewriting the whole value.
     pub edited: usize,
-    /// A value written in full is stored in pages above this size, which must exceed the length of any number.
+    /// A value above this size is stored in pages even if it is written whole. The size must exceed the length of any number, so
+    /// that numbers are never paged.
     pub paged: usize,
     /// A value of at least this size is stored in a blob file, and is never inlined in a message.
     pub blob: usize,
@@ -25,7 +27,8 @@ pub struct TextSizes {
     pub message: usize,
     /// The size of each part of a large message.
     pub part: usize,
-    /// An operation on this many rows reserves only its keys, so that other commands can use the rest of the region.
+    /// The number of rows at which an operation counts as long-running. It then reserves its keys instead of holding the region's
+    /// lock, so that other commands can use the rest of the region.
     pub long_rows: usize,
 }
 

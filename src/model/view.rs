@@ -190,7 +190,7 @@ pub trait RowSource {
         KeyUsage::default()
     }
 
-    /// Sets when a key was last used or how often, whichever is tracked.
+    /// Sets a key's access frequency under an LFU eviction policy, and otherwise its last access time.
     fn restore_usage(&self, _db: Db, _key: &[u8], _now: u64, _usage: KeyUsage) {}
 }
 
@@ -213,9 +213,9 @@ fn all_pages(
 pub struct KeyUsage {
     /// The last access time, in milliseconds since the epoch, rounded down.
     pub(crate) last_ms: Option<u64>,
-    /// Redis' logarithmic counter, if frequencies are counted.
+    /// The logarithmic LFU access counter, as in Redis; `None` if access frequencies are not tracked.
     pub(crate) frequency: Option<u8>,
-    /// Whether `RESTORE` set the access time, which then overrides the key's later write time.
+    /// Whether `RESTORE` set the access time. If so, it is used even though the restore wrote the key more recently.
     pub(crate) backdated: bool,
 }
 

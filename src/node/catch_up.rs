@@ -7,10 +7,10 @@
 //! term and fetches each key before it evaluates a command. A node that has just started lets others coordinate if possible: it
 //! catches up without claiming terms, and then takes over.
 //!
-//! A write that this node acknowledged and lost is on W − 1 other owners, so any N − W + 1 others
-//! include one that has it. Only voting owners count for this. Once all others were pulled from,
-//! voting or not, there is nothing more to learn: that is how a cluster recovers after all nodes
-//! lost power together. It has lost its grants of terms as well, and learns those again before it counts.
+//! A write that this node acknowledged and lost is on W − 1 other owners, so any N − W + 1 others include one that has it. Only
+//! voting owners count for this. Pulling from all other owners, voting or not, also suffices, since there is nothing more to
+//! learn: that is how a cluster recovers after all nodes lost power together. A node that lost data has also forgotten which
+//! terms it granted, and learns them again before it counts in quorums.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -153,9 +153,9 @@ impl CatchUp {
         }
     }
 
-    /// Pulls the partitions in which this node is behind or may have lost data from their live owners. Partitions that it
-    /// coordinates come first, and their terms are claimed before the pull, so that no write is missed. The slower pull of the
-    /// rest is interrupted when another partition needs a coordinator.
+    /// Pulls missing writes from the live owners, for the partitions in which this node is behind or may have lost data.
+    /// Partitions that it coordinates come first, and their terms are claimed before the pull, so that no write is missed. The
+    /// slower pull of the rest is interrupted when this node has to claim another term.
     async fn catch_up(self: &Arc<Self>, recollection: &mut Recollection) {
         if !self.core.replica().intake().takes(Intake::Removals)
             || self.liveness.is_discovering_peers()
@@ -299,7 +299,7 @@ impl CatchUp {
         view.owns(partition) && !view.ring.owners(partition).iter().any(is_awaited)
     }
 
-    /// Whether this node is not recovering lost data, and its actor id is confirmed as safe to use.
+    /// Returns whether this node's actor id is confirmed as safe to use, and the node is not amnesiac.
     fn trusts_itself(&self) -> bool {
         self.core.replica().identity().is_proven() && !self.core.replica().identity().is_amnesiac()
     }
@@ -346,7 +346,7 @@ impl CatchUp {
         recollection
             .informants
             .extend(self.members.exchange_with(missing).await);
-        // The peers may have reported further members.
+        // Read the member list again, since the exchange with the peers may have added members.
         let others = self.core.others();
         let view = self.core.view();
         let has_reported = |peer: &NodeId| recollection.informants.contains(peer);
@@ -478,8 +478,8 @@ impl CatchUp {
             && !self.core.coordinator.given_leases().may_have_forgotten();
         if is_whole && !self.core.set_ready(true) {
             tracing::info!("This node has caught up and coordinates its partitions");
-            // Notify the previous coordinator before claiming terms: two nodes that both act as coordinator keep deposing each
-            // other.
+            // Ping all peers, so that the previous coordinator learns that this node is ready and steps down. If both acted as
+            // coordinator, they would keep deposing each other.
             let this = self.clone();
             self.core.spawn(async move { this.gossip.ping_all().await });
         }
@@ -510,7 +510,7 @@ impl CatchUp {
             .partitions(|view, at| view.sharers(at).contains(&view.me))
     }
 
-    /// Groups `partitions` by their other live owners, current or future.
+    /// Maps each live peer to those of `partitions` that it owns, or will own after the layout change in progress.
     pub(super) fn co_owned(&self, partitions: &[Partition]) -> BTreeMap<NodeId, Vec<Partition>> {
         let view = self.core.view();
         let mut peers: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();

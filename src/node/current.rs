@@ -23,7 +23,8 @@ impl CurrentNode {
         }
     }
 
-    /// Returns the current node. Use one result for related operations, such as submitting a write and waiting for its commit.
+    /// Returns the current [`Node`]. It may be replaced at any time, so use the same reference for related operations, such as
+    /// submitting a write and waiting for its commit.
     pub fn get(&self) -> Arc<Node> {
         self.node.load_full()
     }

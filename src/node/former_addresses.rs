@@ -19,8 +19,8 @@ const PER_MEMBER: usize = 4;
 pub(super) struct FormerAddresses(VecDeque<String>);
 
 impl FormerAddresses {
-    /// Loads the stored addresses, and adds those that changed between the stored membership and `now`. Unreadable data is
-    /// ignored, since the addresses only aid discovery.
+    /// Loads the members' former addresses, and adds the old address of each member that has moved between the stored membership
+    /// and `now`. Unreadable data is ignored, since the addresses only help to find peers.
     pub(crate) fn load(
         store: &dyn Store,
         membership_key: &[u8],
@@ -46,7 +46,8 @@ impl FormerAddresses {
         former
     }
 
-    /// Adds the addresses that members had `before`, and do not have `now`.
+    /// Records the old peer address of each member whose address differs between `before` and `now`. Drops the oldest addresses
+    /// if there are too many.
     pub(crate) fn note_moves(&mut self, before: &Membership, now: &Membership) {
         for was in before.present().filter(|it| !it.host.is_empty()) {
             let is = now.members.get(&was.id);
@@ -67,13 +68,13 @@ impl FormerAddresses {
         self.0.iter().cloned().collect()
     }
 
-    /// The change that stores the addresses, if there are any.
+    /// Returns the storage write that persists the former addresses, or `None` if there are none.
     pub(crate) fn to_store(&self) -> Option<Change> {
         (!self.0.is_empty())
             .then(|| Change::put(Space::Node, KEY, self.all().join("\n").into_bytes()))
     }
 
-    /// Forgets the addresses. Returns the change that removes them, if there were any.
+    /// Forgets the members' former addresses. If there were any, returns the change that deletes them from the store.
     pub(crate) fn clear(&mut self) -> Option<Change> {
         (!std::mem::take(&mut self.0).is_empty()).then(|| Change::remove(Space::Node, KEY))
     }

@@ -185,7 +185,8 @@ impl Gossip {
         let possible = [ahead_of(self.core.env.now_ms()), ahead_of(asked_ms)];
         let mut detector = self.liveness.detector();
         let known = detector.ahead_ms(peer);
-        // Among the clock offsets consistent with this round trip, choose the one closest to the previous estimate.
+        // The peer read its clock at an unknown moment of the round trip, so only a range of clock offsets is known. Choose the
+        // offset in that range that is closest to the previous estimate.
         let ahead_ms = known
             .unwrap_or(0)
             .max(possible[0].min(possible[1]))

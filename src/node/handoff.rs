@@ -27,12 +27,12 @@ const PAUSE: Duration = Duration::from_millis(250);
 const SHUTDOWN_PAUSE: Duration = Duration::from_millis(20);
 /// The maximum bytes of hints in flight to one owner.
 const WINDOW_BYTES: usize = 256 << 10;
-/// The maximum number of consecutive batches of hints for one owner.
+/// The maximum number of batches of hints that one call of `deliver_hints` sends to an owner.
 const WINDOWS: usize = 16;
 /// The initial and the maximum delay after a failed attempt.
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
-/// The pause after dropping a handed-off region, as (multiple of the time that the drop took, maximum pause). A drop delays all
-/// other writes, so the pause keeps the delayed commands below 1 %.
+/// After dropping a handed-off region, handoff pauses for `REST.0` times as long as the drop took, but at most `REST.1`. A drop
+/// delays all other writes, so the pause keeps the share of delayed commands below 1 %.
 const REST: (u32, Duration) = (200, Duration::from_secs(10));
 
 /// Exponential backoff for handoffs: the next retry time and the current delay for each item `K` whose last attempt failed.
@@ -225,7 +225,8 @@ impl Handoff {
         }
     }
 
-    /// Hands off and drops the regions that this node does not own, once all their owners are live or no hints remain.
+    /// Hands off the regions that this node stores but does not own, and then drops them. A region is postponed while one of its
+    /// owners is down and this node still has hints for its partition.
     pub(super) async fn give_back_loop(self: Arc<Self>, is_restoring: impl Fn() -> bool + Send) {
         let mut back_off = BackOff::new();
         let mut given = BTreeMap::new();
@@ -281,8 +282,8 @@ impl Handoff {
         held
     }
 
-    /// Whether this node must keep a region: it is a replica of the region, or it coordinates for owners that are not ready and
-    /// needs the fetched rows to evaluate commands.
+    /// Whether this node must keep its copy of a region instead of handing it off. It must if it is one of the region's replicas,
+    /// or if it coordinates the region while the owners are not ready, since it then evaluates commands on that copy.
     fn keeps(&self, region: Region) -> bool {
         let view = self.core.view();
         view.holds(region)
@@ -372,8 +373,8 @@ impl Handoff {
         let view = self.core.coordinator.view().load_full();
         let mut live = live_incarnations(&view, view.ring.owners_of(region));
         live.remove(&self.core.me);
-        // A handoff doubles its pull timeout with each retry. This function makes only one attempt, so it uses the longest
-        // timeout at once.
+        // Give the owners the longest pull timeout at once. A normal handoff reaches it by doubling the timeout on each retry,
+        // but this function does not retry.
         let mut given = Given {
             timeouts: timeouts::node::PULL_DOUBLINGS,
             ..Given::default()

@@ -22,7 +22,7 @@ use crate::replication::repair::throttle::Work;
 use crate::replication::step::takeover;
 use crate::ring::Layout;
 
-/// The polling interval when there is no notification.
+/// The interval at which a layout change in progress is checked or retried, unless a notification arrives sooner.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The polling interval while no layout change is in progress.
 const IDLE: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ pub enum LayoutError {
     /// The replacement is unknown, leaving or removed.
     #[error("the replacement node is not a member")]
     NoReplacement,
-    /// The staged changes cannot begin.
+    /// The staged edits could not be proposed as a new layout.
     #[error(transparent)]
     Proposal(#[from] ProposalError),
 }
@@ -193,8 +193,8 @@ impl LayoutChanges {
         founds
     }
 
-    /// Notifies the peers that this node has left, and shuts it down. The departure is not stored locally, so a node that
-    /// restarts before any peer has learned of it leaves again.
+    /// Notifies the peers that this node has left the cluster, and shuts it down. The departure is not stored locally, so if the
+    /// node restarts before any peer has learned of it, the node repeats this procedure.
     fn part(self: &Arc<Self>) {
         let this = self.clone();
         self.core.spawn(async move {
@@ -386,11 +386,13 @@ impl LayoutChanges {
         pulled
     }
 
-    /// Records and announces that these partitions are pulled. Returns whether the membership changed.
+    /// Records in the membership that this node has copied `partitions` for the layout `next`, and notifies its peers. Returns
+    /// whether the membership changed.
     fn note_pulled(self: &Arc<Self>, next: &Layout, partitions: &[Partition]) -> bool {
         let news = {
             let mut membership = self.members.lock();
-            // A concurrent layout proposal may have replaced `next` during the pull.
+            // The partitions were pulled for the layout `next`. Record nothing if another proposed layout has replaced it
+            // meanwhile.
             let is_same = *membership.latest() == *next;
             let news =
                 is_same && !partitions.is_empty() && membership.hold(self.core.me, partitions);
@@ -433,8 +435,9 @@ impl LayoutChanges {
                 let planned = next.planned(edits);
                 planned.members().iter().any(|member| member.weight > 0)
             };
-            // A member with non-zero weight must remain after all staged changes. A removal is also allowed if one remains after
-            // the removal alone, since the other staged changes may be waiting for it.
+            // Some member must keep a non-zero weight, or no node would own the data. Check this with all staged edits applied.
+            // For a member's removal, it is enough that this holds after the removal alone, since the other edits may be waiting
+            // for it.
             if !(has_owners(&next.staged()) || is_sure && has_owners(&subjects)) {
                 return Err(LayoutError::NoOwnersLeft);
             }
@@ -522,7 +525,8 @@ impl LayoutChanges {
             LayoutRequest::Join { node, weight, zone } => {
                 let own = own_place(next, *node)?;
                 let place = next.staged_place(*node).unwrap_or_else(|| own.clone());
-                // A drained member rejoins with its configured weight.
+                // Without an explicit weight, a member keeps its current one. If that is 0, so that it owns no data, use the
+                // weight from its configuration.
                 let usual = if place.weight == 0 {
                     own.weight
                 } else {
@@ -622,7 +626,6 @@ impl LayoutChanges {
         *self.transfer.lock()
     }
 
-    /// Whether this node is leaving the cluster.
     pub(crate) fn is_leaving(&self) -> bool {
         let membership = self.members.lock();
         let own = membership.members.get(&self.core.me);

@@ -35,7 +35,7 @@ const PURGE_BATCH: usize = 250;
 /// The small periodic jobs: expiry, purging, checkpoints and the like.
 pub struct Chores {
     core: Arc<NodeCore>,
-    /// Cleared by `DEBUG SET-ACTIVE-EXPIRE 0`.
+    /// Whether expired keys are deleted in the background. `DEBUG SET-ACTIVE-EXPIRE 0` turns this off.
     reaping: AtomicBool,
 }
 
@@ -52,7 +52,7 @@ impl Chores {
         self.reaping.store(enabled, Ordering::Relaxed);
     }
 
-    /// Deletes expired keys, without a pause while it is behind.
+    /// Deletes expired keys periodically. While more are waiting, it pauses only a millisecond between batches.
     pub(super) async fn reap_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
@@ -118,8 +118,8 @@ impl Chores {
         self.core.replica().reclaimer().drop_clear(region)
     }
 
-    /// Deletes the collection elements that range tombstones hide. If `forgets` is set, also drops the tombstones that every
-    /// owner has caught up with.
+    /// Deletes the collection elements that range tombstones hide. If `forgets` is set, also removes the range tombstones that
+    /// every owner has seen.
     async fn purge_keys(self: &Arc<Self>, region: Region, forgets: bool) -> Result<(), Fault> {
         let ended = self.core.replica().reclaimer().ended(region);
         for head in &ended {

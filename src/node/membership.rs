@@ -111,7 +111,8 @@ impl Members {
         }
     }
 
-    /// Freezes the initial layout if this node holds data, so that a membership change alone cannot reassign partitions.
+    /// Freezes the initial layout if this node holds data. Until it is frozen, the layout is computed from the member list, so a
+    /// change of members would reassign partitions without moving their data.
     fn keep_owners(&self, members: &mut Membership, before: &Membership) {
         if members.is_founding() && self.core.holds_data() {
             let settled = before.settled();
@@ -121,7 +122,8 @@ impl Members {
         }
     }
 
-    /// Logs and counts the case that a concurrent layout proposal has replaced the one that this node knew.
+    /// Logs a warning and increments a metric if the layout proposal in `before` has lost to a concurrent proposal with the same
+    /// version number.
     fn note_refusal(&self, members: &Membership, before: &Membership) {
         let next =
             |members: &Membership| members.layouts.change().map(|change| change.next.clone());
@@ -307,8 +309,8 @@ impl Members {
                 name: newcomer.name.clone(),
                 by: id,
             };
-            // A newcomer may take a member's name only if that member is down. This node cannot tell until it has run for one
-            // failure timeout.
+            // A joining node may reuse an existing member's name only if that member is down. This node can tell whether a member
+            // is down only after it has itself been running for one failure timeout.
             let knows = self.liveness.now() >= self.core.options.failure_timeout;
             let free = id != self.core.me
                 && joining
@@ -332,7 +334,8 @@ impl Members {
     /// Returns the reason to dismiss a node that claims a member's id: the member was removed, or responds at another address.
     ///
     /// A member that has just moved still appears live at its old address. So the connecting node is dismissed as a duplicate
-    /// only if the old address responds to a new call. On weaker evidence it is merely refused, and dials again.
+    /// only if the old address responds to a new call from this node. If only other nodes report reaching it, the connection is
+    /// merely refused, and the connecting node tries again.
     async fn displaced(
         &self,
         member: &Member,
@@ -347,7 +350,8 @@ impl Members {
         }
         let answers = id == self.core.me || self.liveness.answers(id, incarnation).await;
         let is_reached = answers || self.liveness.is_reached_by_anyone(id, incarnation).await;
-        // A peer may have reported the member's new address in the meantime.
+        // Read the member's incarnation again. If a peer has meanwhile reported the newcomer's incarnation or a later one, the
+        // member has only changed its address, and there is no conflict.
         let known = self.lock().members.get(&id).map(|it| it.incarnation);
         if !is_reached || known >= Some(newcomer.incarnation) {
             Ok(None)

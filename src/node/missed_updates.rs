@@ -40,7 +40,8 @@ impl MissedUpdates {
         }
     }
 
-    /// Records that the rows in `new` have missed an update. Returns the rows of `delta` that must still be fetched from a peer.
+    /// Records that the rows in `new` have missed an earlier update, and so must be fetched from a peer. Returns the rows of
+    /// `delta` that await such a fetch, including those recorded by earlier calls.
     pub(super) fn note(&self, delta: &Delta, new: Vec<Bytes>) -> Vec<Bytes> {
         let mut open = self.open.lock();
         if new.is_empty() && open.is_empty() {

@@ -77,7 +77,7 @@ pub struct NodeOptions {
     pub max_skew: Duration,
     /// The period within which anti-entropy compares every partition with every other owner.
     pub sync_interval: Duration,
-    /// Whether this node waits for an operator's commit to enter the layout of a cluster that holds data.
+    /// If set, a node that joins a cluster with data gets no partitions until an operator commits the layout change.
     pub joins_staged: bool,
     /// The local backup directory.
     pub backups: PathBuf,

@@ -1,8 +1,8 @@
 //! Decides when a node may discard a damaged store and refill an empty one from its peers: see rule 6 (amnesia).
 //!
 //! Most of a damaged store is still readable, and may be the only copy of some data. A node therefore keeps it until peers have
-//! all its data. Damaged owners replace their stores one at a time, in id order, so that their partitions keep a quorum. They
-//! recognize each other by the not-ready state.
+//! all its data. Damaged owners replace their stores one at a time, in id order, so that their partitions keep a quorum. A
+//! damaged owner reports itself as not ready, which is how the others know of it.
 
 use super::Node;
 use crate::base::id::{Db, NodeId, Region};
@@ -51,7 +51,7 @@ pub(crate) fn check_other_owners(membership: &Membership, me: NodeId) -> Result<
 }
 
 impl Node {
-    /// Checks that the store may be replaced now.
+    /// Checks that this node's damaged store may now be replaced with an empty one, which the other owners refill.
     ///
     /// `is_in_the_way` means that the damage makes reads fail, so peers cannot sync from this store. The store may then be
     /// replaced in two cases: undamaged owners have all its data; or every write reached a second node, and this node has the
@@ -74,8 +74,9 @@ impl Node {
         for region in self.replica().regions().collect::<Vec<_>>() {
             let mut sources = view.live_holders(region);
             sources.retain(|id| view.counts(*id));
-            // Rely only on intact owners to refill the store, unless this node is the next to be replaced and has at least two
-            // sources. Two owners are unlikely to be damaged in the same rows.
+            // Count only undamaged owners as sources for refilling the store. Damaged owners count too if it is this node's turn
+            // to replace its store and there are at least two sources, since two owners are unlikely to be damaged in the same
+            // rows.
             if !is_turn || sources.len() < 2 {
                 sources.retain(|id| is_intact(&view, *id));
             }

@@ -56,7 +56,8 @@ impl Node {
         let _ = timeout(timeouts::node::RESIGNATION, quiet).await;
     }
 
-    /// Tracks a forwarded command that arrived after this node resigned, so that shutdown waits for its response.
+    /// If this node has handed coordination to its peers in order to shut down, tracks the pending response to a forwarded
+    /// command, so that shutdown waits for it.
     pub(super) fn answer_late(self: &Arc<Self>, answer: PendingResponse) -> PendingResponse {
         if !self.resignation.is_given() {
             return answer;

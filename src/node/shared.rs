@@ -27,11 +27,11 @@ pub struct NodeCore {
     pub coordinator: Arc<Coordinator>,
     pub(super) env: Arc<dyn Env>,
     pub(super) options: NodeOptions,
-    /// Notified when there may be something to catch up on.
+    /// Wakes the catch-up task when this node may need to catch up with its peers.
     pub(super) catch_up_due: Notify,
     /// Notified when a layout change may advance.
     pub(super) layout_due: Notify,
-    /// Notified when a layout change may have partitions to pull.
+    /// Notified when a layout change may have assigned this node new partitions, whose data it must pull.
     pub(super) transfer_due: Notify,
     /// Notified when hints or a region were handed off and deleted, and when the node stops.
     pub(super) handed_off: Notify,

@@ -45,7 +45,7 @@ pub struct Unverified {
 pub struct SyncStatus {
     /// The time within which every partition should be compared with every other owner.
     pub period: Duration,
-    /// The number of (partition, other owner) pairs.
+    /// The number of comparisons due per period: one for each other owner of each partition that this node owns.
     pub pairs: usize,
     /// The number of (partition, peer) pairs not compared within two anti-entropy periods.
     pub overdue: usize,

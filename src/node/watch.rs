@@ -15,7 +15,7 @@ use crate::cluster::{Detector, Doubt, Health, Opinion};
 use crate::env::{CallError, Env};
 use crate::peer::{ClusterRequest, Request, Response};
 
-/// The number of peers that are asked about a silent member.
+/// The number of peers that are asked whether they can reach a member that does not respond to this node.
 const WITNESSES: usize = 3;
 
 /// The failure detector, with the instant from which its times are measured.
@@ -143,7 +143,7 @@ impl Env for Watched {
     }
 }
 
-/// This node's opinion of which peers are live, and its probes of silent ones.
+/// Tracks which peers this node considers live, and asks other nodes about peers that stop responding.
 pub struct Liveness {
     core: Arc<NodeCore>,
     watch: Arc<Watch>,
@@ -186,8 +186,8 @@ impl Liveness {
         {
             return true;
         }
-        // No node reaches the member, but it may still be able to send. It is alive if it pings this node again before its last
-        // ping expires.
+        // No node reaches the member, but it may still be able to send. Count it as alive if it pings this node again within one
+        // failure timeout of its last ping.
         loop {
             let pinged = self.watch.pinged.notified();
             let expiry = self.detector().ping_expiry(about);

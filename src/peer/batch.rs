@@ -1,4 +1,4 @@
-//! A batch of the stream of changes from a coordinator to a peer, and its acknowledgement.
+//! The messages with which a coordinator sends a batch of changes to a peer, and the peer acknowledges it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -23,7 +23,7 @@ pub struct FeedPlan {
 messages! {
     /// The operations that an exporting node requests from a coordinator, in the order of their use.
     #[derive(Debug, Clone, PartialEq, Eq)]
-    pub enum FeedStep: "step of an export" {
+    pub enum FeedStep: "export request" {
         /// Catches up with the other owners, and starts the export on this coordinator.
         0 => Open(plan: FeedPlan),
         /// Pauses new writes.
@@ -32,7 +32,8 @@ messages! {
         2 => Cut,
         /// Resumes writes. Fails if the pause has already timed out.
         3 => Release,
-        /// Measures the next chunk of the snapshot, and returns the totals after the last chunk.
+        /// Adds the next chunk of the snapshot to its size and key counts, without sending the data. Returns the totals after the
+        /// last chunk.
         4 => Measure,
         /// Returns the next chunk of the snapshot or, after the snapshot, of the changes.
         5 => Read,

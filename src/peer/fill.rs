@@ -11,7 +11,7 @@ pub struct FillReport {
     pub(crate) yours: u64,
     /// The reporting node's `max-data` setting.
     pub(crate) max_data: Option<u64>,
-    /// How much data fits on the disk; `None` until the disk is nearly full.
+    /// The number of data bytes that fit on the reporting node's disk; `None` until that disk is nearly full.
     pub(crate) disk_bound: Option<u64>,
     /// The bytes that clients may still write before the node refuses writes for lack of disk space; `None` if delaying writes
     /// until keys are evicted would not help.

@@ -13,7 +13,7 @@ const HEADER: usize = 16;
 /// A body with the id that ties an answer to its request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// Chosen by the sender of a request; an answer repeats it.
+    /// The request id, chosen by the sender and repeated in the response.
     pub id: u64,
     /// An encoded request or response.
     pub body: Bytes,

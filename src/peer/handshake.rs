@@ -40,7 +40,6 @@ pub(crate) const NONCE_BYTES: usize = 16;
 /// A proof of knowing the secret.
 pub type Proof = [u8; 32];
 
-/// A message of the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HandshakeStep {
     /// The dialler introduces itself.
@@ -66,7 +65,7 @@ pub enum HandshakeStep {
     },
     /// The acceptor, which has this id, belongs to no cluster and waits to join or found one.
     NoCluster(NodeId),
-    /// The dialler's membership has ended for this reason.
+    /// The connecting node is no longer a member of the cluster. The text gives the reason.
     Dismissed(String),
     /// The link is refused for this reason.
     Refused(Objection),
@@ -124,7 +123,6 @@ pub enum Prover {
 }
 
 impl HandshakeStep {
-    /// Encodes the message into `out`.
     pub fn put(&self, out: &mut BytesMut) {
         Codec::put(self, out);
     }

@@ -2,8 +2,8 @@
 //!
 //! Sockets belong to `runtime`, and the message handlers to `node`.
 //!
-//! A link encodes each request for the features that both ends have. `tests/frozen` keeps the frames of each version, and
-//! `tests/cluster/upgrade.rs` tests against both neighbouring versions.
+//! Each request is encoded using only the protocol features that both nodes support. `tests/frozen` keeps the frames of each
+//! version, and `tests/cluster/upgrade.rs` tests against the previous and the next version.
 
 mod awaited;
 mod batch;

@@ -46,7 +46,7 @@ pub enum Objection {
 }
 
 impl Objection {
-    /// Parses the text that an acceptor sent.
+    /// Parses the reason that a peer sent for refusing this node's connection.
     pub(super) fn of_text(text: String) -> Objection {
         match OTHER_CLUSTER.detail_of(&text) {
             Some(ids) => Objection::OtherCluster(ids.to_owned()),

@@ -1,4 +1,4 @@
-//! The comparison of one row in a quorum read.
+//! The query with which a quorum read compares its versions of one row with a peer's.
 
 use bytes::Bytes;
 use smallvec::SmallVec;

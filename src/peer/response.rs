@@ -40,7 +40,8 @@ messages! {
         4 => Done,
         /// The request was not executed.
         5 => Refused(why: PeerRefusal),
-        /// The response must not count towards a quorum. A write was still stored; a read returns no data.
+        /// The responder does not currently count in quorums. For a write, it has stored the delta anyway; for a read, it returns
+        /// no data.
         14 => NonVoting,
         11 => Number(number: u64),
         /// The response to a ping, with the responder's membership digest and health.
@@ -68,9 +69,10 @@ messages! {
             wrote: Option<(Region, Dot)>,
             reply: Reply,
         },
-        /// The result of a command for a peer that cannot decode `Finished`, or any other result in RESP form.
+        /// A result in RESP form. It answers requests other than forwarded commands, and forwarded commands from a peer that
+        /// cannot decode `Finished`.
         3 => Reply {
-            /// The write that a later `WAIT` waits for.
+            /// The region and last dot of the command's write, if any, so that a later `WAIT` can count its replicas.
             wrote: Option<(Region, Dot)>,
             reply: Reply,
         },
@@ -83,7 +85,8 @@ messages! {
         /// A reply of name-value pairs whose values are fetched separately. Each entry has the name, the value's RESP type, and
         /// the id with which to fetch the value.
         22 => Named(replies: Vec<(Reply, ReplyShape, u64)>),
-        /// The regions are cleared. Holds the [dot](crate::model::Delta::dot_of_clear) of each deletion.
+        /// The requested regions were flushed. Lists the [dot](crate::model::Delta::dot_of_clear) of each region's flush, for
+        /// `WAIT`.
         32 => Cleared(dots: Vec<(Region, Dot)>),
         /// One page of a key scan.
         12 => Keys {
@@ -100,7 +103,7 @@ messages! {
         15 => Deposed(term: Term),
         /// The delta is stored, but the row has live versions that the writer did not see.
         16 => Conflict,
-        /// The latest terms known of these partitions.
+        /// The latest coordinator term that the responder knows for each of these partitions.
         17 => Terms(terms: Vec<(Partition, Term)>),
         /// The differences between the responder's and the requester's versions of a row.
         6 => Row(answer: RowAnswer),

@@ -29,7 +29,7 @@ messages! {
     /// crashes.
     #[derive(Debug, Clone, PartialEq)]
     pub enum FailoverUpdate: "will" {
-        /// Appends the replies of further commands to the log.
+        /// Appends the replies of a script's latest commands to the failover log with id `number`.
         1 => Replies(number: u64, replies: Bytes),
         /// The script has ended.
         2 => Done(number: u64),

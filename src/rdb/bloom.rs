@@ -9,8 +9,9 @@ use super::{Item, RdbError};
 
 const DAMAGED: RdbError = RdbError::Damaged("Bloom filter");
 
-/// Limits for a valid Bloom filter. Each sub-filter halves the error rate and adds a hash function, and a double can be halved
-/// only 1,074 times. Merging concurrent filters can add further sub-filters.
+/// Upper bounds on a valid Bloom filter's numbers of hash functions and sub-filters. Each new sub-filter halves the error rate
+/// and uses one more hash function, and an `f64` rate can be halved only 1,074 times. `MAX_LAYERS` is higher because merging
+/// concurrent filters can add sub-filters.
 const MAX_HASHES: u32 = 1100;
 const MAX_LAYERS: usize = 1 << 14;
 
@@ -30,7 +31,7 @@ pub(crate) struct BloomHeader {
 /// What a filter does when it is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BloomScaling {
-    /// RedisBloom's flags.
+    /// The filter's option bits, as RedisBloom stores them.
     pub(crate) options: u32,
     /// The factor by which each new sub-filter's capacity exceeds that of the previous one.
     pub(crate) expansion: u32,

@@ -1,4 +1,4 @@
-//! The format's primitives: lengths, strings and times.
+//! Reads the basic elements of the RDB format: lengths, strings and times.
 
 use std::io::{self, Read};
 

@@ -65,7 +65,8 @@ impl Decoder {
         let back = (control & 31) << 8 | self.byte(input)?;
         let from = end.checked_sub(back + 1).ok_or(DAMAGED)?;
         let goal = end + (control >> 5) + more + 2;
-        // A reference may overlap its own output, which repeats a pattern.
+        // A back reference may be longer than its distance, and then includes bytes that it produces itself. So copy it in
+        // several passes.
         while out.len() < goal {
             out.extend_from_within(from..out.len().min(from + goal - out.len()));
         }

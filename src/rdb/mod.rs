@@ -2,9 +2,10 @@
 //!
 //! [`SnapshotReader`] streams a snapshot key by key and each value item by item; [`DumpPayload`] does so for one dumped value.
 //!
-//! The reader is our own because neither of two candidates reads all that current servers write. `rdb` 0.4 skips streams,
-//! drops the expiry of hash fields, builds each value in memory and refuses the files of Redis 8.8 and Valkey 9. `librdb` 0.2
-//! refuses those of Valkey 9, needs a newer Rust than we do, and would parse the payloads of clients in C. Neither writes RDB.
+//! This module has its own reader because neither of the two crates considered reads all that current servers write. `rdb` 0.4
+//! skips streams, drops the expiry of hash fields, builds each value in memory and refuses the files of Redis 8.8 and Valkey 9.
+//! `librdb` 0.2 refuses those of Valkey 9, needs a newer Rust than this project, and would parse untrusted client payloads in C.
+//! Neither writes RDB.
 
 pub(crate) mod bloom;
 mod foreign;
@@ -90,7 +91,6 @@ pub enum Type {
     Foreign(String),
 }
 
-/// The id of a stream's entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId {
     pub(crate) ms: u64,
@@ -175,7 +175,8 @@ pub enum Item {
     Released,
     /// The stream's idempotency settings (`XCFGSET`). Follows the groups and precedes the `Message` items.
     Window(IdempotencyWindow),
-    /// A message of an idempotent producer. Its entry may have been deleted from the stream.
+    /// The record by which a stream detects that an idempotent producer (`XADD IDMP`) repeats a message. The entry `id` may have
+    /// been deleted since.
     Message {
         producer: Bytes,
         /// The producer's idempotency id for the message.

@@ -128,7 +128,8 @@ impl Packed {
             0xF4 => self.signed(8),
             _ => None,
         }?;
-        // The element's size follows in groups of seven bits. Some servers add a leading zero group for sizes such as 16,383.
+        // A listpack element ends with its own size, stored in seven bits per byte. Read until that size is reached, because some
+        // servers write an extra leading zero byte for sizes such as 16,383.
         let size = before - self.rest.len();
         let mut stated = 0;
         while stated < size {

@@ -7,7 +7,7 @@ use super::{Dialect, Item, RdbError, Type, foreign};
 use crate::base::crc64::crc64;
 use crate::base::limits::MAX_STRING_BYTES;
 
-/// A dumped value that is being read.
+/// An incremental decoder for a value in `DUMP` format.
 pub(crate) struct DumpPayload<'a> {
     pub(crate) kind: Type,
     input: Input<&'a [u8]>,
@@ -15,8 +15,8 @@ pub(crate) struct DumpPayload<'a> {
 }
 
 impl<'a> DumpPayload<'a> {
-    /// Checks version and checksum, and returns the bytes before them with the version.
-    /// Fails with [`RdbError::Version`] or [`RdbError::Checksum`] only.
+    /// Checks the RDB version and checksum at the end of a `DUMP` payload. Returns the payload without this trailer, and the
+    /// version. Fails only with [`RdbError::Version`] or [`RdbError::Checksum`].
     pub(crate) fn verify(payload: &[u8]) -> Result<(&[u8], u16), RdbError> {
         let (summed, sum) = payload.split_last_chunk().ok_or(RdbError::Checksum)?;
         let (body, version) = summed.split_last_chunk().ok_or(RdbError::Checksum)?;

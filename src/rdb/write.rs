@@ -41,14 +41,15 @@ pub enum RdbVersion {
     Redis7 = 10,
     /// The format of Redis 7.2 and of Valkey 7 and 8, which adds the last active time of stream consumers.
     Redis72 = 11,
-    /// Adds hash fields that expire.
+    /// The format of Redis 7.4, which adds expiry times for hash fields.
     Redis74 = 12,
     /// The format of Redis 8.8. It encodes the trailing length field differently for listpack items of exactly 2^14 - 1, 2^21 - 1
     /// or 2^28 - 1 bytes.
     Redis88 = 14,
     /// Valkey 9.0, which encodes expiring hash fields differently from Redis.
     Valkey9 = 80,
-    /// Encodes listpacks like Redis 8.8, but has the same RDB version number as Valkey 9.0.
+    /// The format of Valkey 9.1. It encodes listpacks like Redis 8.8, but its files carry the same RDB version number as those of
+    /// Valkey 9.0.
     Valkey91 = 81,
 }
 
@@ -283,7 +284,7 @@ pub(crate) fn put_library(out: &mut Vec<u8>, code: &[u8]) {
     put_string(out, code);
 }
 
-/// Appends the database of the keys that follow.
+/// Appends a `SELECTDB` record, which sets the database number for the keys that follow.
 pub(crate) fn put_database(out: &mut Vec<u8>, db: u8) {
     out.push(SELECT);
     put_length(out, db.into());

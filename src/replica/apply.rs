@@ -144,8 +144,8 @@ impl Replica {
 }
 
 impl ApplyPath<'_> {
-    /// Commits a draft's changes. `fan_out` is `Some(is_conditional)` if the delta will be replicated; otherwise the returned
-    /// delta has no rows.
+    /// Commits a draft's changes. If the delta will be replicated, `fan_out` is `Some`, and says whether the write depended on
+    /// data that it read. With `None`, the returned delta has no rows.
     pub(super) fn commit_draft(
         &self,
         state: &mut RegionState,
@@ -299,14 +299,16 @@ impl ApplyPath<'_> {
                 )?);
             }
         }
-        // Only an owner checks for missed counter updates: a stand-in lacks most data, and does not serve exact values.
+        // If the increment read a version that this replica lacks, its counter rows must be fetched, or a later `INCR` here could
+        // return the same number again. A stand-in skips this check, since it lacks most data and does not serve exact values.
         if hint.is_none() {
             missed_updates.extend(delta.counters_ahead_of(&state.clock).cloned());
         }
         if !row_update.is_empty() || !gained.is_empty() || hint.is_some() {
             self.pass(state, delta.region, row_update, gained, hint)?;
         }
-        // Acknowledging the delta promises that all its dots have been applied here.
+        // The clock must now contain every dot that the delta adds or supersedes, because the acknowledgement tells the sender
+        // that they have been applied.
         check!(
             delta.rows.iter().all(|(_, change)| {
                 let new = change.new.iter().map(|version| &version.dot);
@@ -461,8 +463,7 @@ impl ApplyPath<'_> {
         before: Arc<Cell>,
         after: Arc<Cell>,
     ) -> Result<RowUpdate, Fault> {
-        // Validate the peer's row key: a row of another region would be counted and compared in the
-        // wrong place.
+        // Reject a row key from another region: the row would corrupt this region's key counts and Merkle tree.
         let token = RowKey::token_of(&row).filter(|token| {
             self.partitions.of_token(*token) == region.partition
                 && row.first() == Some(&region.db.0)
@@ -581,7 +582,8 @@ impl ApplyPath<'_> {
             {
                 self.new_siblings.note(region, row);
             }
-            // Rare: only keys with a deleted collection have range tombstones to track.
+            // Update the region's list of keys that await range tombstone cleanup. Skip this in the common case that the list is
+            // empty and this key needs no cleanup.
             if after.is_ended() || !state.ended.is_empty() {
                 state.note_ended(row, after);
             }

@@ -77,7 +77,8 @@ impl DataSize {
         self.element_bytes += change.element_bytes;
     }
 
-    /// Resets the visible size to zero. Hidden elements stay counted as stored.
+    /// Resets the size of the visible rows to zero. The totals of stored elements are kept, because they include rows that a
+    /// range tombstone hides.
     pub(crate) fn hide_all(&mut self) {
         (self.head_bytes, self.visible_elements) = (0, 0);
     }

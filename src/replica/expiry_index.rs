@@ -109,7 +109,9 @@ impl ExpiryIndex {
         earliest
     }
 
-    /// Adds per-key entries to an index restored from a checkpoint. Does nothing if the index has since been reset or trimmed.
+    /// Adds exact per-key expiry times to an index that was restored from a checkpoint, which holds only a lower bound per Merkle
+    /// leaf. `is_last` marks the final batch, after which those bounds are dropped. Does nothing if the index has been reset or
+    /// trimmed since the restore.
     pub(crate) fn load(&mut self, entries: BTreeMap<(u64, Token), u32>, is_last: bool) {
         if self.spilled.as_ref().is_some_and(|it| it.is_restored) {
             self.keys.extend(entries);
@@ -175,7 +177,8 @@ impl ExpiryIndex {
         self.keys.len()
     }
 
-    /// Keeps the `most` earliest entries, and reduces the others to one earliest deadline per Merkle leaf.
+    /// Shrinks the expiry index to the `most` entries that expire first. Of the evicted entries, only the earliest expiry time in
+    /// each Merkle leaf is kept, so that the leaf can be scanned when that time passes.
     pub(crate) fn spill(&mut self, most: usize, leaf_of: impl Fn(Token) -> usize) {
         while self.keys.len() > most
             && let Some(((end, token), _)) = self.keys.pop_last()
@@ -211,7 +214,8 @@ impl ExpiryIndex {
         if begun.0 == leaf { begun.1 } else { 0 }
     }
 
-    /// Records the result of scanning part of a leaf: the `earliest` deadline found, and the token at which to resume, if any.
+    /// Records the result of scanning part of a Merkle leaf's keys for expiry times: the `earliest` one found, and the token at
+    /// which to resume, if any.
     pub(crate) fn end_visit(&mut self, leaf: usize, earliest: u64, next: Option<u64>) {
         let Some(spilled) = &mut self.spilled else {
             return;
@@ -286,7 +290,8 @@ fn end_of_collections(row: &Cell, summary: &KeySummary) -> Option<u64> {
 
 fn end_of_text(row: &Cell) -> Option<u64> {
     let end = of_key(row.versions()).ms()?;
-    // Report the deadline only if the value really disappears: a version stamped after the deadline never expires.
+    // Return the expiry time only if the key really disappears then. A version written after that time is not affected by it, and
+    // keeps the key alive.
     let ends =
         Visible::of(row.versions(), 0).is_some() && Visible::of(row.versions(), u64::MAX).is_none();
     ends.then_some(end)

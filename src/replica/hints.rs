@@ -67,8 +67,8 @@ struct Inner {
     partitions: Vec<u64>,
 }
 
-/// The hints of one owner, ascending by number. An entry deleted in the middle stays until it
-/// reaches the front.
+/// The hints kept for one owner, ordered by sequence number. A deleted hint's entry stays in the queue until all entries before
+/// it are removed.
 #[derive(Default)]
 struct Queue {
     entries: VecDeque<Entry>,
@@ -137,7 +137,8 @@ impl Hints {
         })
     }
 
-    /// Stores a hint for `owner` with a delta that this node wrote itself. May be called from the replication callback.
+    /// Stores a hint for `owner` with a delta that this node wrote itself while standing in for that owner. May be called from
+    /// the callback with which a commit replicates its delta.
     pub(crate) fn keep_own(&self, owner: NodeId, delta: &Delta, now: u64) -> Result<Ticket, Fault> {
         self.intake.check_takes(Intake::Removals)?;
         self.submit([], &[], NewHint::new(owner, delta, now))

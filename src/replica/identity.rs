@@ -49,8 +49,8 @@ const NEARNESS: u32 = 30;
 /// The format version, stored in the first byte of the identity file.
 const FORMAT: u8 = 2;
 
-/// The key in [`Space::Node`] of the final row of a clean shutdown. Its value is the highest reserved dot counter, which is
-/// unique to that run of the node.
+/// The key in [`Space::Node`] of the row that a clean shutdown writes last, so that the next start can detect a truncated
+/// write-ahead log. Its value is the highest reserved dot counter, which is unique to that run of the node.
 pub(crate) const LAST_KEY: &[u8] = b"last";
 
 /// The persisted identity: actor id, dot lease and shutdown state.
@@ -77,7 +77,8 @@ struct Mark {
 pub(crate) struct Circumstances {
     /// A random actor id, used if the stored one cannot be reused.
     pub(crate) fresh: ActorId,
-    /// Whether the store holds rows. If the identity file is missing, their origin is unknown.
+    /// Whether the store holds rows. A node with rows but no `MARK` file cannot tell whether it has lost writes, so it starts as
+    /// amnesiac.
     pub(crate) has_rows: bool,
     /// Whether the cluster already knows this node from an earlier run.
     pub(crate) returning: bool,
@@ -91,8 +92,8 @@ pub(crate) struct ActorIncarnation {
     pub(crate) actor: ActorId,
     /// In every region, the dots issued after this startup have counters above this value, so that no dot is issued twice.
     pub(crate) floor: u64,
-    /// The inclusive range of counters skipped at startup; empty if the last is below the first.
-    /// They were never issued, unless this disk was rolled back.
+    /// The inclusive range of dot counters that this node skipped when it started after a crash; empty if the end is below the
+    /// start. A dot of this actor in the range can exist only if the disk was rolled back.
     pub(crate) skipped: (u64, u64),
     /// A number unique to this opening of the store. It is the initial incarnation number of every region.
     pub(crate) nonce: u64,
@@ -205,8 +206,8 @@ impl Identity {
         self.incarnation().doubted.load(Ordering::Acquire)
     }
 
-    /// Allows the actor to issue dots. Call it once enough peers have confirmed that they know no later dot of it, or if there
-    /// are no peers.
+    /// Allows this node to issue dots under its actor id. Call it once enough peers have confirmed that they know no later dot of
+    /// that actor than this node does, so that no dot is issued twice. A node without peers needs no confirmation.
     pub fn prove(&self) {
         self.incarnation().proven.store(true, Ordering::Release);
         self.trusted.notify_waiters();

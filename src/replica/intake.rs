@@ -21,9 +21,10 @@ use crate::storage::{Change, Committer, StoreError, Ticket};
 pub enum Intake {
     #[default]
     All,
-    /// Still accepts all changes, but reports itself unhealthy so that peers take over before any is refused.
+    /// Still accepts all changes, but reports itself unhealthy, so that peers take over coordination before it has to refuse
+    /// writes.
     Leaving,
-    /// Accepts only deletions and, so that this replica does not fall behind, peers' deltas.
+    /// Refuses clients' writes except deletions. Peers' deltas are still accepted, so that this replica does not fall behind.
     Removals,
     Nothing,
 }
@@ -112,7 +113,7 @@ impl IntakeGate {
         was_limited.then(|| self.limit.load_full()).flatten()
     }
 
-    /// Fails unless the replica accepts at least the kinds of changes that `least` allows.
+    /// Fails if the store has failed, or if the replica currently restricts writes more tightly than the level `least`.
     #[inline]
     pub(crate) fn check_takes(&self, least: Intake) -> Result<(), Fault> {
         self.check_sound()?;

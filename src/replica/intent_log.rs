@@ -1,7 +1,7 @@
 //! The intents and fences that this replica has accepted. See rule 17 (intents) and rule 18 (fences).
 //!
-//! An intent usually lives for one round trip. Its record takes the lowest free number, so that the store keeps overwriting a
-//! few rows and collects no tombstones.
+//! An intent is usually deleted after one round trip. Each is stored under the lowest unused record number, so that the same few
+//! row keys are reused and tombstones do not accumulate in the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::model::Fault;
 use crate::model::intent::{Fence, Intent, Part};
 use crate::storage::{Change, Space, Store, StoreError, Ticket};
 
-/// The keys of fences and intents in [`Space::Node`].
+/// The range of row keys in [`Space::Node`] under which fences and intents are stored.
 pub(crate) const STEP_KEYS: std::ops::Range<&[u8]> = FENCES..b"stepj";
 const FENCES: &[u8] = b"stepf";
 const INTENTS: &[u8] = b"stepi";
@@ -157,7 +157,7 @@ impl IntentLog {
     }
 
     /// Returns a consistent snapshot of the fences and intents of the regions that `is_wanted` selects. An intent is omitted if
-    /// all its parts in those regions are unfenced.
+    /// all its parts in those regions use a sloppy quorum.
     pub fn of(&self, is_wanted: impl Fn(Region) -> bool) -> (Vec<(Region, Fence)>, Vec<Intent>) {
         let state = self.state.lock();
         let fences = state

@@ -140,7 +140,7 @@ pub struct Commit<S> {
     pub last: Dot,
     /// Pass this to [`Committer::wait`] to wait until the change is stored.
     pub ticket: Ticket,
-    /// The result of the `replicate` callback, if there was one.
+    /// The value returned by the caller's `replicate` callback, which sends the delta to peers; `None` without a callback.
     pub replicated: Option<S>,
     /// Whether the command depended on data that it read, so that unseen versions are conflicts.
     pub conditional: bool,
@@ -195,7 +195,7 @@ impl Replica {
         &self.hints
     }
 
-    /// Returns the register of damaged parts of the store.
+    /// Returns the record of which parts of the store are known to be damaged.
     pub fn damage(&self) -> &Damage {
         self.pages.damage()
     }
@@ -545,8 +545,9 @@ impl Replica {
     /// Returns whether the region's clock contains `dot`.
     pub fn has(&self, region: Region, dot: Dot) -> bool {
         self.regions.existing_beside(region).is_some_and(|state| {
-            // If `dot` bears this node's actor id but the node has no record of issuing it, the node has lost data and must stop
-            // issuing dots under that id. Ignore the error: the clock lacks such a dot, so this function returns false.
+            // Check for data loss: if `dot` has this node's actor id but the node has no record of issuing it, this call stops
+            // the node from issuing more dots under that id. The error can be ignored, since the clock lacks such a dot and the
+            // result is false.
             let _ = self
                 .identity
                 .refuse_unissued(&state, || state.is_unissued(dot));

@@ -1,4 +1,4 @@
-//! Reports row changes to an observer, for client-side caching. Without an observer, a change costs one extra load of a flag.
+//! Reports row changes to an observer, for client-side caching. Without an observer, a write pays only for checking a flag.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};

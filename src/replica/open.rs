@@ -243,7 +243,8 @@ impl Replica {
         if let Some(fault) = fault {
             return Err(fault.into());
         }
-        // Timestamps must not repeat, even if the wall clock was set back.
+        // Advance the hybrid clock past the latest stored timestamp, so that no timestamp repeats even if the wall clock was set
+        // back.
         self.stamps.resume_after(latest);
         Ok(())
     }

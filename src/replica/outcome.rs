@@ -7,8 +7,8 @@ use crate::causality::Dot;
 use crate::model::{Delta, Draft, Fault, KeySet, RowSource, WriteOutcome};
 
 impl Replica {
-    /// Returns whether the versions that `attempt` wrote are intact, replaced or in conflict at `now` (Unix milliseconds). If its
-    /// rows differ, returns the greatest [`WriteOutcome`]. Call it after merging the peers' rows.
+    /// Returns whether the versions that `attempt` wrote are intact, replaced or in conflict at `now` (Unix milliseconds). If the
+    /// outcome differs between rows, a conflict takes precedence, then a replacement. Call it after merging the peers' rows.
     pub fn outcome(
         &self,
         region: Region,

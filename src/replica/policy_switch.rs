@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use super::identity::Identity;
 use crate::storage::{Committer, StoreError, SyncPolicy};
 
-/// Changes the fsync policy at run time. A weaker policy is delayed until the identity file no longer states that all
-/// acknowledged writes are synced.
+/// Changes the fsync policy at run time. A switch away from `always` takes effect only once the `MARK` file records that
+/// acknowledged writes may be unsynced. Otherwise the node could lose writes in a power failure without noticing.
 pub(super) struct PolicySwitch {
     identity: Arc<Identity>,
     committer: Committer,

@@ -65,7 +65,8 @@ pub(crate) struct RegionState {
     pub(crate) expiry_index: ExpiryIndex,
     /// Whether the clock or dot counter has changed since the region was last checkpointed.
     pub(crate) noted: bool,
-    /// A hash of the region's range tombstone; 0 if there is none. Each key summary records the value for which it was computed.
+    /// A hash of the region's range tombstone; 0 if there is none. Each key summary stores the hash that was current when it was
+    /// computed, so a mismatch shows that it may still count rows that the tombstone has deleted.
     pub(crate) under: u64,
     /// Rows of collections that the store may not have yet.
     pub(crate) pending: RefCell<PendingRows>,
@@ -89,7 +90,7 @@ pub(crate) struct RegionState {
     pub(crate) checkpoint: CheckpointState,
     /// Whether a read error interrupted a recount. The region then gets no checkpoint, so that the next start scans it.
     pub(crate) is_miscounted: bool,
-    /// The rows and memory that the current lock holder has used.
+    /// The number of rows processed and the memory used by the operation that holds the region's lock.
     pub(super) effort: Effort,
     /// A [reservation](crate::replica::long_work) splits the region's state in two: one for the reserved keys, and one for all
     /// others. This field says which of the two this is; `None` if no keys are reserved.
@@ -113,7 +114,7 @@ pub(super) enum Audited {
 pub(super) enum ReservedKeys {
     /// The state covers only the keys that the long command has reserved.
     Within(Arc<KeySet>),
-    /// All keys except the reserved ones.
+    /// The state covers all keys except those that a long command has reserved.
     Around(Arc<KeySet>),
 }
 
@@ -237,7 +238,8 @@ impl RegionState {
             && (dot.counter > self.counter || (first..=last).contains(&dot.counter))
     }
 
-    /// Returns whether `clock` contains an unissued dot of this node's actor.
+    /// Returns whether `clock` contains a dot with this node's actor id that this node has no record of issuing, as after a disk
+    /// rollback.
     pub(crate) fn has_unissued(&self, clock: &Clock) -> bool {
         self.actor.is_some_and(|actor| {
             clock.highest(actor) > self.counter || clock.touches(actor, self.skipped)
@@ -368,7 +370,7 @@ impl RegionState {
     /// Merges `part`, the private region state that a long command used for its reserved keys, back into this state. `before`
     /// holds the key counts from when `part` was created, so that only the difference is added.
     pub(crate) fn rejoin(&mut self, part: &mut RegionState, before: &Tally) {
-        // Operations on the whole region must wait until a reservation ends.
+        // The region cannot have been dropped or cleared meanwhile, because those operations wait until no keys are reserved.
         check!(
             (self.incarnation, self.under) == (part.incarnation, part.under),
             "a region was dropped or cleared while a large write had reserved it"
@@ -536,10 +538,11 @@ impl RegionState {
     }
 }
 
-/// The value of `learned` while no other actor's change has arrived since a long command reserved its keys.
+/// The initial `learned` in a reservation's private copy of the region state. It means that the copy has received no change from
+/// another actor.
 const NOTHING_LEARNED: u64 = u64::MAX;
 
-/// The record format without actor and counter, in which the counter is derived from the clock.
+/// The older format of a region's stored state. It lacks the actor id and the dot counter, which is then derived from the clock.
 const OLD_RECORD_FORMAT: u8 = 1;
 const RECORD_FORMAT: u8 = 2;
 
@@ -553,7 +556,7 @@ pub(crate) fn record_key(region: Region) -> Bytes {
 /// Returns a token's Merkle leaf. The leaves divide a partition into equal token ranges.
 pub(crate) fn leaf_of(partitions: Partitions, token: Token) -> usize {
     let (first, width) = span(partitions, partitions.of_token(token));
-    // A shift can divide here, because a partition's token count is a power of two.
+    // Divide by the number of tokens per leaf. That is a power of two, so a shift suffices.
     ((token.raw() - first) >> width.ilog2().saturating_sub(LEAVES.ilog2())) as usize
 }
 
@@ -666,7 +669,8 @@ pub(crate) fn makes_siblings(before: &Cell, after: &Cell) -> bool {
     after.versions().len() > 1 && facts(after).siblings && !facts(before).siblings
 }
 
-/// Returns how a change of a head row changes [`Tally::counts`], and whether it may move a deadline.
+/// Returns the amounts to add to the key counts ([`Tally::counts`]) when a head row changes from `before` to `after`, and whether
+/// the key's expiry time may have changed.
 #[inline]
 pub(crate) fn count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool) {
     if is_plain(after) && (is_plain(before) || before.is_blank()) {

@@ -134,7 +134,8 @@ impl RegionTable {
         self.following(region, locked)
     }
 
-    /// Locks a region if it exists, without waiting for reserved keys. The caller must read no rows.
+    /// Locks a region if it exists, without waiting for a long command to release its reserved keys. The caller must not read
+    /// rows, since that command may be changing them.
     pub(crate) fn existing_beside(&self, region: Region) -> Option<Locked<'_>> {
         self.exists(region).then(|| self.lock_beside(region))
     }
@@ -237,7 +238,8 @@ impl RegionTable {
             .map_or_else(|| block_in_place(wait), Ok)
     }
 
-    /// Waits for a region's lock for at most the usual hold time. Gives up immediately if a long-running operation holds it.
+    /// Tries to lock a region, waiting at most `USUAL_LOCK_HOLD`. Returns `None` on timeout, or as soon as a long-running
+    /// operation holds the whole region.
     pub(crate) fn lock_briefly(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
         (0..STEPS)
             .take_while(|_| !self.long_work.holds_whole(region))

@@ -58,7 +58,8 @@ pub(crate) struct StepScope<'a> {
 /// A step that is applied in memory and queued for the disk.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StepCommit {
-    /// One changed region and its last dot. The other regions are committed in the same batch.
+    /// One of the regions that the step changed, and the last dot that it issued there. One suffices, since all regions are
+    /// committed in the same batch.
     pub(crate) last: (Region, Dot),
     /// Pass this to [`Committer::wait`](crate::storage::Committer::wait) to wait until the step is stored.
     pub(crate) ticket: Ticket,

@@ -1,5 +1,5 @@
-//! A tap records which keys of some partitions have changed since they were last sent to a follower. Each key or row is recorded
-//! once, however often it changes. Without taps, a change costs one extra load of a flag.
+//! A tap records which keys of some partitions have changed since they were last sent to a Redis replica. Each key or row is
+//! recorded once, however often it changes. While no tap exists, a write pays only for checking a flag.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ pub(crate) struct Taps {
     all: Mutex<Vec<Weak<Tap>>>,
 }
 
-/// Records the changed keys of some partitions until it is dropped.
+/// Records which keys change in the selected partitions. Recording stops when this value is dropped.
 pub struct Tap {
     partitions: BTreeSet<Partition>,
     limit: usize,
@@ -126,7 +126,8 @@ impl Taps {
             .collect();
         drop(all);
         for tap in taps {
-            // Take the region's recorded changes out of the lock, so that other regions do not wait during store reads.
+            // Move the region's set of changed keys out of the mutex that all regions share, so that other regions are not
+            // blocked while `note` reads the store.
             let Ok(mut dirty) = tap.lend(region) else {
                 continue;
             };
@@ -151,7 +152,8 @@ impl Tap {
         })
     }
 
-    /// Takes a region's recorded changes until [`Tap::put_back`]. The region stays listed as dirty meanwhile.
+    /// Removes and returns a region's recorded changes. The caller must return them with [`Tap::put_back`]; the region stays
+    /// listed as changed meanwhile.
     fn lend(&self, region: Region) -> Result<DirtyRegion, TapError> {
         self.with(|noted| {
             let dirty = std::mem::take(noted.regions.entry(region).or_default());

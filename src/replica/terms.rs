@@ -114,7 +114,7 @@ impl TermTable {
                 .is_some_and(|known| known < term)
         };
         let mut news: Vec<(Partition, Term)> = claims.iter().filter(later).copied().collect();
-        // If a partition has several claims, the highest term must be stored last.
+        // Sort the claims, so that if a partition has several, the highest term is written last and overwrites the others.
         news.sort_unstable();
         if news.is_empty() {
             return Ok(None);

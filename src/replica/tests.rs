@@ -201,7 +201,8 @@ fn prefetch_waits_for_no_lock_and_changes_nothing() {
     );
 }
 
-/// A duplicate delta changes nothing, but the original may be uncommitted, and a crash would lose it.
+/// Applying a delta a second time changes nothing, but its acknowledgement must still wait until the first copy is committed.
+/// Otherwise a crash could lose an acknowledged write.
 #[test]
 fn duplicate_delta_is_not_acknowledged_before_the_original_is_stored() {
     let (_, writer) = new(1);
@@ -621,7 +622,7 @@ fn region_record_in_the_old_format_is_readable() {
 /// If a command overwrites its own version, as `SET` and `EXPIRE` in one transaction do, replicas never receive that version. The
 /// delta identifies its dot; otherwise every replica would assume a missed update and fetch the row.
 #[test]
-fn applying_a_delta_reports_a_missed_earlier_delta_only_if_the_row_keeps_a_stale_version() {
+fn a_replica_reports_a_missed_delta_only_if_an_overwritten_value_is_left_in_its_row() {
     let (_, here) = new(1);
     let [there, late, empty] = [new(3).1, new(4).1, new(5).1];
     let first = set(&here, "k", "first");

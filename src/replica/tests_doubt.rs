@@ -169,7 +169,8 @@ fn disk_rollback_is_detected_when_a_peer_sends_a_lost_write() {
     forgotten.identity().prove();
     let told = set(&forgotten, "k", "v");
     drop(forgotten);
-    // Each restart skips a random number of dots. Try several, so that the lost write's dot falls above or below the new ones.
+    // Each restart skips a random number of dot counters. Try several seeds, to cover a lost write whose dot is above the
+    // restarted counter and one whose dot is below it.
     for fresh in 3..13 {
         store.restore(&before, true);
         let replica = open(&store, fresh);

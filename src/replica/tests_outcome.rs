@@ -247,8 +247,8 @@ fn losing_concurrent_set_nx_withdraws_its_value_and_reports_failure() {
         .unwrap();
     assert!(!won);
     let withdrawal = commit.unwrap().replicated.unwrap();
-    // The delta that undoes the first attempt must have the same effect whether a replica receives it before or after that
-    // attempt.
+    // The delta that undoes the losing `SET NX` must have the same effect whether a replica receives it before or after that
+    // write.
     for first in [true, false] {
         let third = new(3).1;
         apply(&third, &set(&new(2).1, "k", "theirs"));

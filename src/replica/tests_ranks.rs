@@ -1,4 +1,4 @@
-//! Ranks in large collections, compared with a walk over their rows.
+//! Tests that the cached ranks of large collections match a scan of their rows.
 
 use super::*;
 

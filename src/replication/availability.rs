@@ -12,7 +12,7 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
 use crate::commands::core::session::Quorum;
 
-/// How a region can be read or written, from worst to best.
+/// Whether a region's reads or writes are refused, need stand-ins, or are served by its owners. Ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Service {
     Refused,
@@ -118,7 +118,7 @@ impl Coordinator {
             return Service::Refused;
         };
         let health = |node: NodeId| match view.nodes.get(&node) {
-            // A single node serves reads even after its store has failed.
+            // A node without peers always counts towards its own quorum, because it serves reads even after its store has failed.
             _ if node == view.me => Health {
                 votes: own.votes || view.is_alone(),
                 ..own
@@ -153,8 +153,8 @@ impl Coordinator {
                 need.zones = need.zones.min(u8::try_from(zones).unwrap_or(u8::MAX));
             }
             let mut of_owners = need;
-            // A fenced region needs a majority of its owners. A region with two owners is exempt: every committed step is stored
-            // on both, so either can serve a read.
+            // If the region's writes commit as atomic steps, commands need a majority of its owners. With two owners this does
+            // not apply: every committed step is stored on both, so either can serve a read.
             if is_fenced && owners.len() > 2 {
                 of_owners.replicas = need.replicas.max(owners.len() / 2 + 1);
             }

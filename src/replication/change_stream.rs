@@ -128,7 +128,8 @@ impl ChangeStreams {
         Receipt { batch, number }
     }
 
-    /// Queries a peer about a row. Sends the open batch first, or the peer would report its changes as missing.
+    /// Queries a peer about a row. First sends any deltas still batched for that peer, which would otherwise report those changes
+    /// as missing.
     pub(crate) fn ask(&self, peer: NodeId, question: RowQuestion) -> Call {
         self.close(peer, None);
         self.questions.ask(peer, question)

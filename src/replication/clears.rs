@@ -4,8 +4,8 @@
 //! a row late knows that it is deleted. Once every owner has seen this tombstone and all dots in
 //! it, an ordinary causal removal drops it. It stays for as long as any owner is away.
 //!
-//! Counters that another node incremented concurrently with the deletion are reconciled here too: see
-//! [`Replica::take_off`](crate::replica::Replica::take_off).
+//! This module also completes the deletion of counters that another node incremented concurrently, so that only the concurrent
+//! increments remain: see [`Replica::take_off`](crate::replica::Replica::take_off).
 
 use std::sync::Arc;
 

@@ -47,8 +47,8 @@ fn evict(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 impl Coordinator {
-    /// Evicts keys, and returns whether any is gone. Unless `insists` is set, skips keys that were written after they were
-    /// chosen.
+    /// Evicts `victims`, and returns whether at least one of them no longer exists. Unless `insists` is set, skips keys that were
+    /// written after they were chosen for eviction.
     pub(crate) async fn evict(
         self: &Arc<Self>,
         victims: &[Victim],

@@ -79,7 +79,8 @@ impl Finished {
         }
     }
 
-    /// Converts the result to a peer response, including the outcome if the peer supports that.
+    /// Converts a forwarded command's result to the response for `peer`. The response states whether the command took effect,
+    /// unless the peer's version cannot decode that.
     pub(crate) fn into_response(self, view: &ClusterView, peer: NodeId) -> Response {
         let Finished {
             reply,
@@ -93,8 +94,8 @@ impl Finished {
             }));
         }
         let wrote = wrote.last();
-        // Use the response format with an outcome if the peer supports it. Only such a peer can cause `OtherTerm`, so use the
-        // format for that outcome even if the peer is no longer in the cluster view.
+        // Use `Response::Finished`, which includes the outcome, if the peer supports it. Only such a peer can be refused with
+        // `OtherTerm`, so that outcome proves support even if the peer is no longer in the cluster view.
         if view.can(peer, OUTCOMES) || outcome == CommandOutcome::NotDone(Obstacle::OtherTerm) {
             Response::Finished {
                 reply,

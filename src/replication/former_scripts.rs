@@ -23,7 +23,8 @@ pub(crate) fn answer_failover(update: &FailoverUpdate) -> Response {
     }
 }
 
-/// Returns the `UNKNOWN` response to a resent write, or to a 0.2.0 coordinator's query about such a write.
+/// Returns the `UNKNOWN` response for a write that a 0.2.0 node has resent, or for a 0.2.0 coordinator that asks whether such a
+/// write has already run.
 ///
 /// A 0.2.0 coordinator passes this response on to the client. Without a response, it would run the write again.
 pub(crate) fn answer_resent() -> Response {

@@ -27,7 +27,8 @@ impl Entered {
         view: &ClusterView,
         args: &[Bytes],
     ) -> Result<Entered, Finished> {
-        // Cap the charged size, so that a large command leaves capacity for small ones. Its memory is limited separately.
+        // Charge at most `COUNTED_FROM` bytes to the budget for running commands, so that one large command does not cause small
+        // ones to be refused. Large requests have a separate memory limit.
         let bytes: usize = args.iter().map(Bytes::len).sum();
         let share = load.enter(bytes.min(COUNTED_FROM)).ok_or_else(|| {
             metrics::OVERLOADS.increment();

@@ -64,7 +64,8 @@ impl LostCopies {
         }
     }
 
-    /// Restarts the wait after which the cluster counts as repaired, because a stand-in still holds data that owners may lack.
+    /// Restarts the waiting period after which stand-ins are assumed to have delivered all their writes to the owners. Call it
+    /// when a stand-in still holds data that owners may lack.
     pub(super) fn postpone_healing(&self) {
         self.0.lock().whole_since = None;
         self.doubt();
@@ -79,8 +80,8 @@ impl LostCopies {
         self.0.lock().healing = Healing::Unknown;
     }
 
-    /// Records that the members have reported holding no data as stand-ins. Has no effect unless the state is
-    /// [`Healing::Likely`].
+    /// Records that no member still holds data as a stand-in. Has no effect unless all members have been up long enough
+    /// ([`Healing::Likely`]).
     pub(super) fn confirm_healing(&self) {
         let mut state = self.0.lock();
         if state.healing == Healing::Likely {

@@ -17,7 +17,7 @@ pub(crate) struct Dumped {
     pub(crate) key: Bytes,
     /// The value in `DUMP` format.
     pub(crate) payload: Bytes,
-    /// 0 if the key does not expire.
+    /// The remaining time to live in milliseconds; 0 if the key does not expire.
     pub(crate) ttl_ms: i64,
     fingerprint: Bytes,
 }

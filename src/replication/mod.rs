@@ -103,7 +103,7 @@ pub struct Task {
     /// The command's name, followed by its arguments.
     pub args: Arguments,
     pub db: Db,
-    /// The client's quorums.
+    /// The quorum options that the client has chosen for this command.
     pub quorum: Quorum,
     /// How many times the command has been forwarded; 0 if it came from a client.
     pub(crate) hops: u8,
@@ -177,7 +177,7 @@ pub struct Coordinator {
     waiters: Arc<Waiters>,
     /// Long replies that clients of other nodes are reading.
     long_replies: LongReplies,
-    /// The export streams that this node serves.
+    /// This node's share of each running export: the snapshot and later changes of the regions that it coordinates.
     feeds: export::Feeds,
     /// The terms under which this node coordinates.
     terms: Arc<HeldTerms>,

@@ -83,7 +83,7 @@ impl PeerLatency {
 
 #[derive(Debug)]
 pub(crate) struct PeerLatencies {
-    /// The peer timeout.
+    /// The peer timeout. The delay before a hedged request is at most half of it.
     most: Duration,
     peers: Mutex<BTreeMap<NodeId, PeerLatency>>,
     hedges: Mutex<f64>,

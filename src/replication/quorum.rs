@@ -42,7 +42,7 @@ impl Need {
         self.is_met(owners, |side| have(side).count())
     }
 
-    /// A quorum that can never be met.
+    /// A quorum that is never met. Used to keep collecting acknowledgements in the background after the client has its reply.
     pub(crate) const MORE: Need = Need {
         replicas: usize::MAX,
         asked: usize::MAX,
@@ -131,8 +131,8 @@ impl Quorums {
         }
     }
 
-    /// Sets R and W of all databases, with the overrides in `own` (database, R, W). An overridden database never briefly has the
-    /// defaults.
+    /// Sets R and W of all databases, with the overrides in `own` (database, R, W). Each value is written only once, so a
+    /// concurrent command never sees the default in place of an override.
     pub fn set(&self, read: u8, write: u8, own: &[(u8, u8, u8)]) {
         for (at, setting) in self.databases.iter().enumerate() {
             let own = own.iter().find(|(db, ..)| usize::from(*db) == at);

@@ -5,8 +5,9 @@
 //!
 //! A coordinator that holds [leases](super::lease) reads locally.
 //!
-//! The answer for a head row includes the digest of the key's elements. If that differs, they are compared by range
-//! digests and merged, without joining clocks.
+//! A peer's response for a head row includes the digest of the key's elements. If that differs from the local digest, the
+//! differing elements are found by comparing digests of row ranges, and merged. Unlike in anti-entropy, the peer's clock is not
+//! merged.
 
 use std::sync::Arc;
 
@@ -121,15 +122,17 @@ pub(super) struct Asking {
 
 /// The result of merging a peer's response.
 struct Merged {
-    /// The read repair that was sent to the peer.
+    /// The pending read repair request, if one was sent to the peer.
     repair: Option<fan_out::Call>,
     /// The head rows of keys whose element digests differ at the peer.
     differing: Vec<Bytes>,
-    /// Like `differing`, for collections of more than [`LEVELLED`] rows, whose repair may be left to anti-entropy.
+    /// The head rows of collections that differ at the peer and have more than [`LEVELLED`] rows. Their repair may be left to
+    /// anti-entropy.
     large: Vec<Bytes>,
 }
 
-/// Reads the keys of one region: alone, under leases, or at a quorum with read repair.
+/// Coordinates reads of one region's keys. A read is served locally if this node alone is a quorum or holds read leases.
+/// Otherwise it queries a quorum, and repairs stale replicas.
 pub(super) struct QuorumReader {
     core: Arc<CoordinatorCore>,
     load: Arc<Budget>,
@@ -442,8 +445,9 @@ impl QuorumReader {
         Ok(())
     }
 
-    /// Merges the rows in a peer's response into this replica, and counts the peer toward the read quorum. The peer is not
-    /// counted if its copy must first be repaired, or if its collection elements could not be merged.
+    /// Merges the rows in a peer's response into this replica, and counts the peer toward the read quorum. With `repairs`, a
+    /// stale peer counts only once it has been repaired. If data that the read needs cannot be fetched from the peer, the next
+    /// peer is queried instead.
     async fn take_answers<'a>(
         &'a self,
         question: &mut Question<'a>,

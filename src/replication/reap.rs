@@ -5,8 +5,8 @@
 //! peers to know every acknowledged write. While too many are away, expired keys stay hidden but
 //! stored.
 //!
-//! Where no stand-in can hold a TTL extension, a step deletes each expired key that it encounters. A key that one client saw as
-//! expired then cannot reappear under a coordinator with a slower clock.
+//! A step also deletes the expired keys that it encounters, provided that no stand-in can hold an undelivered write that extended
+//! their TTL. A key that one client saw as expired then cannot reappear under a coordinator with a slower clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -26,7 +26,8 @@ use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::load::Entered;
 use crate::resp::Reply;
 
-/// The outcome of a write whose coordinator did not answer this node, or the node that passed the write on.
+/// The outcome of a forwarded write that got no response from its coordinator, directly or through a relay. The write may have
+/// taken effect.
 const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
 
 impl Coordinator {
@@ -35,7 +36,8 @@ impl Coordinator {
         if task.args.len() >= MANY_ARGUMENTS {
             self.env.step_aside();
         }
-        // A coordinator that runs an older version would not know the command.
+        // Refuse JSON and Bloom filter commands while a member runs a version without them, since that member could be the
+        // coordinator.
         if matches!(task.spec.group, Group::Json | Group::Bloom)
             && !self.replica.row_cache().allows_module_types()
         {
@@ -83,7 +85,7 @@ impl Coordinator {
         }
     }
 
-    /// Starts a command whose keys all lie in `region` and are not too long.
+    /// Starts a command whose keys all lie in `region`. The caller has checked the key length limit.
     pub(super) fn start_in(self: &Arc<Self>, region: Region, mut task: Task) -> Started {
         let view = self.view.load();
         if view.has_steps() || leftovers::may_exist(&self.steps, &view) {
@@ -280,8 +282,8 @@ impl Coordinator {
                     };
                     let finished = Finished::received(response, unfold).unwrap_or_else(misanswered);
                     trace::note(Step::Answered(node));
-                    // Retry at the same node if the command's deadline passed before it could start, while a large operation
-                    // occupied the region.
+                    // The coordinator did not run the command if it could not start it in time. Retry at the same node if a large
+                    // operation in the region explains the delay.
                     let was_held_up = finished.outcome
                         == CommandOutcome::NotDone(Obstacle::TooLate)
                         && task.until_ms.is_none()
@@ -325,8 +327,8 @@ impl Coordinator {
         time_limit: Duration,
     ) -> Result<Response, CallError> {
         let (mut call, lent) = self.transfers.forward(node, region, &request);
-        // Progress of large work in the command's region extends the timeout. For a step that may use any keys, progress in any
-        // region (`None`) does.
+        // The timeout is extended while a large operation makes progress in the command's region. If the command may use any
+        // keys, progress in any region (`None`) counts.
         let region =
             (!matches!(request, Request::Command(CommandRequest::Execute { step, .. }) if step.any_keys)).then_some(region);
         drop(request);
@@ -421,7 +423,8 @@ impl Router {
         self.0.forward(region, task).await
     }
 
-    /// Locks the write's keys against steps, and waits until no long work holds them. Returns `None` after the deadline.
+    /// Locks an unfenced write's keys so that no step can use them, then waits until no long-running command holds them. Returns
+    /// `None` if the locks are not granted by `deadline`.
     pub(crate) async fn lock(
         &self,
         region: Region,

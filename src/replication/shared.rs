@@ -277,7 +277,8 @@ impl CoordinatorCore {
         }
     }
 
-    /// Returns whether this node may issue dots, because its actor id is verified as safe to use.
+    /// Returns whether this node may issue dots without risk of reusing one. Its actor id must be new or confirmed by peers, and
+    /// no peer or client may have sent a dot of that actor which this node never issued.
     pub(super) fn may_give_dots(&self) -> bool {
         self.replica.identity().is_proven() && !self.replica.identity().is_doubted()
     }
@@ -339,7 +340,8 @@ impl CoordinatorCore {
         if coordinator == view.me {
             return Onwards::Here;
         }
-        // The sender may have a stale view or no connection to the coordinator, so forward again if the coordinator is ready.
+        // Another node may have forwarded this command here because its view is stale or it cannot reach the coordinator. Forward
+        // it once more if the coordinator is ready, or reachable through a relay.
         let ready = view
             .nodes
             .get(&coordinator)

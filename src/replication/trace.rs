@@ -38,7 +38,7 @@ struct Timeline {
 /// An event in a command's trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
-    /// The client's earlier commands have finished.
+    /// The command starts, now that the client's earlier commands have finished.
     Begins,
     /// This node coordinates the command's partition.
     Coordinates(Partition),
@@ -63,7 +63,7 @@ pub(super) enum Step {
     ResolvesConflict,
     /// This node claims a term for the partition.
     Claims(Partition),
-    /// A replica is queried for the rows.
+    /// This node requests the command's rows from the given replica.
     Asks(NodeId),
     /// The read is served locally under leases.
     Leased,
@@ -76,7 +76,7 @@ pub(super) enum Step {
     Leaves(NodeId),
     /// The quorum is reached with this many replicas, including this node.
     Enough(usize),
-    /// A coordinator takes part in the step.
+    /// The given node takes part in the two-phase commit, as the coordinator of some of the keys.
     Participant(NodeId),
     /// The two-phase commit has prepared this many regions.
     Prepared(usize),
@@ -149,7 +149,7 @@ impl Trace {
         is_kept().then(Trace::here)
     }
 
-    /// Continues a trace in work that another task does.
+    /// Wraps `work` so that its events are recorded in `trace`, even if it runs in another task.
     pub(super) fn within<T>(
         trace: Option<Trace>,
         work: impl Future<Output = T> + Send + 'static,

@@ -75,14 +75,14 @@ impl Vetted {
         &mut self.by_peer[at]
     }
 
-    /// Drops the peers that are not in `responders`.
+    /// Keeps only the records of comparisons with `responders`, the peers that answered the quorum read.
     pub(crate) fn of_only(mut self, responders: &[NodeId]) -> Vetted {
         self.by_peer.retain(|it| responders.contains(&it.peer));
         self
     }
 
-    /// Returns the peers whose responses to this quorum read do not cover every version in `cell`. Such a peer may know that an
-    /// uncovered version is deleted.
+    /// Returns the peers against which this quorum read has not yet checked every version in `cell`. Such a peer may know that an
+    /// unchecked version has been deleted.
     pub(crate) fn unsure_of<'a>(&'a self, cell: &'a Cell) -> impl Iterator<Item = NodeId> + 'a {
         let is_new = move |dot: &Dot| {
             self.last_own

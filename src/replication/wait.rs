@@ -3,7 +3,7 @@
 //!
 //! Regions have different owners, so the answer is the least count of any region that the connection wrote to.
 //!
-//! Nodes are counted, not replica slots: during a layout change one node may hold two.
+//! The result counts distinct nodes, because during a layout change one node may fill two replica slots.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -61,8 +61,9 @@ impl CopyCounter<'_> {
         Reply::Array(vec![Reply::Int(here.into()), Reply::Int(others)])
     }
 
-    /// Returns the number of nodes that have each write, including stand-ins, minus one for the primary. Waits until that reaches
-    /// `wanted`, or for `timeout_ms` (0: forever). With `synced`, only copies synced to disk count.
+    /// Returns the replica count for `WAIT`: the number of nodes, including stand-ins, that have the connection's least
+    /// replicated write, minus one for the primary. Waits until that reaches `wanted`, or for `timeout_ms` (0: forever). With
+    /// `synced`, only copies synced to disk count.
     async fn replicas_with(
         self,
         (db, writes): Waiter<'_>,
@@ -160,8 +161,9 @@ impl CopyCounter<'_> {
             }
         }
         let copies = clocks.iter().filter(|clock| clock.covers(&due)).count();
-        // Stop tracking writes that all owners have, and lost writes, which would otherwise lower the result of every later
-        // `WAIT`. `WAITAOF` keeps tracking the latter, because it cannot tell a lost write from a slow disk sync.
+        // Stop tracking writes that all owners have. `WAIT` also stops tracking writes that no replica has any more, which would
+        // otherwise lower every later result. `WAITAOF` (`synced`) does not, because it cannot tell a lost write from one that is
+        // not yet synced to disk.
         let is_settled = copies >= owners.len() || is_lost && !synced;
         let copies = known.max(u8::try_from(copies).unwrap_or(u8::MAX));
         span.copies[usize::from(synced)] = copies;

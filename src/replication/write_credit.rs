@@ -1,7 +1,8 @@
 //! Backpressure that keeps clients from writing faster than keys are evicted.
 //!
-//! The evictor grants a number of bytes after each measurement. Writes spend them at their client's node, before any deadline or lock
-//! exists, and wait when none are left.
+//! Each time the eviction loop measures the data size, it grants a credit: the number of bytes that clients may write. A write
+//! deducts its size on the node to which its client is connected, and waits if no credit is left. This happens before the write
+//! takes locks or its timeout starts.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicI64};
@@ -25,7 +26,7 @@ pub(crate) struct WriteCredit {
     /// When the bytes that clients may still write (`left`) fall to this level, a write wakes the evictor to grant more.
     low: AtomicI64,
     is_wanted: AtomicBool,
-    /// Since when writers have been waiting.
+    /// When a write first had to wait for the evictor to allow more bytes. All waiting writes time out relative to this moment.
     empty_since: Mutex<Option<Instant>>,
     granted: Notify,
     /// Wakes the evictor.
@@ -70,7 +71,8 @@ impl WriteCredit {
         self.is_wanted.swap(false, SeqCst)
     }
 
-    /// Deducts a command's size from the credit. Returns false if no credit was left.
+    /// Deducts a command's size from the write credit, the bytes that clients may write before they must wait for eviction.
+    /// Returns false if the credit was already used up.
     pub(crate) fn try_spend(&self, args: &[Bytes]) -> bool {
         let bytes: usize = args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum();
         let before = self.left.fetch_sub(bytes as i64, SeqCst);

@@ -1,4 +1,5 @@
-//! What a command and a connection have written, for [`WAIT`](super::wait).
+//! Tracks the dots that each command and connection has written, so that [`WAIT`](super::wait) can count the replicas that have
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

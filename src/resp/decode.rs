@@ -30,7 +30,7 @@ pub type Arguments = SmallVec<[Bytes; 4]>;
 /// The minimum buffer growth for an incomplete bulk string, in bytes. Equal to Redis' read size.
 const READ_BYTES: usize = 16 * 1024;
 
-/// The maximum number of arguments on the decoder's fast path. An MSET of eleven keys has 23.
+/// The maximum number of arguments on the decoder's fast path, enough for an `MSET` of eleven keys.
 const ORDINARY_ARGUMENTS: usize = 24;
 
 /// Size limits for client requests.
@@ -408,8 +408,9 @@ impl Decoder {
             .map_err(|_| ProtocolError::UnbalancedQuotes)
     }
 
-    /// Returns the offset of the first `mark` byte, unless a NUL precedes it. A `mark` beyond the line limit is an error, so that
-    /// the result does not depend on how the input is fragmented.
+    /// Returns the offset of the line terminator `mark`, or `None` if it has not arrived. As in Redis, a terminator after a NUL
+    /// byte is not found. A line above the length limit fails with `too_long` even if it is complete, so that the result does not
+    /// depend on how the input is fragmented.
     fn line_end(
         &mut self,
         buffer: &[u8],

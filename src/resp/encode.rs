@@ -100,7 +100,7 @@ fn header(mark: u8, count: usize, out: &mut BytesMut) {
     };
     bytes[len] = b'\r';
     bytes[len + 1] = b'\n';
-    // A copy of fixed size needs no call to memcpy.
+    // Append the whole array and truncate the excess: a fixed-size copy is inlined, whereas a variable-size one calls `memcpy`.
     let end = out.len() + len + 2;
     out.extend_from_slice(&bytes);
     out.truncate(end);
@@ -121,7 +121,7 @@ fn integer(value: i64, out: &mut BytesMut) {
 }
 
 fn line(mark: u8, text: &[u8], out: &mut BytesMut) {
-    // The reply to most writes needs no search for line ends.
+    // Fast path for `+OK`, the reply to most writes: skip the check for CR and LF in the text.
     if (mark, text) == (b'+', b"OK") {
         return out.extend_from_slice(b"+OK\r\n");
     }

@@ -29,7 +29,7 @@ pub enum ReplyShape {
     Set,
     /// Elements alternate between key and value.
     Map,
-    /// Consecutive elements form an array of pairs.
+    /// Every two elements form a pair. The reply is an array of pairs in RESP3, and a flat array in RESP2.
     Pairs,
     /// A map in RESP3, an array of pairs in RESP2.
     Named,
@@ -60,7 +60,7 @@ type Items = Box<dyn Iterator<Item = Reply> + Send>;
 /// Fetches the next non-empty batch of elements.
 type More = Box<dyn FnMut() -> BoxFuture<'static, Vec<Reply>> + Send>;
 
-/// How far a reply was read.
+/// Why reading a streamed reply stopped.
 pub enum ReadProgress {
     /// The consumer stopped before the end of the reply.
     Enough,
@@ -201,7 +201,8 @@ impl Long {
         self.shape
     }
 
-    /// If an element cannot be read, the rest comes from `second`: another node's reply to the same command.
+    /// Sets a fallback for this streamed reply. If an element cannot be read, the remaining elements are taken from `second`,
+    /// another node's reply to the same command.
     pub fn resume_from(&self, second: BoxFuture<'static, Option<Reply>>) {
         self.rest.lock().resume = Some(Resume::new(second));
     }

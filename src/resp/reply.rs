@@ -57,7 +57,8 @@ pub enum Reply {
     Push(Vec<Reply>),
     /// Consecutive top-level replies, such as one confirmation per channel of a SUBSCRIBE. Never nested or sent between nodes.
     Several(Vec<Reply>),
-    /// A reply that is streamed at the top level or as a value of [`Reply::Named`]. In any other position it is buffered in full.
+    /// A reply that is too large to hold in memory. It is streamed if it is the whole reply or a value of [`Reply::Named`], and
+    /// buffered in full if it is nested anywhere else.
     Long(Long),
     /// Separate replies for RESP2 and RESP3, if neither can be derived from the other.
     ByProtocol(Box<[Reply; 2]>),

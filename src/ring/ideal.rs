@@ -324,7 +324,8 @@ mod tests {
     }
 
     proptest! {
-        /// No replica can move to a node with a lower load per weight, so Σ load²/weight is minimal.
+        /// The targets are optimal if the zone rules let no replica move to a node with fewer replicas per unit of weight. This
+        /// minimizes Σ load²/weight.
         #[test]
         fn target_replica_counts_add_up_and_follow_node_weights_as_far_as_zones_allow(
             nodes in prop::collection::vec((0u32..11, 0usize..5), 1..20), replicas in 1u8..6,

@@ -65,7 +65,8 @@ pub struct NodeShare {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Move {
     pub partition: Partition,
-    /// The database that moves, or `None` for all databases that use the default replication factor in both layouts.
+    /// The database whose share of the partition moves. `None` stands for all databases that use the default replication factor
+    /// in both the old and the new layout.
     pub db: Option<Db>,
     /// The owner that is replaced; none when the list of owners grows.
     pub from: Option<NodeId>,
@@ -220,7 +221,7 @@ impl Layout {
             .collect()
     }
 
-    /// Returns the nodes that gain a region of `partition` in `next`.
+    /// Returns the nodes that become owners of `partition`, in at least one database, when `next` replaces this layout.
     pub(crate) fn gainers(&self, partition: Partition, next: &Layout) -> BTreeSet<NodeId> {
         self.kinds(next)
             .flat_map(|db| self.moves_in(of(db, partition), next).collect::<Vec<_>>())

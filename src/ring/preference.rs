@@ -122,8 +122,8 @@ impl Ring {
         self.first_of(region, self.owners(region.partition), false)
     }
 
-    /// Returns a region's owners in the other layout of a layout change: the first N of `others`, where N is the region's
-    /// replication factor in that layout.
+    /// During a layout change, returns a region's owners in the layout that its partition is not currently using. `others` lists
+    /// the partition's owners in that layout; the result is its first N nodes, with N taken from that layout.
     pub(crate) fn others_of<'a>(&self, region: Region, others: &'a [NodeId]) -> &'a [NodeId] {
         self.first_of(region, others, true)
     }

@@ -57,12 +57,12 @@ impl Replicas {
         [self.all].into_iter().chain(self.own.values().copied())
     }
 
-    /// Returns the largest replication factor.
+    /// Returns the largest of the default and the per-database replication factors.
     pub(crate) fn most(&self) -> u8 {
         self.each().fold(self.all, u8::max)
     }
 
-    /// Returns the smallest replication factor.
+    /// Returns the smallest of the default and the per-database replication factors.
     pub(crate) fn least(&self) -> u8 {
         self.each().fold(self.all, u8::min)
     }

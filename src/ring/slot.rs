@@ -48,7 +48,7 @@ pub struct Token(u64);
 impl Token {
     pub const MAX: Token = Token((1 << (SLOT_BITS + HASH_BITS)) - 1);
 
-    /// Returns the token of `key`. Keys of one hashtag share the slot, not the hash.
+    /// Returns the token of `key`: its slot, then a hash of the whole key. A hash tag determines only the slot.
     pub fn of(key: &[u8]) -> Token {
         let hash = xxh3_64(key) >> (u64::BITS - HASH_BITS);
         Token(Token::first_of(Slot::for_routing(key)).0 | hash)
@@ -107,8 +107,8 @@ pub(crate) fn hashtag(key: &[u8]) -> &[u8] {
 
 /// CRC-16/XMODEM: polynomial 0x1021, initial value 0, nothing reflected.
 fn crc16(bytes: &[u8]) -> u16 {
-    // Process four bytes per iteration: each iteration depends on the previous one, and a command computes its slot several
-    // times.
+    // Process four bytes per iteration, so that the CPU can overlap their table lookups. Speed matters because a command computes
+    // its key's slot several times.
     let (quads, rest) = bytes.as_chunks::<4>();
     let crc = quads.iter().fold(0, |crc: u16, [a, b, c, d]| {
         let ([high, low], [one, two, three]) = (crc.to_be_bytes(), &CRC16_AHEAD);

@@ -20,7 +20,7 @@ use crate::cluster::{Member, Membership};
 use crate::config::Config;
 use crate::node::{CurrentNode, Node};
 
-/// Pause between rounds of attempts to join.
+/// The pause before a joining node tries its seed addresses again.
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
 /// The interval between searches for missing members: (no peer reachable, some peer reachable).
 const SEARCH_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
@@ -33,8 +33,8 @@ pub(crate) async fn join(
     introduction: &Introduction,
     me: &Member,
 ) -> Option<Welcome> {
-    // Answer peers' handshakes with "this node has no cluster" only until the search below ends. After that the answer could be
-    // false.
+    // While searching for a cluster, tell connecting peers that this node belongs to none. Stop when the search ends, because the
+    // node then joins or creates one.
     let answers = answer_without_cluster(listeners.peers(), me.id, introduction);
     let welcome = tokio::select! {
         biased;
@@ -77,7 +77,7 @@ async fn ask_seeds(
                     error.to_string()
                 }
                 Ok(Err(error)) => match NoCluster::sender(&error) {
-                    // This seed is the node itself: its DNS name may not have resolved at startup.
+                    // This seed is the node itself. That goes unnoticed at startup if the seed's DNS name does not resolve yet.
                     Some(id) if id == me.id => {
                         is_first |= config.join.first() == Some(seed);
                         continue;
@@ -196,8 +196,8 @@ async fn search_at(name: &str, introduction: &Introduction, node: &Node) -> bool
     join_all(dials).await.contains(&true)
 }
 
-/// Searches for missing members indefinitely. A node without peers also checks whether its seeds belong to a cluster that was
-/// down when it started.
+/// Periodically searches for unreachable members, which may have changed address. A node without peers also checks whether its
+/// `join` addresses belong to a cluster that was down when it started.
 pub(crate) async fn keep_searching(seeds: Seeds, introduction: Introduction, current: CurrentNode) {
     let mut searched = Instant::now();
     loop {

@@ -56,8 +56,8 @@ impl Env for TokioEnv {
         if !serves {
             return;
         }
-        // `block_in_place` moves this thread's tasks to another thread, but they may move back if that thread blocks too. So
-        // verify the move: block outside `block_in_place`, and retry unless a task still gets to run.
+        // `block_in_place` moves this thread's tasks to another thread, but they may move back if that thread blocks too. To
+        // verify the move, block this thread briefly outside `block_in_place`, and retry if a test task does not run meanwhile.
         for _ in 0..HANDOVERS {
             tokio::task::block_in_place(|| runs_a_task_within(HANDOVER));
             if runs_a_task_within(HANDOVER / 10) {

@@ -1,9 +1,8 @@
 //! Assigns high file descriptors to peer connections.
 //!
-//! When a process dies, Linux closes its descriptors from the highest to the lowest. A client that
-//! noticed the death before the peers would turn to one of them, which would forward its command to
-//! the dead node and be left with an unknown outcome. So peer connections get the highest
-//! descriptors.
+//! When a process dies, Linux closes its descriptors from the highest to the lowest, so peers then notice the death before
+//! clients do. Otherwise a client could reconnect to a peer that still forwards commands to the dead node, and their outcome
+//! would be unknown.
 
 use std::net::TcpStream as Socket;
 

@@ -46,8 +46,8 @@ impl OwnNode {
         let flags = [format!("--databases={}", public.node().options().databases)];
         let settings = Arc::new(Sources::load_flags(&[], &flags).map_err(StartError::because)?);
         let server = Server::new(public.current().clone(), settings, Arc::default(), None);
-        // `Server::new` has applied the import server's settings to the shared node. Reapply those of the server that clients
-        // use.
+        // Creating the import's private server has applied its settings to the node, which both servers share. Restore the
+        // settings of the public server.
         public.switch_to(public.node());
         Ok(OwnNode {
             server,

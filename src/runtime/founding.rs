@@ -33,11 +33,12 @@ const RIVAL_KEY: &[u8] = b"rival";
 pub(crate) struct ClusterClaim {
     /// The `host:peer-port` of a node in the other cluster.
     pub(crate) at: String,
-    /// A description of both clusters, for messages.
+    /// Text that identifies this node's cluster and the other one, for log and error messages.
     pub(crate) clusters: String,
 }
 
-/// The first report that this node is a member of another cluster. Clones share their state.
+/// Records that another cluster has contacted this node as one of its own members. Only the first such claim is kept, and all
+/// clones see it.
 #[derive(Clone, Default)]
 pub(crate) struct Claims(Arc<SetOnce<ClusterClaim>>);
 
@@ -169,7 +170,7 @@ pub(crate) fn note_fixed(config: &Config, membership: &Membership) {
 
 /// The seed addresses of the `join` setting, as resolved at startup.
 pub(crate) struct Seeds {
-    /// The addresses of other nodes.
+    /// The addresses in the `join` list, except this node's own.
     pub(crate) others: Vec<String>,
     /// Whether this node is first in the `join` list, and so may create a cluster.
     pub(crate) is_first: bool,
@@ -214,7 +215,8 @@ fn is_own(config: &Config, address: &str) -> bool {
 }
 
 impl Introduction {
-    /// Waits until another cluster claims this node as a member. Never resolves if the node has peers.
+    /// Waits until a different cluster reports that this node is one of its members. If this node's own cluster has other members
+    /// too, logs a warning and never returns.
     pub(crate) async fn claimed(&self, current: &crate::node::CurrentNode) -> ClusterClaim {
         let claim = self.claims.0.wait().await.clone();
         if current.get().coordinator.view().load().is_alone() {

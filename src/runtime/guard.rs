@@ -1,6 +1,6 @@
-//! The watchdog thread, which detects stalled commits and stalled serving threads. It depends on
-//! none of them, since any thread that waits for a commit may perform it and hang on the disk. A
-//! thread that uses CPU is not stalled: a command over millions of elements ends by itself.
+//! The watchdog thread, which detects stalled commits and stalled serving threads. It is a separate thread because any thread
+//! that waits for a commit may perform that commit itself and hang on the disk. A thread that uses CPU does not count as stalled,
+//! since a command over millions of elements eventually finishes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -33,8 +33,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum wait before replacing a damaged store. It gives this node time to notice a peer that is also replacing its store,
 /// and therefore no longer counts in quorums.
 const NOTICE: Duration = Duration::from_secs(2);
-/// If reads still fail on a damaged store after this long, peers cannot be expected to sync from it. It may then be replaced
-/// under weaker conditions (see [`Node::check_replaceable`]).
+/// If reads still fail on a damaged store after this long, peers are unlikely to be able to copy its data. The conditions for
+/// replacing it with an empty store are then relaxed: see [`Node::check_replaceable`].
 const IN_THE_WAY_AFTER: Duration = Duration::from_secs(60);
 
 /// Whether the node has completed its startup. Before that, replacing a damaged store requires repeating the startup; afterwards
@@ -135,7 +135,8 @@ pub async fn run(server: Arc<Server>) {
 
 fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Result<()> {
     let replica = node.replica();
-    // Free disk space even if the new store has failed, since its recovery may need the space.
+    // If the replacement store runs out of disk space while it is refilled from intact owners, delete the data kept in
+    // `damaged/`. Do so even if the replacement has failed, since its recovery may need the space.
     if replica.damage().is_refilling()
         && !replica.intake().takes(Intake::All)
         && is_short_of_space(node, dir)
@@ -175,14 +176,14 @@ fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
         aside::remove(dir)?;
         tracing::info!("The store is refilled, and the damaged one is deleted");
     }
-    // While the damaged store is kept, this node waits to be refilled from an intact replica. If none is left, an operator ends
-    // the wait by deleting the damaged store.
+    // Report the node as refilling from its peers for as long as the old, damaged store remains on disk. If no intact replica is
+    // left to refill from, an operator ends this state by deleting the damaged store.
     replica.damage().set_refilling(aside::exists(dir)?);
     Ok(())
 }
 
-/// Updates the file from which an empty store recovers the node's identity and users. Terms, intents and fences are omitted: they
-/// change often, and rule 6 (amnesia) restores them. Blocks.
+/// Updates the recovery file, from which the node restores its identity and users after replacing a damaged store. Terms, intents
+/// and fences are omitted, because they change often and are relearned from peers: see rule 6 (amnesia). Blocks.
 fn copy_node_rows(node: &Node, dir: &Path) -> io::Result<()> {
     let copy = aside::read_node_rows(dir);
     if copy.is_none() && node.coordinator.view().load().is_alone() {
@@ -199,7 +200,7 @@ fn copy_node_rows(node: &Node, dir: &Path) -> io::Result<()> {
             .store()
             .range(Space::Node, from, to, usize::MAX)
         else {
-            // The store is unreadable, so keep the previous copy.
+            // The store is unreadable, so leave the existing recovery file unchanged.
             return Ok(());
         };
         rows.extend(

@@ -363,7 +363,7 @@ fn open(
     let store = open_store(config)?;
     let opened = open_replica(config, store.clone(), membership, false).and_then(|replica| {
         if replica.committer().current_batch() < committed {
-            // After a failed sync, the disk may have lost earlier writes.
+            // The reopened store has fewer batches than were committed, which can happen after a failed fsync.
             tracing::error!("The store has lost committed writes: this node is excluded from quorums until it has recovered them from other nodes");
             replica.identity().take_actor(ActorId(random()), true).map_err(StartError::because)?;
         }

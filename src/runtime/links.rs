@@ -67,7 +67,6 @@ pub(crate) struct Links {
     most_waiting: usize,
 }
 
-/// A link to one peer.
 #[derive(Default)]
 struct Link {
     state: Mutex<LinkState>,
@@ -85,12 +84,13 @@ struct LinkState {
     /// The bit set of protocol features that both nodes support.
     features: u64,
     out: Outbox,
-    /// Whether the output buffer contains a request that is itself a batch.
+    /// Whether the output buffer contains a batched request, such as a batch of deltas. If so, the buffer is written without
+    /// first yielding to let other tasks add requests.
     has_batch: bool,
     /// Whether all buffered requests may be delayed briefly ([`COMPANY`]) to share a socket write with the next request.
     may_wait: bool,
-    /// When a step's outcome was last sent on this link. An outcome may wait to share a socket write only if the previous one was
-    /// sent within [`COMPANY`].
+    /// When a step's outcome was last sent on this link. If the next outcome follows within [`COMPANY`], the link is busy, so
+    /// that outcome may be delayed to share a socket write with a later request.
     concluded: Option<Instant>,
     last_id: u64,
     /// The id of the last request handed to the socket.
@@ -379,7 +379,8 @@ impl Link {
         let (mut reading, mut writing) = tokio::io::split(stream);
         let mut input = BytesMut::new();
         let write = async {
-            // `FuturesUnordered` polls the future only when it is woken, rather than on every iteration.
+            // Wrap `successor` in `FuturesUnordered`, so that the loop below polls it only when it is woken, not on every
+            // iteration.
             let mut successor = FuturesUnordered::from_iter([successor]);
             let better = loop {
                 tokio::select! {

@@ -184,7 +184,8 @@ pub(super) fn tune(stream: &TcpStream) {
     let _ = socket.set_tcp_keepalive(&keepalive);
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
-    // Keep the backlog in user space, where a ping can overtake it.
+    // Limit the unsent data in the kernel's socket buffer. The rest stays in this process's queue, where a ping can be sent ahead
+    // of it.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = socket.set_tcp_notsent_lowat(256 << 10);
 }
@@ -422,7 +423,8 @@ pub(crate) async fn accept_without_cluster(
     let mut input = BytesMut::new();
     let (hello, transcript) = receive_hello(stream, &mut input).await?;
     if !hello.checks_identity() {
-        // Close without a reply: version 0.2.0 would interpret a refusal as an existing cluster.
+        // The peer runs version 0.2.0. Close without a reply, because it would take a refusal to mean that this node already
+        // belongs to a cluster.
         return Ok(());
     }
     if let Some(why) = hello.objection(&introduction.cluster_name, None) {

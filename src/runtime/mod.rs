@@ -243,8 +243,8 @@ async fn serve(
         () = stop.notified() => return Ok(end(&node, open)?),
         why = node.members.dismissed() => return Ok(end_dismissed(&node, open, why)?),
         claim = introduction.claimed(&current) => return Err(match load {
-            // Discarding the store to join the other cluster loses nothing: all its keys were imported from a Redis file that
-            // still exists.
+            // Another cluster lists this node as a member. The store can be discarded to join it, because all its keys were
+            // imported from a Redis file that still exists.
             Some(_) => end(&node, open).map(|()| founding::give_way(&config, claim))?,
             None => end_claimed(&node, open, &config, claim)?,
         }),
@@ -325,7 +325,8 @@ async fn discover_peers(
     }
     node.gossip.ping_all().await;
     let known = node.liveness.wait_until(|| node.liveness.is_known_to_all());
-    // Continue after the timeout, so that a peer that cannot reach this node does not block startup.
+    // Wait until all live peers consider this node live, but ignore a timeout, so that a peer that cannot reach this node does
+    // not block startup.
     let _ = timeout(BE_KNOWN_TIMEOUT, known).await;
 }
 

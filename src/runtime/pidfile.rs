@@ -1,5 +1,5 @@
-//! The file that holds the process id while the node runs (`pidfile`). Like Redis, a node that cannot write it runs
-//! without.
+//! The file that holds the process id while the node runs (`pidfile`). As in Redis, the node starts even if it cannot write the
+//! file.
 
 use std::fs;
 use std::path::{Path, PathBuf};

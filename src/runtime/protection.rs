@@ -1,4 +1,4 @@
-//! The encryption and authentication of peer links, checked against the current settings.
+//! Checks that open peer connections still meet the current TLS and cluster secret settings.
 //!
 //! `tls-cluster` and the secret can change at run time. The connecting side then opens a new connection before closing the old
 //! one. The accepting side closes a non-compliant connection after a grace period.

@@ -21,7 +21,7 @@ pub(crate) struct Listeners {
     clients: Vec<(Listener, ClientPort)>,
     peers: Vec<TcpListener>,
     admin: Vec<TcpListener>,
-    /// The tasks of the listeners that are being served.
+    /// The tasks that accept connections on the listeners.
     serving: Vec<JoinHandle<()>>,
 }
 
@@ -45,7 +45,8 @@ impl Listeners {
             serving: Vec::new(),
             peers: bind_all(&config.peer_bind, peer_port, backlog)?,
             admin: match bind_all(&config.bind, config.admin_port, backlog) {
-                // A conflict on the default admin port is not fatal, since Redis Sentinel has the same default.
+                // Unless `admin-port` was set explicitly, only warn if it cannot be bound: a Redis Sentinel on this machine may
+                // be using the same default port.
                 Err(error) if !config.needs_admin_port => {
                     let url = config.metrics_url().unwrap_or_default();
                     tracing::warn!(
@@ -103,7 +104,7 @@ impl Listeners {
         }
     }
 
-    /// Frees all ports.
+    /// Stops accepting connections, and waits until the listening sockets are closed.
     pub(crate) async fn close(self) {
         for task in self.serving {
             task.abort();

@@ -83,7 +83,8 @@ impl Supervisor {
 
 fn send(address: &SocketAddr, state: &str) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
-    // A supervisor that does not read must not keep the node from serving or stopping.
+    // Do not block if the supervisor has stopped reading its socket, since that would keep the node from serving or shutting
+    // down.
     socket.set_nonblocking(true)?;
     socket.send_to_addr(state.as_bytes(), address).map(drop)
 }

@@ -1,8 +1,8 @@
 //! Pure logic that detects stalled commits and decides which writes to accept for the free disk space.
 //!
-//! Deletions need less free disk space than other writes, but some, since they use space before freeing it. A node that is low on
-//! space stops coordinating but still counts for reads, which would otherwise fail when all disks fill. It resumes when free
-//! space exceeds the threshold by a quarter of `disk-free-min`.
+//! Deletions are accepted with less free disk space than other writes, but still need some, because they use space before they
+//! free it. A node that is low on space stops coordinating. It still counts in read quorums, since reads would otherwise fail
+//! when all disks fill. It resumes when free space exceeds the threshold by a quarter of `disk-free-min`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The connected clients: a register that CLIENT LIST reads and CLIENT KILL acts on.
+//! The registry of connected clients, used by `CLIENT LIST` and `CLIENT KILL`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -22,13 +22,12 @@ const CROWDED_BYTES: usize = 512 << 10;
 /// This many clients are admitted even without free memory, so that an operator can connect.
 const ALWAYS_ADMITTED: usize = 128;
 
-/// All connections of a node.
 pub(crate) struct Clients {
     entries: DashMap<u64, Arc<Client>>,
     /// The number of clients, cached because every batch reads it under `maxmemory` and `DashMap::len` locks all shards.
     count: AtomicUsize,
     last: AtomicU64,
-    /// Limits the number of concurrent large batches under `maxmemory`.
+    /// Limits how many connections process large batches of requests at once, when `maxmemory` is set.
     large_batches: Turnstile,
     /// Limits how many connections process small batches of requests at once, when `maxmemory` is too low to serve all clients
     /// together.
@@ -73,7 +72,8 @@ pub struct ClientState {
     pub(crate) output: usize,
     /// The peak size of the output buffer, in bytes.
     pub(crate) output_peak: usize,
-    /// Unblocks the client: with an error, or as if it had timed out.
+    /// Set while the client is blocked, for `CLIENT UNBLOCK`. Sending true ends the wait with an error, and false ends it like a
+    /// timeout.
     pub(crate) unblock: Option<oneshot::Sender<bool>>,
     /// The replication progress, if the client is a Redis replica.
     pub(crate) progress: Option<Box<FollowerProgress>>,
@@ -138,14 +138,15 @@ impl Clients {
         self.len() > HEADROOM.limit() / CROWDED_BYTES
     }
 
-    /// Whether connections are to keep their buffers small.
+    /// Returns whether connections should keep their buffers small, because `maxmemory` is nearly reached or is low for the
+    /// number of clients.
     #[inline]
     pub(crate) fn must_be_frugal(&self) -> bool {
         HEADROOM.is_limited() && (self.is_crowded() || HEADROOM.is_tight())
     }
 
-    /// Returns the current maximum number of clients. While memory is exhausted, their number may not grow beyond
-    /// [`ALWAYS_ADMITTED`].
+    /// Returns the current maximum number of clients. While memory is exhausted, a new client is admitted only if fewer than
+    /// [`ALWAYS_ADMITTED`] are connected.
     pub(crate) fn limit(&self, config: &Config) -> usize {
         let most = max_clients(config.maxmemory, config.maxclients);
         if HEADROOM.is_exhausted() {

@@ -28,7 +28,7 @@ use crate::storage::{Change, Space, Store, StoreError, SyncPolicy};
 /// The storage key of the settings in [`Space::Node`].
 const KEY: &[u8] = b"cluster-settings";
 
-/// Applies changes of settings to the running node, and keeps the cluster-wide ones.
+/// Applies changed settings to the running node, and stores the settings that are shared by the whole cluster.
 pub(super) struct ClusterSettings {
     current: CurrentNode,
     settings: Arc<Settings>,
@@ -133,7 +133,8 @@ impl ClusterSettings {
         }
     }
 
-    /// Loads the stored cluster-wide settings, except those that were edited in this node's configuration.
+    /// Loads and applies the stored cluster-wide settings. A setting that has since been edited in this node's local
+    /// configuration keeps the edited value.
     pub(super) fn read_settings(&self, store: &dyn Store) -> Result<(), StoreError> {
         let Some(raw) = store.get(Space::Node, KEY)? else {
             return Ok(());
@@ -154,7 +155,8 @@ impl ClusterSettings {
         Ok(())
     }
 
-    /// At startup, fetches the peers' settings and then applies edits of the local configuration.
+    /// At startup, fetches the cluster-wide settings from peers. Then applies those that were edited in this node's configuration
+    /// since its previous start, and sends them to the peers.
     pub(super) async fn take_up_settings(&self) {
         self.exchange_settings(Vec::new()).await;
         if self.apply_edits() {

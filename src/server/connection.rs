@@ -108,7 +108,6 @@ type Rest<'a> = Option<BoxFuture<'a, ()>>;
 /// The result of looking up a request's command.
 type Called = Result<&'static Spec, CommandError>;
 
-/// A connection being served.
 struct Connection {
     server: Arc<Server>,
     client: Arc<Client>,
@@ -517,7 +516,8 @@ impl Connection {
         }
     }
 
-    /// Queues a started command's reply, ready or pending. If its keys are unknown, the next command may have to wait for it.
+    /// Queues a started command's reply, ready or pending. If the command is `Started::Later` and its keys are unknown, returns a
+    /// future that waits for the pending replies, so that the next command cannot overtake it.
     fn take_started<'a>(
         &'a mut self,
         started: Started,
@@ -622,7 +622,7 @@ impl Connection {
         keys.is_some_and(|keys| keys.iter().all(|key| !self.touched.contains(key)))
     }
 
-    /// Appends a reply that belongs to no running command.
+    /// Encodes `reply` directly into the output buffer, in the session's protocol.
     fn encode(&mut self, reply: &Reply) {
         encode(reply, self.session.protocol, self.replies.buffer());
     }

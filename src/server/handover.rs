@@ -33,7 +33,7 @@ pub(crate) struct Handover {
     /// The sequence number of the last `MOVING` notification. Clients ignore a number that they have already seen, so it is a
     /// timestamp, which does not repeat after a restart.
     last_notice: AtomicU64,
-    /// Set by `SHUTDOWN NOW`.
+    /// Whether the shutdown skips handing clients and coordination over to peers, as `SHUTDOWN NOW` requests.
     hurried: AtomicBool,
 }
 
@@ -52,7 +52,7 @@ impl Handover {
         }
     }
 
-    /// Makes the shutdown wait for neither clients nor peers.
+    /// Makes the shutdown skip the handover to other nodes, so that it waits for neither clients nor peers.
     pub(super) fn skip(&self) {
         self.hurried.store(true, Ordering::Relaxed);
     }

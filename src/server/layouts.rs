@@ -1,4 +1,4 @@
-//! Answers an operator's queries and changes of layouts: see [`crate::commands::dynamo::layout`].
+//! Handles an operator's requests to show or change the cluster layout: see [`crate::commands::dynamo::layout`].
 //!
 //! Partition sizes are estimated from this node's data, assuming that all partitions are equally large.
 
@@ -239,7 +239,7 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
     ]))
 }
 
-/// The progress of each future owner, and how much this node has pulled.
+/// Reports a layout change's data transfers: the progress of each new owner, and how much this node has pulled.
 fn transfers(node: &Node) -> Reply {
     let members = node.membership();
     let view = node.coordinator.view().load_full();
@@ -317,8 +317,8 @@ pub(super) fn to_take_over(node: &Node) -> (u64, Option<Duration>) {
     ((due - held) as u64, node.layout.time_left((due, held)))
 }
 
-/// Estimates the sizes for a layout change: divides this node's disk usage among databases by key count, and evenly among
-/// partitions.
+/// Estimates the bytes per partition of each database, to predict how much data a layout change moves. This node's disk usage is
+/// divided among databases by key count, and evenly among partitions.
 fn bytes_of(node: &Node, settled: &Layout, next: &Layout) -> Bytes {
     let kinds: Vec<_> = settled.kinds(next).collect();
     let kind_of = |db: Db| Some(db).filter(|db| kinds.contains(&Some(*db)));

@@ -125,7 +125,7 @@ impl Server {
         self.clients.len() >= self.clients.limit(&self.settings.config())
     }
 
-    /// Whether protected mode keeps a client out.
+    /// Returns whether `protected-mode` rejects a client at `peer`: the address is not loopback, and no password is required.
     pub(super) fn is_protected_from(&self, peer: SocketAddr) -> bool {
         !peer.ip().to_canonical().is_loopback()
             && self.settings.config().protected_mode
@@ -188,7 +188,8 @@ impl Server {
         tokio::spawn(self.serve(stream, tls, session));
     }
 
-    /// Performs the TLS handshake if the port uses TLS. The client's certificate may authenticate it.
+    /// Performs the TLS handshake if the port uses TLS. If so configured, also logs the client in as the user that its
+    /// certificate's common name identifies.
     pub(super) async fn meet(
         &self,
         socket: Stream,
@@ -211,7 +212,8 @@ impl Server {
             Stream::Plain(socket) if tls != Requirement::No => {
                 self.accept_or_log(socket, Party::Client, tls).await
             }
-            // Do not wait for input: a plaintext client may be sent an error before its first request.
+            // Without TLS, return at once instead of waiting for the client's first byte. The server may have to send an error
+            // before the first request.
             plain => Some(plain),
         }
     }
@@ -242,7 +244,8 @@ impl Server {
     fn reject(self: Arc<Self>, stream: Stream, tls: Requirement, why: &str) {
         let why = format!("-{why}\r\n").into_bytes();
         self.stats.here().rejected_connections.add(1);
-        // Rejected connections hold a descriptor without counting as clients, so those beyond a limit are closed immediately.
+        // A rejected connection holds a file descriptor while its error is sent, but does not count against `maxclients`. If too
+        // many are open, close this one without waiting.
         let Ok(place) = SENT_AWAY.try_acquire() else {
             let _ = match &stream {
                 Stream::Plain(socket) if tls == Requirement::No => SockRef::from(socket).send(&why),
@@ -264,7 +267,8 @@ impl Server {
     }
 }
 
-/// Limits the connections that are waiting for admission, or being drained after rejection.
+/// Limits the number of connections that hold a file descriptor without counting as clients: those that wait because `maxclients`
+/// is reached, and rejected ones whose input is still being drained.
 static SENT_AWAY: Semaphore = Semaphore::const_new(32);
 
 /// Closes the sending side and drains the input. Otherwise the kernel would reset the connection, and a client that is still

@@ -26,7 +26,7 @@ pub(crate) fn memory_shares(config: &Config) -> MemoryShares {
     )
 }
 
-/// Sets the limits of a node's queues.
+/// Applies the memory limits in `shares` to a node's queues, large values in flight and access statistics.
 pub(super) fn apply_shares(shares: &MemoryShares, node: &Node) {
     let replica = node.replica();
     replica.pages().budget().set_limit(shares.in_flight);
@@ -58,7 +58,8 @@ impl Server {
     }
 }
 
-/// Under memory pressure, releases free pages, then cached rows, then indexes; otherwise lets them grow again. This call blocks.
+/// Adjusts the node's caches to the available memory. Under pressure, first returns the allocator's free pages to the operating
+/// system, then shrinks the row cache, then the in-memory indexes. Otherwise lets them grow again. Blocks the thread.
 fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     let replica = node.replica();
     let in_flight = replica.pages().budget().used() as u64;

@@ -87,7 +87,7 @@ use self::users::Accounts;
 /// The space on the disk of the data directory, in bytes; 0 before the first measurement.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DiskSpace {
-    /// The bytes available to this process.
+    /// The free disk space that this process may use.
     pub(crate) free: u64,
     pub(crate) size: u64,
     /// With less free space than this, only deletions are accepted.
@@ -108,7 +108,7 @@ pub struct Server {
     accounts: Arc<Accounts>,
     logins: Arc<Logins>,
     pause: Arc<PauseGate>,
-    /// Connections that `MIGRATE` keeps.
+    /// The connections to target servers that `MIGRATE` keeps open for reuse.
     migrate_links: migrate::LinkPool,
     pubsub: Arc<PubSub>,
     /// The clients that use client-side caching, and their tracked keys.

@@ -172,7 +172,7 @@ fn sync_status(node: &Node) -> Reply {
     ])
 }
 
-/// When a partition of this node was compared with each of its other owners.
+/// Reports when anti-entropy last compared this node's replica of `partition` with each other owner.
 fn sync_of(node: &Node, partition: Partition) -> Result<Reply, String> {
     let view = node.coordinator.view().load_full();
     if !view.owns(partition) {
@@ -372,7 +372,7 @@ fn believed(
     ]
 }
 
-/// Returns the node's name, or its id if the name is unknown.
+/// Returns the node's name, its id if the name is unknown, or nil for `None`.
 pub(super) fn node_or_nil(view: &ClusterView, node: Option<NodeId>) -> Reply {
     node.map_or(Reply::Nil, |id| {
         let name = view

@@ -103,7 +103,7 @@ impl PubSub {
         kind: Subscription,
         name: &Bytes,
     ) -> bool {
-        // A copy, or the name would keep its client's read buffer alive.
+        // Copy the name, so that the subscription does not keep the client's read buffer alive.
         let name = &Bytes::copy_from_slice(name);
         let mut register = self.register.write();
         let subscriber = register.subscriber(id, client);
@@ -141,7 +141,6 @@ impl PubSub {
         self.monitored.store(true, Ordering::Relaxed);
     }
 
-    /// Stops `MONITOR` for a client.
     pub(crate) fn stop_monitoring(&self, id: u64) {
         let mut register = self.register.write();
         if register
@@ -181,7 +180,7 @@ impl PubSub {
         }
     }
 
-    /// What a client is subscribed to.
+    /// Returns the channels or patterns of the given kind to which client `id` is subscribed.
     pub(crate) fn subscriptions(&self, id: u64, kind: Subscription) -> Vec<Bytes> {
         let register = self.register.read();
         let names = register

@@ -1,7 +1,7 @@
 //! Runs a script for a client, as one atomic step over any keys if the cluster supports that.
 //!
-//! If the cluster lacks steps over several regions, a script is still atomic when all its keys are in one region. A script that
-//! declares no keys is routed by the first key that it uses.
+//! If the cluster does not support atomic steps across regions, a script is still atomic when all its keys are in one region. A
+//! script that declares no keys is routed by the first key that it uses.
 //!
 //! A script that cannot run atomically runs on this node, [command by command](super::command_by_command). If an atomic run needs
 //! keys that it cannot access, its changes are discarded and the script restarts command by command.
@@ -25,7 +25,7 @@ use crate::replication::scripts::{read_keys, running};
 use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 
-/// A script that a client calls.
+/// A client's call of a script or function, with everything needed to run it.
 pub(super) struct Calling {
     pub(crate) server: Arc<Server>,
     pub(crate) node: Arc<Node>,
@@ -89,7 +89,8 @@ impl Server {
         !found.is_some_and(|found| found.permissions.no_writes)
     }
 
-    /// The command that runs a script inside a transaction, or the error if the script is refused or unknown.
+    /// Builds the internal `.EVAL` command that runs a script inside a transaction. Returns an error reply if the script is
+    /// unknown or not allowed to run.
     pub(super) async fn held_script(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -254,7 +255,8 @@ impl Calling {
         self.unless_it_wants_more(session, started)
     }
 
-    /// Reruns the script non-atomically, command by command, if the atomic run needed keys that it could not access.
+    /// Returns the result of a script's atomic run. If that run was aborted because it needed a region outside its draft, reruns
+    /// the script non-atomically, command by command.
     fn unless_it_wants_more(self, session: &Session, started: Started) -> Started {
         match started {
             Started::Done(finished) if wants_more(&finished) => {

@@ -24,7 +24,7 @@ use crate::storage::{Change, DamagedPart, FileCheck, Space};
 
 /// The key in [`Space::Node`] that stores the start of the scrub interval, so that restarts do not postpone a scrub.
 const SINCE_KEY: &[u8] = b"scrubbed";
-/// How often to check whether there is work.
+/// How often to check whether a scrub is due or a damaged value needs repair.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The first and the longest pause before a repair or a scrub that has failed is tried again.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -166,7 +166,8 @@ impl Scrubs {
             .value_scrubber()
             .check_values(ValueScope::All)
             .await?;
-        // Makes the repair loop check all damaged values again, and unregister those that were replaced.
+        // Forget which repairs have failed, so that the repair loop rechecks all damaged values soon and clears the damage
+        // records of those that were replaced.
         self.state.lock().unrepaired.clear();
         Ok(())
     }
@@ -282,7 +283,7 @@ fn interval_start(node: &Node) -> u64 {
 fn restart_interval(node: &Node) -> u64 {
     let now_ms = node.coordinator.env().now_ms();
     let change = Change::put(Space::Node, SINCE_KEY, now_ms.to_be_bytes().to_vec());
-    // A failure only changes the time of the first scrub after a restart.
+    // Ignore a failure to store the time: it affects only when the first scrub after a restart runs.
     let _ = node.replica().committer().submit([change], &[]);
     now_ms
 }

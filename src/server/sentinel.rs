@@ -17,7 +17,8 @@ use crate::commands::core::facts::{SentinelFacts, SentinelNode};
 use crate::config::Settings;
 use crate::node::CurrentNode;
 
-/// How often to check for another master.
+/// How often to check whether a different node has become the master for Sentinel clients, who must then be sent
+/// `+switch-master`.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Chooses the master that Sentinel clients use.
@@ -88,7 +89,8 @@ impl Sentinel {
                     health.ready,
                     health.votes,
                     view.led_by(member.id),
-                    // Break ties by name, which is also the order of succession when one node coordinates all partitions.
+                    // Break ties by lowest name. When one node coordinates all partitions, its successor is chosen in the same
+                    // order.
                     Reverse(member.name.clone()),
                 )
             })?;

@@ -36,7 +36,7 @@ pub(super) enum SharedChange {
     Pause,
 }
 
-/// Exchanges the shared state with the peers.
+/// Replicates ACL users, cluster-wide settings, subscriber counts and `CLIENT PAUSE` between this node and its peers.
 pub(crate) struct SharedState {
     current: CurrentNode,
     accounts: Arc<Accounts>,
@@ -68,7 +68,8 @@ impl SharedState {
         self.accounts.read_users(store)
     }
 
-    /// At startup, fetches the peers' state and then applies edits of the local configuration files.
+    /// At startup, exchanges users, settings and subscriber counts with the peers, and then applies any edits made to this node's
+    /// configuration files.
     pub(crate) async fn take_up(&self, store: &dyn Store) -> Result<(), StoreError> {
         let (users, ..) = tokio::join!(
             self.accounts.take_up_users(store),
@@ -152,7 +153,7 @@ impl SharedState {
         ready(Response::Done).boxed()
     }
 
-    /// Brings the live peers up to date with this node's subscribers and monitors.
+    /// Sends this node's current Pub/Sub subscriber counts and `MONITOR` client count to the live peers.
     pub(super) async fn send_subscribers(&self) {
         let peers = sharing_peers(&self.current).into_iter();
         join_all(peers.map(|peer| self.send_subscribers_to(peer))).await;

@@ -80,7 +80,7 @@ impl Slots {
             .is_some_and(|at| at.elapsed() < STABLE_SLOTS_TIMEOUT)
     }
 
-    /// The slot map with this `hash`, and the current one.
+    /// Returns the recent slot map with this `hash` and the current slot map, or `None` if the former is no longer kept.
     fn since(&self, hash: u64) -> Option<(Arc<ClusterFacts>, Arc<ClusterFacts>)> {
         let kept = self.recent.lock();
         let known = kept.iter().rev().find(|facts| facts.hash == hash)?;

@@ -24,7 +24,7 @@ pub(super) fn sharing_peers(current: &CurrentNode) -> Vec<NodeId> {
     peers
 }
 
-/// Returns the responses that arrive within `peer-timeout-ms`.
+/// Sends `request` to all live peers that support it, and returns the responses that arrive within `peer-timeout-ms`.
 pub(super) async fn ask_peers(current: &CurrentNode, request: ServerRequest) -> Vec<Response> {
     let request = Request::Server(request);
     let calls = sharing_peers(current).into_iter().map(|peer| {

@@ -56,7 +56,8 @@ impl Server {
         if (self.is_starting() || session.early.is_some())
             && (!needs_no_node(call.spec) || is_misled())
         {
-            // Client libraries match on Redis' exact text, so only `DYNAMO` commands get a detailed message.
+            // Client libraries recognize Redis' `LOADING` error by its exact text, so only `DYNAMO` commands are told why the
+            // node is still joining.
             return Err(match (call.spec.group, self.link_failures.joining()) {
                 (Group::Dynamo, Some(why)) => format!("LOADING {why}").into(),
                 _ => LOADING.into(),
@@ -65,7 +66,8 @@ impl Server {
         Ok(())
     }
 
-    /// Repeats a login that was made during startup, now that the users are known.
+    /// Authenticates a client again if it logged in during startup, before the ACL users were loaded. Does nothing while the node
+    /// is still starting.
     #[cold]
     pub(super) fn confirm_early_login(&self, session: &mut Session) {
         let Some((user, credential)) = session.early.take_if(|_| !self.is_starting()) else {

@@ -57,7 +57,7 @@ pub(super) fn requirepass(config: &Config) -> Option<PasswordHash> {
         .map(|password| PasswordHash::of(password.as_str().as_bytes()))
 }
 
-/// Stores the users of the cluster that a node has just joined.
+/// Durably stores the ACL users that this node received when it joined a cluster.
 pub(crate) fn store_joined(store: &dyn Store, records: &[UserRecord]) -> Result<(), StoreError> {
     if records.is_empty() {
         Ok(())
@@ -310,8 +310,9 @@ impl Accounts {
             .map_err(damaged)?;
         let mut noted = before.clone().unwrap_or_default();
         for (name, user) in declared {
-            // A user edited in the configuration overwrites the cluster's copy. Do not count it as an edit if the same rules
-            // merely grant no channels now because `acl-pubsub-default` is unset.
+            // A user whose digest has changed since the last start was edited in the configuration, and overwrites the cluster's
+            // copy. Exception: if `acl-pubsub-default` is unset and the stored digest matches the same rules under `allchannels`,
+            // only the default has changed, so keep that digest.
             let as_before = self.settings.user_with_all_channels(name);
             let as_before = as_before.filter(|user| noted.get(name) == Some(&digest(user)));
             noted.insert(name.clone(), digest(as_before.unwrap_or(user)));
@@ -340,7 +341,8 @@ impl Accounts {
                 "User '{name}' is no longer in this node's files, but still exists in the cluster: run ACL LOAD or ACL DELUSER to remove it"
             );
         }
-        // Removing the password from one node's file must not disable authentication on all nodes.
+        // Apply a changed `requirepass` to the cluster's `default` user, but not a removed one: deleting it from one node's
+        // configuration must not disable authentication on all nodes.
         let password = requirepass(&self.settings.config());
         let password_before = store.get(Space::Node, DECLARED_PASSWORD)?;
         let edited = password_before
@@ -366,7 +368,8 @@ impl Accounts {
         Ok(())
     }
 
-    /// Stores the digests of the users in the files, to detect later edits.
+    /// Stores a digest of each ACL user declared in the configuration files, so that the next start can tell which users were
+    /// edited.
     fn note_declared(&self, declared: &Declared) {
         self.note(DECLARED, write_digests(&digests(declared)));
     }
@@ -378,7 +381,8 @@ impl Accounts {
         );
     }
 
-    /// Stores a configuration digest after the user records, so that a crash cannot mark a file edit as applied yet lose it.
+    /// Stores under `key` a digest of the configured users or password, with which the next start detects edits. The user records
+    /// are stored first; otherwise a crash could lose an edit that the digest marks as applied.
     fn note(&self, key: &'static [u8], value: Vec<u8>) {
         let submit = |_| {
             self.current

@@ -181,7 +181,7 @@ pub(crate) fn agree(world: &World) -> Result<(), String> {
 
 /// Checks that, without injected clock skew, measured clock offsets stay within the drift regardless of message delays.
 pub(crate) fn clocks_are_judged_right(world: &World) -> Result<(), String> {
-    // Each of the two clocks drifts by up to 0.1%.
+    // Each clock drifts by up to 0.1% of the elapsed time, so two clocks may differ by twice that.
     let drifted = 2 * world.net.now_ms().div_ceil(1_000);
     for (node, _) in (0..world.len())
         .filter_map(|at| world.node(at))

@@ -47,7 +47,7 @@ pub(crate) struct SimClient {
     pub(super) received: BTreeMap<SimKey, Vec<(Bytes, Bytes)>>,
     /// The quorum that the client's commands request.
     pub(super) quorum: Quorum,
-    /// The client's last write.
+    /// The region and dot of the client's last write.
     pub(super) wrote: Option<(Region, Dot)>,
 }
 
@@ -293,7 +293,7 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
     let args: Vec<Bytes> = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
     let (sender, received) = oneshot::channel();
     env.spawn(Box::pin(async move {
-        // The client may have given up.
+        // Ignore a send error: the client may have timed out and dropped the receiver.
         let _ = sender.send(execute(&node.coordinator, asking, args).await);
     }));
     ClientResult::of(timeout(TIMEOUT, received).await.ok().and_then(Result::ok))
@@ -368,8 +368,9 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
     }
 }
 
-/// Asserts that the reply text and the outcome field agree, since clients and 0.2.0 nodes retry based on the text and other nodes
-/// on the field. These clients run no scripts, whose error texts are arbitrary.
+/// Asserts that a command's outcome matches the outcome that its reply text implies. Clients and 0.2.0 nodes use the text to
+/// decide whether to retry, while newer nodes use the outcome. A script could return any error text, but the simulated clients
+/// run none.
 fn check_agreement(field: CommandOutcome, reply: &Reply) {
     // Treat success, rejection and out-of-memory as one outcome: a command may succeed and then lack the memory for its reply.
     let steering = |outcome| match outcome {

@@ -31,7 +31,7 @@ use crate::model::{Element, Fault, KeyReader, Span, Visible};
 use crate::node::Node;
 use crate::resp::Reply;
 
-/// Fields of a hash of counters.
+/// The names of the hash fields and sorted set members that simulated clients increment.
 pub(super) const FIELDS: [&[u8]; 3] = [b"f", b"g", b"h"];
 
 impl SimClient {
@@ -82,7 +82,7 @@ impl SimClient {
             16 => self.send(db, &[b"DEL", &key], &key, |_| Deed::Delete).await,
             17 => drop(self.ask(db, &[b"SCARD", &key]).await),
             18 => drop(self.ask(db, &[b"SRANDMEMBER", &key, b"3"]).await),
-            // The stored union is checked only for convergence across replicas.
+            // `SUNIONSTORE` is not recorded in the history. The only check of its result is that all replicas converge.
             _ => drop(
                 self.ask(db, &[b"SUNIONSTORE", b"w-union", &key, b"k0"])
                     .await,

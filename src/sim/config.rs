@@ -56,7 +56,7 @@ pub struct SimConfig {
     pub flushes: bool,
     /// Whether half of the commands operate on collections.
     pub collections: bool,
-    /// Whether clients only contend on counters, locks and appends.
+    /// Whether the workload consists only of clients competing for the same counters, locks and appended strings.
     pub contended: bool,
     /// The size of each collection that is preloaded before the run.
     pub old: Vec<u64>,
@@ -267,7 +267,7 @@ impl SimConfig {
         }
         self.old = old::draw(&mut rng);
         self.page = 2 << (10 + rng.below(5));
-        // Increase the size of anti-entropy messages, so that transferring a preloaded collection takes at most a few thousand.
+        // Make anti-entropy messages large enough that a few thousand of them can transfer the preloaded collections.
         self.page = self
             .page
             .max(self.old.iter().sum::<u64>() / 100_000 * 32_768);
@@ -314,7 +314,7 @@ impl SimConfig {
         self
     }
 
-    /// Enables address swaps in some runs that have crashes.
+    /// In a quarter of the runs that have crashes, lets crashed nodes restart at other nodes' addresses.
     fn with_moves(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0xadd2);
         self.faults.moves = self.faults.crashes > 0 && rng.chance(0.25);
@@ -489,7 +489,8 @@ impl SimConfig {
         } = &self.faults;
         let sources = crashes + cuts + pauses + ambushes;
         let weather = &self.faults.weather;
-        // A short peer timeout counts as a fault: a healthy disk can take 100 ms, and peers get half of the timeout to reply.
+        // A peer timeout below 250 ms counts as a fault, because it can expire in a healthy cluster: a simulated disk can take
+        // 100 ms, and peers get only half of the timeout to reply.
         let patient = self.options.peer_timeout >= Duration::from_millis(250);
         patient
             && sources == 0

@@ -112,7 +112,7 @@ impl SimDisk {
         true
     }
 
-    /// Returns whether the rows were rolled back without the `MARK` file since the last call.
+    /// Returns and clears a flag that is set when a simulated rollback restores older rows but keeps the current `MARK` file.
     pub(crate) fn take_notice_of_rollback(&self) -> bool {
         self.torn.swap(false, Ordering::Relaxed)
     }
@@ -294,7 +294,7 @@ pub(crate) fn drive(env: &Arc<SimEnv>, committer: Committer) {
         loop {
             sleep(Duration::from_secs(1)).await;
             if committer.policy() == SyncPolicy::EverySec {
-                // The committer keeps a failure and reports it to the writes that wait.
+                // The error can be ignored: the committer records it and reports it to the waiting writes.
                 let _ = committer.sync();
             }
         }

@@ -90,7 +90,7 @@ impl SimClient {
             .ask(Db(0), &[b"PEXPIRE", &key, ms.to_string().as_bytes()])
             .await;
         sleep(Duration::from_millis(ms + 1)).await;
-        // With clock skew, the time of expiry is unknown.
+        // With clock skew the hash may not have expired yet, so record the outcome as unknown.
         let unsure = received.outcome == Outcome::Done && self.world.config.faults.skew_ms > 0;
         let outcome = if unsure {
             Outcome::Unknown

@@ -52,7 +52,7 @@ pub enum Deed {
     Number(i64),
     /// Read and deleted a counter. Holds its value if a reply arrived.
     Take(Option<i64>),
-    /// Moved the value to another key, overwriting that key.
+    /// The command moved the value to another key, overwriting that key.
     Move,
     /// Copied the value to another key, overwriting that key.
     Copy,
@@ -285,8 +285,9 @@ fn has_been_replaced(op: &Op, ops: &[Op], oracle: &Oracle) -> bool {
     !places.is_empty() && places.iter().all(|(_, dot)| replaced.contains(dot))
 }
 
-/// Checks that every value read or stored was written. The value of a failed conditional write may be read until its reply, or
-/// later if quorums do not overlap (`meet` is false).
+/// Checks that every value that a client read, or that the key finally holds (`last`), was written by a client. As an exception,
+/// a read may see the value of a failed conditional write while that write is in progress, or also afterwards if quorums do not
+/// overlap (`meet` is false).
 fn only_what_was_written(ops: &[Op], last: &BTreeSet<Bytes>, meet: bool) -> Result<(), String> {
     let written = |value: &Bytes| {
         ops.iter()

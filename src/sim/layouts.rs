@@ -140,8 +140,8 @@ impl World {
                 .filter(|node| node.layout.is_leaving())
                 .map(|node| Subject::Member(node.me));
             let leaving: Vec<Subject> = leaving.collect();
-            // Commit only the departures. If that fails, as when only members of weight 0 would remain, commit all staged layout
-            // changes.
+            // Start a layout change that only removes the leaving nodes. If that is refused, as when only members of weight 0
+            // would remain, include all other staged changes too.
             let commit = |node: &Arc<Node>| {
                 drop(
                     node.layout
@@ -170,7 +170,8 @@ impl World {
         }
     }
 
-    /// Checks that a join without an explicit weight would give every drained member a nonzero weight.
+    /// Checks that each drained member (weight 0) would get a nonzero weight again if an operator ran `join` for it without
+    /// specifying one.
     pub(crate) fn drained_nodes_can_join(&self) -> Result<(), String> {
         for (node, _) in (0..self.len()).filter_map(|at| self.node(at)) {
             let is_drained = |members: &Membership| {
@@ -247,7 +248,8 @@ impl World {
             let nodes = (0..self.len())
                 .filter_map(|at| self.node(at))
                 .map(|(node, _)| node);
-            // The removal fails while the node still appears live; the next call retries.
+            // Ask each node in turn to remove the member `gone`. They refuse while it still appears live; the next call then
+            // tries again.
             let _ = nodes.filter(there).find(|node| {
                 node.layout
                     .stage_edit(&LayoutRequest::Remove(self.id(gone)), true)

@@ -78,7 +78,7 @@ impl World {
         true
     }
 
-    /// Drops the recorded data losses that have been repaired.
+    /// Stops tracking the simulated data losses of nodes once replication has repaired them.
     fn heal_losses(&self) {
         if self.losses.lock().0.is_empty() {
             return;

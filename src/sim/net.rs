@@ -49,7 +49,8 @@ type Answered = Result<Response, CallError>;
 
 pub type PendingCall = BoxFuture<'static, Answered>;
 
-/// A test hook that receives each call's sender and receiver, its request, and a function that sends a request.
+/// A test hook that intercepts calls between nodes. Its arguments are (sender, receiver), the request, and a function with which
+/// it can pass a request on to the network.
 pub type Interceptor = Arc<
     dyn Fn((NodeId, NodeId), Request, &dyn Fn(&Request) -> PendingCall) -> PendingCall
         + Send

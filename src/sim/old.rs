@@ -46,7 +46,7 @@ fn key(number: usize) -> SimKey {
     .into()
 }
 
-/// Fills the collections, before any fault.
+/// Preloads the run's sets with their initial members, before any fault is injected.
 pub(crate) async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), String> {
     let mut client = SimClient::new(world, history, 0);
     for (number, size) in world.config.old.iter().enumerate() {

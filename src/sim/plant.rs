@@ -128,7 +128,7 @@ plants! {
     ScansCutShort,
     /// Planted bug: partitions switch owners before the new owners have copied them.
     HeldInWordOnly,
-    /// Planted bug: members are assumed to use a layout that they have not received.
+    /// Planted bug: a layout change advances on behalf of members that have not received the new layout.
     LayoutNotReceived,
     /// Planted bug: during an ownership change, writes need no quorum of the new owners.
     NewOwnersSkipped,
@@ -136,9 +136,10 @@ plants! {
     FormerOwnersForget,
     /// Planted bug: a removed node is treated as a member and is not notified of its removal.
     RemovedNodeAccepted,
-    /// Planted bug: all databases use the highest replication factor, regardless of their quorum sizes.
+    /// Planted bug: every database gets the highest configured replication factor but keeps its own R and W, so its quorums may
+    /// not overlap.
     OneNForAll,
-    /// Planted bug: anti-entropy skips databases that have fewer owners than their partition.
+    /// Planted bug: anti-entropy skips every database whose replication factor is lower than another database's.
     FewerOwnersUncompared,
     /// Planted bug: a node that coordinates a region without owning it receives empty replies to its reads.
     ProxyUnanswered,
@@ -171,7 +172,8 @@ plants! {
     PauseUnnoticed,
     /// Planted bug: read leases survive a layout change and never expire.
     LeaseKeptOverLayouts,
-    /// Planted bug: the handshake assumes that the node at a member's address is that member.
+    /// Planted bug: the handshake skips the identity check, so any node that answers at a member's address is taken for that
+    /// member.
     AddressTakenForMember,
 }
 

@@ -38,12 +38,12 @@ const HEALING: Duration = Duration::from_secs(60);
 /// The time allowed for coordinators to establish their terms after all faults have ended.
 const SETTLES_WITHIN: Duration = Duration::from_secs(1);
 
-/// A run with a collection of at least this many elements gets `MOVING_A_MEMBER` of extra recovery time per element. An
-/// anti-entropy message may hold only a dozen elements, and successive layout changes may move them several times.
+/// Each preloaded collection with at least this many elements extends the time allowed for recovery by `MOVING_A_MEMBER` per
+/// element. Moving it is slow: an anti-entropy message may hold only a dozen elements, and successive layout changes may move
+/// them several times.
 const LARGE: u64 = 10_000;
 const MOVING_A_MEMBER: Duration = Duration::from_millis(5);
 
-/// The result of a run.
 #[derive(Debug)]
 pub struct Report {
     pub seed: u64,
@@ -88,7 +88,7 @@ pub struct Choice {
     pub seldom_compared: bool,
 }
 
-/// Runs a seed. To be called in a paused, single-threaded runtime, under [`assertions::watch`].
+/// Runs the simulation for `seed`. Call it under [`assertions::watch`], in a single-threaded Tokio runtime whose clock is paused.
 pub async fn run(seed: u64, choice: &Choice) -> Report {
     let mut rng = Rng::new(seed);
     let mut config = SimConfig {
@@ -107,7 +107,8 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         .plant
         .is_some_and(|it| it != Plant::AddressTakenForMember)
     {
-        // Disable address changes: the planted bug cannot alter the membership sent in a handshake.
+        // Disable address changes. They make nodes exchange their membership in handshakes, which bypass the planted bug and
+        // could mask it.
         config.faults.moves = false;
     }
     if choice.alike {
@@ -392,7 +393,8 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             check_moved(ops, history.of(&other), [&last, &there])
         }
         Some(b'm') => Ok(()),
-        // With this much clock skew, the key may have expired before its TTL was extended.
+        // Skip the check of TTL extensions: with this much clock skew, the key may legitimately have expired before its TTL was
+        // extended.
         Some(b'b') if config.faults.skew_ms > config.options.max_skew.as_millis() as u64 / 2 => {
             Ok(())
         }

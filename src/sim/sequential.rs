@@ -1,4 +1,4 @@
-//! Checks for locks, and for keys that a single client writes sequentially through any node.
+//! Consistency checks for keys that clients use as locks, and for keys that a single client writes sequentially through any node.
 //!
 //! With strict, overlapping quorums (R + W > N, W > N/2), a single-writer key behaves as on one Redis server, except that a
 //! command with an unknown outcome may take effect once at any later time. Otherwise the only guarantee is that the last
@@ -49,8 +49,8 @@ pub(crate) fn check_own(
     }
 }
 
-/// Returns whether a later writer may have missed the value of `op` because a command with an unknown outcome had replaced or
-/// removed it. If that command is lost before it is replicated, the value reappears as a sibling.
+/// Returns whether a write or deletion with an unknown outcome may have hidden the value of `op` from the next acknowledged
+/// writer. If that uncertain command is lost before it is replicated, the value legitimately reappears as a sibling.
 fn is_hidden(ops: &[Op], op: &Op) -> bool {
     let changes = |by: &&Op| by.value().is_some() || by.deed == Deed::Delete;
     let behind = ops.iter().filter(changes).filter(|by| by.began > op.ended);
@@ -144,7 +144,8 @@ fn check_own_read(
     }
 }
 
-/// Checks a lock: no two clients certainly held it at once, and the holder's token is stored.
+/// Checks the history of a key used as a lock. The token of a client that never released the lock must be among the final values,
+/// `last`. With `exact`, no client may have acquired the lock before the previous holder began to release it.
 pub(crate) fn check_lock(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<(), String> {
     let mut held: Vec<(u64, u64, &Bytes)> = Vec::new();
     for taken in ops.iter().filter(|op| op.outcome == Outcome::Done) {
@@ -172,7 +173,8 @@ pub(crate) fn check_lock(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Res
     }
 }
 
-/// Checks two keys between which one client moves a value. If all outcomes are known, they must end as on a single Redis server.
+/// Checks two keys between which one client moves a value. If all outcomes are known, the keys' final values must be those that a
+/// single Redis server would have.
 pub(crate) fn check_moved(
     one: &[Op],
     other: &[Op],

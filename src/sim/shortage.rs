@@ -19,7 +19,7 @@ use crate::base::rng::Rng;
 use crate::memory::{HEADROOM, Headroom, MemoryGauge, NO_MEMORY, STEP};
 use crate::resp::Reply;
 
-/// The memory limit, set high enough that a run's reservations alone never reach it.
+/// The simulated `maxmemory`. It is so high that memory runs out only when the simulator injects a shortage.
 const LIMIT: usize = 1 << 30;
 /// The number of members per `SADD`, enough that the commit has to reserve memory.
 const MEMBERS: usize = 100;

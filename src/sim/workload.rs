@@ -100,8 +100,8 @@ impl SimClient {
         }
     }
 
-    /// Suffixes `key` with the current or an earlier time interval. Older keys are used less and less, so evidence of earlier
-    /// errors is not all overwritten.
+    /// Appends the number of the current time interval to `key`, or sometimes that of an earlier one. Older keys are thus written
+    /// less and less, so that wrong values from early in a run can survive until they are checked.
     fn of_the_time(&mut self, key: SimKey) -> SimKey {
         let now = self.world.net.now_ms() / TIME_MS;
         let time = if self.rng.chance(0.6) {
@@ -312,7 +312,8 @@ impl SimClient {
         let Some((context, values)) = read_context(&seen.reply) else {
             return;
         };
-        // Release the lock only if it shows this client's token. Otherwise retry later: the `SET NX` may still take effect.
+        // Release the lock only if this client's token is the key's only value. Otherwise try again later, since this client's
+        // earlier `SET NX` may yet take effect.
         if values.len() == 1 && values.contains(&token) {
             let began = self.history.lock().moment();
             let received = self.ask(Db(0), &[b"DYNAMO.DEL", &key, &context]).await;
@@ -508,7 +509,8 @@ impl SimClient {
     }
 }
 
-/// Returns the effect of a conditional `SET`. A nil reply means no lasting effect; otherwise the value may have been written.
+/// Returns the history entry for a conditional `SET`. After a nil reply, the condition failed and the value was visible briefly
+/// at most. After any other reply, the value may have been written.
 fn set_unless_declined(reply: &Reply, value: &Bytes) -> Deed {
     match reply {
         Reply::Nil => Deed::Try(value.clone()),

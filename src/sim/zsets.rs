@@ -23,7 +23,7 @@ impl SimClient {
     pub(super) async fn on_scores(&mut self, number: u64) {
         let member = FIELDS[self.rng.below(FIELDS.len() as u64) as usize];
         let key: SimKey = format!("z{number}").into();
-        // Each member has its own history.
+        // Record the operations under the name `key.member`, so that each member's history is checked separately.
         let name: SimKey = [&key[..], b".", member].concat().into();
         match self.rng.below(6) {
             0 => drop(self.ask(Db(0), &[b"ZSCORE", &key, member]).await),

@@ -6,8 +6,9 @@
 //! damaged/store-N/     the damaged store's files, kept until the new store is refilled
 //! ```
 //!
-//! The whole store is replaced because rows and clocks must stay together: a clock without its rows would delete those rows on
-//! all nodes. The request is durable before the first file moves, so the next open completes a move that a crash interrupted.
+//! The whole store is replaced because rows and clocks must stay together: anti-entropy treats a version that is in the clock but
+//! in no row as deleted, and would delete it on all nodes. The request is durable before the first file moves, so the next open
+//! completes a move that a crash interrupted.
 
 use std::fs;
 use std::io;
@@ -95,7 +96,7 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     for number in stores(dir)? {
         fs::remove_dir_all(path_of(dir, number))?;
     }
-    // The directory remains if it contains other files.
+    // Ignore a failure to remove `damaged/` itself: it may contain unrelated files, which are kept.
     let _ = fs::remove_dir(dir.join(ASIDE));
     Ok(())
 }

@@ -80,7 +80,7 @@ pub(crate) struct Totals {
     pub(crate) batches: u64,
     /// Changes written, excluding those overwritten within the same batch.
     pub(crate) changes: u64,
-    /// Syncs, including those that were part of a write.
+    /// The number of disk syncs, whether requested separately or as part of writing a batch.
     pub(crate) syncs: u64,
 }
 
@@ -381,12 +381,13 @@ impl Committer {
     /// Changes the policy from the next batch on.
     pub(crate) fn set_policy(&self, policy: SyncPolicy) {
         self.0.policy.store(policy as u8, Ordering::Relaxed);
-        // Wake the commit thread. Under the old policy, waiting callers may have been expected to write the queued changes; under
-        // the new one, this thread may have to.
+        // Wake the commit thread. The sync policy determines whether that thread or the waiting callers write the queued changes,
+        // so after a switch they could be left unwritten.
         self.0.ring();
     }
 
-    /// Lets callers that wait for a commit write the batch themselves. The thread in [`run`](Self::run) is still required.
+    /// Lets a caller that waits for a commit write the pending batch on its own thread, as group commit leader. A dedicated
+    /// thread must still call [`run`](Self::run).
     pub fn let_waiters_lead(&self) {
         self.0.leads.store(true, Ordering::Relaxed);
     }
@@ -496,7 +497,8 @@ impl Inner {
             };
             self.commit_queued(&one_at_a_time);
             drop(one_at_a_time);
-            // Recheck after unlocking: a waiter that found the lock held relies on this leader to commit its submission.
+            // Check the queue again after unlocking: a writer that found the lock held has left its submission for this thread to
+            // commit.
             if self.queue.lock().is_empty() {
                 return;
             }

@@ -282,7 +282,8 @@ impl Store for DiskStore {
     }
 
     fn is_ready(&self) -> bool {
-        // Report ready if another thread holds the WAL lock: it either finishes quickly or is itself waiting for a flush.
+        // Do not block on the WAL lock. If another thread holds it, assume that a write need not wait for a flush, although that
+        // thread may itself be waiting for one.
         self.shared
             .wal
             .try_writer()
@@ -399,7 +400,7 @@ impl Shared {
         self.await_backlog(most, STAGED_FLUSH_WAIT);
     }
 
-    /// Blocks until at most `most` segments wait for their flush.
+    /// Blocks until at most `most` WAL segments remain to be flushed, the store fails, or `timeout` elapses.
     fn await_backlog(&self, most: usize, timeout: Duration) {
         let must_wait = || self.rows.read().sealed.len() > most && self.alive().is_ok();
         if must_wait() {
@@ -574,8 +575,8 @@ impl Shared {
             .tidy(&|| self.capacity(), &|| *self.stopping.lock(), &busy)
     }
 
-    /// Seals the active segment early if flushing it would let much disk space be reclaimed. On an idle node it would otherwise
-    /// never fill up.
+    /// Seals the active WAL segment early if its rows overwrite or delete much data in the tables. That disk space can be
+    /// reclaimed only after the segment is flushed, and on an idle node the segment would never fill up.
     fn seal_what_removes_much(&self) {
         let removes_much = Space::ALL.into_iter().any(|space| {
             let (rows, count) = self.active_rows(space);

@@ -17,7 +17,7 @@ use super::tables::manifest::{self, ListedTable};
 /// The number of bytes read per iteration.
 const STEP_BYTES: usize = 256 << 10;
 
-/// A file that did not pass its check.
+/// A store file that is damaged or could not be read, and the error.
 #[derive(Debug)]
 pub struct BadFile {
     pub path: PathBuf,

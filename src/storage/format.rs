@@ -80,7 +80,7 @@ pub enum OpenError {
     )]
     NotOurs {
         dir: PathBuf,
-        /// The name of the conflicting entry.
+        /// The name of the existing file or directory that creating a store would overwrite.
         name: &'static str,
     },
     /// The directory has a newer format than this version supports.
@@ -103,7 +103,6 @@ pub enum OpenError {
     /// A file in the directory is missing or corrupt.
     #[error("{} is damaged: {what}", .dir.display())]
     Damaged { dir: PathBuf, what: String },
-    /// A file system operation failed.
     #[error("{}: {source}", .path.display())]
     Io { path: PathBuf, source: io::Error },
 }
@@ -305,7 +304,8 @@ impl DataDir {
         }
         let note = self.path.join(FORMAT_NEW);
         write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
-        // Remove `FORMAT.loading` last, after a sync: until then it proves that the leftover files belong to this store.
+        // Remove `FORMAT.loading` last, after a sync. If the process crashes earlier, that file shows the next start that the
+        // leftover files are redynamo's own and may be deleted.
         let loading = self.path.join(FORMAT_LOADING);
         if exists(&loading)? {
             self.sync_paths()?;
@@ -316,8 +316,8 @@ impl DataDir {
 
     fn sync_paths(&self) -> Result<(), OpenError> {
         sync_dir(&self.path).map_err(OpenError::io(&self.path))?;
-        // Sync the directory's entry in its parent. Ignore permission errors, as above a mount point: this process cannot have
-        // created the entry there.
+        // Sync the parent directory, so that the data directory's own entry survives a crash. Ignore permission errors, which
+        // occur for example if the data directory is a mount point: this process did not create the entry then.
         if let Some(parent) = self.path.parent().filter(|p| !p.as_os_str().is_empty()) {
             ignoring(io::ErrorKind::PermissionDenied, sync_dir(parent))
                 .map_err(OpenError::io(parent))?;
@@ -326,12 +326,14 @@ impl DataDir {
     }
 }
 
-/// Makes the next open recreate the directory, as after an interrupted creation. Backups are kept.
+/// Marks the data directory as not yet fully created, so that the next open discards the store and creates an empty one. Backups
+/// are kept.
 pub(crate) fn start_over(path: &Path) -> Result<(), OpenError> {
     let note = path.join(FORMAT_NEW);
     write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
     sync_dir(path).map_err(OpenError::io(path))?;
-    // Remove `FORMAT` last: without it, a remaining `MARK` would be taken for another program's file.
+    // Remove the `FORMAT` file last. If a crash left `MARK` without `FORMAT`, the next start would mistake `MARK` for another
+    // program's file.
     for name in [aside::NODE, MARK, MARK_NEW, FORMAT] {
         remove_file(&path.join(name))?;
     }

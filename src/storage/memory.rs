@@ -120,7 +120,7 @@ impl MemoryStore {
         self.faults.write().mark_rotten = true;
     }
 
-    /// Simulates a disk replacement: clears all data and faults, and changes the fingerprint.
+    /// Simulates a disk replacement: clears all data and injected faults, and changes the fingerprint that identifies the disk.
     pub fn wipe(&self) {
         self.put_back(DiskImage::default());
         *self.faults.write() = Faults::default();

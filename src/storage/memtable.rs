@@ -132,7 +132,7 @@ impl Memtable {
             .iter()
             .filter_map(|(space, row)| Some((self.index(*space).leaf(row.key())?, row)))
             .collect();
-        // Also prefetch the reference count, which is on a separate cache line.
+        // Load each leaf into the CPU cache, along with its `Arc` reference count, which is on a separate cache line.
         black_box(leaves.iter().fold(0, |seen, (leaf, _)| {
             seen ^ leaf.touch() ^ Arc::strong_count(leaf) as u64
         }));
@@ -210,8 +210,8 @@ impl Index {
     }
 }
 
-/// Inserts a row into a group of leaves. Returns `None` if it replaced a row, and `Some(0)` only if it became the group's first
-/// row.
+/// Inserts a row into a group of leaves. Returns `None` if it replaced a row with the same key, `Some(0)` if it became the
+/// group's first row, and a positive number otherwise.
 fn put_into(group: &mut Group, row: Row) -> Option<usize> {
     let at = group.seek(row.key());
     let leaf = group.part_mut(at)?;

@@ -315,7 +315,7 @@ pub trait Store: Send + Sync + 'static {
     /// `None` if it was never set.
     fn mark(&self) -> Result<Option<Bytes>, StoreError>;
 
-    /// Replaces the `MARK` file atomically and durably.
+    /// Atomically and durably replaces the `MARK` file, by which a node detects that its database has lost data.
     fn set_mark(&self, value: &[u8]) -> Result<(), StoreError>;
 
     /// Returns an identifier of the machine and disk that hold the store: see rule 6 (amnesia).

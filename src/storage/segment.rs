@@ -164,8 +164,8 @@ pub(super) fn is_spoiled_frame(segment: &Bytes, at: usize, salt: u64) -> bool {
         // An all-zero header indicates an append lost to a power cut, not corruption.
         return tail.iter().take(FRAME_BYTES).any(|byte| *byte != 0);
     }
-    // The frame appears truncated, but its length field may be corrupt instead. It is if the checksum matches with the actual
-    // length filled in.
+    // The frame appears truncated, but its length field may be corrupt instead. Substitute the actual length: if the checksum
+    // then matches, the frame is complete and the field was corrupt.
     stated.copy_from_slice(&actual);
     frame_at(&tail.into(), 0, salt).is_some()
 }

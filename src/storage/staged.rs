@@ -37,7 +37,7 @@ pub(super) enum Stage {
     File(Box<StagedFile>),
 }
 
-/// A synced file of rows, and their memtable.
+/// A staged batch that has been written to its own file and synced, with a memtable of the same rows.
 #[derive(Debug)]
 pub(super) struct StagedFile {
     pub(crate) number: u64,
@@ -83,7 +83,7 @@ impl StagedFile {
     }
 }
 
-/// Returns the number of the large batch's file that a WAL row refers to, if the row is such a reference.
+/// If a WAL row is a reference to a staged batch, returns the number of that batch's file.
 pub(super) fn mentioned(space: Space, row: &Row) -> Option<u64> {
     let value = (space == Space::Node && row.key() == RESERVED_KEY).then(|| row.value())??;
     Some(u64::from_be_bytes(value[..].try_into().ok()?))

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// A store that can be closed and opened again.
+/// The store under test, which a test can close and reopen.
 trait Subject {
     fn store(&self) -> &dyn Store;
     fn reopen(&mut self);

@@ -54,7 +54,8 @@ pub(super) struct Tables {
     trees: [Keyspace; Space::ALL.len()],
     /// The second LSM tree of each keyspace, created on demand. Copying live rows between the two trees reclaims disk space.
     seconds: [OnceLock<Keyspace>; Space::ALL.len()],
-    /// Which of a keyspace's two LSM trees holds which keys. A lookup holds the lock throughout, so that its row cannot move.
+    /// How each keyspace's keys are divided between its two LSM trees. A lookup holds this lock throughout, so that compaction
+    /// cannot move its row to the other tree meanwhile.
     cuts: RwLock<Arc<Cuts>>,
     /// Blocks flushes while compaction copies rows between LSM trees, so that the rows do not change meanwhile.
     writing: Mutex<()>,

@@ -66,7 +66,7 @@ pub(super) struct Wal {
     len: AtomicU64,
 }
 
-/// The state behind the append lock.
+/// The active WAL segment and the other state needed for appending, protected by the append lock.
 pub(super) struct Writer {
     segment: Segment,
     len: u64,
@@ -184,7 +184,8 @@ impl Wal {
             .map_or(Ok(()), |number| self.create_spare(number))
     }
 
-    /// Reserves the number of a spare segment, unless a spare exists.
+    /// Allocates a number for the next WAL segment, so that its file can be created in advance. Returns `None` if such a spare
+    /// segment already exists.
     fn reserve_spare(&self) -> Option<u64> {
         let mut writer = self.writer.lock();
         writer.spare.is_none().then(|| writer.take_number())
@@ -308,7 +309,6 @@ impl Segment {
     }
 }
 
-/// The result of WAL recovery.
 #[derive(Debug, Default)]
 pub(super) struct Recovered {
     /// The non-empty unflushed segments, oldest first.
@@ -328,7 +328,7 @@ pub(super) struct Recovered {
 }
 
 impl Recovered {
-    /// The empty result for a new write-ahead log.
+    /// Returns the recovery result for a new write-ahead log, which has nothing to replay.
     pub(crate) fn none() -> Recovered {
         Recovered {
             next_number: 1,
@@ -366,7 +366,7 @@ impl Found {
 struct Gap {
     segment: usize,
     at: usize,
-    /// The sequence number of the expected frame.
+    /// The sequence number of the first missing frame.
     missing: u64,
 }
 
@@ -533,7 +533,8 @@ fn judge(
     )))
 }
 
-/// Truncates the WAL at a gap. Works from the end, so that recovery finds the same gap after an interruption.
+/// Truncates the WAL at `gap`, where a frame is missing. Later segments are deleted first, newest to oldest, so that the next
+/// recovery finds the same gap if this one is interrupted.
 fn cut(segments: &[Found], gap: Gap) -> io::Result<()> {
     for found in segments.iter().skip(gap.segment + 1).rev() {
         fs::remove_file(&found.path)?;

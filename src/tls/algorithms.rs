@@ -1,4 +1,5 @@
-//! The signature algorithms that are verified: those of ring, and from RustCrypto the ECDSA variants that ring lacks.
+//! The signature algorithms that TLS can verify: those of the `ring` crate, plus RustCrypto's implementations of the ECDSA
+//! variants that `ring` lacks.
 
 use std::sync::LazyLock;
 
@@ -18,7 +19,8 @@ pub(crate) static SUPPORTED: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new
     let mut mapping = ring.mapping.to_vec();
     mapping.push((SignatureScheme::ECDSA_NISTP521_SHA512, &[]));
     for (scheme, algorithms) in &mut mapping {
-        // TLS 1.3 uses only the first algorithm of a scheme. In TLS 1.2 a scheme names the hash and allows any curve.
+        // Add the ECDSA variants that `ring` lacks. In TLS 1.2, a signature scheme fixes only the hash and allows any curve. TLS
+        // 1.3 uses only the first algorithm listed for a scheme, so the scheme's own curve must come first.
         let more: &[Algorithm] = match scheme {
             SignatureScheme::ECDSA_NISTP256_SHA256 => &[&Ecdsa(Curve::P521, Hash::Sha256)],
             SignatureScheme::ECDSA_NISTP384_SHA384 => &[&Ecdsa(Curve::P521, Hash::Sha384)],

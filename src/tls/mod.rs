@@ -64,7 +64,8 @@ pub enum Party {
 
 /// A rejected connection.
 pub struct Refused {
-    /// `UnexpectedEof` if the peer closed without sending data, as probes do. Other errors should be logged.
+    /// Why the connection was rejected. `UnexpectedEof` means that the other end closed it without sending data, as health checks
+    /// do; any other error should be logged.
     pub error: io::Error,
     /// The rejected socket, if nothing was read from it, so that the caller can still reply in plaintext.
     pub socket: Option<TcpStream>,

@@ -1,7 +1,7 @@
 //! Verifies the peer's certificate. As in Redis, the issuing authority is checked, and by default the host name is not.
 //!
-//! webpki builds and checks the chain. As in OpenSSL, a directly trusted certificate needs no chain. `leaf` handles two more
-//! kinds of certificate that webpki rejects.
+//! webpki builds and checks the certificate chain. As in OpenSSL, a directly trusted certificate needs no chain. The `leaf`
+//! module adds support for X.509 version 1 and `CA:TRUE` leaf certificates, which webpki rejects.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;

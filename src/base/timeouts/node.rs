@@ -38,12 +38,13 @@ pub(crate) fn loan_part(peer_timeout: Duration) -> Duration {
     peer_timeout * 5
 }
 
-/// Large incoming deltas take turns, to stay within `maxmemory`. Returns how long one of them may keep the next waiting.
+/// The longest time that one large incoming delta may delay the next. Such deltas take turns, to stay within `maxmemory`.
 pub(crate) fn lent_delta(peer_timeout: Duration) -> Duration {
     peer_timeout * 4
 }
 
-/// How long to wait for a patch that may be in flight before fetching the whole value.
+/// How long a node that lacks a version of a large value waits before fetching all of it. A patch that is still in transit may
+/// supply the version meanwhile.
 pub(crate) fn patch_in_flight(peer_timeout: Duration) -> Duration {
     peer_timeout / 10
 }
@@ -74,7 +75,7 @@ pub(crate) fn slow_response(peer_timeout: Duration) -> Duration {
     peer_timeout / 8
 }
 
-/// How long a starting node lets its peers learn its state before it takes partitions.
+/// The minimum time after startup before a new node adds itself to the layout, so that its peers learn its health first.
 pub(crate) fn first_contact(failure_timeout: Duration) -> Duration {
     failure_timeout / 4
 }

@@ -26,22 +26,25 @@ const fn times(count: u32) -> PeerTimeouts {
 /// For this long after the set of live nodes or owners changes, the cluster view may still be settling. A command that cannot run
 /// therefore waits for a newer view instead of failing.
 pub(crate) const FRESH_VIEW: PeerTimeouts = QUARTER;
-/// A write cannot get dots until the node's actor id is verified. It stops waiting for that this long before its deadline.
+/// This long before its deadline, a write stops waiting for the node's actor id to be verified, without which it cannot be
+/// assigned dots.
 pub(crate) const DOTS_MARGIN: PeerTimeouts = QUARTER;
 /// This long before its deadline, a write stops waiting for enough replicas or for its coordinator to catch up.
 pub(crate) const TAKEOVER_MARGIN: PeerTimeouts = HALF;
 /// A write retries a failed coordinator takeover only if at least this much time remains before its deadline.
 pub(crate) const RETRY_MARGIN: PeerTimeouts = EIGHTH;
-/// How long a write waits for the rows or terms of other replicas.
+/// How long a write waits for other replicas to respond when it asks for their versions of its rows, or for the terms of those
+/// versions.
 pub(crate) const READ_BEFORE_WRITE: PeerTimeouts = HALF;
 /// The longest wait for an owner before a stand-in receives the delta.
 pub(crate) const STAND_IN_AFTER: PeerTimeouts = HALF;
 /// How long replication continues after the client has received `UNKNOWN`.
 pub(crate) const ABANDONED_WRITE: PeerTimeouts = times(10);
-/// How long a node remembers that it discarded a deposed coordinator's write, so that it can tell that write from one that took
-/// effect and was overwritten.
+/// How long a node remembers that it discarded a deposed coordinator's write. Without this record, a discarded write looks the
+/// same as one that took effect and was then overwritten.
 pub(crate) const REMOVED_VALUES_KEPT: Duration = Duration::from_secs(60);
-/// The shortest delay before a hedged read. Asking a second peer takes about as long.
+/// The minimum time that a read waits for a slow peer before it also asks another (a hedged read). A shorter wait would gain
+/// little, since the second request takes about this long.
 pub(crate) const LEAST_HEDGE: Duration = Duration::from_millis(1);
 /// How long writes wait for eviction to free space. Disk space is freed only by compaction, which may take ten seconds to begin.
 pub(crate) const CREDIT_WAIT: Duration = Duration::from_secs(15);
@@ -60,7 +63,8 @@ pub(crate) const CLAIM_GRACE: PeerTimeouts = EIGHTH;
 pub(crate) const CLAIM_BACKOFF: Duration = Duration::from_millis(5);
 /// How often a new coordinator asks its predecessor whether large writes are still in progress.
 pub(crate) const HANDOVER_POLL: Duration = Duration::from_millis(10);
-/// How long a new coordinator waits at most for its predecessor, which may keep writing unaware that it was replaced.
+/// The maximum time that a new coordinator waits for its predecessor's large writes to finish. A limit is needed because the
+/// predecessor may not know that it was replaced, and keep writing.
 pub(crate) const HANDOVER: Duration = Duration::from_secs(300);
 
 // Time limits of atomic commits (steps)
@@ -86,7 +90,8 @@ pub(crate) const URGENT_AFTER: PeerTimeouts = QUARTER;
 pub(crate) const LIVENESS_CHECK: PeerTimeouts = EIGHTH;
 /// The timeout of a request whose receiver has to call other nodes.
 pub(crate) const NESTED_CALL: PeerTimeouts = times(2);
-/// How long an interrupted database-wide command, such as `FLUSHDB`, waits for owners that are considered dead.
+/// After an attempt at a database-wide command such as `FLUSHDB` is aborted, how long it keeps retrying without a reachable
+/// majority of owners. An overloaded owner may be marked as down only briefly.
 pub(crate) const STALLED_OWNERS: PeerTimeouts = times(2);
 /// How long a step may keep fetching remote rows and re-evaluating. A script that picks new keys each time would never end.
 pub(crate) const REMOTE_READS: PeerTimeouts = times(120);
@@ -99,7 +104,8 @@ pub(crate) const SCAN_PAGE: PeerTimeouts = times(5);
 pub(crate) const CLEAR_CALL: PeerTimeouts = PeerTimeouts(CLEAR_START.0 + CLEAR.0);
 /// A node must begin deleting keys within this time of a `FLUSHDB` or `FLUSHALL`.
 pub(crate) const CLEAR_START: PeerTimeouts = times(5);
-/// How long emptying regions may take. Owners acknowledge it after all earlier writes, and a late reply is better than `UNKNOWN`.
+/// How long `FLUSHDB` or `FLUSHALL` may take to empty regions. The limit is generous because owners acknowledge a flush only
+/// after all earlier writes, and a late reply is better than `UNKNOWN`.
 pub(crate) const CLEAR: PeerTimeouts = times(15);
 /// The initial delay before `FLUSHDB` or `FLUSHALL` resends a failed request.
 pub(crate) const CLEAR_BACKOFF: PeerTimeouts = PeerTimeouts(1);
@@ -110,13 +116,15 @@ pub(crate) const HEALED_AFTER: Duration = Duration::from_secs(30);
 
 // Time limits of scripts and blocking commands
 
-/// A script that runs for longer counts as slow.
+/// A script that runs for this long counts as slow, and hands its thread's other tasks to other threads so that it does not stall
+/// them.
 pub(crate) const SLOW_SCRIPT: Duration = Duration::from_millis(5);
 /// The maximum age of the cached function libraries.
 pub(crate) const LIBRARIES_CACHED: Duration = Duration::from_secs(1);
-/// How long a library may take to register its functions.
+/// The time limit for running a Lua function library's top-level code, which registers its functions.
 pub(crate) const LIBRARY_LOAD: Duration = Duration::from_millis(500);
-/// How long a blocked client has to retry its command before the next is woken. Also limits the wait of the write that woke it.
+/// How long a woken client may take to retry its blocking command before the next client is woken. It is also the longest that a
+/// write delays its reply for the clients that it wakes.
 pub(crate) const BLOCKED_TURN: Duration = Duration::from_millis(250);
 /// The initial and maximum backoff before a blocked client registers again in the wait queues of its keys.
 pub(crate) const REQUEUE_BACKOFF: (Duration, Duration) =

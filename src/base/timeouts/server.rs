@@ -20,11 +20,12 @@ pub(crate) const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) const STARTUP_WAIT: Duration = Duration::from_secs(2);
 /// How long a new client waits for another to disconnect when `maxclients` is reached.
 pub(crate) const CLIENT_SLOT_WAIT: Duration = Duration::from_millis(20);
-/// How long a client whose connection is being closed may stay silent.
+/// When the server closes or rejects a connection, how long it waits for more input from the client before dropping the socket.
 pub(crate) const CLOSING_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long input is drained from a connection that is being closed.
 pub(crate) const CLOSING_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time that every connection has to log in, even above the limit on unauthenticated ones: a pool opens thousands at once.
+/// When there are too many unauthenticated connections, the oldest are closed, but only after they have had this long to log in.
+/// A client pool may open thousands at once.
 pub(crate) const LOGIN_GRACE: Duration = Duration::from_secs(1);
 /// A connection without requests for this long frees its buffers.
 pub(crate) const BUFFER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,11 +45,12 @@ pub(crate) const TRACE_EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 // Time limits of disk operations
 
-/// The limit for measuring the free disk space.
+/// How long to wait for a measurement of the free disk space.
 pub(crate) const DISK_SPACE_TIMEOUT: Duration = Duration::from_millis(50);
-/// The limit for probing a disk that has failed.
+/// The timeout of the test write that checks whether a failed disk has recovered.
 pub(crate) const DISK_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a change of settings waits for a disk that hangs.
+/// How long a change of cluster-wide settings waits for them to be synced to disk. On a timeout they stay in effect, and a
+/// warning is logged.
 pub(crate) const SETTINGS_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a scrub waits for the write-ahead log to be flushed.
 pub(crate) const SCRUB_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,8 +67,8 @@ pub(crate) const ORDERLY_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit for connecting to a peer, including the handshake.
 pub(crate) const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A link whose pings are unanswered for this long is reconnected. After an outage of a minute, TCP's backoff would
-/// take nearly another minute.
+/// A peer connection is reopened if its pings go unanswered for this long. Waiting for TCP is too slow: after a one-minute
+/// outage, its next retransmission may be nearly another minute away.
 pub(crate) const LINK_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit for the handshake of an incoming peer connection.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,9 +77,9 @@ pub(crate) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a peer's TLS handshake before falling back to plaintext, if TLS is optional. A 0.1.0 peer never answers
 /// TLS, so only the fallback reveals that it is too old.
 pub(crate) const OPTIONAL_TLS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a connection is still served after it stops matching the security settings.
+/// How long an open peer connection is still served after a change of the TLS or secret settings has made it unacceptable.
 pub(crate) const OUTDATED_LINK_GRACE: Duration = Duration::from_secs(5);
-/// How long a starting node waits for its peers to notice it.
+/// How long a starting node waits until its peers consider it live.
 pub(crate) const BE_KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the founder of a multi-machine cluster waits in case an existing cluster contacts it as a member. Such a cluster
 /// retries once a second.

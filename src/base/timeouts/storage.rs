@@ -5,8 +5,8 @@ use std::time::Duration;
 /// How often a task that waits for keys reserved by a long command wakes up to check whether it should stop waiting.
 pub(crate) const LONG_WORK_RECHECK: Duration = Duration::from_millis(100);
 
-/// The longest that a region's lock is normally held; a script may hold it longer. After this wait,
-/// a thread hands its other tasks back to the runtime.
+/// The longest time for which a region's lock is normally held; a script may hold it longer. A thread that has waited this long
+/// for the lock lets the runtime move its other tasks to another thread.
 pub(crate) const USUAL_LOCK_HOLD: Duration = Duration::from_millis(20);
 
 /// The timeout for taking a lock out of order, which could deadlock. It is long enough for a simple command to release the lock.

@@ -9,8 +9,8 @@ use super::{LOGIN, topics, usage};
 use crate::cli::command;
 use crate::config::{Directive, SettingKind, table};
 
-/// Each shell joins the first argument and the one before the cursor as `FIRST:PREVIOUS`, and takes the first rule that matches.
-/// Flags are offered once a dash is typed, and file names if nothing else fits.
+/// Each completion script forms the string `FIRST:PREVIOUS` from the first argument and the one before the cursor, and offers the
+/// words of the first pattern that matches it. Flags are offered once a dash is typed, and file names if nothing else fits.
 const BASH: &str = r#"_redynamo() {
     local before=("${COMP_WORDS[@]:1:COMP_CWORD-1}") typed=${COMP_WORDS[COMP_CWORD]} offered
     case "${before[0]-}:${before[*]: -1}" in

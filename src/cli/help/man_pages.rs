@@ -91,7 +91,7 @@ impl Roff {
         page.request(&format!(
             "TH {title} {section} \"\" \"redynamo {OWN_VERSION}\""
         ));
-        // Names of flags must not be hyphenated.
+        // Turn off hyphenation, which could split a flag's name across lines.
         page.request("nh");
         page.request("ad l");
         page.section("NAME");

@@ -1,4 +1,4 @@
-//! Imports the Redis files in a new node's data directory. As in Redis, the load fails unless it is complete.
+//! Imports the Redis files in a new node's data directory. As in Redis, startup fails if any item cannot be loaded.
 
 use std::io::ErrorKind;
 use std::slice::from_ref;

@@ -16,7 +16,7 @@ pub(crate) struct TargetCommand {
     pub(crate) args: Args,
     /// The keys that the command writes, followed by those that it only reads.
     pub(crate) keys: SmallVec<[Name; 1]>,
-    /// The number of leading entries of `keys` that are written.
+    /// The number of keys that the command writes. They come first in `keys`.
     pub(crate) written: usize,
     /// The value of a `SET` that is too large for memory. It is sent as the third argument.
     pub(crate) value_file: Option<File>,
@@ -82,7 +82,7 @@ fn other_groups(op: &TargetCommand) -> impl Iterator<Item = Group<'_>> {
         .filter(|other| *other != group(&op.keys[0]))
 }
 
-/// The scheduling state of the commands on one key or hash tag.
+/// Tracks on which connection, and in what order, a batch's commands for one key or hash tag are sent.
 #[derive(Default, Clone, Copy)]
 struct Place {
     ops: usize,

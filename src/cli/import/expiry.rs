@@ -1,8 +1,8 @@
 //! Expiry in replayed commands.
 //!
-//! A Redis replica expires keys only when its primary does. The target uses its own clock, so a delayed command may miss a key
-//! that the source still had. With a live source, that key is copied again. With an AOF, all expiry times are postponed by a
-//! constant during the replay and restored afterwards.
+//! A Redis replica expires keys only when its primary does. The target instead expires keys by its own clock, so a key that a
+//! command found on the source may be gone when the command is replayed. With a live source, that key is copied again. With an
+//! AOF, expiry times are postponed by a constant during the replay and restored afterwards.
 
 use bytes::Bytes;
 
@@ -26,7 +26,7 @@ const FAR: u64 = 1 << 42;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
     None,
-    /// The command replaces both the value and the expiry time.
+    /// The command overwrites the key's value, and sets its expiry to this time.
     Overwrites(u64),
     Key(u64),
     Fields(u64),
@@ -77,7 +77,7 @@ fn split_fields(words: &[Bytes], width: usize) -> Option<(Args, &[Bytes])> {
     Some(([before, after].concat(), fields))
 }
 
-/// Returns the original expiry time, if `reply` holds one that was postponed for an AOF replay.
+/// During an AOF replay, expiry times are moved far into the future. If `reply` holds such a time, returns the original one.
 fn put_back(reply: &Reply) -> Option<String> {
     let at = u64::try_from(int(reply)?).ok()?.checked_sub(POSTPONED_BY)?;
     (at < FAR).then(|| at.to_string())

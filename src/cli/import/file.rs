@@ -59,7 +59,8 @@ impl Copier<'_> {
         }
     }
 
-    /// Finds the end of the last whole command or transaction.
+    /// Scans the input's commands from offset `start`, and returns the offset after the last complete command or transaction,
+    /// with any defect that ended the scan.
     pub(crate) fn check_commands(&mut self, input: &Input, start: u64) -> Result<Checked> {
         self.progress
             .lock()

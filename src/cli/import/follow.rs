@@ -181,7 +181,8 @@ impl Copier<'_> {
     }
 }
 
-/// The work between batches: copying keys again, and finding out whether the import has caught up or is finished.
+/// The state of the importer's periodic work between batches of commands: copying stale keys again, and checking whether the
+/// import has caught up or finished.
 #[derive(Default)]
 struct Rounds {
     /// The source's replication offset at the previous check.
@@ -192,7 +193,8 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// Copies stale keys again, and returns whether the import is finished. Outages shorter than `--retry` are ignored.
+    /// Copies again the keys whose imported copy is out of date, and returns whether the import is finished. An unavailable
+    /// source or target becomes an error only after `--retry` has elapsed.
     fn run(&mut self, copier: &mut Copier, primary: &mut Primary, spool: &Spool) -> Result<bool> {
         match self.attempt(copier, primary, spool) {
             Err(ImportError::SourceUnavailable { .. } | ImportError::TargetUnavailable(_))

@@ -22,7 +22,7 @@ pub(crate) struct Footprint {
 }
 
 impl Footprint {
-    /// Returns `None` for an unsupported command.
+    /// Returns the keys that a command reads and writes, or `None` if the command is not supported.
     pub(crate) fn of(db: u64, args: &[Bytes]) -> Option<Footprint> {
         let spec = resolve(args).ok()?;
         let named = spec

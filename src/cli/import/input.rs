@@ -161,7 +161,8 @@ impl Input {
         }
     }
 
-    /// Whether only the end mark of a diskless transfer follows `offset`.
+    /// Returns whether the rest of the file after `offset` is just the hexadecimal end marker that Redis appends to a snapshot in
+    /// diskless replication.
     pub(crate) fn has_end_mark_at(&self, offset: u64) -> Result<bool> {
         if self.size.saturating_sub(offset) != END_MARK_BYTES as u64 {
             return Ok(false);

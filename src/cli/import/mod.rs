@@ -7,9 +7,9 @@
 //!                                       ▲──────────────────── state
 //! ```
 //!
-//! Each primary has its own thread, `Copier` and state. Changes apply exactly once because none is resent: after a write with an
-//! unknown outcome, the whole key is copied again. A marker per batch would not suffice, since a crashed node may hold the only
-//! copy of a batch and replicate it after restarting.
+//! Each source primary has its own thread, `Copier` and state. Changes apply exactly once because none is resent: after a write
+//! with an unknown outcome, the whole key is copied again. Writing a marker with each batch, and resending the batch if its
+//! marker is missing, would be unsafe: a crashed node may hold the only copy of the batch, and replicate it after restarting.
 
 mod at_start;
 mod batch;

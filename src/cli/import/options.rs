@@ -46,7 +46,6 @@ pub(crate) fn subcommand() -> Command {
         .arg(raw_words())
 }
 
-/// The options of `redynamo import`.
 #[derive(Debug)]
 pub struct Import {
     pub(super) origin: Origin,

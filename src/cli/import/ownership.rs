@@ -107,7 +107,8 @@ impl Copier<'_> {
         Ok(self.has_existing && self.state.has(Table::Existing, name)?)
     }
 
-    /// Applies the conflict policy to a key that is about to be written.
+    /// Decides whether the import may write a key. If the key already existed in the target, the conflict policy determines
+    /// whether it is replaced, is skipped, or fails the import.
     pub(crate) fn claim(&mut self, name: &Name) -> Result<KeyClaim> {
         if !self.is_existing(name)? {
             return Ok(KeyClaim::Free);

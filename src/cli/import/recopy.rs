@@ -208,7 +208,8 @@ fn fetched<'a>(primary: &Primary, spool: &Spool, replies: &'a Reply) -> Result<F
     })
 }
 
-/// Computes the expiry time from `PEXPIRETIME`, or from a `PTTL` between two `TIME` replies, preferably in the same millisecond.
+/// Computes a key's absolute expiry time from the source's replies: either `PEXPIRETIME`, or `PTTL` added to the preceding
+/// `TIME`. The first `PTTL` is used if the `TIME` replies around it show the same millisecond, and the last one otherwise.
 fn deadline_of(replies: &[Reply]) -> Option<u64> {
     let natural = |reply: &Reply| text(reply).parse::<u64>().ok();
     let millis = |time: &Reply| match items(time) {

@@ -39,7 +39,8 @@ pub(crate) fn read_batch(
 }
 
 impl Copier<'_> {
-    /// Applies a batch and moves the checkpoint past it. `primary` is none for a file.
+    /// Replays a batch of source commands on the target, and advances the import's checkpoint past them. `primary` is `None` when
+    /// importing from a file.
     pub(crate) fn apply(
         &mut self,
         batch: Vec<(Args, u64)>,
@@ -70,11 +71,11 @@ impl Copier<'_> {
     }
 }
 
-/// One batch that is being applied.
+/// The state for replaying one batch of the source's commands on the target.
 struct Replay<'a, 'job, 'source> {
     copier: &'a mut Copier<'job>,
     primary: Option<&'source mut Primary>,
-    /// An earlier run may have sent the commands up to this offset.
+    /// An interrupted earlier run of the import may already have sent the target the commands up to this replication offset.
     sent_before: u64,
     /// The end offset of the current command.
     offset: u64,

@@ -126,7 +126,8 @@ impl Primary {
         !self.is_clustered() || self.slots.iter().any(|range| range.contains(&slot))
     }
 
-    /// Finds the current primary of these slots, following a failover. Fails if the source was resharded.
+    /// Updates the address to that of the source node that now serves this primary's hash slots, which changes after a failover.
+    /// Fails if the source was resharded.
     pub(crate) fn locate(&mut self) -> Result<()> {
         if !self.is_clustered() {
             return Ok(());

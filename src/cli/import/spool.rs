@@ -28,7 +28,8 @@ struct Marks {
     received: u64,
     applied: u64,
     closed: bool,
-    /// The end offset and arrival time of the unapplied bytes, with one entry per `TICK`.
+    /// When the unapplied parts of the replication stream arrived, as (end offset, arrival time), with one entry per `TICK`. Used
+    /// to report the lag.
     arrivals: VecDeque<(u64, Instant)>,
 }
 

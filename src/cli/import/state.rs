@@ -48,7 +48,7 @@ pub enum Table {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Note {
-    /// The key does not expire in the target before this time.
+    /// A lower bound on the key's expiry time in the import's target.
     pub(crate) deadline: u64,
     /// No hash field of the key expires before this time.
     pub(crate) field_deadline: u64,
@@ -96,7 +96,7 @@ pub enum Phase {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Checkpoint {
     pub phase: Phase,
-    /// The snapshot's records that begin before this byte are in the target.
+    /// A byte offset in the snapshot. All records that begin before it have been written to the target.
     pub(crate) position: u64,
     /// The commands up to this offset are in the target.
     pub(crate) applied: u64,
@@ -276,7 +276,8 @@ impl State {
         self.map.put(&row(Table::Notes, name), &note.pack())
     }
 
-    /// Buffers a key's import state for a bulk write by the next [`State::save`]. Until then, it must not be read or set.
+    /// Buffers a key's import state, to be written in bulk by the next [`State::save`] at the latest. Until then, the caller must
+    /// not read or set that key's state.
     pub(crate) fn defer_note(&mut self, name: &Name, note: Note) -> io::Result<()> {
         let (key, value) = (row(Table::Notes, name), note.pack());
         self.deferred_bytes += key.len() + value.len();

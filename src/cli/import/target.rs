@@ -79,7 +79,7 @@ pub(crate) enum Failure {
     Rejected(String),
     /// A transient failure. The command may or may not have been applied.
     Uncertain(String),
-    /// Nothing will succeed until an operator steps in.
+    /// A failure that an operator must fix before the import can continue, such as a wrong password or a missing permission.
     Fatal(String),
 }
 
@@ -215,7 +215,8 @@ impl<'a> ImportTarget<'a> {
                     entrance.address
                 )));
             }
-            // Without strict quorums, a command could run on a node that missed the previous write.
+            // Use strict quorums on this connection. Otherwise an imported command could run on a node that missed the previous
+            // write.
             checked(node.ask(&["DYNAMO.QUORUM", "STRICT", "yes"]))?;
             self.lanes.push(node);
         }
@@ -278,7 +279,8 @@ impl<'a> ImportTarget<'a> {
                             .iter()
                             .for_each(|at| failures[*at] = Some(failure.clone())),
                         Ok(Reply::Array(each)) if replies > 1 => {
-                            // Match replies from the end, since the transaction may begin with an extra DEL.
+                            // Pair the commands with the replies of `EXEC` from the end, since the transaction may begin with a
+                            // `DEL` that is not in `unit`.
                             let answered = unit.iter().rev().zip(each.into_iter().rev());
                             answered
                                 .for_each(|(at, reply)| failures[*at] = checked(Ok(reply)).err());
@@ -323,7 +325,7 @@ impl<'a> ImportTarget<'a> {
             .unwrap_or(Reply::Nil)))?)
     }
 
-    /// Runs `SCAN` or `HSCAN key` to its end.
+    /// Repeats `command` (`SCAN` or `HSCAN key`) on the target until the cursor is 0, and calls `visit` with each page.
     pub(crate) fn scan(
         &mut self,
         db: u8,

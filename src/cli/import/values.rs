@@ -233,8 +233,8 @@ impl Copier<'_> {
 
 /// Turns the items of one collection into commands.
 ///
-/// `XCLAIM`, `XNACK` and `XIDMPRECORD` take only existing entries. So a deleted entry that they need is added as a placeholder
-/// and removed at the end.
+/// `XCLAIM`, `XNACK` and `XIDMPRECORD` accept only stream entries that exist. If a pending entry or deduplication record refers
+/// to a deleted entry, that entry is added as a placeholder and deleted again at the end.
 struct Writer<'a, 'job> {
     copier: &'a mut Copier<'job>,
     name: &'a Name,
@@ -363,7 +363,8 @@ impl<'a, 'job> Writer<'a, 'job> {
                 if self.placeholders > 0 {
                     self.closing.push(with_added(entries_added));
                 }
-                // Set the added-entries count before creating consumer groups, whose read counts may not exceed it.
+                // Set the stream's `ENTRIESADDED` before creating its consumer groups, because a group's `ENTRIESREAD` may not
+                // exceed it.
                 self.push(with_added(entries_added.saturating_add(self.placeholders)))
             }
             Item::Group {
@@ -458,7 +459,8 @@ impl<'a, 'job> Writer<'a, 'job> {
         {
             self.push(args!["XADD", self.key(), id.to_string(), "", ""])?;
             self.placeholders += 1;
-            // Prefer XTRIM, since XDEL raises the stream's highest deleted id, which XSETID cannot reset to 0.
+            // Queue the placeholder's removal. Use `XTRIM` if no real entry precedes it, because `XDEL` raises the stream's
+            // highest deleted id, which `XSETID` cannot reset to 0.
             match next {
                 _ if self.has_entries => {
                     self.closing.push(args!["XDEL", self.key(), id.to_string()])

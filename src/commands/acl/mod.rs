@@ -172,7 +172,8 @@ fn dry_run(call: &Call, session: &Session, users: &Users) -> Answer {
         return Err(miscounted(spec, args));
     }
     match user.check(&Call { spec, args }, session.db) {
-        // In Redis, `SORT` checks access to its patterns only when it runs, so a dry run succeeds.
+        // `ACL DRYRUN` ignores a denial of the keys that `SORT` reads through `BY` or `GET` patterns, because Redis checks those
+        // only when the command runs.
         Ok(())
         | Err(Denial {
             reason: DenialReason::UnnamedKeys,

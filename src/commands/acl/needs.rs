@@ -72,7 +72,8 @@ pub(crate) fn rights_for_key(call: &Call, nth: usize) -> u8 {
     rights(access_words_of_call(call.spec, call.args, nth))
 }
 
-/// Converts key specification flags to rights. Commands such as `EXISTS` need neither right, only a matching pattern.
+/// Converts key specification flags to the ACL rights `READ` and `WRITE`. Commands such as `EXISTS` need neither; their key only
+/// has to match one of the user's key patterns.
 fn rights(words: &[&str]) -> u8 {
     words.iter().fold(0, |rights, word| match *word {
         "access" => rights | READ,

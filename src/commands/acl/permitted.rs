@@ -144,7 +144,7 @@ impl Permitted {
         } else {
             self.clone()
         };
-        // A parent command precedes its subcommands, so their rules override its rule.
+        // The loop visits each command before its subcommands, so a subcommand's rule overrides that of its parent.
         for needs in nameable().filter_map(Needs::of) {
             let (place, name) = (needs.place, needs.command.full_name().into_bytes());
             let whole = self.has_whole(place) && other.has_whole(place);

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-/// Why a rule is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the texts say it")]
 pub enum RuleError {

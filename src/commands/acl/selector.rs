@@ -1,5 +1,5 @@
-//! A selector: commands, and the keys, channels and databases that they may touch. A call is permitted if one selector
-//! permits all of it.
+//! An ACL selector: a set of permitted commands, with the keys, channels and databases that they may access. A call is allowed
+//! only if a single selector permits both the command and everything that it accesses.
 
 use std::collections::BTreeSet;
 
@@ -259,8 +259,8 @@ impl Selector {
             .collect()
     }
 
-    /// The rule for databases; `None` if all are permitted, so that Redis, which has no such rule,
-    /// can read the saved file.
+    /// Formats the ACL rule that restricts databases (`db=...` or `resetdbs`). Returns `None` if all are permitted, so that
+    /// Redis, which has no such rule, can read the saved ACL file.
     pub(crate) fn database_word(&self) -> Option<Vec<u8>> {
         let numbers: Vec<String> = self
             .databases

@@ -180,8 +180,9 @@ impl Users {
 
     /// Restores user records from a backup. With `replace`, they overwrite the current users.
     ///
-    /// Without `replace`, the backup's users are merged with the current ones, which preserves later changes. `default` and
-    /// independently created users of the same name are skipped, because a merge would lock their clients out.
+    /// Without `replace`, the backup's users are merged with the current ones, which preserves changes made since the backup. The
+    /// merge skips `default`, and any user whose name now belongs to a separately created user, because merging those would lock
+    /// their clients out.
     pub fn restore(&self, records: &[UserRecord], replace: bool) -> RestoredNames {
         let mut saved = BTreeMap::new();
         for record in records {

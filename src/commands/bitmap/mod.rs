@@ -154,7 +154,7 @@ fn bitcount(call: &Call, view: &mut View) -> Answer {
         [] => Span::whole(text.len()),
         [_, _] | [_, _, _] => {
             let (start, end) = (args.expect_int()?, args.expect_int()?);
-            // Redis checks the range before it parses `BYTE` or `BIT`.
+            // As in Redis, a reversed negative range returns 0 even if the `BYTE` or `BIT` argument is invalid.
             if start < 0 && end < 0 && start > end {
                 return Ok(Reply::Int(0));
             }

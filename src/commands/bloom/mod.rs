@@ -200,7 +200,8 @@ fn insert(call: &Call, draft: &mut Draft) -> Answer {
     let (mut parameters, mut may_create, mut rest) = (DEFAULTS, true, call.cursor(2));
     let mut next = || rest.next_arg().ok_or_else(|| wrong_arity(call.spec.name));
     loop {
-        // Redis checks only the letters that distinguish the options, so its AOF files can contain such abbreviations.
+        // Match options by their first letters only, as Redis does. Abbreviated options are valid there, and so can occur in its
+        // AOF files.
         match next()?.to_ascii_uppercase()[..] {
             [b'I', ..] => break,
             [b'E', b'R', ..] => {

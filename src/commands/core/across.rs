@@ -43,7 +43,7 @@ pub(crate) enum KeyByKey {
     Rename,
     /// Copies the key and then removes the source, unless the target exists (`RENAMENX`).
     RenameIfAbsent,
-    /// Checks that no key exists, then sets all.
+    /// `MSETNX`: checks that none of the keys exists, then sets them all.
     SetAllIfNone,
     /// Checks the condition of `MSETEX`, then sets each key.
     SetAllExpiring,
@@ -51,13 +51,14 @@ pub(crate) enum KeyByKey {
     MoveMember,
     /// Combines sets, and stores the result.
     StoreSet(Operation),
-    /// Counts the members of an intersection. The inputs are sets or collections of the given type.
+    /// Counts the members of an intersection: `SINTERCARD` with `Kind::Set`, or `ZINTERCARD`, which also accepts plain sets, with
+    /// `Kind::Zset`.
     CountCommon(Kind),
     /// Computes a sorted set from the source keys, and stores it in the first key, as `ZUNIONSTORE` does.
     StoreSorted,
-    /// Stores the result of a geo search in the first key.
+    /// Runs a geo search and stores the result in the command's first key, as `GEOSEARCHSTORE` does.
     StorePlaces,
-    /// Stores the result of a geo search in the last key.
+    /// Runs a geo search and stores the result in the command's last key, as `GEORADIUS ... STORE` does.
     StorePlacesLast,
     /// Combines strings bit by bit, and stores the result.
     BitOperation,

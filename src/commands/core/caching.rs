@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 
-/// The random id by which a tracking client's own changes are recognised on any node.
+/// A random id attached to the writes of a `CLIENT TRACKING` client, so that any node can recognize them as that client's own, as
+/// `NOLOOP` requires.
 pub type WriterId = NonZeroU64;
 
 /// Which keys a client gets invalidations for.
@@ -31,7 +32,7 @@ pub struct TrackingOptions {
     pub prefixes: BTreeSet<Bytes>,
     /// Whether to suppress invalidations for the client's own writes.
     pub no_loop: bool,
-    /// The counter behind the id that tags this client's writes. It starts at a random value.
+    /// The number from which [`Self::writer`] derives the id attached to this client's writes. It starts at a random value.
     pub writer_number: AtomicU64,
     /// The id of the connection that receives this client's invalidations (`REDIRECT`).
     pub redirect: Option<u64>,

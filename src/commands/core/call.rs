@@ -1,4 +1,4 @@
-//! A call: a command with its arguments, and a cursor over them that returns Redis' error messages.
+//! A command with its arguments, and a cursor for parsing the arguments that fails with Redis' error messages.
 
 use bytes::Bytes;
 
@@ -86,7 +86,6 @@ pub(crate) struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
-    /// The next argument, if there is one.
     pub(crate) fn next_arg(&mut self) -> Option<&'a Bytes> {
         let (first, rest) = self.rest.split_first()?;
         self.rest = rest;

@@ -43,9 +43,9 @@ impl DenialReason {
 pub enum CallSite {
     /// Outside any transaction or script.
     TopLevel,
-    /// While being queued after `MULTI`.
+    /// The command was being queued after `MULTI`.
     Queued,
-    /// During `EXEC`.
+    /// The command was called by `EXEC`, as part of a transaction.
     Exec,
     /// From a script or function.
     Script,

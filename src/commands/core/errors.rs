@@ -149,7 +149,7 @@ pub(crate) fn unknown_command(args: &[Bytes]) -> CommandError {
         .first()
         .map(|name| quoted(name, MAX_SHOWN))
         .unwrap_or_default();
-    // Keep Redis' message prefix, which clients match when they probe for a module.
+    // Start with Redis' `ERR unknown command`, which clients look for when they test whether a module is installed.
     if let Some(family) = super::left_out::family_of(&name) {
         return format!("ERR unknown command '{name}', since redynamo does not support {family}")
             .into();

@@ -39,7 +39,7 @@ pub(crate) struct EvictionFacts {
     pub(crate) policy: Option<String>,
     /// The size of the node's stored data, in bytes.
     pub(crate) data: u64,
-    /// `max-data` in bytes, or less on a nearly full disk; 0 for no bound.
+    /// The effective limit on the data size, in bytes: `max-data`, or less on a nearly full disk. 0 means no limit.
     pub(crate) bound: u64,
     /// Keys that this node has evicted.
     pub(crate) evicted_keys: u64,
@@ -111,7 +111,6 @@ pub struct ServerFacts {
     pub(crate) tcp_port: u16,
     /// Wall time in microseconds since the epoch.
     pub(crate) now_us: u64,
-    /// Seconds since the start.
     pub(crate) uptime_s: u64,
     /// Absolute path of the program.
     pub(crate) executable: String,
@@ -242,7 +241,6 @@ pub(crate) struct PersistenceFacts {
     pub(crate) last_sync_s: u64,
     /// Whether the last disk write or sync succeeded.
     pub(crate) writable: bool,
-    /// Bytes on disk.
     pub(crate) disk_bytes: u64,
     /// Bytes waiting to be written.
     pub(crate) buffered_bytes: u64,
@@ -285,9 +283,9 @@ pub(crate) struct StatsFacts {
     pub(crate) keyspace_hits: u64,
     pub(crate) keyspace_misses: u64,
     pub(crate) error_replies: u64,
-    /// Reads from sockets.
+    /// The number of socket reads.
     pub(crate) reads: u64,
-    /// Writes to sockets.
+    /// The number of socket writes.
     pub(crate) writes: u64,
 }
 
@@ -376,10 +374,9 @@ impl ClientFacts {
     }
 }
 
-/// A slow log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SlowEntry {
-    /// Increases with each entry on this node.
+    /// The entry's sequence number in this node's slow log.
     pub id: u64,
     /// End time, in seconds since the epoch.
     pub(crate) at_s: u64,
@@ -400,7 +397,7 @@ pub struct TracedStep {
     /// Microseconds since the command arrived.
     pub(crate) at_us: u64,
     pub node: String,
-    /// A readable description of the step.
+    /// A human-readable description of the traced event.
     pub what: String,
 }
 
@@ -434,6 +431,6 @@ pub struct TrackingFacts {
     pub keys: usize,
     /// Number of tracked (key, client) pairs.
     pub items: usize,
-    /// Distinct prefixes of `BCAST`.
+    /// The number of distinct key prefixes that clients track in `BCAST` mode.
     pub prefixes: usize,
 }

@@ -12,7 +12,8 @@ pub enum Mark {
     /// The command rewrites collection members that already exist, as `SADD` does, so that they survive a concurrent removal.
     /// Clients do not see the rewrite as a change.
     MayAddNothing,
-    /// Unless it adds or removes entries, the command writes only stream metadata and consumer groups, which `WATCH` ignores.
+    /// A stream command that `WATCH` treats as a change only if it adds or removes entries. Its writes to stream metadata and
+    /// consumer groups are ignored.
     Bookkeeping,
     /// The command accesses every key of the databases that it names, through a draft.
     UsesAllKeys,
@@ -32,7 +33,8 @@ pub enum Mark {
     ChangesTracking,
     /// Ends a `CLIENT PAUSE`.
     Unpauses,
-    /// The command pauses clients, and must itself wait until any active pause ends.
+    /// The command starts a `CLIENT PAUSE`. Unlike other connection commands, it waits while reads and writes are paused, since
+    /// it would otherwise extend that pause.
     Pauses,
     /// Resets the connection, which ends `MONITOR`.
     Resets,
@@ -53,7 +55,7 @@ pub(crate) enum InMulti {
     Queued,
     /// The command runs immediately.
     AtOnce,
-    /// The command runs the queued commands.
+    /// `EXEC`: runs the queued commands.
     Executes,
 }
 
@@ -69,7 +71,7 @@ pub(crate) enum InScript {
     DoesNotWait(fn() -> Reply),
     Publishes,
     PublishesToShard,
-    /// Returns the argument, or `PONG` without one.
+    /// `PING` and `ECHO`: returns the argument, or `PONG` if there is none.
     Echoes,
     /// `TIME`: returns the current time, which does not advance during a single-partition script.
     Time,
@@ -81,12 +83,12 @@ pub(crate) enum InScript {
 #[derive(Debug, Clone, Copy)]
 pub enum Secrets {
     None,
-    /// All arguments from this position on.
+    /// Hides all arguments from this position on.
     From(usize),
     /// Hides the user name and password that follow the keyword `AUTH`.
     BehindAuth,
-    /// The values of settings that are secret.
+    /// Hides the values of secret settings, such as passwords.
     SettingValues,
-    /// The arguments at the positions that the function returns, in ascending order.
+    /// Hides the arguments whose positions this function returns. The positions must be in ascending order.
     Found(fn(&[Bytes]) -> Vec<usize>),
 }

@@ -39,7 +39,6 @@ pub trait Host: Send + Sync {
     /// Runs a subcommand of `ACL`. The node stores and sends changed users before it replies.
     fn acl(&self, command: AclCommand, call: &Call, session: &Session) -> Answer;
 
-    /// Whether a user exists.
     fn has_user(&self, name: &[u8]) -> bool;
 
     /// Whether a user exists and has `nopass`.
@@ -167,7 +166,7 @@ pub struct Pause {
     pub holds: PauseScope,
 }
 
-/// Which commands wait for the end of a pause.
+/// Which commands `CLIENT PAUSE` or `DEBUG SLEEP` delays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PauseScope {
     Writes,
@@ -180,7 +179,8 @@ pub enum PauseScope {
 impl Pause {
     /// Returns whether the pause delays a command. As in Redis, publishing and `PFCOUNT` count as writes.
     pub fn holds(&self, spec: &Spec) -> bool {
-        // Connection commands bypass a pause, except those that start a pause: they would extend the active one.
+        // Unless the scope is `All`, connection commands run during a pause. Those that start a pause must wait, or they would
+        // extend the active one.
         let goes_on = spec.group == Group::Connection && !spec.has(Mark::Pauses);
         match self.holds {
             PauseScope::Writes => !goes_on && spec.counts_as_write(),
@@ -203,7 +203,7 @@ pub enum AclCommand {
     Users,
 }
 
-/// A form of `COMMAND`.
+/// Identifies a subcommand of `COMMAND`, or `COMMAND` itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandQuery {
     /// `COMMAND` without a subcommand, which describes all commands.

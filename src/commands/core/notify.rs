@@ -1,4 +1,4 @@
-//! The keyspace events that a write declares.
+//! Types with which a write command declares the keyspace notifications that it causes.
 
 use std::cmp::Ordering;
 
@@ -22,7 +22,8 @@ pub type FieldEvents = SmallVec<[(&'static str, Vec<Bytes>); 2]>;
 pub enum Events {
     /// The event name of a command that writes a whole value. If the command deletes the key, only `del` is sent.
     Writes(&'static str),
-    /// The event name of a command that writes a whole list. The event has the list class, whatever the command's family.
+    /// The event name of a command that writes a whole list. `notify-keyspace-events` treats it as a list event, even if the
+    /// command is not a list command.
     WritesList(&'static str),
     /// Computes the event name of a command that rewrites a value and normally keeps its expiry. If the command removes the
     /// expiry, `persist` is also sent.
@@ -39,7 +40,8 @@ pub enum Events {
     Expiry,
     /// The command evicts a key, and causes the event `evicted` instead of `del`.
     Evicts,
-    /// The command has no keyspace event of its own, for example because it runs as part of another command.
+    /// The command publishes no keyspace event itself. For example, the events of a script or transaction come from the commands
+    /// inside it.
     Inner,
     /// An internal command (`.FILL`) that writes another command's result to the destination key. If that deletes the key, it
     /// publishes the `del` event itself, because only the destination's coordinator knows whether the key existed.

@@ -46,7 +46,6 @@ pub enum OperatorRequest {
     Layout(OfLayout),
 }
 
-/// A subcommand of `HOTKEYS`.
 #[derive(Debug)]
 pub enum HotkeysRequest {
     /// `HOTKEYS START` with its options. A parse error is deferred, because the "already running" error takes precedence.
@@ -66,7 +65,7 @@ pub struct HotkeysOptions {
     pub net: bool,
     /// How many keys are shown.
     pub count: usize,
-    /// The duration after which the measurement stops automatically.
+    /// The number of seconds after which `HOTKEYS` stops measuring automatically.
     pub seconds: Option<u64>,
     /// One in every `sample` commands is measured.
     pub(crate) sample: u64,
@@ -90,13 +89,13 @@ pub struct Restore {
 pub struct RestoredNames {
     /// The number of users or function libraries that the restore added or changed.
     pub written: u64,
-    /// The names of users or libraries that still differ from the backup.
+    /// The users or libraries that were not restored although they differ from the backup.
     pub(crate) skipped: Vec<Bytes>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Return {
-    /// Merge with the original causal history, as from a replica. Data deleted since the backup stays deleted.
+    /// Merge the backup as if it were another replica, keeping its causal history. Data deleted since the backup stays deleted.
     AsItWas,
     /// Restore as new writes, skipping existing keys.
     Missing,

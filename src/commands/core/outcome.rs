@@ -24,13 +24,13 @@ pub enum CommandOutcome {
 /// Why a command was not done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The arguments, the user's rights or the stored values do not allow the command.
+    /// The command failed with an ordinary error, such as invalid arguments, a missing permission or a value of the wrong type.
     Rejected,
     /// Too few replicas were available for the quorum.
     NoReplicas,
     /// The coordinator could not read or change the rows.
     Unavailable,
-    /// A forwarded command acquired its keys only after its deadline.
+    /// A forwarded command's deadline had passed by the time it locked its keys.
     TooLate,
     /// The store is rejecting writes.
     NoWrites,
@@ -77,7 +77,7 @@ impl CommandOutcome {
         NotDone(Obstacle::OtherTerm),
     ];
 
-    /// Returns the wire number and the template of the client error.
+    /// Returns this outcome's number in the peer protocol, and the template of its error message to clients.
     fn row(self) -> (u8, Wording) {
         let (number, wording) = match self {
             Done => (0, "{}"),

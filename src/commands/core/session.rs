@@ -81,10 +81,10 @@ pub enum ReplyMode {
 /// How the cluster appears to a client, by the port that it connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClientMode {
-    /// A single Redis server.
+    /// The cluster appears as a single Redis server.
     #[default]
     Standalone,
-    /// A Redis Cluster.
+    /// The cluster appears as a Redis Cluster.
     Cluster,
 }
 
@@ -94,9 +94,9 @@ pub enum ClientMode {
 pub enum Notices {
     #[default]
     Off,
-    /// The notification includes the address to reconnect to.
+    /// The `MOVING` notification includes the address to reconnect to.
     Address,
-    /// The notification asks the client to reconnect, without an address.
+    /// The `MOVING` notification asks the client to reconnect, but names no address.
     Bare,
 }
 
@@ -202,7 +202,7 @@ pub struct Session {
     pub lib_name: Bytes,
     /// Set by `CLIENT SETINFO lib-ver`.
     pub lib_ver: Bytes,
-    /// Set by `DYNAMO.QUORUM`.
+    /// The connection's quorum options, set by `DYNAMO.QUORUM`.
     pub quorum: Quorum,
     pub reply_mode: ReplyMode,
     pub no_evict: bool,
@@ -343,7 +343,7 @@ pub struct Follower {
     pub(crate) exports: bool,
 }
 
-/// A transaction that a connection has begun.
+/// The state of a connection's open `MULTI` transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Multi {
     /// How many commands are queued.

@@ -85,7 +85,8 @@ pub struct Spec {
     pub(crate) marks: u32,
 }
 
-/// Returns the key specification flags for specific arguments; see [`Spec::access`].
+/// A function that returns a key's access flags (such as `RW` and `update`), for a command where they depend on the arguments.
+/// See [`Spec::access`].
 pub(crate) type AccessOfCall = fn(&[Bytes]) -> &'static [&'static str];
 
 /// The channels or other databases that a command accesses, for ACL checks.
@@ -170,13 +171,14 @@ pub enum Handler {
     Session(fn(&Call, &mut Session, &dyn Host) -> Answer),
     /// Reads or changes the local node's state.
     Node(NodeFn),
-    /// Reads rows.
+    /// Reads stored data without changing it.
     Read(ReadFn),
     /// Reads and writes rows.
     Write(WriteFn),
     /// Runs on many partitions or nodes. The function only parses the request.
     Cluster(ClusterFn),
-    /// Wraps another command. The function returns that command's quorum and position.
+    /// Wraps another command, as `DYNAMO.WITH` does. The function returns the requested quorum and the argument index at which
+    /// the wrapped command starts.
     Prefix(PrefixOptions),
     /// Runs a script. The function identifies the script and its keys.
     Script(fn(&Call) -> Result<ScriptCall, CommandError>),
@@ -220,7 +222,7 @@ pub enum ClusterCall {
     Move {
         /// The key to move, in the current database.
         key: Bytes,
-        /// The destination, which differs from the current database.
+        /// The destination database, which differs from the current one.
         db: Db,
     },
     /// Transfers keys to another server.
@@ -383,7 +385,7 @@ flags! {
     READONLY = 1 "readonly",
     /// Refused when memory is short.
     DENYOOM = 2 "denyoom",
-    /// For administrators.
+    /// An administrative command.
     ADMIN = 3 "admin",
     PUBSUB = 4 "pubsub",
     /// Not allowed in scripts.
@@ -406,7 +408,7 @@ flags! {
     NO_MULTI = 13 "no_multi",
     /// Key positions depend on other arguments.
     MOVABLEKEYS = 14 "movablekeys",
-    /// Allowed while a script runs too long.
+    /// Allowed while a long-running script makes other commands fail with `BUSY`.
     ALLOW_BUSY = 15 "allow_busy",
     /// Not allowed during asynchronous loading.
     NO_ASYNC_LOADING = 16 "no_async_loading",
@@ -496,7 +498,8 @@ impl Spec {
         self
     }
 
-    /// Overrides the arity derived from the syntax, to match Redis. For a subcommand, call it after [`Spec::of`].
+    /// Overrides the arity derived from the syntax, to match Redis. For a subcommand, call it after [`Spec::of`], which would
+    /// otherwise add one argument for the parent's name.
     pub(crate) const fn arity(mut self, arity: i16) -> Spec {
         self.arity = arity;
         self

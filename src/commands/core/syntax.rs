@@ -67,7 +67,7 @@ pub fn parse(spec: &Spec) -> Vec<Argument> {
     Builder { spec }.sequence(&nodes)
 }
 
-/// A node of the syntax tree.
+/// An element of a command's parsed syntax string: a word, `...`, an optional group or a choice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Node {
     Word(&'static str),
@@ -270,7 +270,7 @@ impl Builder<'_> {
     }
 }
 
-/// Names of values that are integers.
+/// The argument names that `COMMAND DOCS` reports with the type `integer`.
 const INTEGERS: &[&str] = &[
     "integer",
     "maxage",

@@ -143,7 +143,8 @@ impl Changes {
                 ]);
             }
         }
-        // Send field expiries as `HPEXPIREAT`: Redis and Valkey share that command, but no payload format for them.
+        // Send the hash field expiries that the `RESTORE` payload omits as `HPEXPIREAT` commands. Both Redis and Valkey accept
+        // that command, whereas their payload formats for field expiries differ.
         if encoded.dropped_expiries > 0
             && let Some(held) = view.open(key, Kind::Hash)?
         {

@@ -109,7 +109,7 @@ impl KeyEncoder {
         )
     }
 
-    /// Returns the encoded key, or `None` if it does not exist.
+    /// Returns the key's value in RDB encoding, with its expiry time, or `None` if the key does not exist.
     pub(crate) fn finish(self) -> Option<Encoded> {
         let text = Visible::of(self.head.versions(), self.now);
         let had_siblings = self.had_siblings || (text.is_some() && self.collection.is_some());
@@ -125,7 +125,8 @@ impl KeyEncoder {
                 )
             })?,
         };
-        // Data that is visible despite a past expiry time was written after that time, and does not expire.
+        // Omit an expiry time that has passed. Data that is still visible was written after that time, so the expiry does not
+        // apply to it.
         let expires_ms = deadline.ms().filter(|ms| *ms >= self.now);
         Some(Encoded {
             value,

@@ -42,7 +42,7 @@ pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
     }
 }
 
-/// The positions of user names and passwords, ascending.
+/// Returns the positions of the user names and passwords among the arguments of `MIGRATE`, in ascending order.
 pub fn secrets(args: &[Bytes]) -> Vec<usize> {
     options(args)
         .filter(|(name, _)| name.starts_with(b"AUTH"))

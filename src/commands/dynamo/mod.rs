@@ -203,8 +203,8 @@ impl Of {
         Ok(Some(Of { kind, name }))
     }
 
-    /// Resolves the element against the key's content: to a sorted-set member if the key holds a
-    /// sorted set, or from a list index to its row.
+    /// Resolves the element that a client named, using the key's contents. A set member becomes a sorted set member if the key
+    /// holds a sorted set. A list index becomes the row name of the element at that index.
     fn settled(self, reader: &mut impl KeyReader, key: &[u8]) -> Result<Of, CommandError> {
         let held =
             |reader: &mut _, kind| KeyReader::holds(reader, key).map(|holds| holds.part(kind));
@@ -306,7 +306,8 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
     }
     let context = open(draft, key, call.arg(at + 1))?;
     if matches!(deadline, Deadline::At(at) if at <= draft.now()) {
-        // The requested expiry time is in the past, so delete the key: a value written after its expiry time would stay visible.
+        // The requested expiry time has passed, so only delete the versions in the client's context. Storing the value would be
+        // wrong: a value written after its expiry time stays visible.
         draft.remove_with_context(key, &context)?;
         return Ok(Reply::ok());
     }

@@ -45,7 +45,8 @@ pub fn all<const N: usize>(
     let mut items = Vec::new();
     match held {
         None => {}
-        // Streaming needs an exact count, which is unknown without a scan if elements may have expired.
+        // A streamed reply must announce its number of elements first. If some may have expired, that number is unknown without a
+        // scan, so do not stream.
         Some(held) if held.count > READ_AT_ONCE && held.hidden_until.is_none() => {
             return scrolled(view, key, held, (b"", held.count), shape, show);
         }
@@ -66,7 +67,8 @@ pub fn all<const N: usize>(
     Ok(shape.reply(items))
 }
 
-/// Returns a streamed reply of `count` elements, starting at row name `from`. The collection must have that many left.
+/// Returns a streamed reply of `count` elements, starting at row name `from`. The collection must have at least `count` elements
+/// from there on, because the count is sent before they are read.
 pub(crate) fn scrolled<const N: usize>(
     view: &mut View,
     key: &[u8],
@@ -97,7 +99,7 @@ pub(crate) fn scrolled<const N: usize>(
 pub(crate) enum Draw {
     /// This many distinct elements, or all if there are fewer.
     Different(u64),
-    /// This many elements, with repetition.
+    /// Exactly this many elements; the same element may be selected more than once.
     Any(u64),
 }
 
@@ -110,12 +112,12 @@ pub(crate) fn draw(
 ) -> Result<Vec<Element>, Fault> {
     let mut rng = Rng::new(reader.chance());
     match draw {
-        // Reading the whole collection costs no more than `count` separate lookups.
+        // The collection has at most `count` elements, so read it once and pick from memory instead of doing `count` lookups.
         Draw::Any(count) if (2..=count).contains(&held.count) => {
             let all = sample(reader, key, held, u64::MAX, &mut rng)?;
             let (mut drawn, mut growth, now) = (Vec::new(), HEADROOM.growth(), reader.now());
             for element in (0..count).filter_map(|_| rng.pick(&all)) {
-                // The reply holds a separate copy for each time that an element is selected.
+                // Reserve memory for every pick: an element that is picked repeatedly is copied into the reply each time.
                 growth
                     .keep(3 * size_of::<Reply>() + element.name.len() + element.text(now).len())?;
                 drawn.push(element.clone());
@@ -272,7 +274,8 @@ pub(crate) fn scan(
         from = next;
         for element in elements {
             let hash = element.name.slice(..HASH_BYTES.min(element.name.len()));
-            // The cursor is a hash, so elements with equal hashes must be returned in one page.
+            // The scan cursor is an element's hash, so it cannot point between elements with equal hashes. End the page only
+            // where the hash changes.
             if examined >= count && last.as_ref() != Some(&hash) {
                 return Ok(page(
                     hash.first_chunk().map_or(0, |raw| u64::from_be_bytes(*raw)),
@@ -466,7 +469,8 @@ mod tests {
         }
     }
 
-    /// Both 100 long members and 1,000 short ones exceed Redis' limits for compact encodings.
+    /// The test uses 100 long members and 1,000 short ones. Both exceed Redis' limits for compact encodings, within which a scan
+    /// ignores `COUNT`.
     #[test]
     fn large_collection_scan_honours_count_and_returns_each_element_once() {
         let mut replica = TestReplica::new(1);

@@ -46,7 +46,7 @@ impl Scored {
             .then_with(|| self.member.cmp(&other.member))
     }
 
-    /// Member and score as replies.
+    /// Converts the member and its score to replies.
     pub fn pair(self) -> (Reply, Reply) {
         (Reply::Bulk(self.member), Reply::Double(self.score))
     }

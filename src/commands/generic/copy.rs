@@ -1,5 +1,5 @@
-//! `COPY` and `MOVE`, whose target may be in another database. They run here if one draft covers both keys. Otherwise they are
-//! only parsed here, and the coordinator runs them key by key.
+//! `COPY` and `MOVE`, whose target may be in another database. This module runs them if both keys can be changed in one atomic
+//! step. Otherwise it only parses them, and the coordinator accesses the source and the target separately.
 
 use bytes::Bytes;
 

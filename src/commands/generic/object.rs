@@ -28,7 +28,8 @@ pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
                 .transpose()?;
             Ok(encoding.map_or(Reply::Nil, |(name, _)| Reply::bulk_static(name)))
         }
-        // These types always report the encoding that Redis uses for large values.
+        // Lists, streams, JSON documents and Bloom filters report one encoding regardless of size: the one that Redis uses for
+        // large values.
         Some(Kind::List) => Ok(Reply::bulk_static(list::ENCODING)),
         Some(Kind::Stream) => Ok(Reply::bulk_static("stream")),
         Some(Kind::Json | Kind::Bloom) => Ok(Reply::bulk_static("raw")),

@@ -52,7 +52,7 @@ pub enum Pattern {
         before: Bytes,
         /// The key name after the `*`.
         behind: Bytes,
-        /// The field of a hash; none for a string.
+        /// The hash field to read, or `None` to read the key as a string.
         field: Option<Bytes>,
     },
     /// A pattern without `*`, which names no key.

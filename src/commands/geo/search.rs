@@ -64,7 +64,7 @@ struct Asked {
 /// The argument syntax of a geo search command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// GEOSEARCH, GEOSEARCHSTORE.
+    /// The syntax of `GEOSEARCH` and `GEOSEARCHSTORE`.
     Search,
     /// GEORADIUS, GEORADIUS_RO.
     Radius,

@@ -377,7 +377,8 @@ fn setex(call: &Call, draft: &mut Draft) -> Answer {
     for pair in pairs.chunks_exact(2) {
         match ttl {
             Ttl::Set(end) if end <= Deadline::At(now) => {
-                // As in Redis, write the field before deleting it, so that a new field also generates events.
+                // The expiry time is already past. As in Redis, write the field and then delete it, so that keyspace events are
+                // sent even if the field did not exist.
                 super::set(draft, key, &pair[0], &Bytes::new())?;
                 draft.remove_element(key, Kind::Hash, &name_of(&pair[0]))?
             }

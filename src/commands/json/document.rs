@@ -206,7 +206,8 @@ impl<'a, L: KeyReader> Document<'a, L> {
         self.rows_below(&node.address, usize::from(node.record.may_have_children))
     }
 
-    /// Reads the rows nested in a JSON value: always `levels` levels deep, and deeper while a level has arrays or objects.
+    /// Reads the rows nested in a JSON value, one nesting level at a time. Reads the first `levels` levels unconditionally, and
+    /// continues as long as a row in the last level read may have children.
     pub(crate) fn rows_below(
         &mut self,
         address: &Address,
@@ -224,7 +225,8 @@ impl<'a, L: KeyReader> Document<'a, L> {
         Ok(all)
     }
 
-    /// Returns whether the row names of a JSON value and its descendant ranges fit the store's key length limit.
+    /// Returns whether a JSON value can be stored at `address`: its row key, and the bounds for scanning its descendants, must
+    /// fit the store's key length limit.
     pub(crate) fn fits(&self, address: &Address) -> bool {
         const OVERHEAD: usize = 16;
         self.key.len() + address.0.len() + OVERHEAD <= MAX_ROW_KEY_BYTES

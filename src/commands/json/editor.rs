@@ -19,8 +19,8 @@ use crate::model::{Draft, Fault, HeldKind, Ttl};
 
 pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
 
-/// The bytes added to each row's name and value when a JSON write's size is checked. The size is limited because all its rows
-/// must fit into one peer message.
+/// The fixed overhead, in bytes, that each row counts towards the size limit of a JSON write. The limit exists because all rows
+/// of the write must fit into one peer message.
 const ROW_BYTES: usize = MAX_STRING_BYTES / MAX_JSON_VALUES;
 
 /// Returns whether `value`, nested at `depth`, stays within the JSON nesting limit.
@@ -119,7 +119,8 @@ impl<'a, 'd> Editor<'a, 'd> {
         self.remove_row(&node.address)
     }
 
-    /// Rewrites a container and its ancestors unchanged, so that they survive a concurrent removal.
+    /// Writes new versions of a JSON array or object and its ancestors, without changing their content. A concurrent deletion on
+    /// another node has not seen these versions, so they survive it.
     pub(crate) fn renew(&mut self, container: &Node) -> Result<()> {
         for node in std::iter::once(container).chain(container.ancestors()) {
             if !self.renewed.insert(node.address.clone()) {

@@ -129,7 +129,7 @@ pub(super) fn mget(call: &Call, view: &mut View) -> Answer {
 /// The reply when a legacy JSON path (one without `$`) matches nothing.
 #[derive(PartialEq)]
 enum IfAbsent {
-    /// Reply nil, also for a malformed path.
+    /// Reply nil. A malformed path also gets nil instead of an error.
     Nil,
     Error,
 }

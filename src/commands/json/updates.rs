@@ -1,4 +1,4 @@
-//! The commands that change numbers, booleans, strings and arrays.
+//! The JSON commands that modify numbers, booleans, strings and arrays within a document.
 
 use std::cmp::Reverse;
 

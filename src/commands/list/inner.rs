@@ -56,7 +56,7 @@ pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-/// The element at an index, from the end if that is negative.
+/// Returns the list element at `index`. A negative index counts from the end.
 pub(crate) fn at_index(
     reader: &mut impl KeyReader,
     key: &[u8],

@@ -1,7 +1,8 @@
 //! List commands. Each element is a row keyed by its position. Concurrent pushes all survive, in the same order on every replica.
 //! If two replicas pop an element concurrently, both deliver it.
 //!
-//! List commands are atomic over any keys. If a move between partitions cannot run as one step, it is a push and then a removal.
+//! List commands are normally atomic over any keys. If a move between partitions cannot run as one step, it pops the element from
+//! the source and then pushes it to the target.
 
 mod blocking;
 mod inner;

@@ -171,7 +171,7 @@ fn pop_some(call: &Call, draft: &mut Draft, end: End) -> Answer {
     })
 }
 
-/// The keys of `numkeys key [key ...] …`.
+/// Returns the positions of the keys in a command whose arguments begin with `numkeys key [key ...]`.
 pub(super) fn counted_keys(args: &[Bytes]) -> Vec<usize> {
     counted_keys_at(args, 1)
 }

@@ -261,7 +261,7 @@ fn select(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     Ok(Reply::ok())
 }
 
-/// Checks a name for a connection.
+/// Rejects a client name unless it is printable ASCII without spaces.
 pub(super) fn check_name(name: &[u8]) -> Result<(), CommandError> {
     if is_plain(name) {
         Ok(())

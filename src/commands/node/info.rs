@@ -14,7 +14,6 @@ use crate::commands::core::modules::{MODULE_VERSION, MODULES};
 use crate::commands::core::session::{ClientMode, Session};
 use crate::resp::Reply;
 
-/// The redynamo version.
 pub(crate) const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The commit that the program was built from: see `build.rs`.

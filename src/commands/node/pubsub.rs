@@ -215,7 +215,8 @@ fn unsubscribe_shards(call: &Call, session: &mut Session, host: &dyn Host) -> An
     unsubscribe(call, session, host, Subscription::Shard)
 }
 
-/// Subscribes, with one confirmation for each name. Messages that are already queued come first.
+/// Subscribes to each named channel or pattern. The reply holds the messages already queued for the client, followed by one
+/// confirmation per name.
 fn subscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscription) -> Answer {
     if HEADROOM.is_exhausted() {
         return Err(NoHeadroom.into());

@@ -74,7 +74,7 @@ pub struct What<'a> {
 /// Fails on a storage fault, if the script was stopped, or if it needs a region outside the draft ([`Obstacle::OtherRegion`]).
 /// The caller must then discard the draft.
 pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
-    // A script's `SELECT` ends with the script.
+    // Restore the selected database afterwards, so that a `SELECT` in the script does not affect the caller.
     draft.in_database(draft.db(), |draft| run_selecting(what, draft, around))
 }
 

@@ -26,7 +26,6 @@ fn usual_limit(block: u64) -> u64 {
     }
 }
 
-/// Maximum size of a stream entry.
 const MAX_ENTRY_BYTES: usize = 1 << 30;
 
 /// Which entries a trim keeps.
@@ -34,7 +33,7 @@ const MAX_ENTRY_BYTES: usize = 1 << 30;
 enum Stay {
     /// `MAXLEN`: keeps this many of the newest entries.
     Last(u64),
-    /// `MINID`: the entries from this id on.
+    /// `MINID`: keeps the entries whose id is at least this one.
     From(Id),
 }
 
@@ -70,7 +69,7 @@ struct Options {
     no_stream: bool,
     /// The idempotent producer's id and the message id; `IDMPAUTO` derives the latter from the fields.
     producer: Option<(Bytes, Option<Bytes>)>,
-    /// For `XADD`: the id argument and the position of the first field.
+    /// For `XADD`: the requested entry id, and the argument position of the entry's first field.
     id: Option<(Wanted, usize)>,
 }
 

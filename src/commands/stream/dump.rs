@@ -21,8 +21,8 @@ use crate::rdb::{Item, StreamId};
 pub(crate) struct StreamEncoder {
     writer: StreamWriter,
     state: StreamState,
-    /// The id at which concurrent writers of the stream diverged. Groups resume there, so that they
-    /// miss no entry.
+    /// If the stream was written concurrently on several replicas, the entry id after which they may differ. Consumer groups are
+    /// moved back to this id, so that they miss no entry.
     parted: Option<Id>,
     /// Entries released by `XNACK`, with their groups. They are sorted into write order at the end.
     released: Vec<(WriteOrder, Bytes, Delivery)>,

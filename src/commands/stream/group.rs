@@ -129,7 +129,7 @@ const RECHECK_AFTER: u64 = if cfg!(test) { 20 } else { 1_000 };
 pub(crate) struct ConsumerGroup {
     /// The consumer group's name, which is stored in the row's name instead of its value.
     pub(crate) name: Bytes,
-    /// The last id that was delivered.
+    /// The id of the last stream entry delivered to the group.
     pub(crate) last: Id,
     /// Redis' `entries-read`: the number of entries added up to the last delivered id, if known.
     pub(crate) read: Option<i64>,
@@ -200,7 +200,8 @@ impl ConsumerGroup {
         // When emulating Redis 7.2, ignore deletions between the last delivered id and `id`; 7.2 undercounts `entries-read`.
         let from = if version::is_7_2() { id } else { self.last };
         self.read = match self.read {
-            // Do not trust `entries-read` while the group is before the first entry: a client may have set it to any value.
+            // Increment `entries-read` only if it is reliable. While the group's last delivered id precedes the stream's first
+            // entry, a client may have set the count to any value, so recompute it.
             Some(read) if self.last >= log.first && !log.has_gap_behind(from, len) => {
                 Some(read.saturating_add(1))
             }
@@ -217,7 +218,8 @@ impl ConsumerGroup {
         let added = i64::try_from(log.added).unwrap_or(i64::MAX);
         match self.read {
             _ if added == 0 || len == 0 => Some(0),
-            // No existing entry was delivered and the stream has no gaps, so the lag is its length.
+            // The group has not reached the stream's first entry, and no later entry was deleted, so the lag equals the stream's
+            // length.
             _ if self.last < log.first && log.deleted < log.first => i64::try_from(len).ok(),
             Some(read) if !log.has_gap_behind(self.last, len) => Some(added.saturating_sub(read)),
             _ => log
@@ -231,13 +233,13 @@ impl ConsumerGroup {
         self.pending_from = id.min(self.pending_from);
     }
 
-    /// Counts deliveries, and returns whether the group's lowest pending id is due to be recomputed.
+    /// Records that `delivered` more entries were delivered to the group. Returns whether there have been enough deliveries that
+    /// `pending_from` should be recomputed.
     pub(crate) fn is_recheck_due(&mut self, delivered: usize) -> bool {
         self.since = self.since.saturating_add(delivered as u64);
         self.since >= RECHECK_AFTER
     }
 
-    /// Encodes the group's row value.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         [self.last, self.pending_from]

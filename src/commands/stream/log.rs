@@ -67,7 +67,8 @@ impl Log {
         let of = |id: fn(&Log) -> Id| sides.iter().map(id);
         let joined = Log {
             last: of(|side| side.last).max().unwrap_or_default(),
-            // If the stream is empty in one of the concurrent versions, `first` becomes `0-0`, so scans start at the beginning.
+            // A concurrent version in which the stream is empty has `0-0` as its first entry id. The minimum is then `0-0`, so
+            // scans start at the beginning and skip no entry.
             first: of(|side| side.first).min().unwrap_or_default(),
             deleted: of(|side| side.deleted).max().unwrap_or_default(),
             added: sides.iter().fold(parted.1, |sum, side| {
@@ -103,7 +104,8 @@ impl Log {
         });
     }
 
-    /// Returns whether an entry at or after `id` was deleted, which makes counting from `id` unreliable.
+    /// Returns whether `XDEL` has left a gap in the stream at or after `id`. If so, the number of entries after `id` cannot be
+    /// derived from the stream's counters.
     pub(crate) fn has_gap_behind(&self, id: Id, len: u64) -> bool {
         len > 0 && self.deleted != Id::MIN && self.first <= self.deleted && id <= self.deleted
     }
@@ -173,7 +175,7 @@ mod tests {
         Id::new(ms, 0)
     }
 
-    /// Returns the metadata after `actor` takes over and adds the entries `ids`.
+    /// Returns a stream's metadata after `actor` becomes its writer and adds the entries `ids`.
     fn write(log: &Log, actor: u64, ids: std::ops::RangeInclusive<u64>) -> Log {
         let mut log = log.clone();
         log.written_by(ActorId(actor));

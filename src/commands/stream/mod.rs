@@ -298,7 +298,8 @@ fn add_events(_: &Call, became: &Became, now: u64) -> EventNames {
     }
 }
 
-/// Returns one keyspace event per new consumer. Deliveries cause no events.
+/// Returns one `xgroup-createconsumer` event for each consumer that the command created. Delivering entries to a consumer causes
+/// no event.
 fn consumer_events(_: &Call, became: &Became, now: u64) -> EventNames {
     let consumers = became.count(now, true, |tag, name| {
         tag == Tag::STREAM_SIDE && group::is_consumer(name)

@@ -187,7 +187,8 @@ impl<'k> Opened<'k> {
     pub(crate) fn add(&mut self, draft: &mut Draft, id: Id, fields: &[Bytes]) -> Result<(), Fault> {
         let mut data = Vec::with_capacity(fields.iter().map(|field| field.len() + 3).sum());
         fields.iter().for_each(|field| put_bytes(&mut data, field));
-        // Call `written_by` before updating the last id: it records the stream's last id from before this node began to write.
+        // Register this node as a writer before updating the last id. `written_by` saves that id as the point where this node's
+        // entries begin, which a merge uses to find where concurrent versions diverged.
         self.log.written_by(draft.scope().actor());
         draft.put_beside(self.key, Kind::Stream.tag(), &id.name(), data.into())?;
         if self.len == 0 {
@@ -555,7 +556,7 @@ impl<'k> Opened<'k> {
         Ok(count)
     }
 
-    /// How many pending entries of a group have no consumer.
+    /// Counts a group's pending entries that have no consumer, because `XNACK` released them.
     pub(crate) fn count_released(
         &self,
         reader: &mut impl KeyReader,

@@ -1,6 +1,7 @@
 //! Commands for pending entries: `XACK`, `XNACK`, `XPENDING`, `XCLAIM` and `XAUTOCLAIM`.
 //!
-//! Pending entries are counted on demand: a stored count that two sides of a network partition wrote would stay wrong.
+//! Pending entries are counted on demand. A stored count would become permanently wrong if both sides of a network partition
+//! updated it.
 
 use bytes::Bytes;
 
@@ -36,7 +37,7 @@ struct Release {
     ids: Vec<Id>,
     /// The delivery count to set, from `RETRYCOUNT` or `FATAL`.
     times: Option<u64>,
-    /// Whether to subtract the last delivery from the count (`SILENT`).
+    /// `XNACK SILENT`: decrement each entry's delivery count, so that its last delivery does not count.
     is_silent: bool,
     force: bool,
 }

@@ -122,7 +122,8 @@ impl<'s> Producers<'s> {
         Ok((producers.len() as u64, messages))
     }
 
-    /// Removes a producer's messages that have left the deduplication window. Returns the queue positions still in use.
+    /// Removes a producer's messages that have left the deduplication window. `places` holds the sequence numbers of
+    /// its remembered messages, oldest first; returns those that remain.
     fn forget_oldest(
         &self,
         draft: &mut Draft,
@@ -148,7 +149,8 @@ impl<'s> Producers<'s> {
             }
             for (_, (id, name)) in messages {
                 let row = message_row(producer, &name);
-                // Delete the deduplication row only if it refers to this entry: a later message may have reused the id.
+                // Delete the deduplication row only if it still refers to this stream entry: a later `XADD` may have reused the
+                // idempotency id.
                 if read_row(draft, self.stream, &row, message_of)? == Some(id) {
                     self.stream.remove_side(draft, &row)?;
                 }
@@ -180,7 +182,7 @@ impl<'s> Producers<'s> {
         Ok(next)
     }
 
-    /// Removes the expired messages of the next few producers.
+    /// Removes the expired deduplication records of up to `SWEPT` producers, continuing where the previous call stopped.
     fn sweep(&mut self, draft: &mut Draft) -> Result<(), Fault> {
         let from = queue_row(&self.totals.sweep_from);
         let span = Span::new(&from, Some(&[QUEUE_ROW + 1]));

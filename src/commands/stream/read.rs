@@ -23,7 +23,7 @@ use crate::resp::Reply;
 pub(crate) struct Reading<'a> {
     /// The position of the first key. One id per key follows the keys.
     pub(crate) at: usize,
-    /// How many streams there are.
+    /// The number of stream keys in the command.
     pub(crate) streams: usize,
     /// The timeout of the `BLOCK` option; `None` if the command does not block.
     pub(crate) block: Option<BlockTimeout>,
@@ -300,7 +300,8 @@ pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
     for (key, stream, wants) in opened {
         // Re-read the group, because the command may name a stream twice.
         let group = stream.group(draft, group)?.unwrap_or_default();
-        // As in Redis, reading one stream's history disables `CLAIM` for the following streams.
+        // As in Redis, once a stream is read with an explicit id instead of `>`, `CLAIM` is ignored for that stream and all later
+        // ones in the command.
         asked.claim = asked.claim.filter(|_| wants == Wants::New);
         let reader = Reader {
             stream: &stream,
@@ -335,7 +336,7 @@ fn meaningless(id: char) -> CommandError {
     .into()
 }
 
-/// A consumer that reads a stream.
+/// The state of one consumer's `XREADGROUP` on one stream.
 struct Reader<'r, 'k> {
     stream: &'r Opened<'k>,
     group: ConsumerGroup,

@@ -84,7 +84,8 @@ fn xread_streams_long_results_and_buffers_short_ones() {
         };
         let length = |reply: &Reply| match reply {
             Reply::Array(entries) => entries.len(),
-            // A streamed reply must deliver as many entries as it announced. Adding 1,000,000 marks the result as streamed.
+            // A streamed reply must deliver as many entries as it announced. Add 1,000,000 to its length, so that the assertions
+            // can tell it from a buffered reply.
             Reply::Long(long) => match (long.left(), long.whole()) {
                 (left, Reply::Array(entries)) if left == entries.len() as u64 => {
                     entries.len() + 1_000_000

@@ -12,7 +12,7 @@ use crate::resp::Reply;
 
 const DIGEST_DIGITS: usize = 16;
 
-/// How a value is compared with an operand.
+/// The kind of condition on a string's value: `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Comparison {
     wants_equal: bool,

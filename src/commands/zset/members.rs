@@ -38,7 +38,6 @@ pub(crate) struct RankWindow {
     pub(crate) to: Option<Bytes>,
     /// Whether to read in descending order.
     pub(crate) back: bool,
-    /// The number of members to skip.
     pub(crate) skip: u64,
     /// The maximum number of members to return.
     pub(crate) take: u64,
@@ -142,7 +141,8 @@ impl RankWindow {
             let counted = self.scroll(view, key, held)?;
             Long::counted(
                 shape,
-                // Count a read error as an item; otherwise the streamed reply would end before the error and appear complete.
+                // The count deliberately includes a read error as an item. Otherwise the streamed reply would end just before the
+                // error and appear complete.
                 move || counted.count() as u64 * each as u64,
                 items,
             )
@@ -159,7 +159,8 @@ impl RankWindow {
         };
         let skip = self.skip as usize;
         let take = usize::try_from(self.take).unwrap_or(usize::MAX);
-        // Apply the offset, but never skip a read error: it may stand for any number of unread rows.
+        // Skip the first `skip` rows, but pass on any read error among them. Discarding the error would silently return the wrong
+        // members.
         let wanted =
             move |(at, row): (usize, Result<_, Fault>)| (at >= skip || row.is_err()).then_some(row);
         Ok(Box::new(rows.enumerate().filter_map(wanted).take(take)))

@@ -13,7 +13,7 @@ use crate::model::score::place_of;
 use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
-/// The type of a range query.
+/// Whether a sorted set range is given by rank, by score or in lexical order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum By {
     Rank,

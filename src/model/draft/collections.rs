@@ -3,10 +3,10 @@
 //! A command that adds elements first calls [`Draft::begin`], which rejects a key of another type and deletes expired data. A
 //! command that removes elements needs no cleanup, because an empty collection counts as absent.
 //!
-//! A large collection is deleted by a `RangeTombstone` in its head row. That is an ordinary version, so
-//! replication, hints and repair need nothing special for it. Only a later `RangeTombstone`, which includes it, or
-//! `replication::clears` supersedes it; no SET, PUT or withdrawal does. Key summaries remember it until the hidden rows
-//! are purged. Counter tombstones outlive the deletion; a key that holds nothing else is absent.
+//! A large collection is deleted by a `RangeTombstone` in its head row. That is an ordinary version, so replication, hints and
+//! repair need nothing special for it. Only a later `RangeTombstone`, which includes it, or the cleanup in `replication::clears`
+//! supersedes it; SET, PUT and undoing a command's earlier attempt do not. Key summaries remember it until the hidden rows are
+//! purged. Counter tombstones outlive the deletion; a key that holds nothing else is absent.
 //!
 //! Adding an existing element still creates a new version. Otherwise a concurrent removal would delete it, violating promise 3
 //! (no lost writes).
@@ -19,9 +19,9 @@ use crate::base::kind::Tag;
 use crate::causality::{KeySummary, KindSummary};
 use crate::model::key_reader::{Element, HeldKind, KeyContents, KeyReader, PAGE};
 
-/// The largest collection, in rows, whose deletion immediately replicates counter tombstones, which record how much of other
-/// actors' increments it deleted. For a larger collection, this replica saves those amounts locally until it knows all concurrent
-/// increments: see `replica::apply::seen`.
+/// Deleting a collection must record how much of other actors' counter increments it deleted. Up to this many rows, the deletion
+/// replicates those amounts at once, as counter tombstones. For a larger collection, this replica saves them locally until it
+/// knows all concurrent increments: see `replica::apply::seen`.
 pub(crate) const WALKED: u64 = if cfg!(test) { 64 } else { 1 << 12 };
 
 impl Draft<'_> {
@@ -215,7 +215,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Sets the deadline of a copied collection to that of its source.
+    /// Sets the expiry time of a copied collection to `ends`, that of its source. Set `beside_text` if the key also holds a
+    /// string, so that the expiry applies only to the collection.
     pub fn end_at(&mut self, key: &[u8], beside_text: bool, ends: Deadline) -> Result<(), Fault> {
         let Some(ms) = ends.ms() else { return Ok(()) };
         let generations = if beside_text {
@@ -248,7 +249,8 @@ impl Draft<'_> {
         self.end_if_empty(key, kind)
     }
 
-    /// Deletes all collections under `key` before it is overwritten, and returns the time to live for the new value.
+    /// Deletes all collections under `key` before it is overwritten, and returns the TTL for the new value. This is `ttl`, except
+    /// that `Ttl::Keep` becomes the collections' expiry time if the key held only collections.
     pub(super) fn end_collections(&mut self, key: &[u8], ttl: Ttl) -> Result<Ttl, Fault> {
         let carried = match ttl {
             Ttl::Keep => {
@@ -275,7 +277,7 @@ impl Draft<'_> {
         Ok(there)
     }
 
-    /// Sets the deadline of a key that has collections, and returns whether it exists.
+    /// Sets the expiry time of a key that holds collections. Returns whether the key exists.
     pub(super) fn expire_all(&mut self, key: &[u8], deadline: Deadline) -> Result<bool, Fault> {
         let KeyContents { text, parts, .. } = self.holds(key)?;
         let mut latest = None;

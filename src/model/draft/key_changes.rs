@@ -95,8 +95,8 @@ pub(super) struct KeyChanges {
 impl KeyChanges {
     /// Updates this sorted overlay with the rows that the draft has loaded or changed since the last call.
     pub(crate) fn update(&mut self, head: &Bytes, rows: &[Row]) {
-        // If many rows have changed, discard `moves`: rebuilding it at the next rank query is cheaper than updating it row by
-        // row.
+        // If many rows have changed, discard the cached rank corrections (`moves`): rebuilding them at the next rank query is
+        // cheaper than updating them row by row.
         if self.stale.len() > FEW + self.rows.len() / 8 {
             self.moves.clear();
         }

@@ -245,7 +245,8 @@ impl Edit<'_> {
                 Some(expiry::generation(version, value)),
                 true,
             ),
-            // The counter has no base value for an expiry version to refer to, so the new value stores the deadline itself.
+            // This counter consists only of increments, so there is no stored value whose expiry the new value could inherit by
+            // reference. Copy the expiry time into the new value instead.
             None => (visible.deadline(), None, false),
         }
     }
@@ -298,7 +299,8 @@ impl Edit<'_> {
     }
 
     pub(super) fn withdraw(&mut self, change: &RowChange) {
-        // A range tombstone cannot be undone, because the rows that it hid may already be purged.
+        // Undoing a write leaves its counter shares and range tombstones in place. A range tombstone cannot be undone, because
+        // the rows that it hid may already be purged.
         let stays = |version: &Version| {
             share_of(version).is_some() || matches!(version.payload, Payload::RangeTombstone(_))
         };

@@ -66,8 +66,8 @@ impl Draft<'_> {
         let now = self.now();
         let row = self.row(key)?;
         let winner = Visible::of(row.cell.versions(), now).and_then(|visible| visible.winner());
-        // A patch needs a base version that other replicas store, so an uncommitted value or a counter's total cannot be the
-        // base.
+        // Replicate the edit as a patch only if `old` is a committed version, which other replicas also store. An uncommitted
+        // value or a counter's computed total must be written in full.
         let stored = winner
             .filter(|(version, value)| row.before.holds(version.dot) && value.data == *old)
             .map(|(version, _)| version.dot);

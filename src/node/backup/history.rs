@@ -140,7 +140,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Merges the next rows of a region. Empty `rows` marks the end, and processes the remaining key range.
+    /// Merges the next page of a region's backed-up rows into the replica. An empty page marks the end of the region, and applies
+    /// the backup's deletions to the remaining local rows.
     async fn restore_page(
         &self,
         restored: &mut Restored,

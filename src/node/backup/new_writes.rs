@@ -166,8 +166,8 @@ impl Backups {
 
     /// Writes the keys, and returns the rows of the function libraries.
     ///
-    /// Reading and writing run concurrently. A failure stops only the reading, because the next attempt would skip a half-written
-    /// collection as already present.
+    /// Keys are written while the backup is still being read. After a failure no new key is started, but those in progress are
+    /// finished: a repeated restore would skip a half-written collection as already present.
     async fn write_keys(
         self: &Arc<Self>,
         restore: &Restore,

@@ -96,7 +96,7 @@ impl Backups {
         self.restore_users(&users, false).await
     }
 
-    /// Restores the users of all files, stores them, and sends them to the other nodes.
+    /// Restores the ACL users read from a backup's files, stores them, and sends them to the other nodes.
     pub(super) async fn restore_users(
         &self,
         records: &[UserRecord],

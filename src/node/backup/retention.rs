@@ -1,4 +1,5 @@
-//! Retention of scheduled backups. Only newer complete backups cause a complete backup to be removed.
+//! Deletes old scheduled backups according to `backup-keep`. A complete backup is deleted only once enough newer complete backups
+//! exist.
 
 use super::{BackupError, Backups, Site};
 use crate::config::BackupConfig;
@@ -16,8 +17,8 @@ impl Backups {
             return Ok(config.keep);
         }
         for name in self.scheduled(site).await? {
-            // Do not take `backup-keep` from the backup in progress: the nodes that set it may not have written their manifests
-            // yet.
+            // `backup-keep` is not set on this node, so use the value that other nodes recorded in their manifests. Skip the
+            // backup in progress, whose manifests may not all be written yet.
             if name == site.name {
                 continue;
             }
@@ -56,7 +57,7 @@ impl Backups {
             }
             let coverage = self.inventory(&site).await?.coverage;
             complete += usize::from(coverage.complete == Some(true));
-            // Skip the newest backup even if it looks incomplete, since other nodes may still be writing it.
+            // Never treat the newest backup as incomplete, since other nodes may still be writing it.
             if age == 0 || coverage.complete != Some(false) {
                 continue;
             }

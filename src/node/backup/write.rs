@@ -1,4 +1,5 @@
-//! Making a backup: write this node's file, read it back, publish its manifest, and remove what has expired.
+//! Takes a backup: writes this node's file, verifies it by reading it back, publishes its manifest, and deletes old scheduled
+//! backups.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -94,8 +95,8 @@ impl Backups {
     /// Records whether the backup is complete, and removes expired backups and superseded files.
     async fn review(&self, site: &Site, manifest: Manifest) -> Result<(), BackupError> {
         let coverage = self.inventory(site).await?.coverage;
-        // Other nodes may still be writing their files. So report gaps only if at least W owners were unreachable, enough to hold
-        // all copies of an acknowledged write.
+        // A missing backup file may just mean that its node is still writing it. So report the backup as incomplete only if at
+        // least W owners were unreachable, enough to hold all copies of an acknowledged write.
         let incomplete = coverage.complete == Some(false)
             && manifest.absent.len() as u64 >= manifest.write_quorum;
         if incomplete {

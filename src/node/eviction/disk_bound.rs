@@ -4,7 +4,7 @@
 //! lowered once, by the fraction that the files must shrink. It is lowered again only if compaction has stopped and space is
 //! still low.
 
-/// How long an idle store may stay low on space before the data limit is lowered again.
+/// How long disk space must stay low, with no compaction running, before eviction lowers the data size limit again.
 const GRACE_MS: u64 = 3_000;
 
 /// A measurement of the disk, in bytes.
@@ -22,7 +22,8 @@ pub(crate) struct DiskFigures {
 }
 
 impl DiskFigures {
-    /// Returns the size to which the store's files could grow. If it is 0, eviction cannot help.
+    /// Returns the disk space available to the store: the size of its files plus the free space, minus the reserve. If it is 0,
+    /// even evicting all keys would leave no room for writes.
     fn usable(&self) -> u64 {
         self.free
             .saturating_add(self.stored)

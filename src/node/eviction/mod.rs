@@ -4,9 +4,9 @@
 //! each iteration: collect the data sizes of all nodes ─▶ set how much local clients may write ─▶ evict for the fullest node
 //! ```
 //!
-//! Only a key's coordinator has its access statistics, but another owner may be the full node. Each coordinator therefore evicts
-//! a share of that node's excess, proportional to the data that it coordinates there. The loop runs only with a policy or
-//! `max-data`, and evicts nothing while a member lacks the feature.
+//! Only a key's coordinator has its access statistics, but the node that is over its limit may be another owner. Each coordinator
+//! therefore evicts a share of that node's excess, in proportion to how much of that node's data it coordinates. The loop runs
+//! only if an eviction policy or `max-data` is set, and evicts nothing while any member's version does not support eviction.
 
 mod disk_bound;
 mod turns;

@@ -20,11 +20,12 @@ use crate::replica::{RegionSize, Victim, VictimPicker};
 
 /// The two sleeps after an iteration that evicted nothing: a mandatory one, then one that blocked writers may interrupt.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
-/// Writes wait when the data exceeds its limit by 1/`SLACK`.
+/// Writes wait for eviction once a node's data exceeds its size limit by 1/`SLACK` of that limit (4 %).
 const SLACK: u64 = 25;
 /// Eviction frees an extra 1/`BATCH` of the data size limit, so that keys are evicted in batches instead of after every write.
 const BATCH: u64 = 100;
-/// After this many consecutive iterations without an eviction, chosen keys are evicted even if they were rewritten meanwhile.
+/// Eviction normally spares a key that was written after it was selected. After this many consecutive iterations that evict
+/// nothing, such keys are evicted too.
 const SPARING_TURNS: u32 = 3;
 
 /// The state that the eviction loop keeps between iterations.
@@ -197,7 +198,8 @@ impl Turns {
         reports.into_iter().map(fill).collect()
     }
 
-    /// Allows this node's clients to write their share of the space left on the fullest node.
+    /// Sets how many more bytes this node's clients may write before they must wait for eviction: their share of the space left
+    /// on the fullest node.
     fn grant(
         &mut self,
         rules: &EvictionRules,

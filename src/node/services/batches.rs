@@ -25,17 +25,16 @@ use crate::peer::{
 use crate::replication::large::deltas;
 use crate::storage::Ticket;
 
-/// Changes whose rows are prefetched together.
+/// The number of deltas whose rows are prefetched together.
 const AT_ONCE: usize = 16;
 
 /// A change with its index in the batch.
 type Numbered<'a> = (u32, &'a Request);
 
-/// The accumulated result of applying a batch.
 #[derive(Default)]
 struct BatchOutcome {
     exceptions: Vec<(u32, Exception)>,
-    /// The commit that the acknowledgement waits for.
+    /// The commit that must complete before the batch is acknowledged to its sender.
     ticket: Ticket,
 }
 
@@ -69,7 +68,8 @@ pub(super) fn receive_batch(
     } = outcome;
     exceptions.sort_unstable_by_key(|(number, _)| *number);
     let count = changes.len() as u32;
-    // The sender treats every change that it does not find in `exceptions` as stored.
+    // The positions in `exceptions` must be sorted and in range. The sender binary-searches them, and treats every change that it
+    // does not find as stored.
     check!(
         exceptions
             .iter()
@@ -87,7 +87,8 @@ pub(super) fn receive_batch(
     stored.inspect(note).boxed()
 }
 
-/// Applies a batch's changes to one region, in order. If one change must wait, the following ones may have to wait too.
+/// Applies a batch's changes to one region, in order. A change that cannot be applied at once is handled as a separate request,
+/// and recorded in `outcome` as delayed.
 fn take_run(
     node: &Arc<Node>,
     from: NodeId,

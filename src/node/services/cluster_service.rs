@@ -39,8 +39,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
         ClusterRequest::Members(theirs) => {
             node.members.learn(&theirs);
             let mut members = node.members.membership();
-            // If the cluster holds data, freeze the initial layout in the response. The peer may be about to admit a new node,
-            // which must own no partitions until it has pulled them.
+            // Until a cluster holds data, its layout simply follows the member list. Once it does, send a fixed layout: the peer
+            // may be about to admit a new node, which must own no partitions until it has pulled them.
             node.layout.found(&mut members);
             now(Response::Members(members))
         }

@@ -114,8 +114,9 @@ pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<
     })
 }
 
-/// Adopts the term of a delta, or returns the later term that this node knows. Call it after applying the delta, so that any
-/// coordinator that is granted a later term afterwards reads the delta.
+/// Returns the partition's latest term if it is later than a delta's `term`; otherwise adopts `term` and returns `None`. Call it
+/// after applying the delta. If it were called first, a new coordinator could obtain a term and read in between, and miss a write
+/// that is then acknowledged.
 fn later_than(node: &Node, partition: Partition, term: Term) -> Option<Term> {
     let known = node.replica().terms().latest(partition);
     if term > known {

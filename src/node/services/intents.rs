@@ -20,7 +20,8 @@ use crate::peer::response::{now, refused};
 use crate::peer::{DeltaRequest, PendingResponse, Request, Response, StepRequest, StepResponse};
 use crate::replication::step::{self, acceptor, sloppy, verdict};
 
-/// The interval between checks for unresolved intents: while one of them holds key locks, and otherwise.
+/// The intervals between checks for unresolved intents. The first applies while a recent intent keeps keys locked on this node,
+/// and the second otherwise.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
 
 /// The intents that a task is currently resolving.
@@ -50,7 +51,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> Pe
     now(done())
 }
 
-/// Finds the outcome of intents whose coordinator has not reported it.
+/// Periodically determines whether stored intents have committed or aborted, if their coordinator has not reported that.
 pub(in crate::node) async fn settle_loop(node: Arc<Node>) {
     let (mut since, asking) = (
         BTreeMap::<Part, Instant>::new(),

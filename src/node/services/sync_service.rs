@@ -87,7 +87,8 @@ fn snapshot(node: &Node, region: Region) -> PendingResponse {
     }
 }
 
-/// Compares key ranges for a peer's sync, throttled as background work on this node too.
+/// Compares local key ranges with those in a peer's anti-entropy request. The work counts against this node's background
+/// throttle.
 fn compare(
     node: &Arc<Node>,
     (from, region): (NodeId, Region),

@@ -14,7 +14,7 @@ messages! {
         33 => Listening(question: Listening),
         /// Reads the receiver's log of changed keys from a position. `None` requests the position of the log's end.
         72 => KeyLog(from: Option<u64> as Compact),
-        /// A notice about the receiver's cached or running scripts.
+        /// Asks the receiver to look up a cached script, empty its script cache, reload its functions, or kill a running script.
         38 => Scripts(notice: Notice),
         /// Sends ACL users for the receiver to merge.
         48 => Users {

@@ -9,7 +9,7 @@ use crate::storage::backup::FramePosition;
 messages! {
     #[derive(Debug, Clone)]
     pub enum FetchRequest: "request" {
-        /// Requests the next elements of the long reply with this id.
+        /// Requests the next elements of a streamed reply, which the receiver keeps under this id.
         36 => Part(number: u64),
         /// Requests a byte range of the loan with this id.
         51 => Read(number: u64, range: Range<usize> as StartAndLength),

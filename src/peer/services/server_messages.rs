@@ -48,7 +48,8 @@ messages! {
             /// The hash of the channel's name and kind. A collision affects subscriber counts, but not delivery.
             hash: u64,
         },
-        /// All channels that match a pattern. Patterns sort last.
+        /// All channels that match a pattern. This variant must be declared last, so that one range scan over sorted topics finds
+        /// all patterns.
         3 => Pattern {
             glob: Bytes,
         },
@@ -58,7 +59,7 @@ messages! {
 /// An incremental update of a node's subscriber counts.
 #[derive(Debug, Clone)]
 pub struct CountUpdate {
-    /// A random id shared by consecutive updates; sequence numbers are relative to it.
+    /// A random id for the sender's current series of updates. `number` counts from 0 within each series.
     pub(crate) series: u64,
     /// The update's sequence number. Update 0 replaces all earlier subscriber counts of the sender.
     pub number: u64,

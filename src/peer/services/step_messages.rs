@@ -29,8 +29,8 @@ pub struct StepOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attempt {
     pub number: u64,
-    /// The coordinator may run the write only in this term, so a later term guarantees that a delayed attempt can no longer
-    /// start.
+    /// The only term in which the coordinator may run this write. Once a later term has begun, the sender knows that a delayed
+    /// copy of the attempt can no longer start.
     pub term: Term,
 }
 
@@ -59,7 +59,8 @@ messages! {
         9 => IsRunning { step: u64 },
         /// To a coordinator: apply a committed step's sloppy-quorum writes in these regions, and replicate them to `quorum`.
         11 => Deliver { intent: Intent, regions: Vec<Region>, quorum: Quorum },
-        /// To a node that stores a sloppy-quorum intent: remove it, since its writes are delivered.
+        /// Asks a node to remove the intent that it stores for a sloppy-quorum step, because the step's writes have all been
+        /// delivered.
         12 => Delivered { id: Part },
         /// To an owner: report whether `actor` is its current actor id, and it still has every write made under that id.
         13 => IsActor { actor: ActorId },
@@ -72,8 +73,8 @@ messages! {
     /// A request from the node that evaluates a step to a participating coordinator.
     #[derive(Debug, Clone)]
     pub enum Action: Wire {
-        /// Join the step: lock the keys of these queries, and return their results. The locks are `shared` if the step cannot
-        /// write.
+        /// Join the step: lock the keys of these queries, and return the query results. The locks are `shared` if the step cannot
+        /// write. With `waits`, the participant waits for keys that are already locked.
         1 => Lock { waits: bool, shared: bool, quorum: Quorum, queries: Vec<Query> },
         /// Join a step that flushes these regions. The participant first completes its takeover of them, which accepts or rejects
         /// the writes of earlier terms.
@@ -94,7 +95,8 @@ messages! {
         5 => Commit { quorum: Quorum, fed: Vec<Bytes>, blocking: bool },
         /// Verify that no later coordinator has taken over the regions that were read, and release the locks.
         6 => Confirm,
-        /// Abandon the step. A participant that has prepared determines the outcome itself.
+        /// Stop taking part in the step. A participant that has already prepared its intents must find out for itself whether the
+        /// step committed.
         7 => Leave,
     }
 }
@@ -117,7 +119,7 @@ messages! {
 }
 
 messages! {
-    /// A part of the answer to a [`Query`].
+    /// One item of the data that a participant returns for a [`Query`].
     #[derive(Debug, Clone)]
     pub enum Found: Wire {
         /// All rows of `[from, to)`.
@@ -141,7 +143,7 @@ messages! {
     /// so the order of the variants matters.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
     pub enum PartState: Wire {
-        /// Consensus has chosen all the parts.
+        /// Each part is stored on a majority of its region's owners, and so is chosen in the consensus sense.
         1 => Chosen,
         /// Some part is undecided, or its coordinator is unreachable.
         2 => Open,
@@ -165,7 +167,6 @@ pub struct Gathered {
 }
 
 messages! {
-    /// The answer to a [`StepRequest`].
     #[derive(Debug, Clone)]
     pub enum StepResponse: Wire {
         /// The request was executed, and its changes are stored.
@@ -177,7 +178,7 @@ messages! {
         3 => Deposed { terms: Vec<(Partition, Term)> },
         /// The fences and intents that an owner reports to a new coordinator.
         4 => Gathered { gathered: Gathered },
-        /// Whether consensus has chosen the requested parts of a step.
+        /// Whether the requested parts of a step are accepted, rejected, undecided or already applied.
         5 => Judged { verdict: PartState },
         /// The committed and the undecided steps that contain a forwarded write, with their encoded replies. The responder's
         /// records are complete for the last `complete_ms` milliseconds.

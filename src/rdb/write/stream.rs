@@ -21,7 +21,6 @@ const NODE_BYTES: usize = 4096;
 /// Flags an entry that has the same field names as its node's master entry.
 const SAME_FIELDS: i64 = 2;
 
-/// A stream's metadata.
 #[derive(Debug, Default)]
 pub struct StreamState {
     /// The last generated entry id.
@@ -46,7 +45,7 @@ pub(crate) struct GroupState {
     /// The number of entries that the group has read, if known.
     pub(crate) read: Option<u64>,
     pub(crate) consumers: BTreeMap<Bytes, ConsumerState>,
-    /// The pending entries without a consumer, in the order of their release.
+    /// The pending entries that `XNACK` has released from their consumers, in the order of release.
     pub(crate) released: Vec<Delivery>,
 }
 
@@ -139,7 +138,8 @@ impl StreamWriter {
 
     pub(crate) fn finish(mut self, mut state: StreamState) -> EncodedValue {
         self.close_node();
-        // Older encodings require a consumer for every pending entry, so assign released entries to an unnamed consumer.
+        // Before Redis 8.8, the RDB format requires a consumer for every pending entry. So assign the entries that `XNACK`
+        // released to a consumer with an empty name.
         for group in state.groups.values_mut() {
             if self.newest != RdbVersion::Redis88 && !group.released.is_empty() {
                 let nameless = group.consumers.entry(Bytes::new()).or_default();
@@ -253,7 +253,8 @@ fn put_producers(out: &mut Vec<u8>, state: &StreamState) {
     put_length(out, state.window.size);
     put_length(out, state.producers.len() as u64);
     for (producer, messages) in &state.producers {
-        // After a network partition heals, a producer may have more messages than its limit. Drop the oldest.
+        // After a network partition heals, a producer may have more deduplication records than the stream allows. Omit the
+        // oldest.
         let surplus = messages.len().saturating_sub(state.window.size as usize);
         put_string(out, producer);
         put_length(out, (messages.len() - surplus) as u64);

@@ -27,9 +27,9 @@ use crate::storage::Space;
 type Rows = Vec<(Bytes, Arc<Cell>)>;
 
 impl Replica {
-    /// Completes the deletion of a collection's counters, about `limit` at a time. A counter that was incremented concurrently
-    /// loses the total that was saved for it at the deletion, so that only the new increments remain. The saved totals are then
-    /// deleted. Returns whether more may remain.
+    /// Finishes deleting a collection whose elements are counters, for up to `limit` elements. The deletion saved each counter's
+    /// total. If a counter was incremented concurrently, that total is now subtracted, so that only the concurrent increments
+    /// remain. The saved totals are then deleted. Returns whether more may remain.
     pub(crate) fn take_off<S>(
         &self,
         region: Region,
@@ -155,7 +155,7 @@ impl ApplyPath<'_> {
     }
 }
 
-/// Returns the key of the row that holds an element's saved counter totals.
+/// Returns the key of the row that records an element's counter totals at the time its collection was deleted.
 fn seen_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
     RowKey::element(
         head,

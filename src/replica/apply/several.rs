@@ -11,9 +11,9 @@ use crate::replica::pages::PageChanges;
 use crate::replica::region::RegionState;
 use crate::storage::{Change, Ticket};
 
-/// A batch is staged (written to its own file) if it has `STAGED.0` rows per locked region, counting at most this many regions.
-/// Staging spares other writers a wait but costs two syncs and a flush, and the more regions are locked, the fewer writers can
-/// benefit.
+/// Caps the factor by which the row threshold for staging a batch (writing it to its own file) grows. The threshold is `STAGED.0`
+/// times the number of locked regions. Staging costs two syncs and a flush, and benefits only the writers of unlocked regions,
+/// who then need not wait for the batch.
 const MOST_STAGING_FACTOR: usize = 16;
 
 /// A locked region and a draft's changes to it.

@@ -24,8 +24,8 @@ use crate::ring::slot::Token;
 type WithSummaries = (SmallVec<[RowUpdate; 1]>, Others, Moved);
 
 impl ApplyPath<'_> {
-    /// Expands updates of collections into each key's head row, with its new key summary, and all element and index rows. Adds
-    /// the change in the elements' size to `growth`.
+    /// Completes a change to collections with the rows derived from it. Returns each key's head row with its updated key summary,
+    /// and the changed element and index rows. Adds the change in the elements' size to `growth`.
     pub(super) fn with_summaries(
         &self,
         state: &RegionState,

@@ -38,7 +38,8 @@ pub(crate) struct Ranks {
     known: BTreeMap<Bytes, Chunks>,
     asked: u64,
     in_turns: bool,
-    /// Whether the last batch of row counting for a rank query ended before the end of the collection.
+    /// Whether the last rank query paused before it had counted all rows of its collection. Rows are counted in batches, so that
+    /// the region's lock can be released in between.
     stopped: bool,
 }
 
@@ -119,7 +120,7 @@ impl Ranks {
         }
     }
 
-    /// Removes and returns the counts of the given keys.
+    /// Removes and returns the rank counts of the collections at `keys`.
     pub(crate) fn split_off(&mut self, keys: &KeySet) -> Ranks {
         let all = std::mem::take(&mut self.known).into_iter();
         let (known, others) = all.partition(|(first, _)| keys.has_row(first));
@@ -127,14 +128,14 @@ impl Ranks {
         Ranks { known, ..*self }
     }
 
-    /// Merges back the rank counts of reserved keys when their reservation ends.
+    /// Merges back `part`, the rank counts that a long command kept for its reserved keys while it ran without the region's lock.
     pub(crate) fn rejoin(&mut self, part: &mut Ranks) {
         self.known.append(&mut part.known);
         self.asked = self.asked.max(part.asked);
         self.keep(KEPT);
     }
 
-    /// Drops the counts of all but the `count` most recently used collections.
+    /// Frees the cached rank counts of all but the `count` most recently queried collections.
     pub(crate) fn keep(&mut self, count: usize) {
         while self.known.len() > count
             && let Some((oldest, _)) = self.known.iter().min_by_key(|(_, chunks)| chunks.asked)
@@ -168,7 +169,8 @@ impl Ranks {
             .retain(|first, _| first.split_last().map(|(_, other)| other) != key);
     }
 
-    /// Counts an added (`came`) or removed row. Returns whether its chunk must be split.
+    /// Updates a collection's rank counts for a row that was added (`came`) or removed. Returns whether the row's chunk is now
+    /// too large and must be split.
     fn moved(&mut self, row: &Bytes, came: bool) -> bool {
         let chunks = RowKey::kin_of(row).and_then(|(first, _)| self.known.get_mut(&first));
         chunks.is_some_and(|chunks| chunks.moved(row, came))
@@ -201,7 +203,8 @@ pub(crate) fn moved_between(
     moved.filter(move |_| !stays)
 }
 
-/// The row counts of one collection or index, as non-empty groups of chunks.
+/// The row counts used to find ranks in one collection or index. Consecutive rows are counted in chunks, and chunks in groups. No
+/// group is empty.
 #[derive(Debug, Default)]
 struct Chunks {
     groups: Vec<Group>,
@@ -338,7 +341,7 @@ impl Chunks {
         false
     }
 
-    /// Merges a group into its predecessor if together they are at most half full.
+    /// Merges the group of chunks at index `at` into the previous group, if together they have at most `GROUP / 2` chunks.
     fn join(&mut self, at: usize) {
         let Some([one, other]) = at
             .checked_sub(1)
@@ -397,7 +400,8 @@ fn passes(left: &mut u64, rows: u64) -> bool {
     has
 }
 
-/// Counts the first `most` rows of `[from, to)` into half-full chunks. Also returns the next row, if any.
+/// Builds the rank index's chunks (first row key and row count) for the first `most` rows of `[from, to)`. Chunks are filled only
+/// halfway, leaving room for insertions. Also returns the first row that was not counted, if any.
 fn counted(
     row_source: &mut impl RowSource,
     from: &Bytes,

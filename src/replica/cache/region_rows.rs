@@ -261,8 +261,8 @@ impl RegionRows<'_> {
         Ok(head)
     }
 
-    /// Recomputes a key's summary by scanning its rows, as of a change that turns its head row from `before` into `after` and
-    /// modifies the `touched` rows.
+    /// Recomputes a key's summary by scanning its rows. The result includes the change being applied, which turns the head row
+    /// from `before` into `after` and modifies the `touched` rows.
     pub(crate) fn recount(
         &self,
         row: &Bytes,
@@ -283,7 +283,8 @@ impl RegionRows<'_> {
         };
         let mut from = RowKey::element(row, Kind::Hash.tag(), b"");
         let end = RowKey::after_key(row);
-        // Use a set, because the change may touch every row of the key.
+        // Collect the changed row keys in a set for fast lookup. A change may touch every row of the key, so a linear search
+        // would take quadratic time.
         let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
         loop {
             let (rows, next) = self.stored(&Scan::new(&from, &end, false), RECOUNTED_AT_ONCE)?;

@@ -54,7 +54,8 @@ pub(crate) struct RowCache {
     garbage: Mutex<Vec<CachedRows>>,
     hits: Lanes<AtomicU64>,
     misses: AtomicU64,
-    /// Set until the regions that started from a checkpoint are loaded. Meanwhile every miss reads the store.
+    /// Whether the cache is still being filled for the regions that started from a checkpoint. Until that ends, a cache miss does
+    /// not prove that a key is absent, so every miss reads the store.
     is_cold: AtomicBool,
     /// The number of random numbers generated so far.
     draws: AtomicU64,
@@ -79,7 +80,8 @@ const REMOVED_KEPT: usize = 32;
 #[derive(Default)]
 struct Hand {
     steps: usize,
-    /// The commit position at which eviction last found nothing to evict. Eviction pauses until the next commit.
+    /// The last committed ticket at the time when cache eviction last found nothing to evict. Uncommitted head rows cannot be
+    /// evicted, so eviction pauses until the next commit.
     stuck_at: Option<Ticket>,
 }
 
@@ -173,7 +175,8 @@ impl RowCache {
         xxh3_128_with_seed(&drawn.to_be_bytes(), self.seed) as u64
     }
 
-    /// Caches a stored head row at startup, unless its shard has already had to evict a key.
+    /// Preloads a stored head row into the cache at startup. Does nothing once the row's cache shard has filled up and evicted a
+    /// key.
     pub(in crate::replica) fn warm(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
         if !self.shard(hash).rows.read().has_lost() {
@@ -391,7 +394,7 @@ impl RowCache {
 
     /// Sets the capacity in bytes, evicting entries if necessary.
     pub(crate) fn resize(&self, bytes: u64) {
-        // Shrink gradually, because commands that need to evict wait for the same lock.
+        // Shrink in small steps and release the eviction lock after each, so that commands that need the lock are not stalled.
         let mut step = self.weight();
         loop {
             step = step.saturating_sub(SHARD_BYTES).max(bytes);

@@ -3,8 +3,9 @@
 //! Each key maps to one bucket of eight entries. A full bucket drops its coldest entry, and a key without an entry is ranked by
 //! its last write. Up to 3 % of the keys share an entry with another key. Updates take no locks, so an access may be lost.
 //!
-//! For LFU the state is Redis' logarithmic counter. For LRU it is the number of a period of time. When the numbers run out, neighbouring
-//! periods merge, so that the error stays a fraction of the age.
+//! For LFU the state is Redis' logarithmic counter. For LRU, time is divided into numbered periods, and the state is the period
+//! of the key's last access. When the numbers run out, adjacent periods are merged, such that the error in a key's idle time
+//! stays a fraction of that time.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64};
@@ -29,14 +30,14 @@ type Bucket = [AtomicU16; WAYS];
 
 pub(crate) struct UsageTable {
     buckets: Box<[Bucket]>,
-    /// Whether entries hold LFU counters instead of LRU period numbers.
+    /// Whether entries hold access frequencies (for LFU) instead of coarse access times (for LRU).
     pub(crate) counts: bool,
     /// LRU access times are stored as period numbers. This holds each period's start, in milliseconds since the epoch.
     starts: [AtomicU64; PERIODS],
     current: AtomicU8,
     /// Whether any key was accessed during the current LRU time period.
     is_current_used: AtomicBool,
-    /// The numbers of the LRU time periods in use, oldest first.
+    /// The ids of the time periods in use, oldest first. For LRU, a key's last access time is stored as such an id.
     periods: Mutex<Vec<u8>>,
     draws: Lanes<AtomicU64>,
 }
@@ -82,8 +83,9 @@ impl UsageTable {
     /// Records a use of the key with this hash.
     pub(crate) fn note(&self, hash: u64, writes: bool, log_factor: u64) {
         let state = if self.counts {
-            // If a key's first access is a read, start its LFU counter one below the initial count, since the read may be a miss.
-            // A miss followed by a write then gives the same count as a new key, and a lower one than a key that had a hit.
+            // If a key's first access is a read, start its LFU counter one below the initial count, since the key may not exist.
+            // If the client then creates the key, the write raises the counter to the initial count. The failed read thus gives
+            // the key no advantage over other new keys.
             let first = INITIAL_COUNT - u8::from(!writes);
             self.state(hash).map_or(first, |count| {
                 let odds = u64::from(count.saturating_sub(INITIAL_COUNT)) * log_factor + 1;
@@ -148,8 +150,8 @@ impl UsageTable {
         } else if !self.is_current_used.load(Relaxed) {
             start.store(now_ms, Relaxed);
         } else if elapsed >= 10 + (self.buckets.len() / LEAST_BUCKETS) as u64 {
-            // Start a new period of LRU access times. That may require merging old periods, which scans the table, so a larger
-            // table uses longer periods.
+            // For LRU, the table records only the time period in which a key was last accessed. Starting a period may require a
+            // table scan to merge old ones, so a larger table starts them less often.
             self.begin_period(now_ms);
         }
     }
@@ -189,7 +191,7 @@ impl UsageTable {
             let [tag, state] = old.to_be_bytes();
             let new = u16::from_be_bytes([tag, change(state)]);
             if tag != 0 && new != old {
-                // If the key was accessed concurrently, keep that update.
+                // Ignore a failed exchange: a concurrent access has updated the entry, and its value takes precedence.
                 let _ = entry.compare_exchange(old, new, Relaxed, Relaxed);
             }
         }

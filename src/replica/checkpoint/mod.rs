@@ -229,7 +229,8 @@ impl Checkpoints<'_> {
             Ok(Some(next)) => *from = next,
             Ok(None) => _ = cold.pop(),
             Err(fault) => {
-                // An unreadable region must not block the others.
+                // Retry this region last, so that its read error does not keep the other regions from being loaded into the
+                // cache.
                 cold.rotate_right(1);
                 return Err(fault);
             }

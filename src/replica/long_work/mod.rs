@@ -68,7 +68,6 @@ pub(super) struct Effort {
     growth: Option<RefCell<Growth>>,
 }
 
-/// Why an operation was stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stop {
     /// The operation is long-running, and must restart with a reservation of its keys.
@@ -241,7 +240,8 @@ impl Effort {
         Fault::Stopped
     }
 
-    /// Counts rows that are about to be accessed. Fails if the operation must stop.
+    /// Adds `rows` to the number of rows that the operation has accessed. Fails if memory is exhausted, or if the operation has
+    /// become long-running and must restart with a reservation of its keys.
     #[inline]
     pub(crate) fn spend(&self, rows: usize, all: &Arc<LongWork>) -> Result<(), Fault> {
         self.rows.set(self.rows.get().saturating_add(rows));

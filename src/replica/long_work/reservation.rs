@@ -37,7 +37,8 @@ pub(crate) struct Demand<'a> {
 /// An operation's expected duration, which decides whether it locks the region or reserves its keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Length {
-    /// Starts under the region's lock, and restarts with a key reservation if it runs long.
+    /// The duration is unknown. The operation starts under the region's lock, and restarts with a key reservation if it runs
+    /// long.
     Unknown,
     /// Expected to run long, so it reserves its keys from the start instead of running under the region's lock.
     Long,
@@ -46,7 +47,8 @@ pub(crate) enum Length {
 }
 
 impl Demand<'static> {
-    /// Requests all keys of a region, under its lock. Such an operation is never restarted.
+    /// Describes an operation that may access any key of a region. It holds the region's lock until it ends, and is never
+    /// interrupted for running long or for lack of memory.
     pub(crate) const WHOLE: Self = Demand {
         keys: &KeySet::all,
         length: Length::Any,

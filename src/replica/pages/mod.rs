@@ -66,7 +66,8 @@ struct Pending {
     order: VecDeque<(Ticket, Bytes)>,
 }
 
-/// Keeps a blob that was written in advance for a buffer, so that storing that buffer needs no further file write.
+/// A guard for a blob file that was written in advance for the large value `bytes`. While the guard lives, storing that value
+/// reuses the file.
 pub(crate) struct Prepared {
     pages: Arc<Pages>,
     bytes: Bytes,

@@ -1,5 +1,5 @@
-//! Stores the large parts of intents as blobs. An intent's record references a blob as a row does, and the row later adopts the
-//! blob without copying it.
+//! Stores the large values in intents as blobs. When an intent is applied, its rows refer to the same blobs, so the values are
+//! not copied.
 
 use std::sync::Arc;
 

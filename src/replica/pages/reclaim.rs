@@ -27,7 +27,7 @@ pub(super) struct Garbage {
 
 struct DeletedText {
     id: u64,
-    /// Once this ticket is committed, all of the value's pages are in the store.
+    /// The commit to wait for before deleting the value's pages. Until then, some of them may not have reached the store.
     ticket: Ticket,
     /// The row at which removal resumes.
     from: Bytes,
@@ -93,7 +93,7 @@ impl Pages {
         }
         let unused = std::mem::take(&mut *self.blob_store.unused.lock());
         for id in unused {
-            // If the deletion fails, the next start finds the blob again.
+            // Only log a failure: the next startup finds the unreferenced blob, and its deletion is retried.
             if let Err(error) = self.blob_store.files.remove(id) {
                 tracing::warn!("Could not free the disk space of a deleted value: {error}");
             }

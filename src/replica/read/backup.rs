@@ -88,7 +88,7 @@ impl RowReader<'_> {
         &self,
         region: Region,
     ) -> Result<Option<Locked<'_>>, Fault> {
-        // Commit most pending writes before taking the region's lock, and only the rest under it.
+        // Commit pending writes before locking the region, so that few remain to be committed while the lock blocks its commands.
         self.committer.commit_pending();
         self.intake.check_sound()?;
         let Some(state) = self.regions.existing(region) else {

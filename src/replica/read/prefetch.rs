@@ -5,7 +5,7 @@
 //!
 //! Prefetching keeps no results and waits for no lock, so rows may change before the command runs.
 //!
-//! Transparent huge pages do not help here: they take the same CPU and 15 % more memory.
+//! Transparent huge pages are no substitute for prefetching: they save no CPU time, and use 15 % more memory.
 
 use std::hint::black_box;
 
@@ -32,7 +32,8 @@ impl RowReader<'_> {
         }
     }
 
-    /// Like [`RowReader::prefetch`], for keys whose tokens are known. Only `writes` need the Merkle leaves.
+    /// Like [`RowReader::prefetch`], for keys whose tokens are known. If `writes` is set, also prefetches the Merkle leaves that
+    /// writing the keys will update.
     pub(crate) fn prefetch_keys(&self, db: Db, keys: &[(Token, &[u8])], writes: bool) {
         let mut row = Vec::with_capacity(128);
         for some in keys.chunks(AT_ONCE) {

@@ -12,7 +12,8 @@ use crate::replica::LeafRows;
 use crate::replica::region::RegionState;
 
 impl RowReader<'_> {
-    /// Loads or opens the paged values of versions so that they can be sent. The caller must hold the region's lock.
+    /// Prepares `versions` for sending to a peer, by replacing each reference to locally stored pages with the value's bytes or a
+    /// read handle. The caller must hold the region's lock.
     pub(in crate::replica) fn make_sendable(
         &self,
         state: &RegionState,
@@ -22,9 +23,9 @@ impl RowReader<'_> {
         texts.try_for_each(|text| self.make_text_sendable(state, text))
     }
 
-    /// Prepares rows with large values for sending, by loading or opening the values. The rows were read without the region's
-    /// lock and their pages may have changed, so they are read again. This is safe, since anti-entropy may send a row that is
-    /// newer than its clock snapshot. Blocks the thread.
+    /// Prepares rows for sending to a peer, by replacing references to locally stored pages with the bytes or a read handle. Such
+    /// rows are read again, because they were read without the region's lock and their pages may have changed. This is safe,
+    /// since anti-entropy may send a row that is newer than its clock snapshot. Blocks the thread.
     pub(in crate::replica) fn make_rows_sendable(
         &self,
         region: Region,

@@ -37,7 +37,8 @@ impl RowReader<'_> {
             self.store.visit(Space::Data, &first, to, &mut |row, raw| {
                 if is_index(row) {
                     passed += 1;
-                    // Index rows sort last within their key, so the scan can seek to the next key.
+                    // After skipping many index rows, seek to the next key. This misses no other rows, because index rows sort
+                    // last within their key.
                     from = RowKey::head_of(row)
                         .filter(|_| passed >= MANY_ROWS)
                         .map(|head| RowKey::after_key(&head));

@@ -100,7 +100,8 @@ impl RowReader<'_> {
 
     /// Returns all stored row keys of a region, including rows that a range tombstone hides.
     pub(in crate::replica) fn stored_rows(&self, region: Region) -> Result<Vec<Bytes>, Fault> {
-        // The scan would miss uncommitted rows. This function is called rarely, so it can wait for the commit.
+        // Commit queued writes first, because the scan reads the store directly and would miss them. This function is called
+        // rarely, so the wait is acceptable.
         self.committer.commit_pending();
         let [first, end] = row_bounds(self.partitions, region);
         let mut rows = Vec::new();

@@ -4,7 +4,8 @@
 //! replay would restore the clock without the rows. The hints are kept. So are the region's actor and dot counter, so that no dot
 //! is issued twice and no counter is incremented from an outdated total.
 //!
-//! A command that fetches rows from peers and then reads them locally pins the region until it has been evaluated.
+//! A command that fetches rows from peers and then reads them locally pins the region, so that the region is not dropped between
+//! the fetch and the read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

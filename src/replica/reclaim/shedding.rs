@@ -61,7 +61,8 @@ impl Reclaimer<'_> {
                 break;
             }
             let from = self.regions.lock(region).expiry_index.begin_visit(leaf);
-            // Commit first, because the scan reads only the store and must see every key evicted from the expiry index.
+            // Commit pending writes first. The scan reads only the store, so it would miss an uncommitted key whose entry was
+            // dropped from the expiry index.
             self.committer.commit_pending();
             let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf);
             let (mut earliest, mut last, mut next) = (u64::MAX, None, None);
@@ -102,7 +103,8 @@ impl Reclaimer<'_> {
         }
     }
 
-    /// Rebuilds one region's list of keys that await tombstone cleanup, if it was trimmed to save memory and is empty. Blocks.
+    /// Each region lists in memory the keys whose range tombstones await cleanup. Finds one region whose list was truncated to
+    /// save memory and is now empty, and refills the list from the store. Blocks on the disk.
     pub(crate) fn relist(&self) -> Result<(), Fault> {
         let is_next = |region: &Region| {
             let state = self.regions.peek(*region);

@@ -328,9 +328,10 @@ impl Reclaimer<'_> {
             .store_rows(state, [(row.clone(), Arc::new(cell))])
     }
 
-    /// Returns whether a deleted and purged collection still records the totals that its counters had.
-    /// [`Replica::take_off`](crate::replica::Replica::take_off) may subtract these from concurrently incremented counters once
-    /// all owners have the range tombstone and this replica has all their earlier writes.
+    /// Returns whether a deleted collection, whose rows are already purged, still records the totals that its counters had at
+    /// deletion. [`Replica::take_off`](crate::replica::Replica::take_off) subtracts these totals, so that only increments
+    /// concurrent with the deletion survive. It may do so once all owners have the range tombstone and this replica has all their
+    /// earlier writes.
     pub(crate) fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.reader.cell(region, head)?;
         Ok(cell

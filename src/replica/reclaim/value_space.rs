@@ -1,5 +1,5 @@
-//! Reclaims the space of deleted large values, and moves values that an older format stored inline into pages. The sorted tables
-//! read every row that they pass in full, so a large row slows access to its neighbours.
+//! Reclaims the space of deleted large values. Also moves large values that an older format stored inline into pages, because a
+//! search in a sorted table reads each row on its way in full, so a large row slows access to its neighbours.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -9,7 +9,7 @@ use crate::base::id::Region;
 use crate::model::{Fault, RowSource};
 use crate::replica::Intake;
 
-/// Rows in which the startup scan found large inline values.
+/// Rows in which the startup scan found large values stored inline. These values are moved into pages in the background.
 #[derive(Default)]
 pub(in crate::replica) struct Overgrown(Mutex<Vec<(Region, Bytes)>>);
 

@@ -22,7 +22,7 @@ use crate::replica::cache::usage_table::{INITIAL_COUNT, decay_in};
 use crate::replica::data_size::DataSize;
 use crate::replica::region::RegionState;
 
-/// The minimum number of keys read per seek.
+/// The minimum number of consecutive keys that eviction samples from a region, to amortize the cost of the seek.
 const RUN: u64 = 16;
 /// The (minimum, maximum) number of keys read for one sample.
 const SAMPLE: (u64, u64) = (128, 16_384);

@@ -35,7 +35,7 @@ pub(super) struct HeldRegions<'a> {
     entered: Vec<Region>,
     /// Collects the keys that are read.
     used: Option<&'a RefCell<Vec<KeyId>>>,
-    /// The number of this step's regions that are already registered as held by a long-running operation.
+    /// How many of the regions in `entered`, from the first on, are already registered as held by a long-running operation.
     noted: usize,
     /// The rows and memory used by the whole step.
     pub(crate) effort: Effort,
@@ -99,7 +99,8 @@ impl<'a> HeldRegions<'a> {
         Some(Access::Locked(state))
     }
 
-    /// Returns why the step was stopped, other than by lock contention.
+    /// Returns why the step's evaluation was interrupted, for example for lack of memory; `None` if it was not. Failure to get a
+    /// lock is not reported here.
     pub(crate) fn stopped(&self) -> Option<Stop> {
         let of_regions = || {
             self.states
@@ -227,7 +228,8 @@ impl RowSource for HeldRegions<'_> {
     }
 
     fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
-        // Listing all keys is unsupported in a cluster, where a step releases its regions before it commits.
+        // Refuse to list a database's keys in a cluster. There a step unlocks its regions before it commits, so other commands
+        // could add keys that the list lacks.
         if self.used.is_some() {
             return Ok(None);
         }

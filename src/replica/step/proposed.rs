@@ -1,5 +1,5 @@
-//! Steps that are evaluated first, and applied only after the owners have accepted them. Evaluation issues dots but changes no
-//! row. The dots of an aborted step remain a gap in every clock. See rule 17 (intents).
+//! Evaluates steps whose changes are applied only later, once the owners have accepted them. Evaluation issues dots but changes
+//! no row, so the dots of an aborted step never enter any clock. See rule 17 (intents).
 
 use std::cell::RefCell;
 
@@ -52,7 +52,7 @@ impl StepEvaluator<'_> {
         })
     }
 
-    /// Reads the rows of one key for a draft on another node.
+    /// Calls `read` with this replica's rows while `key` is locked. Serves a step that another node evaluates.
     pub(crate) fn read_rows<T>(
         &self,
         key: KeyId,
@@ -96,7 +96,8 @@ impl StepEvaluator<'_> {
         self.intake.check_takes(Intake::Removals)?;
         let last = state.dot(counter);
         self.identity.cover(last.actor, counter)?;
-        // The next checkpoint must store the counter, even if the step aborts and these dots never enter the clock.
+        // Mark the region as changed, so that the next checkpoint stores its dot counter. These dots must not be reused even if
+        // the step aborts, in which case the clock does not record them.
         (state.counter, state.noted) = (counter, true);
         Ok(last)
     }

@@ -105,10 +105,10 @@ impl AntiEntropy<'_> {
         Ok(changed)
     }
 
-    /// Merges the clock that a peer had at the start of a sync, after every differing row has been merged. `mine` is the local
-    /// incarnation at the start, and `theirs` is the peer's current one. Returns `None` without merging if either side has since
-    /// dropped, lost or reopened the region, or a row must be compared again (see [`SyncsInFlight`]). The pull must have been
-    /// [verified](super::pulling::Pulling::note_proven).
+    /// Merges the clock that a peer had at the start of a sync into the local clock. Call it after every differing row has been
+    /// merged and the pull has been [verified](super::pulling::Pulling::note_proven). `mine` is the region's local incarnation at
+    /// the start of the sync, and `theirs` is its current incarnation at the peer. Returns `None` without merging if either side
+    /// has since dropped, lost or reopened the region, or if a row must be compared again (see [`SyncsInFlight`]).
     pub fn join(
         &self,
         region: Region,
@@ -230,8 +230,8 @@ impl AntiEntropy<'_> {
         Ok(to)
     }
 
-    /// Reads up to `most` local rows, and returns an empty cell for each that the peer has seen but does not hold, and so has
-    /// deleted. Also returns the row at which to resume.
+    /// Finds the local rows that the peer has deleted: it has seen one of their versions, but does not hold the row. Scans up to
+    /// `most` rows. Returns an empty cell for each deleted row, to be merged, and the row at which to resume.
     pub(super) fn deleted_by(
         &self,
         peer: Known,

@@ -147,7 +147,8 @@ impl SyncsInFlight {
         }
     }
 
-    /// Returns whether a running pull of the snapshot `peer` has verified that all expected versions have arrived.
+    /// Returns whether the running sync that pulls the peer's snapshot `peer` has verified that all expected versions have
+    /// arrived.
     pub(super) fn is_proven(&self, peer: &Snapshot) -> bool {
         self.0
             .iter()

@@ -1,10 +1,9 @@
 //! Verifies that a pull missed no rows before the peer's clock is joined. After the join, a version
 //! that is in that clock but not here counts as deleted, on all replicas.
 //!
-//! The check is independent of the comparison by [key ranges](super::range_digests). Each version
-//! that the peer had seen when the pull began, and still holds, must be in the same row here unless
-//! it was superseded here meanwhile. Merkle leaves that now equal the peer's pass. For the others,
-//! usually few, the peer lists its versions.
+//! The check is independent of the comparison by [key ranges](super::range_digests). Each version that the peer had seen when the
+//! pull began, and still holds, must be in the same local row, unless it was superseded locally meanwhile. A Merkle leaf whose
+//! hash now equals the peer's needs no further check. For the other leaves, usually few, the peer lists its versions.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -29,9 +28,9 @@ pub type DueRows = Vec<(Bytes, Vec<Dot>)>;
 /// One page of the versions that a peer holds and that a pull should have delivered.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HeldVersions {
-    /// Sorted by row key.
+    /// Each row's key and the dots of its versions, sorted by row key.
     pub rows: DueRows,
-    /// The row at which the next page starts.
+    /// The row key at which the next request must resume the search; `None` if the search is complete.
     pub next: Option<Bytes>,
     /// The region's incarnation after the rows were read. It reveals whether the region was dropped or reopened during the sync.
     pub incarnation: u64,

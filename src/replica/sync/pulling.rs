@@ -46,7 +46,8 @@ impl Pulling {
         self.with(|syncs| syncs.note_proven(&self.peer));
     }
 
-    /// Returns whether any row must be compared again.
+    /// Returns whether this pull must compare any row with the peer's again, because a version that the peer may have deleted
+    /// arrived during the pull.
     pub(crate) fn is_doubtful(&self) -> bool {
         self.with(|syncs| syncs.has_doubts(&self.peer))
     }

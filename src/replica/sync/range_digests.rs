@@ -78,13 +78,15 @@ pub struct PageEnd {
 pub struct RangeFindings {
     /// The peer's rows whose hashes the request did not list.
     pub rows: LeafRows,
-    /// The indexes, among all row hashes in the request, of those that the peer lacks. Valid only for rows before `reached`.
+    /// The rows that the peer lacks, as indexes into the concatenated row hashes of the request. Valid only for rows before
+    /// `reached`, where the peer stopped comparing.
     pub lacking: Vec<u32>,
     /// The key ranges whose digest differs at the peer, by their index in the request.
     pub differing: Vec<u32>,
     /// The key ranges sent as digests in which the peer has no rows, by their index in the request.
     pub empty: Vec<u32>,
-    /// Where the page ended, if it is incomplete. The findings say nothing about later rows.
+    /// Where the peer stopped comparing, if it did not cover all requested key ranges. The rows after that position have yet to
+    /// be compared.
     pub reached: Option<PageEnd>,
     /// The region's incarnation after the rows were read. If it has changed since the sync began, these findings are invalid.
     pub incarnation: u64,
@@ -101,8 +103,8 @@ impl RangeFindings {
 pub enum Next {
     /// Send these ascending key ranges to the peer, and pass its response to [`Comparison::receive`].
     Ask(Vec<Described>),
-    /// Merge these rows, which the peer does not have, as empty cells. That deletes the local versions that the peer has seen and
-    /// deleted.
+    /// Merge these empty cells, one for each local row that the peer has deleted. The merge removes the local versions that the
+    /// peer has seen.
     Merge(LeafRows),
     Done,
 }
@@ -192,7 +194,7 @@ impl Piece {
 }
 
 impl Comparison {
-    /// Starts a comparison of ascending key ranges.
+    /// Starts comparing the rows in `key_ranges` with a peer's. The ranges must be in ascending order.
     pub fn of(key_ranges: impl IntoIterator<Item = KeyRange>) -> Comparison {
         let mut left: Vec<Left> = key_ranges.into_iter().map(Left::Unread).collect();
         left.reverse();
@@ -202,7 +204,8 @@ impl Comparison {
         }
     }
 
-    /// Reads local rows and returns the next action. Pending writes must be committed before the first call.
+    /// Advances the comparison by reading local rows as needed, and returns what the caller must do next. Pending writes must be
+    /// committed before the first call.
     pub fn next(
         &mut self,
         replica: &Replica,
@@ -246,7 +249,8 @@ impl Comparison {
         Ok(Next::Ask(self.asked.iter().map(Piece::described).collect()))
     }
 
-    /// For a range that is empty at the peer, returns the local rows that the peer has seen, and so has deleted.
+    /// Handles a key range in which the peer has no rows. The peer must have deleted any version there that its clock contains,
+    /// so this returns empty cells which, when merged, delete those versions locally.
     fn gone(
         &mut self,
         replica: &Replica,
@@ -326,7 +330,8 @@ struct End {
 }
 
 impl End {
-    /// Validates the position at which a response ended. Returns `None` if it is outside the request or makes no progress.
+    /// Validates the position at which a peer's partial response stopped. Returns `None` if it lies outside the requested key
+    /// ranges, or at their very start, so that the comparison would not advance.
     fn of(PageEnd { key_range, row }: PageEnd, asked: &[Piece]) -> Option<End> {
         let at = key_range as usize;
         let KeyRange { from, to } = &asked.get(at)?.key_range;
@@ -334,7 +339,8 @@ impl End {
         (gets_on && *from <= row && row < *to).then_some(End { at, row })
     }
 
-    /// Returns whether `row`, in the requested range with index `at`, was compared.
+    /// Returns whether `row` lies before the point at which the peer stopped comparing. `at` is the index of the row's key range
+    /// in the request.
     fn is_behind(&self, at: usize, row: &Bytes) -> bool {
         at < self.at || (at == self.at && *row < self.row)
     }

@@ -19,7 +19,8 @@ use crate::peer::Awaited;
 /// Identifies a blocked client: the node to which it is connected, and an id assigned by that node.
 pub(crate) type WaiterId = (NodeId, u64);
 
-/// The awaited key, and the type that it must hold; `None` if any change wakes the client.
+/// The database and key on which a client blocks, and the type that the key must hold to wake it. With `None` as the type, any
+/// change wakes it.
 pub(crate) type Wanted = (Db, Bytes, Option<Kind>);
 
 /// A special key index in a wake-up, which makes the blocked client retry all its keys.

@@ -71,7 +71,7 @@ impl Waiters {
     ) -> Started {
         let db = task.db;
         let waits = task.spec.waits.is_some();
-        // The keys that a script writes are not known in advance.
+        // A script may write undeclared keys, so its arguments do not determine which blocked clients to wake.
         let is_known = !script::is(task.spec) && !transaction::has_scripts(&task);
         let touched = (is_known && self.queues.any()).then(|| self.fed_by(&task));
         let started = start(task);
@@ -124,7 +124,9 @@ impl Waiters {
         heads
     }
 
-    /// Serves the clients blocked on the keys of these head rows. `blocking` says whether a blocking command wrote them.
+    /// Wakes the clients blocked on the keys of these head rows, and waits briefly for them to retry. If a blocking command made
+    /// the write (`blocking`), skips keys whose clients another task is already waking, since that task may be waiting for this
+    /// command.
     pub(in crate::replication) async fn serve_heads(
         self: &Arc<Self>,
         heads: Vec<Bytes>,
@@ -136,7 +138,7 @@ impl Waiters {
         }
     }
 
-    /// Returns whether a client waits for a key of a task.
+    /// Returns whether any client is blocked on one of the task's keys.
     pub(in crate::replication) fn is_awaited(&self, task: &Task) -> bool {
         self.queues.any()
             && task
@@ -243,7 +245,8 @@ impl Waiters {
         }
     }
 
-    /// Wakes each client of a queue once, in order, while the key holds the awaited type.
+    /// Wakes the clients blocked on a key one at a time, in queue order, so that each can retry its command. Stops when the key
+    /// no longer holds the type that they wait for.
     async fn give_turns(&self, wanted: &Wanted) {
         let (db, key, kind) = wanted;
         let (mut behind, mut in_vain) = (0, BTreeSet::new());
@@ -474,7 +477,8 @@ pub(crate) fn is_nothing(reply: &Reply) -> bool {
     matches!(reply, Reply::Nil | Reply::NilArray | Reply::NotYet(_))
 }
 
-/// Returns the command to retry after an empty first attempt, with time-dependent arguments such as `$` fixed to that attempt.
+/// Returns the task with which to retry a blocking command that found no data. Arguments such as `$` in `XREAD` are replaced by
+/// their values at the first attempt, so that a retry sees the data added since.
 pub(crate) fn from_then_on(task: Task, reply: Reply) -> Task {
     match reply {
         Reply::NotYet(args) => Task {

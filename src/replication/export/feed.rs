@@ -214,7 +214,8 @@ impl Feed {
                 second.push(other);
             }
         }
-        // A region may have moved to other owners since the export began.
+        // Check again that this node owns the regions: if one has moved since the export began, its snapshot could lack
+        // acknowledged writes.
         check_exportable(coordinator, &self.regions)?;
         let now = coordinator.env.now_ms();
         let records = |copies| Some(Records::new(copies, now, self.plan.version));
@@ -272,7 +273,8 @@ impl Output {
                 .replica
                 .view(region, now, |view| changes_of(view, tap, region, version))
             {
-                // A script holds the region; the next read tries again.
+                // A script has locked the region. Leave the region in the list, so that its changes are read for the export's
+                // next chunk.
                 Err(ExportError::Fault(Fault::Busy(_))) => break,
                 changes => changes?.finish(region.db, &mut self.unsent),
             }

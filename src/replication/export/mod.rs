@@ -58,7 +58,6 @@ pub enum ExportError {
         "the nodes took more than half of peer-timeout-ms to take their snapshots, so writes resumed before all had finished"
     )]
     Slow,
-    /// Too many exports are running on a node.
     #[error(
         "{} exports and replicas are being served already, which is the maximum",
         feed::MAX_FEEDS

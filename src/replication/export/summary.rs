@@ -16,7 +16,8 @@ pub struct ExportSummary {
     pub dropped_expiries: u64,
     /// Function libraries that the RDB version cannot represent.
     pub dropped_libraries: u64,
-    /// The number of exported streams that Redis 8.8 and Valkey 9.1 would load incorrectly.
+    /// The number of exported streams whose listpack encoding Redis 8.8 and Valkey 9.1 misread. These servers need an export with
+    /// `--rdb-version` 14 and 80.1 respectively.
     pub legacy_streams: u64,
 }
 

@@ -55,7 +55,7 @@ impl Fallback<'_> {
         Ok(Reply::Int(common.min(limit)).into())
     }
 
-    /// Returns whether the command accepts its arguments when no key exists.
+    /// Returns whether the command's arguments are valid, by running the command against an empty keyspace.
     fn is_well_formed(self) -> bool {
         let Handler::Read(command) = self.task.spec.run else {
             return false;

@@ -173,7 +173,7 @@ impl Fallback<'_> {
         copied.await.unwrap_or_else(|failed| failed)
     }
 
-    /// Moves a key to another database, unless it is there already.
+    /// `MOVE`: moves a key to database `db`, unless that database already has a key of the same name.
     pub(crate) async fn move_key(self, key: &Bytes, db: Db) -> Finished {
         let moved = async {
             let Some(read) = self.read_image(key).await? else {
@@ -245,8 +245,8 @@ impl Fallback<'_> {
         Ok(done)
     }
 
-    /// Overwrites the target key with the sorted set that `combine` computes. The target is the first key, or the last if an
-    /// option names it.
+    /// Overwrites the destination key with the sorted set that `combine` computes from the other keys. The destination is the
+    /// command's first key, or its last if an option such as `STORE` names it.
     async fn store_scored(
         self,
         combine: fn(&Call, &mut View) -> Result<Vec<Scored>, CommandError>,
@@ -295,7 +295,8 @@ impl Fallback<'_> {
         ))
     }
 
-    /// Fetches the full contents of the keys as rows.
+    /// Fetches the full contents of `keys` from their coordinators, and rebuilds their rows in memory, so that a command can be
+    /// evaluated on this node.
     async fn gather_rows(self, keys: impl Iterator<Item = &Bytes>) -> Result<Gathered, Finished> {
         let mut rows = Gathered::default();
         for key in keys {

@@ -36,7 +36,8 @@ impl Coordinator {
         if holds.kind().is_none() {
             return Ok(None);
         }
-        // The first page of a collection replaces the key in one write, so that readers do not find it missing.
+        // When restoring a collection over an existing key, let the first page of elements overwrite the key in one write.
+        // Deleting the key first would let readers find it missing.
         let mut overwrites = replace && image.is_none();
         if !overwrites {
             let put = fallback.put_image(db, key, image.as_ref(), !replace);

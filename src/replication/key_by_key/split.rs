@@ -78,7 +78,8 @@ impl Coordinator {
 /// other commands.
 const LARGE_PARTS_AT_ONCE: usize = 2;
 
-/// Splits the arguments by region, and returns each key's position in the parts. `regions` has the region of each key, in order.
+/// Splits a multi-key command into one argument list per region. Also returns, for each key, which list it went to and its
+/// position there. `regions` has the region of each key, in order.
 fn parts(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<Place>) {
     let step = match task.spec.keys {
         Keys::Range { step, .. } => step,

@@ -21,11 +21,11 @@ use crate::peer::{PeerRefusal, PendingResponse, Request};
 use crate::replication::Coordinator;
 use crate::replication::repair::sync::SyncError;
 
-/// A delayed delta waits in one queue per row. It joins the queues of only this many leading rows, and of all its rows with large
-/// values.
+/// To preserve order, a delayed delta waits in a queue for each of its rows. Only its first `ROWS_IN_LINE` rows, and any others
+/// with large values, are queued in this way.
 const ROWS_IN_LINE: usize = 256;
 
-/// Whether a delta is small and need not queue behind large work.
+/// Returns whether a delta can be applied at once: it is small, and no large operation holds or is queued on its rows.
 pub(crate) fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bool {
     let rows = delta.rows.iter().map(|(row, _)| row);
     delta.large_texts().next().is_none()
@@ -34,7 +34,8 @@ pub(crate) fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bo
         && !transfers.lines.is_any_taken(delta.region, rows)
 }
 
-/// Handles [`DeltaRequest::Apply`](crate::peer::DeltaRequest::Apply) and [`DeltaRequest::Keep`](crate::peer::DeltaRequest::Keep).
+/// Applies a delta from a peer ([`DeltaRequest::Apply`](crate::peer::DeltaRequest::Apply) or
+/// [`DeltaRequest::Keep`](crate::peer::DeltaRequest::Keep)), first fetching any large values that it needs.
 pub(crate) fn receive(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,

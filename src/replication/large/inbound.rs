@@ -128,7 +128,8 @@ async fn answer_in_order(
     region: Region,
     mut place: LinePlace,
 ) -> Response {
-    // The link polls the future once inline; yield so that the work runs in a separate task.
+    // The task that reads the peer's connection polls this future once before spawning it. Yield, so that the work below does not
+    // delay that task.
     yield_now().await;
     place.wait().await;
     let coordinator = handler.coordinator();

@@ -28,8 +28,8 @@ impl Task {
         }
     }
 
-    /// Predicts whether the command is long enough to run without its region's lock. Scripts always keep the lock, which is how
-    /// other clients get `BUSY`.
+    /// Predicts whether the command will take so long that it should reserve its keys and release its region's lock. Scripts
+    /// always keep the lock, because other clients get `BUSY` only while a script holds it.
     #[inline]
     pub(in crate::replication) fn length(&self, replica: &Replica) -> Length {
         let bytes: usize = self.args.iter().map(Bytes::len).sum();

@@ -1,6 +1,7 @@
 //! Queues in which changes wait behind a large change, so that they take effect in arrival order.
 //!
-//! Order is not needed for correctness. But a patch that overtakes its base makes its receiver fetch the whole value.
+//! The order matters only for efficiency: if a patch is applied before the version that it modifies has arrived, the receiver
+//! must fetch the whole value.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,7 +84,8 @@ impl Lines {
         place
     }
 
-    /// Enters the queues of several rows atomically, so that two requests cannot deadlock.
+    /// Queues a request behind the earlier requests for each of `rows`. It joins all these queues atomically, so that two
+    /// requests cannot wait for each other.
     pub(crate) fn enter(
         self: &Arc<Self>,
         region: Region,

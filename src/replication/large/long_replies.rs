@@ -113,7 +113,7 @@ impl LongReplies {
         }
     }
 
-    /// Drops a kept reply that the peer no longer wants.
+    /// Drops the streamed reply with this id, because the peer will not fetch the rest of it.
     pub(crate) fn forget(&self, number: u64) {
         self.kept.remove(number);
     }

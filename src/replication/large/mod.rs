@@ -45,7 +45,7 @@ pub struct Transfers {
     core: Arc<CoordinatorCore>,
     scripts: Runnings,
     loans: Loans,
-    /// The queues in which changes wait behind large changes.
+    /// Queues that keep later changes from overtaking a large change, so that they take effect in arrival order.
     lines: Arc<Lines>,
     /// Limits the memory of incoming large deltas under `maxmemory`. They cannot be refused, and may arrive from all peers at
     /// once.

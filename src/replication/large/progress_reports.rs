@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::base::id::Region;
 use crate::base::timeouts;
 
-/// Tracks when large work last made progress in each region.
+/// Tracks when the transfer or storage of large data last made progress in each region, so that timeouts there can be extended.
 pub struct Progress {
     timeout: Duration,
     regions: Mutex<BTreeMap<Region, Signs>>,
@@ -37,7 +37,8 @@ struct Signs {
     any: Instant,
 }
 
-/// Marks large work as in progress until the guard is dropped.
+/// Marks a large operation as in progress in a region, which extends the timeouts of requests that wait for the region, until the
+/// guard is dropped.
 pub struct ProgressGuard {
     progress: Arc<Progress>,
     region: Region,
@@ -64,7 +65,7 @@ impl Progress {
         taken > timeouts::node::progress_report(self.timeout)
     }
 
-    /// Records that local large work in a region has advanced.
+    /// Records that this node has made progress transferring or storing large data in a region, which extends the timeouts there.
     pub fn advance(&self, region: Region) {
         self.note_own(region, 0);
     }
@@ -84,7 +85,8 @@ impl Progress {
         signs.map(|(_, signs)| signs.last()).max()
     }
 
-    /// Returns an extended deadline, one timeout after the last progress, if that is still in the future.
+    /// Returns an extended deadline: one timeout after a large operation last made progress in `region` (in any region for
+    /// `None`). Returns `None` if there was no progress that recently.
     pub(crate) fn later(&self, region: Option<Region>) -> Option<Instant> {
         let later = self.last(region)? + self.timeout;
         (later > Instant::now()).then_some(later)

@@ -39,7 +39,7 @@ pub(crate) enum TransferError {
     Fault(#[from] Fault),
 }
 
-/// Rows that came from a peer, or go to one.
+/// Gives access to the values in a message that carries rows, so that large ones can be transferred separately.
 pub(crate) trait Versions: Send {
     /// Iterates over the values of all versions, each with its row key and dot.
     fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)>;

@@ -135,7 +135,7 @@ impl Transfers {
         }
     }
 
-    /// Returns all bytes of a loan, for inspection.
+    /// Returns all bytes of a loan, so that the simulator can inspect data that a message only refers to.
     pub(crate) fn lent(&self, loan: Loan) -> Option<Bytes> {
         load_open(&self.loans.touch(loan.number)?.text).ok()
     }
@@ -157,8 +157,8 @@ impl Transfers {
     pub(crate) fn forget_idle(&self) {
         let timeout = self.core.timeout;
         self.loans.retain(|Lent { region, text }, idle| {
-            // Keep an idle loan longer while its region has large work in progress, since the peer may be queued behind that
-            // work.
+            // Keep an unread loan longer while large data is being transferred or stored in its region, since the peer's fetch
+            // may be queued behind that work.
             let is_busy = || region.is_some() && self.core.progress.later(*region).is_some();
             if text.is_empty() {
                 return idle < timeout;
@@ -222,7 +222,8 @@ impl Transfers {
         self.core.replica.pages().sizes().message
     }
 
-    /// Whether a peer can fetch large data from this node in parts. Fetching may be refused once either node has been removed.
+    /// Returns whether `peer` can be asked to fetch large data from this node in parts. Both must still be cluster members, or
+    /// its fetch requests may be refused.
     pub(crate) fn lends_to(&self, peer: NodeId) -> bool {
         let view = self.core.view.load();
         view.is_member(peer) && view.is_member(view.me)

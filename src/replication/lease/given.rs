@@ -15,11 +15,12 @@ use crate::base::invariant::check;
 use crate::peer::{Leased, Request, Response, TermRequest};
 use crate::replication::CoordinatorCore;
 
-/// The latest lease of each partition.
+/// The latest read lease that this node has granted for each partition.
 pub(crate) struct GivenLeases {
     core: Arc<CoordinatorCore>,
     places: Vec<Mutex<Option<GivenLease>>>,
-    /// Leases are not persisted, so after a restart any node may hold one until this uptime. 0 once it has passed.
+    /// The uptime at which all read leases that this node may have granted before its restart have expired; 0 afterwards. Grants
+    /// are not stored, so until then any node must be assumed to hold one.
     forgotten_until_ms: AtomicU64,
     is_on: AtomicBool,
 }
@@ -86,13 +87,15 @@ impl GivenLeases {
         gives
     }
 
-    /// Returns whether a lease forbids granting `term` or acknowledging a write under it. Call after adopting the term.
+    /// Returns whether a read lease that this node gave under an earlier term, or before a restart, may still be valid. If so,
+    /// the node must not yet grant `term` or acknowledge a write under it. Store `term` before calling this, so that no further
+    /// such lease can be given.
     pub(crate) fn forbids(&self, partition: Partition, term: Term) -> bool {
         self.forgotten_for().is_some() || self.against(partition, term).is_some()
     }
 
-    /// Returns whether leases granted before a restart may still be valid. The node should not start coordinating meanwhile: it
-    /// would depose other coordinators before it could write.
+    /// Returns whether read leases that this node granted before its restart may still be valid. It cannot write until they
+    /// expire, so it should not start coordinating yet: that would depose coordinators that can.
     pub(crate) fn may_have_forgotten(&self) -> bool {
         self.forgotten_for().is_some()
     }
@@ -112,7 +115,8 @@ impl GivenLeases {
         self.forgotten_for().is_some() || self.places.iter().any(lasts)
     }
 
-    /// Waits until no lease conflicts with these terms. Reachable holders release their leases immediately.
+    /// Waits until no read lease that this node gave under an earlier term than those in `terms` is valid. Asks the holders to
+    /// release their leases, so that only those of unreachable holders must expire.
     pub(crate) async fn outlast(&self, terms: &[(Partition, Term)]) {
         let mut by_holder = BTreeMap::<NodeId, Vec<(Partition, Term)>>::new();
         for (partition, term) in terms {

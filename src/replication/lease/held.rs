@@ -26,7 +26,8 @@ pub struct HeldLeases {
     core: Arc<CoordinatorCore>,
     terms: Arc<HeldTerms>,
     places: Vec<Mutex<SmallVec<[Lessor; 2]>>>,
-    /// The number of view changes that have invalidated leases.
+    /// Counts the changes of the cluster view that have invalidated read leases. A granted lease is discarded if this count has
+    /// changed since it was requested.
     voided: AtomicU64,
     /// When a read last needed a read lease (`wanted_ms`), and when a read last requested a lease renewal (`urged_ms`).
     wanted_ms: AtomicU64,
@@ -123,7 +124,7 @@ impl HeldLeases {
         now_ms < until_ms
     }
 
-    /// Returns whether this node holds enough valid leases on a region.
+    /// Returns whether this node holds enough unexpired read leases to serve reads of a region without querying peers.
     pub fn hold(&self, region: Region) -> bool {
         self.core.env.uptime_ms() < self.until_ms(&self.core.view.load(), region)
     }
@@ -140,7 +141,7 @@ impl HeldLeases {
     /// There are enough if this node and the granting owners together intersect every write quorum and every quorum that grants a
     /// term.
     fn until_ms(&self, view: &ClusterView, region: Region) -> u64 {
-        // After a storage failure, this node may lack the rows of a committed step.
+        // Use no leases after a storage failure: this node may lack the rows of a committed step, so a local read could be stale.
         if self.core.replica.committer().has_failed() {
             return 0;
         }
@@ -158,7 +159,8 @@ impl HeldLeases {
         leases.get(needed - 1).map_or(0, |it| it.until_ms)
     }
 
-    /// Returns the leases that the region's owners granted for this node's current term, if it is authoritative.
+    /// Returns the read leases that the region's owners granted for this node's current term; none unless this node is
+    /// authoritative.
     fn leases(&self, view: &ClusterView, region: Region) -> SmallVec<[Lessor; 4]> {
         let term = self.terms.authoritative_in(view, region);
         let owners = view.ring.owners_of(region);

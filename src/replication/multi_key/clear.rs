@@ -310,7 +310,8 @@ impl Clearer<'_> {
             if short.is_empty() {
                 return Ok(deposed);
             }
-            // Retry rarely, because each attempt may store a hint for every region.
+            // Back off exponentially before resending the tombstones, because each resend may make stand-ins store another hint
+            // for every region.
             sleep(CLEAR_BACKOFF.of(self.core.timeout) * (1 << tried.min(3))).await;
             tried += 1;
             for one in &mut short {

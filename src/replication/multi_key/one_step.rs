@@ -57,7 +57,7 @@ impl MultiKey<'_> {
         mode: ClientMode,
         otherwise: impl FnOnce(Task) -> Started + Send + 'static,
     ) -> Started {
-        // Ownership changes wait until this reference to the cluster view is dropped.
+        // Hold the cluster view while starting the step: an ownership change cannot complete while the view is referenced.
         let view = self.core.view.load();
         if !self.takes_steps(task.quorum) {
             return otherwise(task);
@@ -168,13 +168,15 @@ impl MultiKey<'_> {
         let keys = calls
             .iter()
             .flat_map(|(db, call)| call.keys().map(move |key| (*db, key)));
-        // A script without keys has the empty key as a placeholder. That key is locked only when it is accessed.
+        // Skip the empty key, which is the placeholder for a script that declares no keys. Its region is locked later if a
+        // command does access it.
         keys.filter(|(_, key)| !key.is_empty())
             .map(|(db, key)| (key.len() <= MAX_KEY_BYTES).then(|| self.core.region_of(db, key)))
             .collect()
     }
 
-    /// Returns whether a step would block its thread on a starting export, a slow script or a long command.
+    /// Returns whether running the step now would block the thread: because an export has paused writes, a slow script holds one
+    /// of its regions, or a long command holds one of its keys.
     fn is_held_up(
         self,
         task: &Task,

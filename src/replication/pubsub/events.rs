@@ -24,8 +24,8 @@ pub(in crate::replication) struct Noted {
     pub(crate) monitored: ScriptLines,
     /// The number of expired keys that the write replaced before background expiry could count them.
     pub(crate) expired: usize,
-    /// For each head row, the digest correction that keeps `WATCH` from seeing writes that changed nothing visible. They are kept
-    /// so that a rollback can undo them.
+    /// `WATCH` compares key digests, so a write without a visible effect applies an offset that cancels its change to the digest.
+    /// These are the offsets applied, by head row, so that they can be undone if the write is discarded.
     pub(crate) offsets: Vec<(Bytes, u128)>,
 }
 

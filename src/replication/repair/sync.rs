@@ -47,7 +47,7 @@ pub enum CatchUpError {
     /// Too few replicas supplied their data to form a quorum.
     #[error("this node has not caught up with the others: too few replicas answered")]
     FewAnswers,
-    /// The pull did not end in time.
+    /// Fetching the missing rows from peers timed out.
     #[error("this node has not caught up with the others: there is too much data to fetch")]
     TooMuch,
 }
@@ -129,8 +129,9 @@ impl Syncs {
         }
     }
 
-    /// Pins those `regions` that this node does not own, so that fetched rows stay until a command is evaluated. Otherwise
-    /// handoff could drop them, since a node may be asked to coordinate without considering itself the coordinator.
+    /// Prevents handoff from dropping those `regions` that this node does not own, so that rows fetched for a command remain
+    /// until it is evaluated. This is needed because a peer may ask this node to coordinate a region that, in this node's view,
+    /// it does not coordinate.
     pub(in crate::replication) fn pin(&self, regions: &[Region]) -> Vec<Pinned> {
         let view = self.core.view.load();
         let foreign = regions
@@ -221,8 +222,8 @@ impl Syncs {
             .unwrap_or(false)
     }
 
-    /// Prepares a flush. Like [`Syncs::catch_up`], but claims a term first, or the flush would miss writes that another
-    /// coordinator acknowledges meanwhile.
+    /// Pulls missing writes before `FLUSHDB` or `FLUSHALL`. Unlike [`Syncs::catch_up`], it claims a term first; otherwise the
+    /// flush would miss writes that another coordinator acknowledges meanwhile.
     ///
     /// Returns, for each region, the term under which this node has all acknowledged writes, if any. This may not be its latest
     /// term.
@@ -428,7 +429,7 @@ impl Syncs {
         ended
     }
 
-    /// Pulls one region.
+    /// Runs anti-entropy for one region: fetches the rows that differ on `peer`, and merges them into this replica.
     pub(crate) async fn sync_region(
         &self,
         peer: NodeId,
@@ -468,9 +469,9 @@ impl Syncs {
         Ok(changed)
     }
 
-    /// Asks the peer for the versions that this pull should have delivered, and fetches any that are missing here. Otherwise they
-    /// would count as deleted once the clocks are joined. `differed` holds the Merkle leaves that differed when the pull began,
-    /// with the peer's hashes.
+    /// Verifies that a pull missed nothing: asks the peer which of the expected versions it holds, and fetches any that are
+    /// missing here. Otherwise they would count as deleted once the clocks are joined. `differed` holds the Merkle leaves that
+    /// differed when the pull began, with the peer's hashes.
     async fn prove(
         &self,
         (peer, region): (NodeId, Region),

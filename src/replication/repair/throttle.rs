@@ -38,13 +38,13 @@ const MOST: u64 = 1 << 30;
 /// The minimum rate of catch-up in bytes a second, regardless of latency, since commands wait for
 /// it.
 const CATCH_UP: u64 = 16 << 20;
-/// The most by which a coordinator's catch-up may overdraw the rate limit, as time at the current rate. Background repairs share
-/// that limit, so this bounds how long the overdraft delays them.
+/// A coordinator's catch-up may exceed the background rate limit, and other repairs then pause to make up for the excess. This is
+/// the longest such pause, at the current rate.
 const AHEAD: Duration = Duration::from_secs(1);
 /// The largest burst, as time at the current rate.
 const BURST: Duration = Duration::from_millis(20);
-/// Anti-entropy batches are sized so that this many per second make up the allowed byte rate, within the size bounds in `PAGE`.
-/// Large batches block commands while they are merged; small ones waste time on messages.
+/// The target number of anti-entropy batches per second. A batch's size is the allowed byte rate divided by this number, clamped
+/// to `PAGE`. Large batches block commands while they are merged; small ones waste time on messages.
 const PAGES_PER_S: u64 = 64;
 const PAGE: (u64, u64) = (16 << 10, 128 << 10);
 
@@ -66,16 +66,18 @@ const MEASUREMENTS: usize = 11;
 const LIMIT: u32 = 2;
 /// The lowest latency limit that the throttle chooses automatically. Clients do not notice shorter delays.
 const LEAST_LIMIT: Duration = Duration::from_millis(1);
-/// The controller aims for a latency this fraction below the limit.
+/// The throttle aims to keep client latency below its limit by this fraction of the limit.
 const MARGIN: f64 = 0.3;
 /// The smallest and largest factor by which the rate changes per interval.
 const CHANGE: (f64, f64) = (0.5, 1.25);
-/// The CPU share guaranteed to background work, unless client latency exceeds `SUFFERING`.
+/// The fraction of the processors guaranteed to background work. The guarantee does not apply if a latency limit is configured,
+/// or while client latency exceeds the thresholds in `SUFFERING`.
 const SHARE: f64 = 0.25;
-/// (Latency, factor). Background work loses its guaranteed CPU share when the clients' p99 latency exceeds both this latency and
-/// the factor times their p99 latency without background work.
+/// Background work loses its guaranteed CPU share when the clients' p99 latency exceeds two thresholds: this duration, and this
+/// multiple of their p99 latency without background work.
 const SUFFERING: (Duration, u32) = (Duration::from_millis(10), 3);
-/// The seconds of background work over which its throughput is averaged. Beyond this, the weight of earlier samples is halved.
+/// The averaging window for the throughput of background work, in seconds of running time. Whenever the accumulated time exceeds
+/// it, the accumulated time and bytes are halved.
 const PACED: f64 = 1.0;
 
 /// The largest factor by which one measurement may raise the baseline latency. The first applies when there is no background
@@ -84,13 +86,13 @@ const RISE: (f64, f64) = (1.05, 1.02);
 
 /// The number of intervals without background work before latencies count toward the baseline.
 const SETTLE: u32 = 1;
-/// Background work pauses regularly, so that client latency can be measured without it. `WORK` is the number of throttle
-/// intervals between pauses, as (at first, later). `LISTEN` is the number of intervals in a pause.
+/// Background work pauses regularly, so that client latency can be measured without it. It runs for `WORK.0` throttle intervals
+/// before each of the first `BEGINNER` pauses, and for `WORK.1` before later ones. A pause lasts `LISTEN` intervals.
 const WORK: (u32, u32) = (5, 25);
 const LISTEN: u32 = SETTLE + 2;
 /// After this many pauses to measure the baseline latency, background work is paused less often.
 const BEGINNER: u32 = 6;
-/// The number of idle intervals after which the rate falls back to [`START`].
+/// After this many throttle intervals without background work, its rate limit is lowered to at most the initial rate, [`START`].
 const STALE: u32 = 25;
 
 /// The priority class of background work.
@@ -103,7 +105,7 @@ pub enum Work {
 }
 
 impl Work {
-    /// Returns the kind of work that a request's `catch_up` flag names.
+    /// Converts the `catch_up` flag of a peer's request to a priority class.
     pub fn of(catch_up: bool) -> Work {
         if catch_up {
             Work::CatchUp
@@ -116,7 +118,8 @@ impl Work {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rules {
     pub throttle: bool,
-    /// The limit for the clients' p99 latency; `None` derives it from the baseline.
+    /// The clients' p99 latency above which background work is slowed down. If `None`, it is derived from their latency without
+    /// background work.
     pub limit: Option<Duration>,
     /// The minimum background rate, in bytes per second.
     pub floor: u64,
@@ -149,7 +152,7 @@ pub(crate) enum ThrottleReason {
     /// The background rate cannot be lowered further: it is at its configured minimum, or at the CPU share guaranteed to
     /// background work.
     Floor,
-    /// Background work is paused to measure the baseline latency.
+    /// Background work is paused, to measure the clients' latency without it.
     Listening,
     /// The throttle is turned off.
     Unlimited,
@@ -202,10 +205,12 @@ pub(crate) struct Controller {
     calm: Calm,
     /// The number of consecutive intervals without background work.
     quiet: u32,
-    /// The intervals since background work last paused to measure latency. `listen` counts those left in the current pause.
+    /// `worked` counts the throttle intervals since background work last paused to measure the baseline latency. `listen` counts
+    /// the intervals left in the current pause.
     worked: u32,
     listen: u32,
-    /// How often the current background work has paused to measure the baseline latency.
+    /// How many times background work has paused to measure the baseline client latency. Reset after a long period without
+    /// background work.
     listened: u32,
     pace: Pace,
 }
@@ -225,7 +230,8 @@ impl Pace {
         }
     }
 
-    /// Returns the throughput on one processor; 0 if work takes no time, as in a simulation.
+    /// Returns the bytes that background work processes per second of running time; 0 if no time was measured, as in a
+    /// simulation.
     fn bytes_per_s(&self) -> f64 {
         if self.seconds > 0.0 {
             self.bytes / self.seconds
@@ -238,7 +244,7 @@ impl Pace {
 /// Estimates the clients' p99 latency without background work (the baseline).
 #[derive(Debug, Default)]
 struct Calm {
-    /// The samples of the measurement in progress.
+    /// The client latencies collected for the current measurement of the baseline.
     times: DecayingWindow,
     intervals: u32,
     latest: VecDeque<Duration>,
@@ -306,7 +312,8 @@ impl Controller {
         self.reason = self.decide(used, wanted, fresh);
     }
 
-    /// Adds client latencies to the window. Returns the fraction of the window's weight that is new.
+    /// Adds the client latencies in `seen` to the histogram of recent latencies, reducing the weight of older samples. Returns
+    /// the new samples' fraction of the total weight, but at least `1 - KEEP`.
     fn sample(&mut self, seen: &BucketCounts) -> f64 {
         let new = seen.total() as f32;
         let old = self.lately.weight();
@@ -406,8 +413,9 @@ impl Controller {
         }
     }
 
-    /// Returns the rate, in bytes per second, that corresponds to the CPU share guaranteed to background work. Returns 0 if a
-    /// latency limit is configured explicitly, or if client latency exceeds `SUFFERING`.
+    /// Returns the rate, in bytes per second, that corresponds to the CPU share guaranteed to background work. There is no
+    /// guarantee, and the result is 0, if a latency limit is configured explicitly or the clients' p99 latency exceeds both
+    /// thresholds in `SUFFERING`.
     fn free(&self) -> f64 {
         let most = SUFFERING
             .0
@@ -557,7 +565,8 @@ impl Throttle {
         }
     }
 
-    /// Charges `bytes` to the balance, or returns how long to wait before retrying.
+    /// Admits `bytes` of background work and returns `None` if the rate limit allows it. Otherwise returns how long to wait
+    /// before asking again.
     fn pause(&self, work: Work, bytes: u64) -> Option<Duration> {
         let mut state = self.state.lock();
         let slice = state.controller.slice();
@@ -646,7 +655,7 @@ impl State {
     }
 }
 
-/// Returns how long a negative balance takes to recover at this rate.
+/// Returns how long work must wait until a token bucket's `balance`, refilled at `bytes_per_s`, is no longer negative.
 fn due(balance: f64, bytes_per_s: u64) -> Duration {
     match bytes_per_s {
         0 => INTERVAL,

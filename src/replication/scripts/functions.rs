@@ -76,7 +76,8 @@ impl Libraries {
         kept.changes += 1;
     }
 
-    /// Returns the cached libraries and the invalidation count.
+    /// Returns the cached function libraries, and how many times the cache has been invalidated. The count lets a reload detect a
+    /// concurrent invalidation.
     fn known(&self) -> (Arc<Known>, u64) {
         let kept = self.kept.lock();
         (kept.known.clone(), kept.changes)
@@ -201,7 +202,8 @@ impl Libraries {
             .ok_or_else(|| Reply::error("ERR Function not found"))
     }
 
-    /// Returns the code of all libraries, by name; none if too few nodes answer.
+    /// Returns the source code of all function libraries, ordered by library name. Returns `None` if they cannot be read, for
+    /// example because too few nodes respond.
     pub(crate) async fn library_codes(&self, coordinator: &Arc<Coordinator>) -> Option<Vec<Bytes>> {
         let known = self.read_libraries(coordinator).await.ok()?;
         Some(
@@ -245,8 +247,8 @@ impl Libraries {
                 .get(&name)
                 .filter(|library| library.program.text == code)
                 .cloned();
-            // A library that fails to load here did load on another node: skip it, but do not
-            // delete it.
+            // Skip a stored library that fails to load on this node. Do not delete it, since it loaded on the node that stored
+            // it.
             if let Some(library) = same.or_else(|| load(&code).ok().map(Arc::new)) {
                 known.insert(library.name.clone(), library);
             }
@@ -300,7 +302,8 @@ impl Libraries {
         done.map_or_else(|failed| failed, Finished::reply)
     }
 
-    /// Loads the libraries of a backup. Without `replace` it skips those whose name, or that of a function, is taken.
+    /// Restores the function libraries of a backup. Unless `replace` is set, skips a library if its name, or the name of one of
+    /// its functions, is already in use.
     pub(in crate::replication) async fn restore_backup(
         &self,
         coordinator: &Arc<Coordinator>,

@@ -59,7 +59,7 @@ pub(crate) struct Running {
 #[derive(Default)]
 struct All {
     running: Mutex<Vec<Arc<Running>>>,
-    /// The number of slow scripts.
+    /// The number of running scripts that have been marked as slow.
     slow: AtomicUsize,
     /// The value of `busy-reply-threshold`.
     threshold_ms: AtomicU64,
@@ -109,8 +109,8 @@ impl Running {
         self.began.elapsed()
     }
 
-    /// Marks the script as slow, and asks other threads to take over the async tasks that it blocks. That request may be missed,
-    /// so it is repeated whenever the script's running time has doubled.
+    /// Marks the script as slow, and asks the runtime to move this thread's other async tasks to another thread, since the script
+    /// blocks them. The move does not always happen, so it is requested again whenever the script's running time has doubled.
     fn go_slow(&self, ran_ms: u64) {
         if !self.slow.swap(true, Ordering::Relaxed) {
             self.all.slow.fetch_add(1, Ordering::Relaxed);
@@ -251,13 +251,14 @@ impl Runnings {
         })
     }
 
-    /// Returns the error for commands in regions that a script has held for too long.
+    /// Returns a `BUSY` error if a region selected by `is_wanted` is held by a script that has exceeded `busy-reply-threshold`.
     pub(crate) fn busy_in(&self, is_wanted: impl Fn(Region) -> bool) -> Option<CommandError> {
         let holding = self.holding_one_of(is_wanted).filter(|it| it.is_busy())?;
         Some(Fault::Busy(holding.busy()).into())
     }
 
-    /// Waits until no slow script holds a region. Fails with `BUSY` once the script exceeds the threshold.
+    /// Waits until no slow script holds `region`. Fails with `BUSY` once such a script has run longer than
+    /// `busy-reply-threshold`.
     pub(crate) async fn wait_for(&self, region: Region) -> Result<(), CommandError> {
         loop {
             let changed = self.0.changed.notified();
@@ -281,7 +282,7 @@ impl Runnings {
         }
     }
 
-    /// The function that has run longest.
+    /// Returns the longest-running Redis function (`FCALL`) in progress, if any.
     pub(crate) fn function(&self) -> Option<Arc<Running>> {
         self.0
             .running

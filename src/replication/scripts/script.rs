@@ -37,7 +37,7 @@ use crate::resp::Reply;
 /// The index of the key count in the arguments of `.EVAL`.
 pub(in crate::replication) const COUNT_AT: usize = 6;
 
-/// Internal commands, which clients cannot call.
+/// The internal command `.EVAL`, which runs a script or function at its coordinator. Clients cannot call it.
 pub(in crate::replication) static INTERNAL: [Spec; 1] = [Spec::new(
     ".EVAL",
     "sha rights code text place numkeys [key ...] [arg ...]",
@@ -208,9 +208,9 @@ pub fn list_reads(task: &mut Task) {
     }
 }
 
-/// Returns the offset of the script's code, and its [`caller`](crate::commands::core::session::Session::caller) if ACL rules
-/// restrict that user. Both share one argument, so that an older node without ACL support fails to parse it instead of running
-/// the script unchecked.
+/// Splits argument 3 of `.EVAL` into the offset at which the Lua code starts in the script's text and, if ACL rules restrict the
+/// user, the encoded [`caller`](crate::commands::core::session::Session::caller). They share one argument so that an older node
+/// without ACL support fails to parse it instead of running the script unchecked.
 pub(in crate::replication) fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
     let mut parts = call.arg(3).splitn(2, |byte| *byte == b' ');
     (parts.next().unwrap_or_default(), parts.next())
@@ -257,7 +257,8 @@ fn eval(call: &Call, draft: &mut Draft) -> Answer {
     )
 }
 
-/// Runs a script over a draft. Argument 2 of `.EVAL` is `r` (read-only) or `w`, followed by the function name, if any.
+/// Runs the script or function of an internal `.EVAL` command, collecting its writes in `draft`. Argument 2 is `r` (read-only) or
+/// `w`, followed by the function name, if any.
 pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Around) -> Answer {
     let count = key_count(call.args).ok_or(SYNTAX)?;
     let (code, caller) = code_and_caller(call);
@@ -530,7 +531,7 @@ impl ScriptCatalog<'_> {
     }
 }
 
-/// Returns whether a kill request found no busy script.
+/// Returns whether `SCRIPT KILL` or `FUNCTION KILL` failed with `NOTBUSY`, because there was no script to kill.
 fn is_idle(finished: &Finished) -> bool {
     finished.outcome == CommandOutcome::NotDone(Obstacle::NotBusy)
 }

@@ -1,13 +1,12 @@
 //! Runs all commands of an `EXEC` as one internal command over one draft. The transaction is therefore isolated, and a replica
 //! stores its delta atomically. It is forwarded, replicated and retried like any other write.
 //!
-//! Where steps are possible, the transaction is [one step](crate::replication::multi_key::one_step) over any regions. Only then
-//! can it contain the pseudo-commands `.SELECT db` and `.WATCH key seen`, which have no replies and are never sent to 0.2.0
-//! nodes.
+//! If the cluster supports steps, the transaction runs as [one step](crate::replication::multi_key::one_step) over any regions.
+//! Only then can it contain the pseudo-commands `.SELECT db` and `.WATCH key seen`, which have no replies and are never sent to
+//! 0.2.0 nodes.
 //!
-//! Watched keys are compared inside the same draft, by the dots of their versions. Any change
-//! alters the result, including a new TTL or expiry. A key that was absent and is absent again
-//! counts as unchanged.
+//! `EXEC` checks the watched keys inside the same draft, by comparing fingerprints of their dots with those taken by `WATCH`. A
+//! new TTL or the key's expiry also counts as a change. A key that was absent and is absent again counts as unchanged.
 //!
 //! Anti-entropy and read repair work row by row, so a replica that missed a transaction's delta may briefly hold part of it. An
 //! authoritative coordinator never evaluates commands on such a state.
@@ -36,7 +35,7 @@ use crate::model::{Draft, RowKey, View};
 use crate::replication::{Coordinator, Finished, Task, WriteCommand, arguments};
 use crate::resp::{Arguments, Reply};
 
-/// Internal commands, which clients cannot call.
+/// The internal commands that implement `EXEC` and `WATCH` at a coordinator. Clients cannot call them.
 pub(in crate::replication) static INTERNAL: [Spec; 4] = [
     Spec::new(
         ".EXEC",
@@ -81,7 +80,7 @@ pub(in crate::replication) fn is_batch(spec: &Spec) -> bool {
         .contains(&std::ptr::from_ref(spec))
 }
 
-/// Returns whether a command asks for a key's WATCH fingerprint.
+/// Returns whether `spec` is the internal command that reads a key's fingerprint, with which `WATCH` detects changes.
 pub(in crate::replication) fn sees(spec: &Spec) -> bool {
     std::ptr::eq(spec, &INTERNAL[1])
 }
@@ -182,7 +181,7 @@ pub(in crate::replication) fn watches(task: &Task) -> bool {
 /// The parsed arguments of `.EXEC`.
 struct Parts<'a> {
     watched: &'a [Bytes],
-    /// Where each command begins, and its arguments.
+    /// For each command of the transaction: the index at which it starts in the arguments of `.EXEC`, and its own arguments.
     commands: Vec<(usize, &'a [Bytes])>,
 }
 
@@ -230,7 +229,7 @@ pub(in crate::replication) fn has_scripts(task: &Task) -> bool {
     is(task.spec) && Parts::read(&task.args).is_some_and(|it| it.commands.iter().any(is_script))
 }
 
-/// Returns whether a task is or has a command that uses all keys of some databases.
+/// Returns whether the task's command, or any command of its transaction, operates on all keys of a database.
 pub(in crate::replication) fn uses_all_keys(task: &Task) -> bool {
     calls_of(task)
         .iter()
@@ -362,7 +361,8 @@ pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, digest_offset: 
 }
 
 impl Coordinator {
-    /// Returns the WATCH fingerprints of some keys of a database, as their coordinators see them.
+    /// Fetches a fingerprint of each key's current state from its coordinator, so that `EXEC` can tell whether a watched key has
+    /// changed.
     pub async fn seen(
         self: &Arc<Self>,
         db: Db,

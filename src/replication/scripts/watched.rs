@@ -109,8 +109,8 @@ impl Watched {
         }
     }
 
-    /// XORs `by` into the correction that hides a key's no-op writes from `WATCH`. Calling it again with the same value rolls the
-    /// change back.
+    /// XORs `by` into a key's digest offset. `WATCH` combines the offset with the key's digest to cancel out writes that changed
+    /// nothing visible. A second call with the same value undoes the first.
     pub(crate) fn toggle_offset(&self, head: &Bytes, by: u128) {
         if let Some(mut digest_offset) = self.digest_offset.lock().get_mut(head) {
             *digest_offset ^= by;

@@ -250,8 +250,8 @@ pub(crate) fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
     let overtaken: BTreeSet<_> = overtaken.collect();
     if !overtaken.is_empty() {
         delta.rows.retain(|(row, _)| !overtaken.contains(row));
-        // A delta without rows still marks the dot in `first` as seen. Clear it, so that the dropped patch stays unseen and
-        // anti-entropy can fetch its result.
+        // Applying the delta would mark the dot in `delta.first` as seen even if no rows are left. Clear it, so that the dropped
+        // patch stays unseen and anti-entropy can fetch its result.
         delta.first = None;
     }
 }

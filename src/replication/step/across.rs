@@ -93,7 +93,7 @@ struct Run<'a> {
     noted: Noted,
 }
 
-/// The result of an evaluation for which all rows were available.
+/// The reply and the changes of a command that ran without needing further rows to be fetched.
 struct Evaluated {
     answer: Answer,
     changes: BTreeMap<Region, RegionChanges>,
@@ -358,7 +358,7 @@ impl Run<'_> {
             .then(|| self.steps.core.begin_large(self.home))
     }
 
-    /// Runs the task over the rows that have arrived; `None` if it needs more.
+    /// Runs the command on the rows fetched so far. Returns `None` if it needs rows that must be fetched first.
     fn evaluate(&mut self, moment: Moment) -> Result<Option<Evaluated>, Fault> {
         let (steps, task, _in_progress) = (self.steps, self.task, self.note_if_long());
         steps.evaluator.discard(&mut self.noted);

@@ -73,8 +73,8 @@ pub(super) enum Failure {
     Unknown(WriteError),
 }
 
-/// The replication of the parts of a step that this node coordinates. If the ballot is dropped before the outcome is known, the
-/// next takeover decides whether those parts are accepted.
+/// Tracks whether the owners accept the parts of a step that this node coordinates. If it is dropped before the outcome is known,
+/// the next takeover decides whether those parts are accepted.
 pub(super) struct Ballot {
     steps: StepRouter<'static>,
     first: Option<Part>,
@@ -265,7 +265,8 @@ impl Ballot {
         self.is_undecided = false;
     }
 
-    /// Waits until a committed step has as many copies as `quorum` asks for, and returns the nodes that have its first intent.
+    /// Waits until a committed step is stored on as many replicas as `quorum` requires. Returns the nodes that store the first of
+    /// the step's intents.
     pub(crate) async fn reach(mut self, quorum: Quorum) -> Result<Nodes, WriteError> {
         let (steps, mut copies) = (self.steps.owned(), Vec::new());
         for mut proposal in std::mem::take(&mut self.proposals) {
@@ -415,8 +416,8 @@ impl Proposal {
         acceptor::apply(steps, &self.deltas, writer).await
     }
 
-    /// Waits for a quorum larger than a majority. If the owners do not provide it, sends the deltas again, to stand-ins too, and
-    /// returns the nodes that stored them.
+    /// Waits until the step is stored on the quorum `need`, which may be larger than a majority. Returns `None` if enough owners
+    /// store it in time. Otherwise resends the deltas, to stand-ins too, and returns the nodes that stored them.
     async fn reach(
         &mut self,
         steps: &StepRouter<'_>,
@@ -473,8 +474,8 @@ impl Proposal {
         }
     }
 
-    /// Continues in the background: sends a large intent's outcome to slower owners, and stores hints for owners that missed the
-    /// intent.
+    /// Awaits the remaining owners' responses to an intent in a background task. The task tells those owners the outcome of a
+    /// large intent, and stores hints for owners that missed the intent.
     fn finish(mut self, steps: &StepRouter<'_>, has_hints: bool) {
         let region = self.intent.id.region;
         let needs_hints = !has_hints && !self.view.ring.stand_ins_of(region).is_empty();

@@ -90,18 +90,18 @@ pub(crate) fn stored(
     }
 }
 
-/// Adopts the later terms that a response names, and returns whether there are any.
+/// Returns whether `response` says that this coordinator was deposed. If so, records the later terms that the response reports.
 pub(crate) fn is_deposed(steps: &StepEngine, response: &StepResponse) -> bool {
     let StepResponse::Deposed { terms } = response else {
         return false;
     };
     metrics::DEPOSALS.increment();
-    // If storing the terms fails, a peer will report them again.
+    // Ignore a failure to store the terms, since a peer will report them again.
     let _ = steps.replica.terms().grant(terms);
     true
 }
 
-/// Replaces the large pieces of intents with references (loans) that `peer` can fetch.
+/// Replaces the large data in `intents` with references (loans), by which `peer` fetches it separately.
 pub(crate) fn lend(steps: &StepEngine, peer: NodeId, intents: &mut [Intent]) -> Result<(), Fault> {
     let lend = |it: &mut Intent| {
         steps
@@ -111,7 +111,8 @@ pub(crate) fn lend(steps: &StepEngine, peer: NodeId, intents: &mut [Intent]) -> 
     intents.iter_mut().try_for_each(lend)
 }
 
-/// Fetches the intent pieces that a peer sent by reference. Returns whether all arrived.
+/// Fetches from `peer` the large values and encoded deltas that `intents` hold only by reference. Returns whether all were
+/// received.
 pub(crate) async fn fetch(steps: &StepEngine, peer: NodeId, intents: &mut [Intent]) -> bool {
     for intent in intents {
         let known = steps.replica.intents().get(&intent.id);

@@ -1,11 +1,11 @@
 //! How a command runs at its coordinator.
 //!
 //! ```text
-//! weak quorum ─────────────────────────────────────────────▶ unfenced, once its keys are free
-//! region not fenced here ─▶ wait for the takeover ─▶ no majority: with stand-ins, or refused
-//! a read of free keys ─────────────────────────────────────▶ at once
-//! all keys fenced here ────────────────────────────────────▶ a round
-//! otherwise ───────────────────────────────────────────────▶ across coordinators
+//! quorum need not overlap all write quorums ─▶ run unfenced, once the keys are unlocked
+//! region not yet taken over by this node ────▶ wait for the takeover; without a majority, use stand-ins or fail
+//! read of one unlocked key, under a lease ───▶ run immediately
+//! this node coordinates all keys ────────────▶ run in a round
+//! otherwise ─────────────────────────────────▶ run as a step across coordinators
 //! ```
 
 use std::collections::BTreeMap;
@@ -38,7 +38,8 @@ use crate::replication::write::check_quorum;
 use crate::replication::{CoordinatorCore, Finished, MAX_HOPS, Started, StepRouter, Task};
 use crate::ring::Token;
 
-/// How often a command may be routed again. This bounds stack use, since each retry's future nests in the previous one.
+/// The maximum number of times that a command is rerouted. This bounds stack use, since each retry's future nests in the previous
+/// one.
 const MAX_REROUTES: u32 = 32;
 
 pub(crate) const LOCKED: &str = "another command keeps these keys locked";
@@ -84,7 +85,7 @@ pub(crate) fn key_ids(task: &Task) -> KeyIds {
     }
 }
 
-/// Returns whether a read or write quorum is too small to intersect every write quorum.
+/// Returns whether the quorums are too small to guarantee overlap: W is not a majority of the owners or, for a read, R + W <= N.
 pub(crate) fn is_weak(
     core: &CoordinatorCore,
     view: &ClusterView,
@@ -126,7 +127,8 @@ pub(super) fn timed_out(task: &Task, why: &str) -> Finished {
     }
 }
 
-/// Returns the error of a command whose region has no majority.
+/// Counts a quorum failure, and returns the error for a command that cannot run because no majority of its region's owners is
+/// available.
 pub(super) fn no_majority(steps: &StepEngine, region: Region, task: &Task) -> Finished {
     let view = steps.core.view.load();
     let owners = view.ring.owner_count(region);
@@ -145,8 +147,8 @@ pub(super) fn no_majority(steps: &StepEngine, region: Region, task: &Task) -> Fi
 pub fn start(steps: &StepRouter<'_>, view: &ClusterView, region: Region, task: Task) -> Started {
     let options = task.step_options();
     let is_read = matches!(task.spec.in_step(), Handler::Read(_));
-    // A read that another owner passed here because its own data is damaged runs unfenced, so that it does not depose the
-    // coordinator.
+    // An owner whose data is damaged passes reads on to another owner. Run such a read without a takeover, which would depose the
+    // region's coordinator.
     let is_detour = is_read && task.hops > MAX_HOPS;
     if !view.has_steps()
         || !options.any_keys
@@ -181,8 +183,8 @@ pub fn start(steps: &StepRouter<'_>, view: &ClusterView, region: Region, task: T
             if let Some(finished) = steps.reader.read_if_leased(view, region, &task, read) {
                 return Started::Done(finished);
             }
-            // If leases are enabled but not yet held, the read joins a round instead, which confirms the term once for all its
-            // reads.
+            // Without leases, confirm the term for this read alone. If leases are enabled but could not serve the read, it joins
+            // a round below, which confirms the term once for all its reads.
             if !steps.leases.is_on() {
                 return read_confirmed(steps, view, region, task, term);
             }
@@ -325,7 +327,7 @@ pub(super) fn mode_of(task: &Task) -> Mode {
     }
 }
 
-/// Waits for locks; `None` after the deadline.
+/// Locks `keys`, waiting for other holders if necessary. Returns `None` if `deadline` passes first.
 pub(crate) async fn lock(
     steps: &StepRouter<'_>,
     keys: KeyIds,
@@ -521,8 +523,8 @@ impl Rerouted {
         }
     }
 
-    /// Queues a task behind earlier rerouted commands on the same keys, to preserve pipeline order. Returns `None` if there are
-    /// none and no pipelined command follows the task.
+    /// Preserves pipeline order when commands move to a new coordinator: returns the task's place in a queue behind earlier
+    /// rerouted writes to its keys. Returns `None` if there are no such writes and no pipelined command follows the task.
     pub(crate) fn turn_of(&self, task: &Task) -> Option<Turn> {
         (task.is_followed || self.holds_up(task)).then(|| {
             let ((end, ended), mut last) = (oneshot::channel(), self.last.lock());

@@ -16,14 +16,15 @@ use crate::model::intent::Intent;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::{Started, StepRouter, Task};
 
-/// Returns whether steps may still be unfinished after the cluster has stopped using them, which it does when it shrinks to one
-/// node or gains a 0.2.0 member.
+/// Returns whether steps may still be unfinished although the cluster has switched to unfenced writes. It switches when it
+/// shrinks to one node or gains a 0.2.0 member.
 #[inline]
 pub(crate) fn may_exist(steps: &StepEngine, view: &ClusterView) -> bool {
     !view.has_steps() && steps.may_have_leftovers.load(Ordering::SeqCst)
 }
 
-/// Returns whether a task must wait for an unfinished atomic step, left over from before the cluster switched to unfenced writes.
+/// Returns whether a task must wait for a step that was still running when steps were disabled. They are disabled when the
+/// cluster shrinks to one node or gains a 0.2.0 member.
 #[inline]
 pub(crate) fn hold_up(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
     may_exist(steps, view) && task.db != Db::OWN && concern_task(steps, view, task)

@@ -55,7 +55,8 @@ struct Table {
     everything: (usize, bool),
     /// The last id issued. Lock guards and scans of the lock queue take their ids from this one sequence.
     last: u64,
-    /// How many queued lock requests have been granted so far, excluding the commands of rounds.
+    /// The number of queued lock requests granted so far, by which waiters detect progress. Commands that run in rounds are not
+    /// counted.
     turns: u64,
     has_dispatcher: bool,
 }
@@ -81,7 +82,7 @@ pub(super) enum Waiter {
     Turn(KeyIds, Mode, oneshot::Sender<Guard>),
 }
 
-/// The result of one scan of the lock queue: the waiters that were granted their locks or expelled.
+/// The result of one scan of the lock queue: the requests that were granted their locks, and the commands that gave up waiting.
 #[derive(Default)]
 pub(super) struct Pass {
     pub(crate) rounds: Vec<Round>,
@@ -181,7 +182,8 @@ impl Locks {
     ) -> Pass {
         self.with(|table| {
             let goes_first = |waiter: &Waiter| matches!(waiter, Waiter::Job(job) if is_urgent(job));
-            // Move all earlier jobs forward with the urgent one, to preserve pipeline order.
+            // Move urgent commands ahead of the multi-coordinator steps. All commands queued before them move too, to preserve
+            // pipeline order.
             if let Some(last) = table.queue.iter().rposition(goes_first) {
                 table.queue.make_contiguous()[..=last]
                     .sort_by_key(|waiter| matches!(waiter, Waiter::Turn(..)));
@@ -332,7 +334,8 @@ impl Table {
             && self.admits(keys, mode, |entry| entry.owner == 0 && entry.waiters == 0)
     }
 
-    /// Tries to grant a waiter its locks during pass `number`. Returns the waiter if it must keep waiting.
+    /// Tries to grant a queued request its key locks. `number` identifies the current pass over the queue. Returns the request if
+    /// it must keep waiting.
     fn offer(
         &mut self,
         locks: &Arc<Locks>,

@@ -162,7 +162,7 @@ impl StepEngine {
         self.last_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Gives up the regions that this node no longer coordinates.
+    /// Handles a change of the cluster view: stops running steps in the regions that this node no longer coordinates.
     pub(crate) fn follow(&self, old: &ClusterView, new: &ClusterView) {
         self.fences.follow(old, new);
         if !old.is_sole_everywhere() && !new.has_steps() {
@@ -195,7 +195,8 @@ impl StepEngine {
 
 /// Removes an intent whose deltas are applied, or whose step is aborted.
 pub(crate) fn forget(steps: &StepEngine, intent: &Intent, committed: bool) -> Result<(), Fault> {
-    // Save the replies before removing the intent: a concurrent lookup of a lost reply checks intents first, then saved replies.
+    // Save the replies of forwarded commands before removing the intent that holds them. A concurrent lookup of a lost reply
+    // checks intents first and saved replies second, and could otherwise find it in neither.
     if committed {
         steps.replies.keep(intent);
     }
@@ -221,7 +222,7 @@ pub struct StepState {
 }
 
 impl StepState {
-    /// Returns the state of a task that begins with these options.
+    /// Returns a task's initial step state, or `None` if `options` are the defaults, which need no allocation.
     pub fn of(options: StepOptions) -> Option<Box<StepState>> {
         (options != StepOptions::default()).then(|| {
             Box::new(StepState {
@@ -250,8 +251,8 @@ impl Task {
         }
     }
 
-    /// Returns the deadline of a wait that starts at `began`. A forwarded command times out early enough to reply before its
-    /// sender does.
+    /// Returns the deadline of a wait that starts at `began`. For a forwarded command, it is early enough for the reply to arrive
+    /// before the forwarding node times out.
     fn deadline(&self, core: &CoordinatorCore, began: Instant) -> Instant {
         let own = self.step.as_ref().and_then(|it| it.deadline);
         let own = own.unwrap_or(began + STEP.of(core.timeout));
@@ -267,7 +268,7 @@ impl Task {
     }
 }
 
-/// Returns whether a deadline has passed and no large operation in progress extends it.
+/// Returns whether `deadline` has passed. It is extended while a large command or transfer is making progress in any region.
 fn is_overdue(core: &CoordinatorCore, deadline: Instant) -> bool {
     Instant::now() >= deadline && core.progress.later(None).is_none()
 }

@@ -264,8 +264,8 @@ impl Participant {
                 self.steps.core.call_deadline(),
             )
             .await?;
-        // Forget the terms that `enter` recorded, or the step could fail on a term change of its own making: taking over one
-        // region may start a new term for all databases of its partition.
+        // Discard the terms that `enter` recorded, since they may already be outdated: taking over one region can start a new
+        // term for all databases of its partition. The step would otherwise fail when it notices that the term has changed.
         self.terms.clear();
         Ok(done_if(has_all))
     }

@@ -29,12 +29,12 @@ use crate::replica::Replica;
 /// A collection of up to this many rows is sent together with its head row.
 const SMALL: usize = 32;
 
-/// A request for rows from another coordinator may always return this many bytes. The limit is higher if the step has already
-/// fetched more.
+/// The initial byte limit of a request for rows from another coordinator. The limit grows with the amount that the step has
+/// already fetched.
 const LEAST_BYTES: usize = 64 << 10;
 
-/// How many more reads a command may make after it hits an unfetched row, to discover other rows to fetch. Each argument and
-/// fetched row raises this limit.
+/// After a command reads a row that has not been fetched from its coordinator, it may make this many more reads, so that other
+/// missing rows are found and fetched in the same round trip. Each argument and fetched row raises the limit.
 const GUESSES: usize = 256;
 
 /// For estimating the cost of a step's fetches, one round trip counts as much as fetching this many rows.
@@ -99,7 +99,8 @@ impl RemoteRows {
         }
     }
 
-    /// Begins an evaluation. With the same `seed`, commands pick the same random elements as in the previous one.
+    /// Prepares to evaluate the step's commands, which is repeated as missing rows are fetched. With the same `seed`, the
+    /// commands pick the same random elements each time.
     pub(crate) fn rewind(&mut self, seed: u64, arguments: usize) {
         self.rng = Rng::new(seed);
         self.evaluations += 1;
@@ -379,8 +380,8 @@ impl RowSource for RemoteRows {
             .unwrap_or_default()
     }
 
-    /// Returns the state that a draft needs to write to `region`. A region that has not been fetched gets placeholder values,
-    /// since the draft will miss a row there and be discarded.
+    /// Returns the state that a draft needs to write to `region`. If nothing has been fetched from the region yet, the actor and
+    /// counter are placeholders. That is safe, because the draft will then need an unfetched row and be discarded.
     fn enter(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
         let dots = self
             .regions

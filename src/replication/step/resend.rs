@@ -112,7 +112,8 @@ pub(super) fn put_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
     }
 }
 
-/// Refuses a forwarded write that specifies the wrong term. `term` is the right one, or `None` if the write would run unfenced.
+/// Refuses a forwarded write whose sender assumed the wrong coordinator term. The reply carries `term`: the current term, or
+/// `None` if the write would run unfenced.
 pub(super) fn other_term(term: Option<Term>) -> Finished {
     let reply = Reply::bulk_or_nil(term.map(|term| term.to_bytes()));
     Finished {
@@ -138,7 +139,8 @@ pub(super) fn recall_here(steps: &StepEngine, attempt: u64) -> StepResponse {
 /// Forwards a client's command, and resends it as long as it is certain to have had no effect.
 pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut Task) -> Finished {
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
-    // Remember the coordinator's term in a variable too, in case the local store fails to record it.
+    // The term learned from the coordinator's last refusal. The next attempt uses it even if the local store has failed to record
+    // it.
     let mut learned = Term::NONE;
     let mut deadline = None;
     for tried in 0u32.. {
@@ -352,8 +354,8 @@ async fn ask_owners(
         else {
             continue;
         };
-        // The response is conclusive only if the node's records reach back to when the write was sent. Shorten their span by 1/16
-        // to allow for 5 % of clock drift.
+        // The owner's records of forwarded writes are complete for the last `complete_ms`. A missing record is conclusive only if
+        // the write was sent within that time. Subtract 1/16 to allow for 5 % of clock drift.
         if Duration::from_millis(complete_ms - complete_ms / 16) > sent.elapsed() {
             certain.push(node);
         }

@@ -71,8 +71,8 @@ pub(super) struct Round {
     in_progress: Option<ProgressGuard>,
 }
 
-/// Hashes of scripts that have completed on this node. Other scripts run alone, because commands batched with an endless script
-/// would never get `BUSY`.
+/// Hashes of the scripts that have run to completion on this node. Only these may share a round with other commands: if a script
+/// never ended, the commands in its round would hang instead of getting a `BUSY` error.
 pub(super) struct KnownScripts(Vec<AtomicU64>);
 
 impl Default for KnownScripts {
@@ -121,7 +121,7 @@ impl From<Fault> for Dropped {
     }
 }
 
-/// Queues a task for a round.
+/// Queues a command to run in a round (a batch of commands that commit together) once its keys can be locked.
 pub(super) fn submit(
     steps: &StepRouter<'_>,
     view: &ClusterView,
@@ -183,7 +183,7 @@ pub(super) fn enqueue(steps: &StepRouter<'_>, waiter: Waiter, first: bool) {
     }
 }
 
-/// Hands out locks for as long as there are waiters.
+/// Grants key locks to queued commands, batching them into rounds, until no lock request is waiting.
 async fn dispatch(steps: StepRouter<'static>) {
     let locks = &steps.locks;
     let partitions = steps.replica.partitions();
@@ -635,8 +635,9 @@ impl Round {
             };
             let mut started = Started::Done(finished);
             if steps.waiters.queues().any() {
-                // Select the keys whose blocked clients this command must wake. For a script, take all that the round changed,
-                // since it may have used a key that an earlier command loaded into the draft.
+                // Select the changed keys whose blocked clients this command must wake. A single-key command selects only its own
+                // key. A script may use keys that it does not declare, so it selects all that the round changed, as does a
+                // multi-key command.
                 let is_own = |head: &&Bytes| {
                     job.keys.len() != 1
                         || job.has_script

@@ -57,7 +57,7 @@ pub(super) struct Runner<'a> {
     pub(crate) number: u64,
     /// The rows received from the participants.
     pub(crate) rows: RemoteRows,
-    /// The participant for each region.
+    /// The node that coordinates each region of the step.
     pub(crate) coordinators: BTreeMap<Region, NodeId>,
     participants: BTreeSet<NodeId>,
 }
@@ -118,7 +118,7 @@ impl Ended {
 
 /// A step's deltas, grouped into the intents that its owners must store.
 pub(super) struct Packed {
-    /// The last dot in each region.
+    /// The last dot that the step issued in each region.
     pub(crate) dots: Vec<(Region, Dot)>,
     /// The parts that need a majority of owners. They alone decide whether the step commits.
     fenced: Vec<Part>,
@@ -267,8 +267,9 @@ impl<'a> Runner<'a> {
         if let Some(sloppy) = &packed.sloppy
             && let Err(why) = Box::pin(sloppy.store(steps, self.quorum)).await
         {
-            // Storing the intent failed. If all regions of the step use sloppy quorums, the outcome is unknown: a node that did
-            // store the intent may still apply it. Otherwise the step is aborted, because its other parts were never sent.
+            // Storing the intent for the sloppy-quorum regions failed. If the step has no other regions, its outcome is unknown:
+            // a node that did store the intent may still apply it. Otherwise the step is aborted, because its other parts were
+            // never sent.
             return Err(if packed.fenced.is_empty() {
                 Ended::with(ballot::unknown(&why))
             } else {
@@ -355,8 +356,8 @@ impl<'a> Runner<'a> {
         )
     }
 
-    /// Stores the rows and region states from a participant's response. A region's last issued dot, from which the draft numbers
-    /// its writes, keeps its known value unless the request reserved dots (`reserves`).
+    /// Stores the rows and region states from a participant's response. The draft numbers its writes from each region's last
+    /// issued dot; once known, that dot is updated only if the request reserved dots (`reserves`).
     fn take_in(&mut self, response: StepResponse, reserves: bool) -> Result<(), Ended> {
         match response {
             StepResponse::Done => Ok(()),

@@ -36,7 +36,8 @@ pub(super) struct SloppyParts {
 }
 
 impl SloppyParts {
-    /// Packs the deltas of regions without a majority into one intent; `None` if there are no deltas.
+    /// Packs into one intent a step's deltas for the regions that use a sloppy quorum, because no majority of their owners is
+    /// reachable. Returns `None` if there are no such deltas.
     pub(crate) fn of(
         steps: &StepEngine,
         deltas: Vec<(Part, Delta)>,
@@ -70,8 +71,8 @@ impl SloppyParts {
         SloppyParts { intent, holders }
     }
 
-    /// Stores the intent on W nodes. No part may be delivered before this succeeds, or one disk failure could lose the remaining
-    /// parts.
+    /// Stores the step's intent on W nodes. This must succeed before any of the step's writes is applied; otherwise one disk
+    /// failure could leave the step half applied.
     pub(crate) async fn store(
         &self,
         steps: &StepRouter<'_>,
@@ -100,7 +101,8 @@ impl SloppyParts {
         Ok(())
     }
 
-    /// Delivers each part to the `receiver` for its region. Returns whether all have reached `quorum`.
+    /// Asks the node that `receiver` returns for each region to apply and replicate the intent's writes to that region. Returns
+    /// whether all writes have reached `quorum`.
     pub(crate) async fn deliver(
         &self,
         steps: &StepRouter<'_>,

@@ -4,9 +4,9 @@
 //! claim a term ─▶ gather fences, intents and rows from a majority ─▶ store the fence on a majority ─▶ serve
 //! ```
 //!
-//! The fence keeps every part that the majority has and that no earlier fence has rejected. The keys of the intents stay locked
-//! until their [outcome](super::verdict) is known. A takeover begins with the first command that needs it, and covers all
-//! regions of that database which have the same owners.
+//! The fence accepts every part gathered from that majority, unless an earlier fence has rejected it. The keys of the intents
+//! stay locked until their [outcome](super::verdict) is known. A takeover begins with the first command that needs it, and covers
+//! all regions of that database which have the same owners.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -37,7 +37,8 @@ use crate::replication::{CoordinatorCore, StepRouter};
 /// The number of regions pulled from one peer concurrently.
 const SIDE_BY_SIDE: usize = 16;
 
-/// The regions in which this node's fence is stored on a majority.
+/// Tracks the regions that this node has taken over as coordinator, that is, those for which a majority of the owners have stored
+/// its fence.
 pub(super) struct Fences {
     core: Arc<CoordinatorCore>,
     me: NodeId,
@@ -56,7 +57,7 @@ pub(super) enum Unfenced {
     Moved,
     /// Too few owners are reachable, or this node cannot act as an owner.
     NoMajority,
-    /// The takeover has not ended in time.
+    /// This node's takeover of the region did not finish before the caller's deadline.
     Late,
 }
 
@@ -139,8 +140,9 @@ fn is_possible(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
         && steps.replica.intake().takes(Intake::Removals)
 }
 
-/// Waits until this node has taken over a region as coordinator, retrying while `is_wanted` is true. Fails if no majority of
-/// owners is available, unless `insists` is set and the cluster view has only just changed.
+/// Waits until this node has taken over a region as coordinator, retrying until `deadline` while `is_wanted` is true. Fails at
+/// once if no majority of the owners is available, except that with `insists` it keeps waiting for a short time after the cluster
+/// view has changed.
 pub(super) async fn await_fence(
     steps: &StepRouter<'_>,
     region: Region,
@@ -159,8 +161,8 @@ pub(super) async fn await_fence(
                 _ if is_overdue(&steps.core, deadline) => return Err(Unfenced::Late),
                 _ if is_possible(steps, &view, region) => begin(steps, &view, region),
                 _ if insists && steps.core.is_view_fresh() => {}
-                // This node coordinates only until a live owner becomes ready. A majority is reachable, so keep waiting instead
-                // of failing.
+                // This node does not own the region, and coordinates it only until one of its owners is ready. A majority of the
+                // owners is reachable, so keep waiting instead of failing.
                 _ if view.is_proxy(region) && view.has_majority(region) => {}
                 _ => return Err(Unfenced::NoMajority),
             }
@@ -224,7 +226,8 @@ pub(crate) fn term_or_begin(steps: &StepRouter<'_>, region: Region) -> Option<Te
     term
 }
 
-/// Confirms, by leases or by asking owners, that no later coordinator had committed anything in these regions before this call.
+/// Returns whether this node can confirm that, before this call, no coordinator with a later term had committed anything in these
+/// regions. Relies on read leases if it holds them, and otherwise asks the owners.
 pub(crate) async fn confirm(steps: &StepEngine, terms: &[(Region, Term)]) -> bool {
     let view = steps.core.view.load_full();
     let mut unleased = BTreeMap::new();

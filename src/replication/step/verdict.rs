@@ -75,7 +75,8 @@ pub(super) async fn await_outcome(
     }
 }
 
-/// The regions with keys that are locked by a step that cannot be decided, because one of its parts has no majority.
+/// The regions in which keys stay locked by an undecided step, because no majority of the owners of one of the step's regions is
+/// available.
 ///
 /// This is a snapshot, so it can be used while the lock table's mutex is held.
 pub(super) struct OutOfReach<'a> {
@@ -95,9 +96,9 @@ impl OutOfReach<'_> {
         OutOfReach { core, regions }
     }
 
-    /// Returns whether a command may keep waiting for locks past its deadline. This requires that a large operation is in
-    /// progress, and that no step that lacks a majority of owners holds keys in `regions`. Waiting for such a step would block
-    /// the layout change that restores its majority, since layout changes wait for running commands.
+    /// Returns whether a command may keep waiting for locks past its deadline. It may while a large operation is in progress,
+    /// unless keys in `regions` are locked by a step that cannot reach a majority of its owners. Waiting for such a step could
+    /// deadlock: the layout change that would restore its majority waits for running commands.
     pub(crate) fn allows_extension(&self, regions: impl IntoIterator<Item = Region>) -> bool {
         self.core.progress.later(None).is_some()
             && !regions.into_iter().any(|it| self.regions.contains(&it))
@@ -110,7 +111,8 @@ fn is_cut_off(core: &CoordinatorCore, parts: &[Part]) -> bool {
     parts.iter().any(|part| !view.reaches_majority(part.region))
 }
 
-/// Reports, as their coordinator, whether these parts are stored on a majority, rejected, or still undecided.
+/// Returns the state of a step's `parts`, which this node coordinates: already applied, accepted by a majority of owners,
+/// rejected, or still undecided.
 pub(super) async fn judge(steps: &StepRouter<'_>, parts: &[Part]) -> PartState {
     let (deadline, mut verdict) = (
         Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout),

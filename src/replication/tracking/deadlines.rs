@@ -73,7 +73,8 @@ impl Tracking {
         }
     }
 
-    /// Records the expiry times of a row's siblings, ignoring those before `from`.
+    /// If a row has several concurrent values, records when each expires, so that clients' cached copies of the key are
+    /// invalidated then. Ignores times before `from`.
     pub(super) fn note_siblings(&self, key: &[u8], cell: &Cell, from: impl Fn() -> u64) {
         if cell.values().count() < 2 {
             return;
@@ -119,8 +120,8 @@ impl Tracking {
             let until = clocks
                 .now_ms
                 .saturating_sub(if is_alone { REAPER_MS } else { 0 });
-            // If the wall clock went back slightly, some keys expire a second time, so report that part of the previous period
-            // again.
+            // Report the keys that expired since the last check. If the wall clock was set back slightly, start that much
+            // earlier: keys that expired in that interval became visible again, and clients may have cached them.
             let period = reported_until.min(until.saturating_sub(elapsed))..until;
             (last, reported_until) = (clocks, until);
             match blocking(&*self.env, move || this.report_expired(period)).await {

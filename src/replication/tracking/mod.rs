@@ -93,7 +93,7 @@ struct State {
     flushing_until: Option<Instant>,
 }
 
-/// Invalidates all keys for all nodes' clients when it is dropped.
+/// A guard that, when dropped, tells the `CLIENT TRACKING` clients of all nodes to invalidate their whole caches.
 pub(super) struct InvalidateAfter<'a>(&'a Tracking);
 
 impl Drop for InvalidateAfter<'_> {
@@ -132,7 +132,8 @@ impl Tracking {
         self.state.lock().table.clone()
     }
 
-    /// Installs `table` and invalidates all keys, since its clients may have read from an earlier node instance in this process.
+    /// Installs the table of tracking clients, and invalidates all their cached keys: they may have read those from a `Node` that
+    /// this one has replaced.
     pub(crate) fn set_table(self: &Arc<Self>, table: Arc<TrackingTable>) {
         let mut state = self.state.lock();
         state.table = table;
@@ -154,8 +155,8 @@ impl Tracking {
         }
     }
 
-    /// Returns a guard to hold while `node` runs a command; `None` if `node` is the partition's coordinator. Other nodes do not
-    /// report which keys they change, so dropping the guard invalidates all client-side cached keys.
+    /// Returns a guard to hold while `node` runs a command in a partition that it does not coordinate; `None` if it is the
+    /// coordinator. Only coordinators report which keys change, so dropping the guard invalidates all keys in clients' caches.
     pub(super) fn running_at(
         &self,
         view: &ClusterView,
@@ -195,7 +196,8 @@ impl Tracking {
         }
     }
 
-    /// Starts observing the replica and polling peers as needed. Returns whether any client or peer needs tracking.
+    /// Starts the background work of client-side caching: polls peers for changed keys if local clients use tracking, and watches
+    /// local changes if a client or peer needs them. Returns whether any client or peer does.
     fn start_what_is_needed(self: &Arc<Self>, state: &mut State) -> bool {
         let has_clients = state.table.has_clients();
         if has_clients {
@@ -255,8 +257,8 @@ impl RowObserver for Tracking {
                 continue;
             };
             self.note_siblings(&key, after, || self.env.now_ms());
-            // A step also deletes expired keys. Do not attribute that to its client, which needs the invalidation even with
-            // `NOLOOP`.
+            // A write also deletes the expired keys that it finds. Do not attribute such a deletion to the writing client, or
+            // `NOLOOP` would suppress an invalidation that the client needs.
             writer.take_if(|_| has_expired_part(before, self.env.now_ms()));
             if keys.last() != Some(&key) {
                 // Copy the key, so that it does not keep a whole batch's buffer alive.

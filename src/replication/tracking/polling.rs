@@ -26,8 +26,8 @@ impl Tracking {
         };
         loop {
             let connected = self.connected.notified();
-            // Limit the wait for the first poll of each peer: those polls never finish if store recovery has replaced this
-            // `Node`.
+            // Wait until each peer has been polled once for changed keys. A timeout is needed because the polls never finish if
+            // this `Node` was replaced after a store failure.
             if is_connected()
                 || timeout(FIRST_POLLS.of(self.timeout), connected)
                     .await

@@ -7,7 +7,7 @@ use crate::memory::{HEADROOM, STEP};
 /// The memory overhead of a queued key.
 pub(super) const KEY_BYTES: usize = 96;
 
-/// Returns the size limit of each queue of keys.
+/// Returns the memory limit, in bytes, of one queue of invalidated keys.
 pub(super) fn most_bytes() -> usize {
     (HEADROOM.limit() / 64).min(8 << 20)
 }
@@ -19,7 +19,7 @@ pub(super) fn weight(keys: &[Bytes]) -> usize {
 /// What a client must drop from its cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Invalidation {
-    /// These keys, in all databases.
+    /// The client must drop the keys with these names, whichever database it read them from.
     Keys(Vec<Bytes>),
     All,
 }

@@ -26,7 +26,8 @@ const MEMORY_DIVISOR: usize = 16;
 pub enum HoldBack {
     /// Delay no invalidations, because all replies have been sent.
     Nothing,
-    /// Delay only the invalidations caused by the client's own writes, because the client may stay blocked for long.
+    /// Delay only the invalidations caused by the client's own writes. Used during a blocking command, which may wait too long
+    /// for all invalidations to be held back.
     OwnChanges,
     /// Delay all invalidations. Otherwise one could overtake an unsent reply that contains the old value, which the client would
     /// then cache.

@@ -41,7 +41,8 @@ impl Routing {
         }
     }
 
-    /// Returns whether this node coordinates a region, and clients can read it.
+    /// Returns whether this node coordinates `region`. Always false for the internal database, which clients cannot read and so
+    /// never track.
     pub(crate) fn coordinates(&self, region: Region) -> bool {
         region.db != Db::OWN
             && self.is_coordinator.get(usize::from(region.partition.0)) == Some(&true)

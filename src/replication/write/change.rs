@@ -27,7 +27,8 @@ use crate::replication::write_credit::WriteCredit;
 use crate::replication::{CoordinatorCore, Task, WriteCommand};
 use crate::resp::Reply;
 
-/// Runs commands over drafts, for steps and unfenced writes. It sends no deltas.
+/// Evaluates commands and collects their changes in a draft, for both steps and unfenced writes. The caller replicates the
+/// changes.
 pub(in crate::replication) struct Evaluator {
     core: Arc<CoordinatorCore>,
     scripts: Arc<Scripts>,
@@ -190,7 +191,8 @@ impl Evaluator {
         answer
     }
 
-    /// Runs a script over a draft, registered as running on this node.
+    /// Runs a script against `draft`, and lists it among this node's running scripts meanwhile, so that `SCRIPT KILL` can find
+    /// it.
     fn run_held(
         &self,
         call: &Call,
@@ -255,8 +257,8 @@ impl Evaluator {
         script::perform(call, draft, around)
     }
 
-    /// Evaluates a write. A transaction or script fails as a whole if one of its long replies reads damaged data, because no
-    /// other owner could rerun it after the commit.
+    /// Calls `evaluate`, and fails a transaction or script as a whole if damaged data was read meanwhile. Streamed parts of its
+    /// reply are read in full now: if damage showed only after the commit, no other owner could rerun the command.
     pub(crate) fn unless_damaged(&self, spec: &Spec, evaluate: impl FnOnce() -> Answer) -> Answer {
         if !transaction::is(spec) && !script::is(spec) {
             return evaluate();

@@ -42,7 +42,8 @@ use crate::replication::quorum::Need;
 use crate::replication::trace::{self, Step};
 use crate::storage::{CommitWait, Ticket};
 
-/// A delta with more rows is sent separately, so that it does not delay a batch.
+/// The maximum number of rows in a delta that is batched with others for replication. A larger delta is sent separately, so that
+/// it does not delay the batch.
 const STREAMED_ROWS: usize = 256;
 
 pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
@@ -54,7 +55,7 @@ type Ack = Result<Option<Exception>, CallError>;
 enum Expected {
     /// The response to a batch in the change stream.
     Streamed(Receipt),
-    /// The response to a separate request.
+    /// The response to a request that was sent individually, outside the change stream.
     Called(Call),
     /// The commit of the write to this node's own store.
     Committed(Ticket, CommitWait),
@@ -79,7 +80,8 @@ pub(in crate::replication) struct Under {
     /// Whether stand-ins check a conditional write for conflicting versions. Their rows are often stale, so they never check in a
     /// strict quorum, and only once per write in a sloppy one.
     pub(crate) stand_ins_check: bool,
-    /// Whether this is a strict write whose term replicas must record: see [`strict`](super::strict).
+    /// Whether this write uses a strict quorum. If so, replicas record the term under which its versions were written: see
+    /// [`strict`](super::strict).
     pub(crate) exact: bool,
 }
 
@@ -116,7 +118,7 @@ pub(in crate::replication) struct FanOut {
     /// The numbers of current and pending owners: see [`ReplicaSlots::owners`].
     owners: [usize; 2],
     began: Instant,
-    /// When pending replicas count as late. Computed only once a timer is needed.
+    /// The time at which stand-ins are used for the replicas that have not responded. Computed only once a timer is needed.
     late_at: Option<Instant>,
     hurried: bool,
     /// The latest term that a replica reported when it found this coordinator deposed.
@@ -135,7 +137,7 @@ pub(in crate::replication) enum FanOutResult {
     Short,
 }
 
-/// Sends deltas to owners and stand-ins. It evaluates no commands.
+/// Sends the deltas of writes to owners and stand-ins.
 pub(in crate::replication) struct Replicator {
     core: Arc<CoordinatorCore>,
     terms: Arc<HeldTerms>,
@@ -296,8 +298,8 @@ impl Replicator {
         }
     }
 
-    /// Handles, in the background, the acknowledgements that are still outstanding for a write. To avoid spawning a task, it uses
-    /// a callback as long as all of them belong to stream batches that are not overdue.
+    /// Collects a write's outstanding replica acknowledgements in the background. As long as all are responses to stream batches
+    /// that are not overdue, it waits with a callback, to save the cost of a task. Otherwise it spawns a task.
     fn follow(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
         let mut context = Context::from_waker(Waker::noop());
         while fan_out.is_only_streamed() {
@@ -645,8 +647,8 @@ impl FanOut {
                     votes: false,
                     ..replica_slot
                 });
-                // The replica stored the delta but does not count toward the quorum, so send the delta to a stand-in too. If the
-                // replica was already known not to count, it has a stand-in.
+                // The replica stored the delta but reports that it does not count towards the quorum, so send the delta to a
+                // stand-in too. Skip this if that was known beforehand, because a stand-in was chosen then.
                 if replica_slot.votes {
                     self.replace(replicator, replica_slot);
                 }

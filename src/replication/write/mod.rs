@@ -259,7 +259,8 @@ impl UnfencedWriter {
         }
     }
 
-    /// Claims a term and reads from peers before it evaluates the write, because this node may lack acknowledged writes.
+    /// Runs a write on a coordinator that may lack acknowledged writes: claims a term and reads from peers, then evaluates the
+    /// command.
     pub(super) async fn write_after_asking(
         self: Arc<Self>,
         mut writing: Writing,
@@ -319,8 +320,9 @@ impl UnfencedWriter {
         }
     }
 
-    /// Waits until this node may issue dots and claim terms, at most until `DOTS_MARGIN` before `deadline`. Verifying the actor
-    /// id, as after a start, is brief, so commands wait instead of failing.
+    /// Waits until this node may write: read leases granted before its restart must have expired, and its actor id must be
+    /// confirmed as safe to use. Both take little time, so commands wait instead of failing. Gives up `DOTS_MARGIN` before
+    /// `deadline`.
     async fn await_dots(&self, deadline: Instant) {
         let latest = before(deadline, DOTS_MARGIN.of(self.core.timeout));
         let may_write = async {
@@ -357,8 +359,8 @@ impl UnfencedWriter {
     async fn await_authority(&self, writing: &Writing) {
         let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
         if self.core.view.load().is_proxy(writing.region) {
-            // This node coordinates only because the owners are not ready. It never becomes authoritative, so it must pull the
-            // region before every script.
+            // This node does not own the region, and coordinates it only because no owner is ready. It never becomes
+            // authoritative, so it must pull the region from peers before every script.
             let _ = timeout_at(latest, self.syncs.catch_up(&[writing.region])).await;
             return;
         }
@@ -637,9 +639,9 @@ impl UnfencedWriter {
         }
     }
 
-    /// Replies that the outcome is unknown. The write is still replicated, and is withdrawn if
-    /// another coordinator turns out to have written concurrently: otherwise both writes would seem
-    /// to have succeeded.
+    /// Stops waiting for a write, and replies that its outcome is unknown. Replication continues in the background if capacity
+    /// allows. The write is then undone if another coordinator turns out to have written concurrently, since otherwise both
+    /// writes would seem to have succeeded.
     fn give_up(
         self: Arc<Self>,
         writing: Writing,

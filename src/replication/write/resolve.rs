@@ -86,8 +86,8 @@ impl UnfencedWriter {
         let region = writing.region;
         let deposed = attempt.fan_out.deposed();
         let conflicts = attempt.fan_out.conflicts().to_vec();
-        // Before a takeover, a coordinator waits for its competitor's large writes, so two competitors could deadlock. If there
-        // is a competitor, stop making it wait for this write.
+        // A node that takes over first waits for the previous coordinator's large writes. If another node is competing for the
+        // term, stop counting this write as in progress, or each node could wait for the other.
         if deposed.is_some() || self.core.replica.terms().latest(region.partition) != attempt.term {
             attempt.fan_out.release_term();
         }
@@ -138,8 +138,9 @@ impl UnfencedWriter {
         Ok(())
     }
 
-    /// Returns whether every later coordinator will see this write once it is acknowledged: the quorum is strict, and no smaller
-    /// than configured. Excludes writes with a client's context, whose siblings must stay.
+    /// Returns whether this write uses a strict quorum of at least the configured W, so that every later coordinator will see it
+    /// once it is acknowledged. Returns false for a write with a client-supplied causal context, because its siblings must be
+    /// kept.
     pub(super) fn is_exact(&self, writing: &Writing) -> bool {
         let Writing { region, need, .. } = writing;
         let set = self
@@ -212,9 +213,9 @@ impl UnfencedWriter {
                 Gone::Removed => Judgement::Again,
                 _ => Judgement::Unknown,
             },
-            // The write is gone, but perhaps was not overwritten: a newer coordinator may have discarded it for its outdated
-            // term, which this node cannot tell. Report an unknown outcome, or a client could read an older value after an
-            // acknowledged write.
+            // The written value is no longer in the row. This node cannot tell whether a later write replaced it, or a new
+            // coordinator discarded it for its outdated term. Report an unknown outcome: if a discarded write were acknowledged,
+            // the client could then read an older value.
             WriteOutcome::Replaced
                 if !writing.abandoned
                     && is_deposed
@@ -250,8 +251,8 @@ impl UnfencedWriter {
     ) -> Judgement {
         let delta = attempt.fan_out.delta();
         let last = attempt.last;
-        // Recompute the counter's value for the reply before checking the rows below. In the opposite order, the reply could
-        // include an increment that arrived after the check.
+        // Recompute the counter's value for the reply first, and only then check the rows for concurrent writes. In the opposite
+        // order, the reply could include an increment that the check had not seen.
         let counted = self.count_again(delta);
         let mut has_rival = false;
         let mut is_overtaken = false;
@@ -385,7 +386,8 @@ impl UnfencedWriter {
         }
     }
 
-    /// Lists the other local versions of the delta's rows as known to the write, so that replicas report no conflict for them.
+    /// Adds to `delta.kept` the other versions that this replica now has in the delta's rows. Replicas then treat them as seen by
+    /// the write, and do not report them as conflicts.
     fn keep_what_is_known(&self, delta: &mut Delta) {
         for (row, change) in &delta.rows {
             let Ok(cell) = self.core.replica.reader().cell(delta.region, row) else {
@@ -431,7 +433,8 @@ impl UnfencedWriter {
         };
         let now = self.core.env.now_ms();
         let again: Result<_, CommandError> = if writing.abandoned {
-            // The client no longer waits, so the command must not take effect now.
+            // The client has stopped waiting for this write, so do not evaluate it again. This error causes the first attempt to
+            // be undone below.
             Err(CommandError::from("ERR given up"))
         } else {
             replica.update_again(former.region, now, former, change, replicate_under(under))

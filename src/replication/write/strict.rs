@@ -7,11 +7,11 @@
 //! its coordinator was deposed. That value is removed, or plain reads could show it instead of the
 //! other.
 //!
-//! The term of each write is kept only in local memory. A node that may lack this record, such as a restarted or new owner,
-//! reports that. Unless N − W + 1 other owners have it, concurrent values then stay as siblings.
+//! Each node records the terms of writes only in memory. A restarted or new owner therefore answers that it does not know them.
+//! Unless N − W + 1 other owners still know the terms, the concurrent values are kept as siblings.
 //!
-//! A strict coordinator that finds two values, and cannot ask enough owners for their terms, asks again and finally
-//! refuses: continuing from the wrong value would lose an acknowledged APPEND.
+//! If a strict write finds two concurrent values, and too few owners respond to establish their terms, the coordinator retries
+//! and eventually refuses the write. Building on the wrong value could lose an acknowledged `APPEND`.
 
 use std::cmp::max;
 use std::collections::BTreeMap;
@@ -47,8 +47,8 @@ const FOUNDERS: Term = Term {
     node: NodeId(1),
 };
 
-/// Returns the term to record for a write. A write made before any term was claimed gets [`FOUNDERS`], because a recorded
-/// [`Term::NONE`] means "unknown".
+/// Returns the term to record for a write. [`Term::NONE`], under which a cluster's first node writes before any term is claimed,
+/// becomes the placeholder [`FOUNDERS`], because a recorded `NONE` means "unknown".
 pub(super) fn remembered(term: Term) -> Term {
     max(term, FOUNDERS)
 }
@@ -63,7 +63,7 @@ struct Run {
     term: Term,
 }
 
-/// The recorded write terms of one partition.
+/// Records, for one partition, under which coordinator term each range of dots was written.
 #[derive(Debug, Default)]
 struct Remembered {
     runs: Vec<Run>,
@@ -71,7 +71,7 @@ struct Remembered {
     forgotten: BTreeMap<Db, Clock>,
 }
 
-/// Values that were removed from a row because their coordinator was deposed.
+/// A record of versions that were discarded from a row because the coordinator that wrote them had been deposed.
 struct Removed {
     region: Region,
     row: Bytes,
@@ -82,7 +82,7 @@ struct Removed {
 /// Why a write's version is missing from its row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Gone {
-    /// A later write overwrote it, as far as this node knows.
+    /// As far as this node knows, the write took effect and was then overwritten by a later write.
     Replaced,
     /// The write was removed because its coordinator had been deposed. It never took effect.
     Removed,
@@ -101,7 +101,8 @@ pub(super) enum KnownTerms {
     TooFew,
 }
 
-/// The terms of the strict writes that this node has seen since it started.
+/// Records under which term each strict-quorum write was made, so that the values of deposed coordinators can be recognized.
+/// Covers only writes seen since this node started.
 pub(in crate::replication) struct Written {
     places: Vec<Mutex<Remembered>>,
     removed: Mutex<Vec<Removed>>,
@@ -187,7 +188,8 @@ impl Written {
         });
     }
 
-    /// Returns why a write's versions are missing from their rows.
+    /// For a write whose versions are no longer in their rows, returns whether they were overwritten, or removed because their
+    /// coordinator had been deposed.
     pub(super) fn outcome(&self, attempt: &Delta) -> Gone {
         let removed = self.removed.lock();
         let mut gone = Gone::Replaced;
@@ -281,7 +283,8 @@ impl UnfencedWriter {
         }
     }
 
-    /// Returns whether one of a row's values was written by a strict coordinator, as far as this node knows.
+    /// Returns whether a row may hold a deposed coordinator's value: it has siblings, and this node knows the term under which at
+    /// least one of them was written.
     fn may_be_deposed(&self, region: Region, row: &Bytes) -> bool {
         let cell = self.cell_or_empty(region, row);
         let dots: Vec<Dot> = cell.values().map(|version| version.dot).collect();

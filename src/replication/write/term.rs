@@ -4,10 +4,10 @@
 //! intersect every write quorum, so the read sees all acknowledged writes, and an earlier coordinator's later writes are answered
 //! with "deposed". The order matters: a read before the claim would miss writes acknowledged in between.
 //!
-//! A [`GrantedTerm`] is a term with the owners that granted it. It serves all commands of the
-//! partition until a later term becomes known; commands that come while it is being claimed wait
-//! for it. A partition whose every row was pulled from those owners since is *authoritative*: its
-//! commands are evaluated at once. Their answers still need a [lease](crate::replication::lease) or a quorum.
+//! A [`GrantedTerm`] is a term with the owners that granted it. All commands of the partition use it until a later term becomes
+//! known; commands that arrive while it is being claimed wait for it. Once the coordinator has pulled the whole partition from
+//! those owners, it is *authoritative*, and evaluates commands without first reading from peers. Replies still need a
+//! [lease](crate::replication::lease) or a quorum.
 //!
 //! Only a node that considers itself the coordinator may claim a term, because every claim deposes the current holder. Other
 //! owners catch up without a claim.
@@ -45,7 +45,7 @@ use crate::replication::lease::GivenLeases;
 use crate::replication::quorum::to_meet_all;
 use crate::ring::Ring;
 
-/// How often a claim is tried when other nodes claim first.
+/// The maximum number of attempts to claim a term while other nodes compete for it.
 const TRIES: u32 = 4;
 
 /// A term of this node, and the owners that granted it.
@@ -80,7 +80,8 @@ struct PartitionTerm {
     caught_up: bool,
     /// Owners that have not granted this node's term since they last became live. They may know of a later term.
     unasked: Nodes,
-    /// When an owner that has yet to grant this node's term last came up.
+    /// When an owner of the partition last became live. If that was after this node requested its term, a strict write first asks
+    /// that owner to grant the term.
     came_up: Option<Instant>,
     /// The number of large writes whose data replicas may still be fetching from this node.
     slow_writes: usize,
@@ -164,7 +165,7 @@ impl HeldTerms {
         }
     }
 
-    /// Marks a node without peers as authoritative.
+    /// Marks this node as authoritative for `partition` without claiming a term. Only for a node that has no peers.
     pub(crate) fn set_authoritative_alone(&self, partition: Partition) {
         self.take_authority(partition, self.core.replica.terms().latest(partition));
     }
@@ -195,7 +196,8 @@ impl HeldTerms {
             .unwrap_or(false)
     }
 
-    /// Records whether this node has caught up on `partition`; `false` also revokes its authority.
+    /// Records whether this node has caught up on `partition`. If it has not, it also ceases to be the partition's authoritative
+    /// coordinator.
     pub(crate) fn set_caught_up(&self, partition: Partition, yes: bool) {
         self.with(partition, |place| {
             place.caught_up = yes;
@@ -242,7 +244,8 @@ impl HeldTerms {
         view.owns(partition) && kinds.all(has_responded)
     }
 
-    /// Returns whether `others` and this node intersect every write quorum of a region.
+    /// Returns whether this node and `others` together include a member of every write quorum of `region`, so that reading from
+    /// them finds every acknowledged write.
     pub(in crate::replication) fn is_enough_of(
         &self,
         region: Region,
@@ -294,7 +297,8 @@ impl HeldTerms {
         spent.iter().filter_map(usable).collect()
     }
 
-    /// Discards the grants of a node that has just come up. It may have forgotten them, or granted a later term.
+    /// Stops counting `node`, which has just become reachable, among the owners that granted this node's terms. It may have
+    /// forgotten those grants, or granted a later term, and must be asked again.
     pub(crate) fn doubt_grants_of(&self, node: NodeId, ring: &Ring) {
         for partition in ring
             .partitions()
@@ -442,7 +446,8 @@ impl HeldTerms {
         (self.core.replica.terms().latest(partition) == granted_term.term).then_some(granted_term)
     }
 
-    /// Drops a term's grants, so that the next command requests them again. Used when too few of the granting owners respond.
+    /// Forgets which owners granted `term`, so that the next command must request grants again. Used when too few of those owners
+    /// respond.
     pub(super) fn let_go(&self, partition: Partition, term: Term) {
         self.with(partition, |place| {
             if place.granted_term.take_if(|it| it.term == term).is_some() {
@@ -656,7 +661,7 @@ impl HeldTerms {
 
     /// Stores a term that a peer reported, if it is later than the known one.
     pub(in crate::replication) fn adopt(&self, partition: Partition, term: Term) {
-        // If storing the term fails, a peer will report it again.
+        // Ignore a failure to store the term, since a peer will report the term again.
         let _ = self.core.replica.terms().adopt(partition, term);
     }
 

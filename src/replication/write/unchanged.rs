@@ -1,5 +1,5 @@
-//! Writes that changed nothing, or failed because of the data that they read. They send no delta, so no replica would report a
-//! later term.
+//! Confirms the results of writes that changed nothing, or failed because of the data that they read. Such a write sends no
+//! delta, so a deposed coordinator would not learn of the later term, and could reply from stale data.
 //!
 //! A strict write replies only after W owners have stored the versions that it read, and the term is then confirmed. A sloppy
 //! write needs only the confirmed term; if the owners are down, it reads from W replicas instead.
@@ -23,12 +23,14 @@ use crate::replication::read::rows_of;
 use crate::replication::route::Router;
 use crate::replication::{Finished, Started, Task};
 
-/// After this many restarts a write backs off before each retry, since it may have to wait for a lease to expire.
+/// From this many retries on, a write backs off before each one, since it may have to wait for a read lease to expire.
 const REPEATS_AT_ONCE: u32 = 8;
-/// How often a write may be restarted. This bounds stack use, since each retry's future nests in the previous one.
+/// The maximum number of times that a write is restarted. This bounds stack use, since each retry's future nests in the previous
+/// one.
 const MAX_REPEATS: u32 = 64;
 
-/// Returns whether peers must confirm a result: it depends on stored data, and the quorum is strict or larger than one.
+/// Returns whether peers must confirm the result of a write that changed nothing. They must if the result depends on stored data,
+/// which may be stale here, and the quorum is strict or larger than one.
 fn needs_peers(need: Need, answer: &Answer) -> bool {
     let is_about_rows = matches!(
         answer,
@@ -123,7 +125,8 @@ impl UnfencedWriter {
         })
     }
 
-    /// Restarts a write that has committed nothing.
+    /// Evaluates a write again after a try that committed nothing. Repeated tries back off, and fail after `MAX_REPEATS` or at
+    /// the deadline.
     pub(super) fn decide_again(
         self: Arc<Self>,
         mut writing: Writing,
@@ -141,7 +144,7 @@ impl UnfencedWriter {
         })
     }
 
-    /// Returns the local dots and element digest of each of a command's keys.
+    /// Returns, for each of a command's keys, the dots in its head row and the digest of its collection elements on this node.
     fn known_of(&self, region: Region, task: &Task) -> Vec<(Vec<Dot>, u128)> {
         let known = |row: &Bytes| {
             let cell = self.cell_or_empty(region, row);

@@ -40,7 +40,8 @@ impl Counting {
         self.large.as_ref().map_or(0, |(bytes, _)| bytes.len())
     }
 
-    /// Accounts for a received small argument.
+    /// Adds a small argument of `length` bytes to the request's memory cost. Fails if the request no longer fits the memory
+    /// budget.
     #[inline]
     pub(crate) fn count(&mut self, length: usize) -> Result<(), ProtocolError> {
         self.cost = self.cost.saturating_add(length + CHANGED_ROW_BYTES);
@@ -109,7 +110,8 @@ impl Counting {
         is_all
     }
 
-    /// Completes the request. Its budget reservation is attached to the command name, and is released when that is dropped.
+    /// Ends the memory accounting of a fully decoded request. The memory reserved for it stays charged to the budget until its
+    /// first argument, `name`, is dropped.
     pub(crate) fn finish(&mut self, name: Option<&mut Bytes>) {
         (self.cost, self.skipped) = (0, None);
         if let Some((share, name)) = self.share.take().zip(name) {

@@ -232,7 +232,8 @@ impl Connection {
             .take()
             .map_or(0, |share| share.bytes());
         if bytes < COUNTED_BYTES {
-            // Reallocate, since a buffer that has grown never shrinks by itself.
+            // The backlog was large and is now small. Reallocate the input buffer to free memory, since it never shrinks by
+            // itself.
             if before > 0 {
                 *self.requests.buffer() = BytesMut::from(self.requests.undecoded());
             }
@@ -332,7 +333,8 @@ impl Connection {
         }
         self.note_output(size);
         self.count_buffers()?;
-        // With memory exhausted, close a slow reader at once: thousands more could stall during the one-second grace period.
+        // If memory is exhausted and many clients are connected, disconnect a client with unsent replies at once. During the
+        // usual one-second grace period, thousands more could accumulate replies.
         if self.exchange.unsent() > 0 && self.server.clients.is_crowded() && HEADROOM.is_exhausted()
         {
             return Err(self.close_for_memory());
@@ -439,7 +441,7 @@ impl Connection {
     }
 }
 
-/// The largest empty buffer that a connection keeps.
+/// Returns the capacity, in bytes, above which a connection frees an empty output buffer instead of reusing it.
 fn kept_bytes() -> usize {
     if HEADROOM.is_limited() {
         COUNTED_BYTES

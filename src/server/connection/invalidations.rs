@@ -1,4 +1,5 @@
-//! A connection's part in client-side caching. Invalidations are written only between batches, where no reply is outstanding.
+//! Sends a connection's `CLIENT TRACKING` invalidations. They are written only between batches of requests, when no reply is
+//! outstanding.
 
 use super::Connection;
 use crate::cluster::TRACKING;

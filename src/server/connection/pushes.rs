@@ -40,7 +40,8 @@ impl Connection {
                 biased;
                 read = self.read(stream) => {
                     read?;
-                    // As in Redis, a PING does not overtake what was published before it.
+                    // Send queued Pub/Sub messages before serving the new request. As in Redis, the reply to a `PING` must follow
+                    // the messages published before it.
                     return self.write_pushes(stream, &inbox).await;
                 }
                 () = inbox.rung() => {}
@@ -61,7 +62,8 @@ impl Connection {
             }
             messages.iter().for_each(|message| self.encode(message));
             self.write(stream).await?;
-            // Messages count against the Pub/Sub output limit until they are written.
+            // Send all output before calling `written`, because messages must count against the Pub/Sub output limit until they
+            // reach the socket.
             self.send_all(stream).await?;
             inbox.written();
         }

@@ -9,7 +9,7 @@ use crate::replication::MANY_ARGUMENTS;
 use crate::resp::{Long, Protocol, Reply, ReplyShape, encode};
 use crate::storage::Ticket;
 
-/// A value from this size on is written in parts of [`FLUSH_BYTES`](super::FLUSH_BYTES).
+/// Values of at least this size are streamed to the client in parts of [`FLUSH_BYTES`](super::FLUSH_BYTES).
 const LARGE_BYTES: usize = 4 << 20;
 
 /// The replies of the current batch.
@@ -114,7 +114,7 @@ impl ReplyBuffer {
         }
     }
 
-    /// The encoded bytes, plus those of the values that are still to be written in parts.
+    /// Returns the size of the buffered replies in bytes, including large strings that are still to be streamed.
     pub(super) fn total_bytes(&self) -> usize {
         let values = self.long.iter().map(|(.., long)| long);
         let values = values.filter(|long| long.shape() == ReplyShape::Bulk);
@@ -122,7 +122,8 @@ impl ReplyBuffer {
     }
 }
 
-/// Returns whether to stream these items because a copy would not fit in memory. They may share their bytes with the row cache.
+/// Returns whether an encoded copy of these reply items would not fit under `maxmemory`, so that the reply must be streamed. The
+/// items themselves may take little memory, since they can share bytes with the row cache.
 fn lacks_memory(items: &[Reply]) -> bool {
     HEADROOM.is_limited()
         && HEADROOM

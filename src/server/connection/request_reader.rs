@@ -1,8 +1,8 @@
 //! Decodes requests, and reads ahead in a pipeline to prefetch the rows of upcoming commands together. A write is flagged if a
 //! later command uses the same key, so that both can be replicated in one round trip.
 //!
-//! Commands are not reordered by region (the unit of locking), because other clients would see a later write before an earlier
-//! one. Each command takes its own lock, which costs at most 2 % of a pipelined `SET`.
+//! A pipeline's commands are not grouped by region to share a lock, because other clients could then see a later write before an
+//! earlier one. Locking once per command costs at most 2 % of the time of a pipelined `SET`.
 
 use std::collections::VecDeque;
 

@@ -28,8 +28,8 @@ const AGAIN: Duration = Duration::from_millis(100);
 /// The maximum number of `MOVED` replies sent to make one connection load a given slot map. With the doubling delay, sending them
 /// all takes almost a minute.
 const ENOUGH: u32 = 10;
-/// How long the slot map must be stable before a client that was just redirected is redirected
-/// again.
+/// After the slot map changes, a client that was recently sent a `MOVED` gets another only once the new map has been stable for
+/// this long.
 const CALM: Duration = Duration::from_millis(100);
 /// A client that has not reloaded the slot map this long after a maintenance notification is assumed to ignore notifications. By
 /// then, its commands for a dead node have been rerouted.
@@ -38,7 +38,8 @@ const HEEDED_MS: u64 = 500;
 /// Paces the `MOVED` replies that make a client reload the slot map.
 #[derive(Debug, Default)]
 pub(super) struct SlotRefresh {
-    /// The hash of the slot map last announced, the number of `MOVED` replies for it, and the time of the last.
+    /// The hash of the slot map that the client was last told to load, how many `MOVED` replies were sent for that purpose, and
+    /// when the latest was sent.
     sent: Option<(u64, u32, Instant)>,
     /// The hash of the slot map in effect at this connection's last request, and the time of its first request under that map.
     met: Option<(u64, Instant)>,

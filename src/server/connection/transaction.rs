@@ -336,7 +336,8 @@ impl Connection {
         }
     }
 
-    /// Resolves the queued scripts so that they can run within the transaction.
+    /// Looks up the code of each script or function that the transaction calls, and stores it, or the error, with the queued
+    /// command.
     async fn hold_scripts(&mut self, node: &Arc<Node>, queue: &mut [Queued]) {
         for queued in queue.iter_mut().filter(|queued| !queued.denied) {
             let (spec, args) = (queued.spec, &queued.args);
@@ -354,7 +355,8 @@ impl Connection {
         }
     }
 
-    /// Assigns each queued command its database, and checks its permissions again.
+    /// Determines the database in which each queued command will run, following any `SELECT` in the transaction. Also checks ACL
+    /// permissions again, since they may have changed after the command was queued.
     fn placed(&mut self, mut queue: Vec<Queued>) -> Vec<Queued> {
         self.refresh();
         let mut db = self.session.db;

@@ -15,13 +15,14 @@ use crate::tls::Stream;
 
 /// After this many requests the connection yields to other tasks: about one socket read of small requests.
 const REQUESTS: usize = 1_000;
-/// How many replies of a pipeline may be pending under `maxmemory`: on a new connection, and at most at the start of a later
-/// batch.
+/// Under `maxmemory`, a connection adapts its limit of pending pipelined replies to their size. The first number is the initial
+/// limit. The second caps the limit at the start of each batch, whose replies may be larger than the previous batch's.
 const FIRST_WAITING: (usize, usize) = (4, 32);
 /// Under memory pressure, replies are flushed at this size.
 const FRUGAL_FLUSH_BYTES: usize = 16 * 1024;
 
-/// The number of requests served since the last flush, and the limit of pending replies.
+/// The counters that decide when a pipeline's replies are flushed: the requests served since the last flush, and the maximum
+/// number of requests that may be awaiting their results.
 pub(super) struct PipelineTurn {
     served: usize,
     most_waiting: usize,
@@ -46,7 +47,8 @@ impl PipelineTurn {
         };
     }
 
-    /// Adjusts the limit of pending replies after a flush that wrote `bytes` and had to wait for `waited` replies.
+    /// Adjusts, after a flush, how many pipelined requests may await their results at once. The flush wrote `bytes` and waited
+    /// for `waited` replies. Under `maxmemory`, large replies lower the limit; otherwise it grows if it was reached.
     #[inline]
     pub(crate) fn end(&mut self, waited: usize, bytes: usize) {
         self.served = 0;

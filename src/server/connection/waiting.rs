@@ -1,5 +1,5 @@
-//! A connection in a blocking command. Earlier replies are written, and further input is read and
-//! buffered: so a disconnect is noticed, and the rest of a pipeline waits.
+//! Handles a connection that waits in a blocking command such as `BLPOP`. Earlier replies are still sent. Input is still read, so
+//! that a disconnect is noticed, but later commands run only after the blocking one ends.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ use crate::tls::Stream;
 /// The answer to a client that CLIENT UNBLOCK woke with an error.
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 
-/// A blocking command.
+/// The state that a connection needs to wait in a blocking command such as `BLPOP`.
 pub(super) struct Waiting {
     /// The outermost command of the request, which may be a wrapper such as `DYNAMO.WITH`.
     spec: &'static Spec,

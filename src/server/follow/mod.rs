@@ -1,5 +1,5 @@
-//! Serving a follower: a Redis replica, or a tool that has sent `SYNC` or `PSYNC`. It gets a snapshot of the cluster, then
-//! the changes. After any break it starts over, as a replica does when a backlog has run out.
+//! Serves a follower: a Redis replica, or a tool that has sent `SYNC` or `PSYNC`. It receives a snapshot of the cluster, then the
+//! later changes. Partial resynchronization is not supported: after any interruption, the follower receives a new snapshot.
 
 mod progress;
 

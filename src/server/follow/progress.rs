@@ -19,7 +19,7 @@ pub(crate) struct FollowerProgress {
     acknowledged: Option<u64>,
     /// The end offset and start time of each unacknowledged batch of changes.
     rounds: VecDeque<(u64, Instant)>,
-    /// The follower has all writes from before this time.
+    /// The Redis replica has acknowledged all writes made before this time. Its lag is measured from here.
     complete_until: Instant,
 }
 

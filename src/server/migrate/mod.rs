@@ -23,7 +23,6 @@ const BATCH: usize = 32;
 /// The maximum number of attempts to migrate a key that keeps changing.
 const TRIES: usize = 5;
 
-/// The error replies of `MIGRATE`.
 #[derive(Debug, thiserror::Error)]
 enum MigrateError {
     #[error("IOERR error or timeout connecting to the client")]

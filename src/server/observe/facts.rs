@@ -153,7 +153,7 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
         (samples.note_memory(facts.used), samples.startup)
     };
     let total_system = system::total_memory();
-    // If the machine's total memory is unknown, the memory in use is a lower bound.
+    // Without `maxmemory`, report the machine's total memory as the limit, or the memory in use if the total is unknown.
     let limit = server
         .settings
         .config()
@@ -563,7 +563,7 @@ pub(crate) struct Census {
     pub(crate) coordinated: u64,
     /// Coordinated partitions for which this node may still lack acknowledged writes.
     pub(crate) catching_up: u64,
-    /// Owned partitions with an owner that is down or does not count in quorums.
+    /// The number of this node's partitions that have an owner that is down or does not count in quorums.
     pub(crate) short: u64,
     /// Owned partitions with fewer available owners than the write quorum of some database.
     pub(crate) without_quorum: u64,

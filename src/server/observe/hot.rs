@@ -47,7 +47,8 @@ impl HotKeys {
         if !COUNTS_ANYTHING {
             return;
         }
-        // Hash the counter, so that sampling cannot synchronize with a periodic workload.
+        // Choose the sampled commands by a hash of the command count. Sampling every n-th command could always pick the same one
+        // from a periodic workload.
         let number = self
             .commands
             .mine()

@@ -27,7 +27,7 @@ const ENTRY_BYTES: usize = 96;
 /// The minimum capacity of a ranking: twice the largest `COUNT` of `HOTKEYS`.
 const LEAST_ENTRIES: usize = 128;
 
-/// The running measurement, or the results of the last one.
+/// The running `HOTKEYS` measurement, or the results of the last one.
 #[derive(Default)]
 pub(crate) struct KeyCosts {
     is_active: AtomicBool,

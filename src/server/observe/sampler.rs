@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Samples {
     pub(crate) commands_per_s: u64,
-    /// Bytes a second from clients.
+    /// Bytes received from clients per second.
     pub(crate) input_per_s: f64,
     /// Bytes a second to clients.
     pub(crate) output_per_s: f64,
@@ -35,7 +35,8 @@ pub(crate) struct Samples {
     /// The cluster-wide key counts per database.
     pub(crate) keyspace: BTreeMap<Db, Tally>,
     last: Sums,
-    /// A database whose keys are counted even if it seems empty. It advances with each sample, to cover all databases.
+    /// The database that the current sample counts in addition to those known to have keys. It cycles through all databases, so
+    /// that one with keys only on other nodes is eventually found.
     turn: u8,
 }
 

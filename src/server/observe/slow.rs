@@ -21,7 +21,7 @@ use crate::resp::Arguments;
 const MAX_ARGUMENTS: usize = 32;
 /// Logged arguments are truncated to this length, as in Redis.
 const MAX_BYTES: usize = 128;
-/// Replaces a secret argument.
+/// The text that is logged in place of a secret argument, such as a password.
 pub(super) const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
 
 /// The latest slow commands, and the settings that select them.
@@ -30,7 +30,7 @@ pub(crate) struct SlowLog {
     /// The minimum duration of a logged command, in microseconds; `u64::MAX` disables the log.
     threshold: AtomicU64,
     limit: AtomicUsize,
-    /// Whether commands are traced.
+    /// Whether commands are traced, so that slow log entries can include their traces.
     traces: AtomicBool,
     kept: Mutex<Kept>,
 }
@@ -42,7 +42,7 @@ struct Kept {
     entries: VecDeque<SlowEntry>,
 }
 
-/// A command's arguments, held while it runs.
+/// A command's arguments, kept while it runs so that they can be added to the slow log if it turns out to be slow.
 #[derive(Debug)]
 pub(crate) struct HeldArguments {
     spec: &'static Spec,

@@ -48,7 +48,7 @@ pub(crate) struct Spans {
 #[derive(Debug)]
 pub(crate) struct Followed {
     pub(crate) name: String,
-    /// The end time, since the epoch.
+    /// The time at which the command ended, since the Unix epoch.
     pub(crate) ended: Duration,
     pub(crate) took: Duration,
     /// Whether the reply was an error.

@@ -18,7 +18,8 @@ const CODES: &str = "BUSY BUSYGROUP BUSYKEY CROSSSLOT DENIED ERR EXECABORT INVAL
     UNKILLABLE UNKNOWN WRONGPASS WRONGTYPE";
 /// The label for error codes that have no counter of their own.
 const OTHER: &str = "other";
-/// The maximum number of arbitrary error codes that `INFO` counts separately, as in Redis.
+/// The number of distinct error codes beyond which new ones are counted as [`OTHER`]; Redis has the same limit. Codes in
+/// [`CODES`] always get their own counter.
 const MOST_CODES: usize = 128;
 const CODE_BYTES: usize = 64;
 
@@ -42,7 +43,6 @@ impl Sum {
     }
 }
 
-/// The statistics of one command.
 #[derive(Debug, Default)]
 pub struct CommandStats {
     /// Calls that ran.
@@ -78,11 +78,11 @@ pub struct ThreadCounts {
     pub(crate) input_bytes: Sum,
     /// Bytes written to clients.
     pub(crate) output_bytes: Sum,
-    /// Reads from clients' sockets.
+    /// The number of reads from client sockets.
     pub(crate) reads: Sum,
-    /// Writes to clients' sockets.
+    /// The number of writes to client sockets.
     pub writes: Sum,
-    /// Keys that a command asked for and found.
+    /// The number of key lookups that found the key.
     pub hits: Sum,
     /// Keys that a command asked for and did not find.
     pub(crate) misses: Sum,

@@ -64,7 +64,7 @@ pub(crate) enum NoReport {
 /// A node's report about itself.
 #[derive(Debug, Clone, Default)]
 pub struct Own {
-    /// Every line of INFO.
+    /// The node's `INFO` fields, by name.
     pub(crate) info: BTreeMap<String, String>,
     /// The protocol feature bits that the node announces.
     pub features: u64,

@@ -79,8 +79,8 @@ fn group_memory(root: &Path, groups: &str) -> Option<u64> {
             .split_once(':')
             .and_then(|(_, rest)| rest.split_once(':'))
             .unwrap_or_default();
-        // cgroup v2 has one hierarchy, and v1 has one per controller. A container that sees only its own group has it at the
-        // root, whatever its name is outside.
+        // cgroup v2 has one hierarchy, and v1 has one per controller. In a container, the listed path may not exist because the
+        // container's own cgroup is mounted at `root`; checking all ancestors covers that case.
         let (tree, names): (&str, &[&str]) = match kinds {
             "" => ("", &["memory.max", "memory.high"]),
             kinds if kinds.split(',').any(|kind| kind == "memory") => {

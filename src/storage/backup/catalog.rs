@@ -146,7 +146,7 @@ impl CatalogEntry {
                 .and_then(|file| file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes))
             {
                 Ok(_) => manifests.extend(Manifest::decode(&bytes)),
-                // Another node is removing this backup.
+                // Skip a manifest that has disappeared since the listing: another node is deleting this backup.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }

@@ -22,7 +22,8 @@ impl BackupDirectory {
         BackupDirectory { root, reserve: 0 }
     }
 
-    /// Leaves `bytes` free if the directory is on the same disk as `data`: a backup must not stop the node's writes.
+    /// Makes backups leave `bytes` of disk space free if this directory is on the same disk as `data`, so that a backup cannot
+    /// fill the disk and stop the node's writes.
     pub(crate) fn sparing(self, data: &Path, bytes: u64) -> BackupDirectory {
         let device = |path: &Path| {
             let path = std::path::absolute(path).ok()?;

@@ -31,7 +31,7 @@ use crate::storage::tables::tests::quick_dir;
 /// The number of child processes run in sequence for each seed.
 const PROCESSES: u64 = 4;
 
-/// A bug that the test must find.
+/// A bug that is injected deliberately, to verify that the crash test detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Plant {
     /// Planted bug: a WAL segment is neither synced nor closed before it is flushed to tables.
@@ -65,7 +65,7 @@ struct Report {
     findings: Vec<String>,
 }
 
-/// The state of the run of one seed.
+/// The state of one crash test run, whose random choices derive from `seed`.
 struct Run<'a> {
     seed: u64,
     plant: Option<Plant>,

@@ -491,7 +491,7 @@ fn missing_files_are_reported_as_corruption_on_open() {
         drop(filled(tmp.path()));
         fs::rename(tmp.path().join(missing), tmp.path().join("aside")).unwrap();
         if missing.starts_with("journal") {
-            // Also remove the empty spare segment.
+            // Remove the remaining WAL segment too, an empty one created in advance, so that the whole log is missing.
             segments(tmp.path())
                 .iter()
                 .for_each(|path| fs::remove_file(path).unwrap());

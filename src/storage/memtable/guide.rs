@@ -21,7 +21,7 @@ const BYTES: usize = size_of::<Number>();
 pub(super) struct Guide {
     /// The length of the common prefix; 0 if it is too short to be worth skipping.
     common: u16,
-    /// A hash of the common prefix.
+    /// A hash of the common prefix, for testing whether a key starts with the prefix without storing it.
     seal: u64,
 }
 
@@ -87,8 +87,8 @@ pub(super) trait Neighbours {
         };
         let mut start = numbers.partition_point(|other| *other < number);
         let rest = numbers.get(start..).unwrap_or_default();
-        // Count the entries whose abbreviated key equals `number`. Search only if there are at least two, which is rare unless
-        // the tree node mixes rows of a large collection with other keys.
+        // Count the entries whose abbreviated key equals `number`. There is usually at most one, so check for a second before
+        // using binary search. Ties are common only if the tree node mixes rows of a large collection with other keys.
         let alike = if rest.get(1) == Some(&number) {
             rest.partition_point(|other| *other == number)
         } else {

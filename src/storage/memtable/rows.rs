@@ -110,7 +110,7 @@ impl RowsBack {
         }
     }
 
-    /// Positions the iterator at the end of the last remaining group of leaves.
+    /// Positions the iterator at the end of the last remaining group of B+ tree leaves.
     fn enter(&mut self) {
         self.enter_leaf(
             self.groups

@@ -62,7 +62,7 @@ pub(super) fn check_runs(tree: &Keyspace) -> Result<(), Error> {
     Err(Error::Io(io::Error::other(why)))
 }
 
-/// Syncs the parent directory of a new keyspace, which fjall does not do.
+/// Makes a new keyspace's directory entry durable by syncing its parent directory, which fjall does not do.
 pub(super) fn sync_names(tree: &Keyspace) -> io::Result<()> {
     tree.path().parent().map_or(Ok(()), sync_dir)
 }
@@ -78,7 +78,8 @@ pub(super) fn prepare(dir: &DataDir) -> Result<(), OpenError> {
                 .map_err(refused)?;
         }
         if tree.join(CURRENT).is_file() {
-            // The previous process may have crashed after installing a manifest but before syncing the directory.
+            // Sync the directory to make the current manifest durable: the previous process may have crashed after installing it
+            // but before syncing.
             sync_dir(&tree)
                 .and_then(|()| mend(&tree))
                 .map_err(OpenError::io(&tree))?;

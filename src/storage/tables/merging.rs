@@ -124,8 +124,8 @@ impl Tables {
             let mut stalled = false;
             for tree in self.trees_of(space) {
                 while !stop() {
-                    // Decide before merging whether a merge is due. Otherwise a sorted run that is flushed just after the merge
-                    // found no work could make compaction appear stalled.
+                    // Compaction counts as stalled if a merge is due but does nothing. Check whether one is due before merging: a
+                    // flush just after an idle merge could make one due, and a later check would report a false stall.
                     let is_due = runs(tree) >= RUNS_BEHIND || is_layered(tree);
                     if !self.change(|| self.merge_once(space, tree, capacity(), is_due))? {
                         stalled |= is_due;
@@ -208,8 +208,8 @@ pub(super) fn runs(tree: &Keyspace) -> usize {
     tree.tree.l0_run_count()
 }
 
-/// Returns whether a level below 0 has several runs, as after a repair by [`super::manifest`]. Leveled compaction would reorder
-/// them.
+/// Returns whether an LSM level other than level 0 has several sorted runs, as after a repair by [`super::manifest`]. Leveled
+/// compaction must not run then, because it would not keep the runs in order of age.
 fn is_layered(tree: &Keyspace) -> bool {
     let version = tree.tree.current_version();
     let mut levels = version.iter_levels().skip(1);

@@ -118,8 +118,8 @@ impl Cuts {
 
     /// Decodes how each keyspace is split between its two LSM trees; `None` if the bytes are invalid.
     fn decode(raw: Bytes) -> Option<Cuts> {
-        // In older data formats this metadata row holds a zero WAL position instead. They never split a keyspace, so all rows are
-        // in its first tree.
+        // Older data formats store a zero WAL position in this metadata row. Those formats have one LSM tree per keyspace, so
+        // return the default, which places all rows in the first tree.
         if raw[..] == encode_marker(Marker::default()) {
             return Some(Cuts::default());
         }
@@ -434,7 +434,8 @@ mod tests {
             .collect();
         tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
-        // Let compaction copy the rows but fail to record its progress.
+        // Move away the directory of the tables in which compaction records its progress, so that it copies the rows and then
+        // fails.
         let lists = tables.tree(Space::Node, 0).path().join("tables");
         let aside = tmp.path().join("aside");
         std::fs::rename(&lists, &aside).unwrap();

@@ -28,7 +28,7 @@ pub(super) const BLOCK_BYTES: u64 = 4096;
 /// The estimate of overwritten and deleted data in one keyspace.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Stale {
-    /// Bytes of stale rows, before compression.
+    /// The estimated bytes of overwritten and deleted rows, before compression.
     bytes: u64,
     /// Bytes of the rows that were written into tables, before compression.
     written: u64,

@@ -229,7 +229,7 @@ fn at_most_one_concurrent_set_nx_succeeds() {
 }
 
 #[test]
-fn the_model_fails_if_set_nx_skips_conflict_checks_or_counts_being_replaced_as_success() {
+fn the_model_detects_bugs_planted_in_set_nx() {
     let neither = Conditions {
         terms: false,
         conflicts: false,

@@ -230,8 +230,9 @@ impl RowEditor<'_> {
         }
     }
 
-    /// Deletes a collection's rows individually. Unless `all` is set, deletes only rows with counter shares that may have unseen
-    /// increments, or with a record of cancelled shares. A range tombstone could not record how much of a share was deleted.
+    /// Deletes a collection's rows one by one. Unless `all` is set, deletes only the rows for which a range tombstone is not
+    /// enough, because it cannot record how much of a counter was deleted. These are the counters that may have increments
+    /// unknown to this node, and the rows that record previously deleted amounts.
     fn end_rows(&mut self, key: &[u8], all: bool) -> Result<(), Fault> {
         let DraftContext { actor, forgot, .. } = self.context_of(key)?;
         let runs_elsewhere = |share: Dot| share.actor != actor || share.counter <= forgot;

@@ -60,7 +60,7 @@ pub(super) enum WalkEnd {
     Complete,
     /// The callback stopped the iteration.
     Stopped,
-    /// The rows beyond this bound are not cached.
+    /// The iteration reached a range that is not cached. Holds the row name at which the caller must continue in the store.
     Unknown(Vec<u8>),
 }
 
@@ -106,7 +106,7 @@ impl CachedRows {
         }
     }
 
-    /// Records that `rows` are all visible rows of `[from, to)`.
+    /// Caches `rows`, which must be all visible rows in `[from, to)`, and marks that range as completely cached.
     pub(crate) fn fill<'r>(
         &mut self,
         from: &[u8],

@@ -24,7 +24,7 @@ pub(super) struct Interval<'a> {
     pub(crate) name: &'a [u8],
     /// The encoded row with this name; empty if there is no such row.
     pub(crate) value: &'a [u8],
-    /// True if the interval is known to contain no other row; false if the interval is not cached.
+    /// True if no row exists between this entry's name and the next entry's; false if the cache does not know.
     pub(crate) is_known: bool,
 }
 
@@ -161,7 +161,7 @@ impl Piece {
         self.live = self.places.iter().map(|place| place.len()).sum();
     }
 
-    /// Splits off the upper half, if the piece is too large.
+    /// If this block of cached rows exceeds its size limits, removes and returns its upper half.
     pub(crate) fn split(&mut self) -> Option<Piece> {
         if self.len() <= MOST.0 && (self.live <= MOST.1 || self.len() <= 2) {
             return None;

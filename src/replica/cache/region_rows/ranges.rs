@@ -121,7 +121,8 @@ impl RegionRows<'_> {
         let (cached, end) = self.cached(&mut scan, SCROLLED_FROM_CACHE);
         match (&end, cached.last()) {
             (WalkEnd::Stopped, Some((row, _))) => scan.start_at(scan.beyond(row)),
-            // Cache a few more rows each time, so that repeated reads are eventually served from memory.
+            // The scan has reached rows that are not cached. Load a few of them, so that repeated scans of the range are
+            // eventually served from memory.
             (WalkEnd::Unknown(_), _) => drop(self.read_through(&head, &scan, READ_AHEAD)?),
             _ => {}
         }
@@ -283,7 +284,8 @@ impl RegionRows<'_> {
     }
 }
 
-/// Returns `prefix + name` and the concatenation of `rest`, copied into a shared buffer to avoid an allocation.
+/// Builds a row whose key is `prefix + name` and whose value is the concatenation of `rest`. Both are copied into a shared
+/// buffer, to avoid an allocation per row.
 fn joined(prefix: &[u8], name: &[u8], rest: &[&[u8]]) -> StoredRow {
     let len = prefix.len() + name.len();
     let mut both = carve(

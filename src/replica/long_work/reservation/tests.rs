@@ -197,7 +197,7 @@ fn readers_of_a_reserved_key_wait_and_see_the_complete_write() {
     let readers: [fn(&Replica) -> usize; 3] = [
         |replica| members(replica, "large"),
         |replica| replica.view(REGION, 0, |it| count(it, "large")).unwrap(),
-        // This reader declares one key and reads another.
+        // This reader declares only the key `a`, but reads the reserved key `large`. It must wait like the others.
         |replica| {
             let demand = Demand {
                 keys: &|| key_set("a"),

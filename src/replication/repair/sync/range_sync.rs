@@ -1,7 +1,7 @@
 //! The requesting side of a range comparison: sends the queries of a [`Comparison`] to a peer, and merges the rows that differ.
 //!
-//! A comparison that a command waits for must not queue behind repairs, or writes to large collections time out after a
-//! failover.
+//! A comparison that a client command is waiting for does not queue behind background repairs. Otherwise writes to large
+//! collections would time out after a failover.
 
 use std::sync::Arc;
 

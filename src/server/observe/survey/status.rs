@@ -26,7 +26,7 @@ const COLUMNS: [Column; 11] = [
     }),
     ("DATA", |_, own| bytes(own.number("storage_disk_bytes"))),
     ("DISK FREE", |_, own| {
-        // A node that has just started has not measured its disk yet.
+        // The size is 0 if the node has just started and has not measured its disk yet.
         let size = own.number("disk_size_bytes");
         if size > 0.0 {
             share(own.number("disk_free_bytes") / size)

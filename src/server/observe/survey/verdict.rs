@@ -57,7 +57,7 @@ impl Survey {
     }
 }
 
-/// Which keys can be read and written.
+/// Returns a phrase that says whether all, some or no keys can be read and written.
 pub(super) fn served_keys(available: Availability) -> String {
     let keys = |share| match share {
         KeyShare::No => "NO keys",

@@ -1,4 +1,5 @@
-//! The credentials that sign requests: a fixed key, or those of a role, which are fetched on first use and renewed.
+//! The credentials that sign S3 requests: either a fixed access key, or a role's temporary credentials, which are fetched on
+//! first use and then renewed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -54,7 +55,8 @@ impl Provider {
             }));
         }
         let source = config.role.clone().ok_or(S3Error::NoCredentials)?;
-        // Through a proxy, a link-local address would give the credentials of the proxy's machine.
+        // Do not use an HTTP proxy for the container and instance credential services. Their addresses are link-local, so a proxy
+        // would fetch the credentials of its own machine.
         let (url, proxies, timeout) = match &source {
             RoleSource::WebIdentity { endpoint, .. } => {
                 (endpoint, Some(&config.proxies), CREDENTIAL_SERVICE_TIMEOUT)

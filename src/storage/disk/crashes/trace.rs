@@ -59,7 +59,8 @@ pub(super) struct Record {
 pub(super) struct Fault(String);
 
 impl Fault {
-    /// Picks a random fault, or none, assuming that the process makes about as many calls as `last`.
+    /// Picks a random system call failure to inject, or none. `last`, the previous process's trace, indicates how many calls
+    /// there are to choose from.
     pub fn draw(rng: &mut Rng, last: &Record) -> Option<Fault> {
         let (calls, effect, times) = match rng.below(10) {
             0 => return None,
@@ -78,7 +79,8 @@ impl Fault {
         } else {
             0
         };
-        // Pick the first call to fail. Without call counts from an earlier process, pick an early one, during directory setup.
+        // Pick the first system call that will fail, within the number of calls that the previous process made. If that number is
+        // unknown, pick an early call, made while the data directory is set up.
         let first = spared + 1 + rng.below(count.map_or(100, |count| count.saturating_sub(spared)));
         let until = first + times - 1;
         Some(Fault(format!(
@@ -132,7 +134,8 @@ impl Record {
     }
 }
 
-/// Parses a line of the form `name(arguments) = result`. Yields no `Call` if it is unfinished or failed without injection.
+/// Parses an strace line of the form `name(arguments) = result`. Yields no `Call` for a system call that is unfinished, or that
+/// failed with an error which the test did not inject.
 fn parse(line: &str) -> Option<(&str, Option<Call>)> {
     let (call, result) = line.trim_start().rsplit_once(" = ")?;
     let (name, arguments) = call.trim_end().strip_suffix(')')?.split_once('(')?;

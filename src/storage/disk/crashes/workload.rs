@@ -114,7 +114,8 @@ impl Plan {
 }
 
 impl Note {
-    /// Emits the note into the strace output as the path of a `readlink` call, which has no effect and gets no injected faults.
+    /// Makes this progress report appear in the strace output, by passing it as the path of a `readlink` call. That call changes
+    /// nothing, and no faults are injected into it.
     fn say(&self) {
         let _ = fs::read_link(format!("{NOTE}{self:?}"));
     }
@@ -312,7 +313,7 @@ struct Session<'a> {
     plan: &'a Plan,
     store: DiskStore,
     commits: u64,
-    /// The id of the newest blob that a commit may refer to.
+    /// The id of the newest blob that the workload has written. Commits may refer to blobs up to this id.
     named_blob: u64,
 }
 
