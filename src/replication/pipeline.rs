@@ -74,7 +74,9 @@ impl Pipeline {
         let is_plain = matches!(spec.run, Handler::Read(_) | Handler::Write(_))
             && spec.allows(args.len())
             && (spec.waits.is_none() && spec.in_draft.is_none() && spec.group != Group::Dynamo)
-            && !(spec.has(Mark::Debugs) || spec.flags.has(Flags::NO_MULTI))
+            && !(spec.has(Mark::Debugs)
+                || spec.has(Mark::UsesAccessTime)
+                || spec.flags.has(Flags::NO_MULTI))
             && !Call { spec, args }.reads_undeclared_keys();
         (is_plain && key.len() <= MAX_KEY_BYTES && bytes_of(args) < FULL_BYTES)
             .then(|| Token::of(key))
@@ -209,9 +211,20 @@ async fn send(coordinator: Arc<Coordinator>, commands: Arc<Mutex<Vec<BatchedComm
     metrics::FORWARDS.add(commands.len() as u64 - 1);
     metrics::FORWARDED_BATCHES.increment();
     let Reply::Array(replies) = finished.reply else {
-        return commands
+        // The outcome is unknown. A read can be repeated, unless it could then see a write that follows it in the pipeline.
+        let written = Vec::from_iter(
+            commands
+                .iter()
+                .filter(|it| writes(&it.task))
+                .map(|it| it.key),
+        );
+        let (unknown, reads): (Vec<_>, _) = commands
             .into_iter()
-            .for_each(|it| drop(it.result.send(finished.clone())));
+            .partition(|it| written.contains(&it.key));
+        for command in unknown {
+            drop(command.result.send(finished.clone()));
+        }
+        return send_separately(&coordinator, reads).await;
     };
     for (command, reply) in commands.into_iter().zip(replies) {
         let own = finished
@@ -219,11 +232,8 @@ async fn send(coordinator: Arc<Coordinator>, commands: Arc<Mutex<Vec<BatchedComm
             .all()
             .iter()
             .find(|it| it.0 == command.region);
-        // A reply that was recovered after a failover names one dot for the whole batch.
-        let wrote = own
-            .copied()
-            .or(finished.wrote.last())
-            .filter(|_| writes(&command.task));
+
+        let wrote = own.copied().filter(|_| writes(&command.task));
         drop(command.result.send(if reply.is_error() {
             reply.into()
         } else {

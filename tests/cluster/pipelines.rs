@@ -151,3 +151,14 @@ fn pipelined_increments_run_once_and_in_order_when_their_coordinator_is_killed()
         stop.store(true, SeqCst);
     });
 }
+
+#[test]
+fn object_idletime_does_not_see_a_later_read_of_its_pipeline() {
+    let cluster = Cluster::of(3, &[]);
+    let mut wire = forwarder(&cluster).wire();
+    wire.say("SET k v");
+    eventually("the key is idle", || {
+        wire.say("OBJECT IDLETIME k").int() >= 2
+    });
+    assert!(pipeline(&mut wire, &["OBJECT IDLETIME k", "GET k"])[0].int() >= 2);
+}

@@ -17,6 +17,8 @@ pub enum Mark {
     Bookkeeping,
     /// The command accesses every key of the databases that it names, through a draft.
     UsesAllKeys,
+    /// The command reads or sets a key's idle time or access frequency.
+    UsesAccessTime,
     /// The client supplies a causal context that selects the versions to replace.
     NamesContext,
     /// Allowed for a subscribed RESP2 client, although not a subscription command.

@@ -10,7 +10,7 @@ pub(crate) use self::encode::{Encoded, KeyEncoder, encode_key};
 pub(crate) use self::restore::BAD_FOOTER;
 use super::core::call::Call;
 use super::core::errors::Answer;
-use super::core::handling::Secrets;
+use super::core::handling::{Mark, Secrets};
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
 use crate::model::{Fault, View};
@@ -39,6 +39,7 @@ pub(super) const RESTORE: Spec = Spec::new(
     Group::Generic,
     Handler::Write(restore::restore),
 )
+.mark(Mark::UsesAccessTime)
 .doc(
     "Creates a key from a DUMP payload of redynamo, Redis or Valkey.",
     "2.6.0",

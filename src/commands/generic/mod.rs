@@ -276,6 +276,7 @@ const fn object(name: &'static str, run: ReadFn) -> Spec {
     read(name, "key", run)
         .of("OBJECT")
         .keys(Keys::at(2))
+        .mark(Mark::UsesAccessTime)
         .access(&[&["RO"]])
         .tips(&["nondeterministic_output"])
         .no_touch()

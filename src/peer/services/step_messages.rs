@@ -183,7 +183,7 @@ messages! {
         /// The committed and the undecided steps that contain a forwarded write, with their encoded replies. The responder's
         /// records are complete for the last `complete_ms` milliseconds.
         6 => Recalled {
-            committed: Option<(Part, Bytes)>,
+            committed: Option<(Vec<(Region, Dot)>, Bytes)>,
             open: Vec<(Vec<Part>, Bytes)>,
             complete_ms: u64,
         },

@@ -20,13 +20,15 @@ use crate::base::codec::put_bytes;
 use crate::base::id::{Region, Term};
 use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP_POLL};
 use crate::base::wire::Wire;
+use crate::causality::Dot;
 use crate::cluster::ClusterView;
-use crate::commands::Answer;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
 use crate::commands::core::spec::Handler;
+use crate::commands::{Answer, CommandError};
 use crate::metrics;
 use crate::model::intent::{Intent, Part, reply_to};
 use crate::peer::{Attempt, StepRequest, StepResponse};
+use crate::replication::scripts::transaction;
 use crate::replication::write::fan_out::Nodes;
 use crate::replication::{Finished, StepRouter, Task};
 use crate::resp::Reply;
@@ -50,8 +52,11 @@ pub(super) struct RecentReplies {
     state: Mutex<Kept>,
 }
 
+/// A step's dot in each of its regions, for a later `WAIT`.
+type StepDots = Vec<(Region, Dot)>;
+
 struct Kept {
-    steps: VecDeque<(Instant, Part, Bytes)>,
+    steps: VecDeque<(Instant, StepDots, Bytes)>,
     bytes: usize,
     /// `steps` still holds the replies of all steps that committed after this time. Older replies may have been evicted.
     complete_since: Instant,
@@ -70,12 +75,14 @@ impl RecentReplies {
         }
     }
 
-    /// Looks up the step id and saved reply of a committed attempt. Also returns the length, in milliseconds, of the most recent
+    /// Looks up the dots and saved reply of a committed attempt. Also returns the length, in milliseconds, of the most recent
     /// period for which all replies are still saved.
-    fn find(&self, attempt: u64) -> (Option<(Part, Bytes)>, u64) {
+    fn find(&self, attempt: u64) -> (Option<(StepDots, Bytes)>, u64) {
         let kept = self.state.lock();
         let mut steps = kept.steps.iter().rev();
-        let found = steps.find_map(|(_, id, replies)| Some((*id, reply_to(replies, attempt)?)));
+        let found = steps.find_map(|(_, dots, replies)| {
+            reply_to(replies, attempt).map(|reply| (dots.clone(), reply))
+        });
         (found, kept.complete_since.elapsed().as_millis() as u64)
     }
 
@@ -85,17 +92,20 @@ impl RecentReplies {
         }
         // Copy the replies, so that they do not keep the whole message buffer alive.
         let (replies, mut kept) = (Bytes::copy_from_slice(&intent.replies), self.state.lock());
-        let now = Instant::now();
-        kept.bytes += STEP_BYTES + replies.len();
-        kept.steps.push_back((now, intent.id, replies));
+        let (now, dots) = (
+            Instant::now(),
+            dots_of(intent.parts().chain(&intent.elsewhere)),
+        );
+        kept.bytes += STEP_BYTES + size_of_val(&dots[..]) + replies.len();
+        kept.steps.push_back((now, dots, replies));
         while (kept.bytes > KEPT_BYTES
             || kept
                 .steps
                 .front()
                 .is_some_and(|it| it.0 + self.kept_for < now))
-            && let Some((concluded, _, replies)) = kept.steps.pop_front()
+            && let Some((concluded, dots, replies)) = kept.steps.pop_front()
         {
-            kept.bytes -= STEP_BYTES + replies.len();
+            kept.bytes -= STEP_BYTES + size_of_val(&dots[..]) + replies.len();
             kept.complete_since = concluded;
         }
     }
@@ -145,6 +155,10 @@ pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut T
     let mut deadline = None;
     for tried in 0u32.. {
         if task.step_options().any_keys && runs_here(steps, region, task, was_late) {
+            if transaction::is_batch(task.spec) {
+                // Have the pipeline's commands routed separately, so that blocked clients are served between them.
+                return CommandError::from(Obstacle::OtherRegion).into();
+            }
             task.step_mut().options.attempt = None;
             let started = across::start(steps, region, task.clone(), None);
             return Box::pin(steps.core.finish(started)).await;
@@ -170,10 +184,10 @@ pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut T
             (CommandOutcome::NotDone(Obstacle::TooLate), _) => was_late = true,
             (CommandOutcome::Unknown(Uncertainty::Silent), Some(attempt)) => {
                 match Box::pin(recall(steps, &view, region, attempt, sent)).await {
-                    Some(Some((part, reply)))
+                    Some(Some((dots, reply)))
                         if promises_only_its_commit(steps, &view, region, task) =>
                     {
-                        return Finished::done(reply, Some((part.region, part.dot)));
+                        return Finished::done(reply, dots);
                     }
                     Some(None) => {
                         metrics::RESENT_COMMANDS.increment();
@@ -284,8 +298,8 @@ async fn supersede(steps: &StepRouter<'_>, region: Region, term: Term) -> bool {
 }
 
 /// The outcome of a forwarded write whose reply was lost: `None` if unknown, `Some(None)` if it did not commit, and
-/// `Some(Some((part, reply)))` if it committed in the step to which `part` belongs.
-type Recalled = Option<Option<(Part, Reply)>>;
+/// `Some(Some((dots, reply)))` if it did.
+type Recalled = Option<Option<(StepDots, Reply)>>;
 
 async fn recall(
     steps: &StepRouter<'_>,
@@ -333,11 +347,11 @@ async fn ask_owners(
         (node, ask(steps, node, request, deadline).await)
     };
     let mut answers: FuturesUnordered<_> = owners.into_iter().map(asking).collect();
-    let done = |part: Part, reply: Bytes| {
+    let done = |dots: StepDots, reply: Bytes| {
         Some(
             Reply::from_bytes(reply)
                 .ok()
-                .map(|reply| Some((part, reply))),
+                .map(|reply| Some((dots, reply))),
         )
     };
     let mut certain = Nodes::new();
@@ -359,14 +373,18 @@ async fn ask_owners(
         if Duration::from_millis(complete_ms - complete_ms / 16) > sent.elapsed() {
             certain.push(node);
         }
-        if let Some((part, reply)) = committed {
-            return done(part, reply);
+        if let Some((dots, reply)) = committed {
+            return done(dots, reply);
         }
         for (parts, reply) in open {
             if verdict::outcome(steps, &parts).await? {
-                return done(*parts.first()?, reply);
+                return done(dots_of(&parts), reply);
             }
         }
     }
     Some(Some(None))
+}
+
+fn dots_of<'a>(parts: impl IntoIterator<Item = &'a Part>) -> StepDots {
+    parts.into_iter().map(|it| (it.region, it.dot)).collect()
 }
