@@ -33,6 +33,7 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use self::output::eprint_line;
+use crate::base::timeouts::cli::DEFAULT_WAIT;
 use crate::base::version::redis_version;
 use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
 use crate::config::{ConfigError, Settings, Sources};
@@ -54,9 +55,6 @@ const REDIS_CLI_FLAGS: [(&str, &str); 8] = [
     ("--cert", "--tls-client-cert-file"),
     ("--key", "--tls-client-key-file"),
 ];
-
-/// The default timeout of `redynamo wait`.
-const WAIT: Duration = Duration::from_secs(60);
 
 /// The action that a command line asks for.
 #[derive(Debug)]
@@ -293,7 +291,7 @@ fn take_value(words: &mut Vec<String>, flag: &str) -> Option<String> {
 /// Removes and parses the optional leading timeout argument, in seconds.
 fn take_seconds(words: &mut Vec<String>) -> Result<Duration, Refusal> {
     let Some(word) = take_positional(words) else {
-        return Ok(WAIT);
+        return Ok(DEFAULT_WAIT);
     };
     let why = |_| {
         Refusal::Other(format!(

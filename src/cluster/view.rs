@@ -207,13 +207,13 @@ impl ClusterView {
             };
             // Treat a node that is reachable only through a third node as ready, so that it remains coordinator. If this node
             // chose another, the two coordinators would keep deposing each other.
-            let is_vouched_for = |id: NodeId| {
+            let is_reported_ready = |id: NodeId| {
                 nodes
                     .get(&id)
                     .is_some_and(|standing| standing.via.is_some())
             };
             let ready =
-                |id: NodeId| live(id).is_some_and(|health| health.ready) || is_vouched_for(id);
+                |id: NodeId| live(id).is_some_and(|health| health.ready) || is_reported_ready(id);
             let votes = |id: NodeId| live(id).is_some_and(|health| health.votes);
             let owners = &succession.of(ring.owners(partition));
             let stand_ins = ring.stand_ins(partition);

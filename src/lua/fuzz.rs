@@ -247,7 +247,7 @@ fn lua_functions_handle_random_arguments_without_affecting_later_scripts() {
         return table.concat(seen, ' ') .. #string .. #redis .. ('x'):rep(3) .. cjson.encode({1.5, {a = 'b'}})";
     let program = Program::new(SEEN.into()).unwrap();
     let functions = [Bytes::from_static(FUNCTIONS.as_bytes())];
-    let look = || {
+    let snapshot = || {
         let overseer = Arc::new(RunTimeout(Instant::now()));
         let mut nobody = Inputs {
             rng: Rng::new(0),
@@ -266,11 +266,11 @@ fn lua_functions_handle_random_arguments_without_affecting_later_scripts() {
             &mut nobody,
         )
     };
-    let before = look();
+    let before = snapshot();
     assert!(
         matches!(&before, Reply::Bulk(text) if !text.windows(3).any(|part| part == b"nil")),
         "{before:?}"
     );
     feed(CALL, function_and_arguments);
-    assert_eq!(look(), before);
+    assert_eq!(snapshot(), before);
 }

@@ -186,13 +186,13 @@ end
 
 -- Raises a built-in function's error as if the script had called that function directly.
 local gsub = string.gsub
-local function told(name, done, what, ...)
+local function rethrow_as(name, done, what, ...)
   if done then return what, ... end
   if type(what) == 'string' then what = gsub(what, "'%?'", "'" .. name .. "'", 1) end
   -- Level 4 skips this function and two tail calls, and points at the script.
   error(what, 4)
 end
-local function tell(name, call, ...) return told(name, pcall(call, ...)) end
+local function call_as(name, call, ...) return rethrow_as(name, pcall(call, ...)) end
 
 -- Lua's pattern matcher recurses for each quantifier without a depth limit, so a long pattern would overflow the thread's stack
 -- and crash the process.
@@ -205,7 +205,7 @@ for _, name in ipairs { 'find', 'match', 'gmatch', 'gsub' } do
       if #pattern > 1000 and is_deep(pattern) then error('pattern too complex', 2) end
       if type(text) == 'string' then return call(...) end
     end
-    return tell(name, call, ...)
+    return call_as(name, call, ...)
   end
 end
 
@@ -213,7 +213,7 @@ end
 local repeated = string.rep
 function string.rep(...)
   local text, count = ...
-  if type(text) ~= 'string' or type(count) ~= 'number' then return tell('rep', repeated, ...) end
+  if type(text) ~= 'string' or type(count) ~= 'number' then return call_as('rep', repeated, ...) end
   if #text * count > 2^29 then error('resulting string too large', 2) end
   return repeated(text, text == '' and 0 or count)
 end
@@ -229,18 +229,18 @@ for name, usual in pairs(LISTED) do
   local call, least, more = table[name], usual[1], usual[2]
   table[name] = function(...)
     local count, list, second = select('#', ...), ...
-    if type(list) ~= 'table' then return tell(name, call, ...) end
+    if type(list) ~= 'table' then return call_as(name, call, ...) end
     if name == 'insert' and inner[list] then error(READONLY, 0) end
     if is_long(list, count > 2 and second) then error('list too long', 2) end
     if count == least or type(second) == more and count < 4 then return call(...) end
-    return tell(name, call, ...)
+    return call_as(name, call, ...)
   end
 end
 local each = table.foreach
 function table.foreach(...)
   local list, call = ...
   if type(list) == 'table' and type(call) == 'function' then return each(inner[list] or list, call) end
-  return tell('foreach', each, ...)
+  return call_as('foreach', each, ...)
 end
 getmetatable('').__index = string
 
@@ -251,7 +251,7 @@ local ROOM = 8000
 function globals.unpack(...)
   local list, from, to = ...
   from, to = from == nil and 1 or tonumber(from), to == nil and type(list) == 'table' and #list or tonumber(to)
-  if type(list) ~= 'table' or not from or not to then return tell('unpack', spread, ...) end
+  if type(list) ~= 'table' or not from or not to then return call_as('unpack', spread, ...) end
   if not (from > -2^31 and to < 2^31 and to - from + 1 + select('#', ...) <= ROOM) then
     error('too many results to unpack', 2)
   end
@@ -279,13 +279,13 @@ end
 function globals.next(...)
   local table, key = ...
   if inner[table] then return next(inner[table], key) end
-  if type(table) ~= 'table' then return tell('next', next, ...) end
+  if type(table) ~= 'table' then return call_as('next', next, ...) end
   return next(table, key)
 end
 function globals.pairs(...)
   local table = ...
   if inner[table] then return globals.next, table, nil end
-  if type(table) ~= 'table' then return tell('pairs', pairs, ...) end
+  if type(table) ~= 'table' then return call_as('pairs', pairs, ...) end
   return next, table, nil
 end
 

@@ -40,10 +40,10 @@ impl Overseer for After {
     }
 }
 
-fn answer_within(looks: u32, text: &str) -> Reply {
+fn answer_within(checks: u32, text: &str) -> Reply {
     let program = Program::new(Bytes::copy_from_slice(text.as_bytes())).unwrap();
     let (keys, args) = ([Bytes::from("k")], [Bytes::from("a"), Bytes::from("b")]);
-    let overseer = Arc::new(After(AtomicU32::new(looks)));
+    let overseer = Arc::new(After(AtomicU32::new(checks)));
     run(
         &ScriptInput {
             program: &program,

@@ -35,6 +35,8 @@ use crate::replication::step::takeover;
 
 /// How long the catch-up loop waits before it retries or checks for new work.
 const PAUSE: Duration = Duration::from_millis(200);
+/// How long to wait after a request to catch up, so that a burst of requests is handled together.
+const BURST: Duration = Duration::from_millis(10);
 /// How long background catch-up runs before this node retries the terms that it has failed to obtain.
 const RETRY: Duration = Duration::from_secs(5);
 /// The number of partitions pulled per batch.
@@ -111,8 +113,7 @@ impl CatchUp {
                 .await
                 .is_ok()
             {
-                // Notifications arrive in bursts; wait briefly to handle them together.
-                sleep(Duration::from_millis(10)).await;
+                sleep(BURST).await;
             }
         }
     }

@@ -196,9 +196,9 @@ mod tests {
             sent.put(&mut wire);
             Acknowledgement::read(&mut Reader::new(wire.freeze()))
         };
-        let heard = read(&sent).unwrap();
-        assert_eq!(heard, sent);
-        let stored = (0..9).filter(|number| heard.exception(*number).is_none());
+        let decoded = read(&sent).unwrap();
+        assert_eq!(decoded, sent);
+        let stored = (0..9).filter(|number| decoded.exception(*number).is_none());
         assert_eq!(stored.collect::<Vec<_>>(), [0, 6]);
         sent.exceptions.reverse();
         assert!(read(&sent).is_err());

@@ -516,7 +516,7 @@ mod tests {
             .unwrap();
         assert!(
             matches!(incarnation(3), Err(StoreError::Damaged(_))),
-            "what the second life wrote is gone"
+            "what the second incarnation wrote is gone"
         );
         store
             .write(
@@ -538,7 +538,7 @@ mod tests {
         };
         let why = |boot| why_amnesiac(Some(mark), Some(mark), given(3), boot);
         assert!(why(7).contains("lost data and stopped"), "killed");
-        assert!(why(8).contains("machine"), "started anew");
+        assert!(why(8).contains("machine"), "restarted");
         assert!(why(0).contains("machine"), "nobody knows");
     }
 

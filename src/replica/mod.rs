@@ -519,7 +519,7 @@ impl Replica {
         )
     }
 
-    /// Applies a peer's delta. The caller must have locked the region or reserved the delta's keys.
+    /// Applies the delta of a peer or of a committed step. The caller must have locked the region or reserved the delta's keys.
     fn receive(
         &self,
         state: &mut RegionState,

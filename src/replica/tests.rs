@@ -24,7 +24,7 @@ pub(super) const REGION: Region = Region {
 const OWNER: NodeId = NodeId(7);
 
 /// The replicated delta, if any, and whether its command was conditional.
-type Told = Option<(Delta, bool)>;
+type Outgoing = Option<(Delta, bool)>;
 
 fn sealer() -> Sealer {
     Sealer {
@@ -70,7 +70,7 @@ fn stop_and_start(store: &Arc<MemoryStore>, replica: &Replica, fresh: u64) -> Re
 fn run<T>(
     replica: &Replica,
     command: impl FnOnce(&mut Draft) -> Result<T, Fault>,
-) -> Result<(T, Told), Fault> {
+) -> Result<(T, Outgoing), Fault> {
     let (answer, commit) = replica.update(
         REGION,
         0,
@@ -321,7 +321,7 @@ fn dots_are_not_reused_after_a_region_is_dropped() {
         assert_eq!(
             next,
             Dot::new(highest.actor, highest.counter + 1),
-            "the next one, in life {incarnation}"
+            "the next one, in incarnation {incarnation}"
         );
         highest = next;
     }
@@ -338,12 +338,12 @@ fn increment_after_a_region_drop_starts_a_new_counter_share() {
         .unwrap()
         .unwrap();
     let stand_in = stop_and_start(&store, &stand_in, 3);
-    let told = owner
+    let outgoing = owner
         .anti_entropy()
         .answer(REGION, &row("n"), &[])
         .unwrap()
         .change;
-    apply(&stand_in, &Delta::of_row(REGION, row("n"), told));
+    apply(&stand_in, &Delta::of_row(REGION, row("n"), outgoing));
     apply(&owner, &incr(&stand_in, "n", 1));
     assert_eq!(
         owner
@@ -699,7 +699,7 @@ fn key_with_siblings_expires_only_when_the_last_sibling_expires() {
     let ((_, here), (_, there)) = (new(1), new(2));
     let until =
         |ms| move |draft: &mut Draft| draft.set(b"k", "v".into(), Ttl::Set(Deadline::At(ms)));
-    let (((), told), ((), _)) = (
+    let (((), outgoing), ((), _)) = (
         run(&there, until(20_000)).unwrap(),
         run(&here, until(10_000)).unwrap(),
     );
@@ -709,7 +709,7 @@ fn key_with_siblings_expires_only_when_the_last_sibling_expires() {
         .unwrap()
         .versions()[0]
         .clone();
-    let (mut sibling, _) = told.unwrap();
+    let (mut sibling, _) = outgoing.unwrap();
     // Backdate the sibling, so that the version that expires first is the visible one.
     sibling.rows[0].1.new[0].stamp =
         crate::causality::Stamp::at(earlier.stamp.ms().saturating_sub(1));

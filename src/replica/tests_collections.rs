@@ -18,7 +18,7 @@ use crate::storage::tree::LEAVES;
 
 const SET: Kind = Kind::Set;
 
-pub(super) fn add(replica: &Replica, key: &str, member: &str) -> Result<(bool, Told), Fault> {
+pub(super) fn add(replica: &Replica, key: &str, member: &str) -> Result<(bool, Outgoing), Fault> {
     run(replica, |draft| {
         draft.begin(key.as_bytes(), SET)?;
         draft.put_element(
@@ -31,7 +31,11 @@ pub(super) fn add(replica: &Replica, key: &str, member: &str) -> Result<(bool, T
     })
 }
 
-pub(super) fn remove(replica: &Replica, key: &str, member: &str) -> Result<(bool, Told), Fault> {
+pub(super) fn remove(
+    replica: &Replica,
+    key: &str,
+    member: &str,
+) -> Result<(bool, Outgoing), Fault> {
     run(replica, |draft| {
         draft.remove_element(key.as_bytes(), SET, member.as_bytes())
     })
@@ -435,18 +439,20 @@ impl World {
         let key = KEYS[self.rng.below(2) as usize];
         let (member, by) = (self.rng.below(12).to_string(), self.rng.below(9) as i64 - 4);
         let replica = &self.replicas[me];
-        let told = match self.rng.below(32) {
-            0..=9 => add(replica, key, &member).map(|(_, told)| told),
-            10..=13 => remove(replica, key, &member).map(|(_, told)| told),
-            14..=15 => run(replica, |draft| draft.remove(key.as_bytes())).map(|(_, told)| told),
+        let outgoing = match self.rng.below(32) {
+            0..=9 => add(replica, key, &member).map(|(_, outgoing)| outgoing),
+            10..=13 => remove(replica, key, &member).map(|(_, outgoing)| outgoing),
+            14..=15 => {
+                run(replica, |draft| draft.remove(key.as_bytes())).map(|(_, outgoing)| outgoing)
+            }
             16..=20 => run(replica, |draft| {
                 draft.begin(key.as_bytes(), Kind::Hash)?;
                 Ok(draft
                     .increment_element(key.as_bytes(), Kind::Hash, member.as_bytes(), by)
                     .is_ok())
             })
-            .map(|(_, told)| told),
-            21 => run(replica, |draft| write(draft, key, "v")).map(|(_, told)| told),
+            .map(|(_, outgoing)| outgoing),
+            21 => run(replica, |draft| write(draft, key, "v")).map(|(_, outgoing)| outgoing),
             24..=31 => run(replica, |draft| {
                 draft.begin(key.as_bytes(), Kind::Zset)?;
                 let (name, score) = (name_of(member.as_bytes()), f64::from(by as i32));
@@ -457,27 +463,27 @@ impl World {
                 }
                 Ok(())
             })
-            .map(|(_, told)| told),
+            .map(|(_, outgoing)| outgoing),
             22 => run(replica, |draft| {
                 draft.expire(key.as_bytes(), Deadline::At(1 << 40))
             })
-            .map(|(_, told)| told),
+            .map(|(_, outgoing)| outgoing),
             _ => run(replica, |draft| {
                 if key == KEYS[0] && draft.exists(b"a")? {
                     draft.rename(b"a", b"b")?;
                 }
                 Ok(())
             })
-            .map(|(_, told)| told),
+            .map(|(_, outgoing)| outgoing),
         };
-        match told {
-            Ok(Some((delta, _))) => self.tell(me, delta),
+        match outgoing {
+            Ok(Some((delta, _))) => self.broadcast(me, delta),
             Ok(None) | Err(Fault::WrongKind) => {}
             Err(fault) => panic!("{fault}"),
         }
     }
 
-    pub fn tell(&mut self, me: usize, delta: Delta) {
+    pub fn broadcast(&mut self, me: usize, delta: Delta) {
         for (row, change) in &delta.rows {
             self.gone.extend(change.superseded.iter().copied());
             for version in &change.new {
@@ -567,7 +573,7 @@ impl World {
                 commit
                     .and_then(|commit| commit.replicated)
                     .into_iter()
-                    .for_each(|delta| self.tell(me, delta));
+                    .for_each(|delta| self.broadcast(me, delta));
                 keeps = more;
             }
             let dots: Vec<Dot> = clears
@@ -575,12 +581,14 @@ impl World {
                 .filter(|(dot, clear)| seen(dot, clear))
                 .map(|(dot, _)| *dot)
                 .collect();
-            let told = run(&self.replicas[me], |draft| {
+            let outgoing = run(&self.replicas[me], |draft| {
                 draft.editor().forget_clears(&head, &dots)
             })
             .unwrap()
             .1;
-            told.into_iter().for_each(|(delta, _)| self.tell(me, delta));
+            outgoing
+                .into_iter()
+                .for_each(|(delta, _)| self.broadcast(me, delta));
         }
     }
 

@@ -51,14 +51,14 @@ impl Counters {
         for _ in 0..self.world.rng.below(24) {
             let field = self.world.rng.below(FIELDS).to_string();
             let by = self.world.rng.below(9) as i64 - 3;
-            let (_, told) = run(&self.world.replicas[me], |draft| {
+            let (_, outgoing) = run(&self.world.replicas[me], |draft| {
                 draft.begin(KEY, Kind::Hash)?;
                 Ok(draft
                     .increment_element(KEY, Kind::Hash, field.as_bytes(), by)
                     .unwrap())
             })
             .unwrap();
-            let delta = told.unwrap().0;
+            let delta = outgoing.unwrap().0;
             let version = delta
                 .rows
                 .iter()
@@ -72,14 +72,14 @@ impl Counters {
                 by,
                 removed: false,
             });
-            self.world.tell(me, delta);
+            self.world.broadcast(me, delta);
         }
     }
 
     /// Deletes one field, or the whole key if `field` is `None`.
     fn remove(&mut self, me: usize, field: Option<String>) {
         let (replica, known) = (&self.world.replicas[me], clock(&self.world.replicas[me]));
-        let (there, told) = match &field {
+        let (there, outgoing) = match &field {
             Some(field) => run(replica, |draft| {
                 draft.remove_element(KEY, Kind::Hash, field.as_bytes())
             })
@@ -109,8 +109,9 @@ impl Counters {
                 .filter(known)
                 .for_each(|one| one.removed = true);
         }
-        told.into_iter()
-            .for_each(|(delta, _)| self.world.tell(me, delta));
+        outgoing
+            .into_iter()
+            .for_each(|(delta, _)| self.world.broadcast(me, delta));
     }
 
     /// Returns the expected value of each field.

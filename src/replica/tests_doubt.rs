@@ -167,7 +167,7 @@ fn disk_rollback_is_detected_when_a_peer_sends_a_lost_write() {
     let before = store.snapshot();
     let forgotten = open(&store, 2);
     forgotten.identity().prove();
-    let told = set(&forgotten, "k", "v");
+    let outgoing = set(&forgotten, "k", "v");
     drop(forgotten);
     // Each restart skips a random number of dot counters. Try several seeds, to cover a lost write whose dot is above the
     // restarted counter and one whose dot is below it.
@@ -175,8 +175,8 @@ fn disk_rollback_is_detected_when_a_peer_sends_a_lost_write() {
         store.restore(&before, true);
         let replica = open(&store, fresh);
         assert!(
-            matches!(replica.apply(&told, 0, false), Err(Fault::NoDots(_))),
-            "life {fresh}"
+            matches!(replica.apply(&outgoing, 0, false), Err(Fault::NoDots(_))),
+            "incarnation {fresh}"
         );
         assert!(replica.identity().is_doubted());
     }
@@ -316,7 +316,7 @@ fn restarted_node_refuses_writes_until_its_actor_id_is_confirmed() {
     let (store, replica) = new(1);
     assert!(
         replica.identity().is_proven(),
-        "a new one has no former life"
+        "a new one has no former incarnation"
     );
     replica.retire().unwrap();
     let replica = open(&store, 2);
@@ -325,8 +325,8 @@ fn restarted_node_refuses_writes_until_its_actor_id_is_confirmed() {
         run(&replica, |draft| write(draft, "k", "v")),
         Err(Fault::NoDots(_))
     ));
-    let (_, told) = run(&replica, |draft| draft.remove(b"k")).unwrap();
-    assert!(told.is_none(), "what gives no dot is not refused");
+    let (_, outgoing) = run(&replica, |draft| draft.remove(b"k")).unwrap();
+    assert!(outgoing.is_none(), "what gives no dot is not refused");
     replica.identity().prove();
     set(&replica, "k", "v");
 }

@@ -13,7 +13,7 @@ enum Step {
     Reap,
     Clear,
     /// Delivers all unsent deltas to the other replica.
-    Tell,
+    Broadcast,
     Restart,
     /// Trims the expiry index to this many entries.
     Spill(u64),
@@ -29,7 +29,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Delete),
         1 => Just(Step::Reap),
         1 => Just(Step::Clear),
-        3 => Just(Step::Tell),
+        3 => Just(Step::Broadcast),
         1 => Just(Step::Restart),
         2 => (0..3u64).prop_map(Step::Spill),
         2 => Just(Step::FindExpired),
@@ -58,7 +58,7 @@ impl Side {
                 let cleared = self.replica.clear(REGION, false, |delta| delta).unwrap();
                 self.untold.extend(cleared.map(|(_, delta)| delta));
             }
-            Step::Tell => self
+            Step::Broadcast => self
                 .untold
                 .drain(..)
                 .for_each(|delta| apply(&other.replica, &delta)),

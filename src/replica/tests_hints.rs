@@ -130,14 +130,14 @@ fn write_over_the_hint_size_limit_stores_its_rows_but_no_hint() {
 #[test]
 fn coordinator_can_store_a_hint_for_a_write_while_it_is_committing_that_write() {
     let (_, replica) = new(1);
-    let tell = |delta: Delta, _| {
+    let broadcast = |delta: Delta, _| {
         replica
             .hints()
             .keep_own(OWNER, &delta, 3)
             .map(|ticket| (delta, ticket))
     };
     let (_, commit) = replica
-        .update(REGION, 0, |draft| write(draft, "k", "v"), Some(tell))
+        .update(REGION, 0, |draft| write(draft, "k", "v"), Some(broadcast))
         .unwrap();
     let (delta, ticket) = commit.unwrap().replicated.unwrap().unwrap();
     replica.committer.commit_pending();

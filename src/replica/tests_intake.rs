@@ -122,7 +122,7 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
     );
     assert!(
         replica.intake().check_sound().is_ok() && replica.anti_entropy().snapshot(REGION).is_ok(),
-        "what is stored is told"
+        "what is stored is sent"
     );
     replica.intake().set(Intake::All, "");
     set(&replica, "k", "again");

@@ -22,7 +22,7 @@ fn any_deed() -> impl Strategy<Value = Deed> {
     ]
 }
 
-fn perform(replica: &Replica, deed: Deed) -> Told {
+fn perform(replica: &Replica, deed: Deed) -> Outgoing {
     let done = run(replica, |draft| {
         match deed {
             Deed::Set => write(draft, "k", "7")?,
@@ -70,10 +70,10 @@ proptest! {
         deed in any_deed(),
     ) {
         let sides = [new(1).1, new(2).1];
-        for (side, deed, heard) in history {
+        for (side, deed, is_received) in history {
             let (me, peer) = (&sides[usize::from(side)], &sides[usize::from(!side)]);
-            let told = perform(me, deed);
-            if let Some((delta, _)) = told.filter(|_| heard) {
+            let outgoing = perform(me, deed);
+            if let Some((delta, _)) = outgoing.filter(|_| is_received) {
                 apply(peer, &delta);
             }
         }
@@ -105,7 +105,7 @@ fn outdated_version_of_a_counter_share_causes_no_conflict() {
             .versions()
             .len(),
         3,
-        "it never heard of the second"
+        "it never received the second"
     );
 }
 
@@ -200,7 +200,7 @@ fn replica_detects_remote_writes_and_deletions_received_after_a_given_local_writ
 
     let attempt = last(&set(&one, "k", "again"));
     assert!(!one.has_learned_since(REGION, attempt), "it knew of that");
-    apply(&other, &set(&one, "k", "told"));
+    apply(&other, &set(&one, "k", "outgoing"));
     let snapshot = || other.anti_entropy().snapshot(REGION).unwrap().0;
     let joined = |peer: &Snapshot| {
         one.anti_entropy()
@@ -238,8 +238,8 @@ fn losing_concurrent_set_nx_withdraws_its_value_and_reports_failure() {
         }
         Ok(absent)
     };
-    let (won, told) = run(&one, nx).unwrap();
-    let (attempt, _) = told.unwrap();
+    let (won, outgoing) = run(&one, nx).unwrap();
+    let (attempt, _) = outgoing.unwrap();
     assert!(won);
     apply(&one, &set(&other, "k", "theirs"));
     let (won, commit) = one

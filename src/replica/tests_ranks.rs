@@ -110,34 +110,34 @@ fn rank_counts_built_in_batches_stay_correct_under_interleaved_writes() {
 }
 
 fn check_places(
-    look: &mut impl KeyReader,
+    reader: &mut impl KeyReader,
     there: &BTreeSet<String>,
     rng: &mut Rng,
 ) -> Result<(), Fault> {
-    let Some(held) = look.open(b"k", SET)? else {
+    let Some(held) = reader.open(b"k", SET)? else {
         assert!(there.is_empty());
         return Ok(());
     };
     let place = rng.below(there.len() as u64 + 1);
     let name = format!("{:03}", rng.below(400));
-    let found = look.at_rank(b"k", held, SET.tag(), place)?;
+    let found = reader.at_rank(b"k", held, SET.tag(), place)?;
     assert_eq!(
         found.as_deref(),
         there.iter().nth(place as usize).map(String::as_bytes),
         "place {place}"
     );
-    let row = look.row_at_rank(&RowKey::element(&row("k"), SET.tag(), b""), place)?;
+    let row = reader.row_at_rank(&RowKey::element(&row("k"), SET.tag(), b""), place)?;
     assert_eq!(row.map(|row| RowKey::element_of(&row)), found);
     let span = Span {
         from: name.as_bytes(),
         to: None,
     };
     assert_eq!(
-        look.rank(b"k", held, SET.tag(), name.as_bytes())?,
+        reader.rank(b"k", held, SET.tag(), name.as_bytes())?,
         there.range(..name.clone()).count() as u64
     );
     assert_eq!(
-        look.count_in(b"k", held, SET.tag(), span)?,
+        reader.count_in(b"k", held, SET.tag(), span)?,
         there.range(name.clone()..).count() as u64
     );
     Ok(())

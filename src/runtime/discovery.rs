@@ -10,12 +10,11 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::founding::{ClusterClaim, Seeds};
-use super::meeting::{
-    DISMISSED, IDENTIFY_TIMEOUT, Introduction, NoCluster, STRANGER, Welcome, dial,
-};
+use super::meeting::{DISMISSED, Introduction, NoCluster, STRANGER, Welcome, dial};
 use super::peers::answer_without_cluster;
 use super::sockets::Listeners;
 use crate::base::timeouts::server::DIAL_TIMEOUT;
+use crate::base::timeouts::server::IDENTIFY_TIMEOUT;
 use crate::cluster::{Member, Membership};
 use crate::config::Config;
 use crate::node::{CurrentNode, Node};

@@ -14,6 +14,7 @@ use super::founding::{Claims, ClusterClaim};
 use super::links::invalid;
 use super::protection::{LinkPolicy, Protection};
 use crate::base::id::{ClusterId, NodeId};
+use crate::base::timeouts::server::IDENTIFY_TIMEOUT;
 use crate::base::timeouts::server::{DESCRIBE_TIMEOUT, OPTIONAL_TLS_TIMEOUT};
 use crate::cluster::{Member, Membership};
 use crate::commands::acl::UserRecord;
@@ -31,9 +32,6 @@ use crate::tls::Stream;
 
 /// The maximum size of a handshake message, enough for a thousand members.
 const MAX_STEP_BYTES: usize = 1 << 20;
-
-/// The timeout for probing an address, and for draining a rejected connection.
-pub(crate) const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The handshake error kind for a connecting node that has been removed from the cluster.
 pub(crate) const DISMISSED: ErrorKind = ErrorKind::AlreadyExists;

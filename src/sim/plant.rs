@@ -136,8 +136,7 @@ plants! {
     FormerOwnersForget,
     /// Planted bug: a removed node is treated as a member and is not notified of its removal.
     RemovedNodeAccepted,
-    /// Planted bug: every database gets the highest configured replication factor but keeps its own R and W, so its quorums may
-    /// not overlap.
+    /// Planted bug: every database gets the highest replication factor but keeps its own R and W, so its quorums may not overlap.
     OneNForAll,
     /// Planted bug: anti-entropy skips every database whose replication factor is lower than another database's.
     FewerOwnersUncompared,
@@ -172,8 +171,7 @@ plants! {
     PauseUnnoticed,
     /// Planted bug: read leases survive a layout change and never expire.
     LeaseKeptOverLayouts,
-    /// Planted bug: the handshake skips the identity check, so any node that answers at a member's address is taken for that
-    /// member.
+    /// Planted bug: the handshake accepts any node at a member's address as that member.
     AddressTakenForMember,
 }
 

@@ -232,7 +232,7 @@ impl World {
         };
         running.incarnation += 1;
         tracing::trace!(
-            "{} ms: node {at} starts life {}",
+            "{} ms: node {at} starts incarnation {}",
             self.net.now_ms(),
             running.incarnation
         );

@@ -109,7 +109,7 @@ impl Memtable {
                 return;
             }
             if !self.lie_together(&some) {
-                self.look_at(&some);
+                self.prefetch_rows(&some);
             }
             some.into_iter()
                 .for_each(|(space, row)| self.put(space, row));
@@ -127,7 +127,7 @@ impl Memtable {
                 .is_some_and(|first| rows.last().and_then(leaf) == Some(first))
     }
 
-    fn look_at(&self, rows: &[(Space, Row)]) {
+    fn prefetch_rows(&self, rows: &[(Space, Row)]) {
         let leaves: SmallVec<[(&Arc<Leaf>, &Row); AT_ONCE]> = rows
             .iter()
             .filter_map(|(space, row)| Some((self.index(*space).leaf(row.key())?, row)))

@@ -34,6 +34,7 @@ pub(crate) use self::contexts::{for_command_line, for_https, for_source};
 pub(crate) use self::defect::certificate_refusal;
 pub use self::defect::describe;
 pub(crate) use self::transport::Stream;
+use crate::base::timeouts::server::TLS_HANDSHAKE_TIMEOUT;
 use crate::config::{Requirement, TlsConfig};
 use crate::metrics;
 
@@ -42,7 +43,6 @@ pub(crate) const HANDSHAKE: u8 = 0x16;
 /// The log message for a TLS handshake on a plaintext port.
 pub(crate) const UNEXPECTED_TLS: &str = "the client uses TLS, and this port does not";
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which the TLS files are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -183,7 +183,7 @@ impl Tls {
         // Limit the wait for the first byte only if TLS is required: a plaintext client may stay idle indefinitely before its
         // first request.
         let silence = if required == Requirement::Yes {
-            HANDSHAKE_TIMEOUT
+            TLS_HANDSHAKE_TIMEOUT
         } else {
             Duration::MAX
         };
@@ -201,7 +201,7 @@ impl Tls {
             (false, _) => return Ok(Stream::Plain(socket)),
             (true, _) => {
                 let acceptor = TlsAcceptor::from(self.loaded()?.for_accepting(party));
-                let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket))
+                let stream = timeout(TLS_HANDSHAKE_TIMEOUT, acceptor.accept(socket))
                     .await
                     .map_err(too_slow)?
                     .map_err(explained)?;

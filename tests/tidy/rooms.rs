@@ -92,7 +92,11 @@ const RESERVED: &[(&str, &[&str], &str)] = &[
         "sockets end where the node begins; storage has the client for buckets",
     ),
     ("fjall::", &["storage"], "other rooms know a Store"),
-    ("redis_protocol::", &["resp"], "other rooms know a Reply"),
+    (
+        "redis_protocol::",
+        &["resp", "ring"],
+        "other rooms know a Reply",
+    ),
     (
         "SystemTime",
         &["log", "runtime", "server"],

@@ -20,3 +20,6 @@ pub(crate) const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const EXPORT_SILENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The limit for each step of the importer's connection and login.
 pub(crate) const IMPORT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The default timeout of `redynamo wait`.
+pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(60);

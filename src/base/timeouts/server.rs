@@ -92,3 +92,8 @@ pub(crate) const FIRST_ATTEMPTS_TIMEOUT: Duration = LINK_CONNECT_TIMEOUT.saturat
 pub(crate) fn handover_timeout(shutdown_timeout: Duration) -> Duration {
     shutdown_timeout - shutdown_timeout / 5
 }
+
+/// The timeout for probing an address, and for draining a rejected connection.
+pub(crate) const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(crate) const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

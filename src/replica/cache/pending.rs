@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(
             names(&mut pending, 2),
             [("a".into(), true)],
-            "of a failed commit nothing is told"
+            "a failed commit is not reported"
         );
         pending.put("c".into(), cell, Ticket(4), Ticket(2));
         assert_eq!(

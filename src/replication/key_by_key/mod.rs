@@ -4,7 +4,7 @@
 //! The command is split into single-region commands, which are not atomic together. A copy is written before its source is
 //! deleted. Only the source versions that were read are deleted, so a concurrent write survives.
 //!
-//! `MIGRATE`, and restoring a backup as new writes (`ANEW`), also copy keys with [internal commands](element_export).
+//! `MIGRATE`, and restoring a backup as new writes (`MISSING`), also copy keys with [internal commands](element_export).
 //!
 //! Scripts and transactions also fall back if a 0.2.0 node is a member, or if they call a command such as `KEYS`: see
 //! `server/command_by_command.rs`, and `exec_in_order` in `server/connection/transaction.rs`.
