@@ -56,7 +56,8 @@ use self::vacant::vacant_node;
 use self::wait_group::WaitGroup;
 use crate::base::id::{ActorId, ClusterId, NodeId};
 use crate::base::timeouts::server::{
-    BE_CLAIMED_TIMEOUT, BE_KNOWN_TIMEOUT, COMMITTER_STOP_TIMEOUT, LISTENER_CLOSE_TIMEOUT,
+    BE_CLAIMED_TIMEOUT, BE_KNOWN_TIMEOUT, COMMITTER_STOP_TIMEOUT, DIRECTORY_LOCK_RETRY,
+    DIRECTORY_LOCK_TIMEOUT, LISTENER_CLOSE_TIMEOUT,
 };
 use crate::causality::context::{ContextKey, Sealer};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
@@ -390,12 +391,23 @@ fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartErr
 
 fn open_store(config: &Config) -> Result<Arc<ClosableStore>, StartError> {
     let shares = memory_shares(config);
-    let options = DiskOptions {
+    let options = || DiskOptions {
         cache_bytes: shares.blocks,
         segment_bytes: shares.segment,
         ..DiskOptions::default()
     };
-    let store = DiskStore::open(&config.dir, options).map_err(|error| match error {
+    // The kernel may close the sockets of an exiting process before it releases the process's file locks. A client that restarts
+    // the node as soon as it is disconnected can therefore find the directory still locked.
+    let began = Instant::now();
+    let opened = loop {
+        match DiskStore::open(&config.dir, options()) {
+            Err(OpenError::InUse(_)) if began.elapsed() < DIRECTORY_LOCK_TIMEOUT => {
+                std::thread::sleep(DIRECTORY_LOCK_RETRY)
+            }
+            opened => break opened,
+        }
+    };
+    let store = opened.map_err(|error| match error {
         OpenError::Damaged { what, .. } => give_up_store(config, what),
         error => StartError::because(error),
     })?;

@@ -476,3 +476,16 @@ fn a_node_can_restart_as_soon_as_shutdown_closes_the_connection() {
         nodes.push(node);
     }
 }
+
+#[test]
+fn a_starting_node_waits_for_an_exiting_process_to_release_the_directory() {
+    let parent = tempfile::tempdir().unwrap();
+    let mut node = Node::new(parent.path(), "data", &[]);
+    node.serve().kill();
+    let lock = std::fs::File::open(node.dir.join("LOCK")).unwrap();
+    lock.lock().unwrap();
+    node.start();
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    lock.unlock().unwrap();
+    node.wait_until_it_answers();
+}

@@ -97,3 +97,7 @@ pub(crate) fn handover_timeout(shutdown_timeout: Duration) -> Duration {
 pub(crate) const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a starting node waits for an exiting process to release the data directory, and the pause between attempts.
+pub(crate) const DIRECTORY_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const DIRECTORY_LOCK_RETRY: Duration = Duration::from_millis(20);
