@@ -598,7 +598,7 @@ fn full_disk_among_three(words: &[&str], says: &str) {
         done: Mutex::new(vec![Vec::new(); 6]),
     };
     let mut full = Instant::now();
-    let mut out = Duration::ZERO;
+    let (mut filling, mut out) = (Duration::ZERO, Duration::ZERO);
     let mut freed = Instant::now();
     thread::scope(|scope| {
         for name in 0..6 {
@@ -611,10 +611,12 @@ fn full_disk_among_three(words: &[&str], says: &str) {
             full = Instant::now();
             // To test `disk-free-min`, leave a little space free.
             disk.fill(if words[1] == "0" { 0 } else { 16 * MIB });
+            // On a busy machine, filling takes seconds, during which the node has nothing to detect.
+            filling = full.elapsed();
             wait_until("everyone knows that it is sick", || {
                 all_say(&cluster, "node-2", lost, false)
             });
-            out = full.elapsed();
+            out = full.elapsed() - filling;
             sleep(Duration::from_secs(8).saturating_sub(out));
             disk.free();
             freed = Instant::now();
@@ -647,14 +649,14 @@ fn full_disk_among_three(words: &[&str], says: &str) {
     let counted = || {
         done.iter()
             .flatten()
-            .filter(|(at, ..)| !(0..5_000).contains(&after(at)))
+            .filter(|(at, ..)| !(0..filling.as_millis() as i64 + 5_000).contains(&after(at)))
     };
     let failed: Vec<_> = counted().filter(|(_, good, _)| !good).collect();
     let all = counted().count();
     let in_window = done.iter().flatten().filter(|(_, good, _)| !good).count() - failed.len();
     eprintln!(
         "{all} writes outside of the 5 s after the disk was full, {} failed; {in_window} failed within; out of the quorums \
-         after {out:?}; freed after {:?}",
+         after {out:?}; filled in {filling:?}, freed after {:?}",
         failed.len(),
         freed - full,
     );
