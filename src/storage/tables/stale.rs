@@ -16,8 +16,10 @@ use crate::base::rng::Rng;
 const WORTHLESS: u64 = 1 << 20;
 /// The approximate minimum number of rows sampled from a memtable.
 const SAMPLES: usize = 64;
-/// The sampling rate for large memtables: one in this many rows.
+/// The sampling rate between the minimum and the maximum: one in this many rows.
 const SAMPLE_EVERY: usize = 16;
+/// The approximate maximum number of rows sampled. Each sample can load a table block, which then occupies the block cache.
+const MAX_SAMPLES: usize = 1024;
 /// The approximate number of bytes that compaction rewrites in a microsecond of CPU time.
 const REWRITTEN_PER_MICRO: u64 = 16;
 /// Fewer tombstones than this do not slow a read enough to justify a compaction.
@@ -181,10 +183,32 @@ impl Tables {
 
 /// Estimates the sum of `bytes` over `count` rows by sampling.
 fn sample(rows: Rows, count: usize, bytes: impl Fn(Row) -> u64) -> u64 {
-    let every = (count / SAMPLES).clamp(1, SAMPLE_EVERY);
+    let every = (count / SAMPLES)
+        .clamp(1, SAMPLE_EVERY)
+        .max(count / MAX_SAMPLES);
     // Sample randomly: keys often have the same number of rows each, so a fixed stride could hit only one kind of row.
     let mut rng = Rng::new(count as u64);
     let taken = rows.filter(|_| rng.below(every as u64) == 0);
     let some: u64 = taken.map(bytes).sum();
     some.saturating_mul(every as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::super::tests::{key, memtable};
+    use super::*;
+
+    #[test]
+    fn a_large_memtable_is_estimated_from_a_bounded_number_of_rows() {
+        let rows = (0..100_000).map(|n| (key(n), Some(vec![0; n as usize % 101])));
+        let (memtable, reads) = (memtable(&rows.collect()), Cell::new(0));
+        let estimate = sample(memtable.range(Space::Data, b"", b""), 100_000, |row| {
+            reads.set(reads.get() + 1);
+            row.value().unwrap().len() as u64
+        });
+        assert!(reads.get() < 1_200, "{reads:?}");
+        assert!(estimate.abs_diff(5_000_000) < 500_000, "{estimate}");
+    }
 }
