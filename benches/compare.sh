@@ -144,9 +144,7 @@ load() { # name options...
     "$REDYNAMO_LOAD" "${how[@]}" --clients "$clients" --keys "$keys" --bytes "$bytes" "${@:2}"
 }
 
-if [ -n "$long" ]; then
-    for name in other ours; do load "$name" --test fill --pipeline 64 >/dev/null; done
-fi
+
 
 # Sums a field of /proc over the processes of a server.
 sum() { # name file program
@@ -154,7 +152,15 @@ sum() { # name file program
     for pid in "${pids[@]}"; do cat "/proc/$pid/$2"; done | awk "$3 END { print sum }"
 }
 ticks() { sum "$1" stat '{ sum += $14 + $15 }'; }
+mebibytes() { sum "$1" status "/^$2/"' { sum += int($2 / 1024) }'; }
 hz=$(getconf CLK_TCK)
+if [ -n "$long" ]; then
+    for name in other ours; do load "$name" --test fill --pipeline 64 >/dev/null; done
+    # Until flushes have ended, and the allocators have returned their unused pages.
+    sleep 15
+    echo "memory after setting $keys keys, MiB: $other $(mebibytes other VmRSS), redynamo $(mebibytes ours VmRSS)"
+fi
+
 
 LOGINS="redis.call('HSET', KEYS[1], 'user', ARGV[1], 'token', KEYS[2], 'role', 'member') redis.call('EXPIRE', KEYS[1], 60)
     redis.call('DEL', KEYS[2]) return redis.call('HGETALL', KEYS[3])"
@@ -247,5 +253,5 @@ for pipeline in $pipelines; do
         printf '%-9s %-4s %-10s %12s %9s %9s %9s %11s\n' "" "" ratio "${ratios[@]}"
     done
 done
-peak() { sum "$1" status '/^VmHWM/ { sum += int($2 / 1024) }'; }
-echo "most memory, MiB: $other $(peak other), redynamo $(peak ours)"
+
+echo "most memory, MiB: $other $(mebibytes other VmHWM), redynamo $(mebibytes ours VmHWM)"
