@@ -16,7 +16,7 @@ jobs:
           - {runner: ubuntu-24.04, parts: tar deb rpm image chart}
           - {runner: ubuntu-24.04-arm, parts: tar deb rpm image}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
         with:
@@ -28,8 +28,10 @@ jobs:
             { echo "$GITHUB_REF_NAME is not the version of Cargo.toml: change one of them" && exit 1; }
       - uses: azure/setup-helm@v4
         if: contains(matrix.parts, 'chart')
-      - run: sudo apt-get update && sudo apt-get install --yes rpm buildah
-      - run: packaging/build --out dist ${{ matrix.parts }}
+      - run: sudo apt-get update && sudo apt-get install --yes rpm buildah redis-tools
+            - run: rustup component add llvm-tools
+      - run: packaging/optimized target/packaging/redynamo
+      - run: packaging/build --binary target/packaging/redynamo --out dist ${{ matrix.parts }}
       - name: Try the package and the image
         working-directory: dist
         env:
