@@ -9,10 +9,10 @@
 
 #[cfg(test)]
 mod assumptions;
-mod compression;
 pub(super) mod manifest;
 mod merging;
 mod moving;
+mod policies;
 mod skipping;
 mod stale;
 #[cfg(test)]
@@ -158,14 +158,14 @@ impl Tables {
         }
         guarded(dir, || {
             let tables = open_database(dir, options)?;
-            if !tables.all_trees().any(compression::is_outdated) {
+            if !tables.all_trees().any(policies::is_outdated) {
                 return Ok(tables);
             }
             drop(tables);
             // Sync the manifests again, since opening the database may have left one unsynced: if compacting its metadata tree
             // fails, fjall logs the error without returning it, and the new manifest may already be in use.
             manifest::prepare(dir)?;
-            compression::update(&dir.rows()).map_err(|e| open_error(dir.path(), e))?;
+            policies::update(&dir.rows()).map_err(|e| open_error(dir.path(), e))?;
             open_database(dir, options)
         })
     }
@@ -440,7 +440,10 @@ fn most_open_tables() -> usize {
 /// Keeps fjall's default Bloom filters on all levels. Lookups of absent rows are common, since every write reads first.
 fn keyspace_options(compress: bool) -> KeyspaceCreateOptions {
     // No compaction strategy is set here, since each merge passes its own.
-    KeyspaceCreateOptions::default().data_block_compression_policy(compression::policy(compress))
+    KeyspaceCreateOptions::default()
+        .data_block_compression_policy(policies::compression(compress))
+        .filter_block_partitioning_policy(policies::partitioning())
+        .index_block_partitioning_policy(policies::partitioning())
 }
 
 fn encode_marker(Marker { segment, sequence }: Marker) -> Vec<u8> {

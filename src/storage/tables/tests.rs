@@ -83,7 +83,7 @@ pub(crate) fn quick_dir() -> tempfile::TempDir {
 pub(crate) fn make_former_database(rows: &Path, spaces: &[Space]) -> (Database, Vec<Keyspace>) {
     let db = Database::builder(rows).worker_threads_unchecked(0);
     let db = db.open().unwrap();
-    let policy = || CompressionPolicy::new(compression::FORMER);
+    let policy = || CompressionPolicy::new(policies::FORMER);
     let options = || KeyspaceCreateOptions::default().data_block_compression_policy(policy());
     let make = |space: &Space| db.keyspace(space.name(), options).unwrap();
     let trees = spaces.iter().map(make).collect();
@@ -417,4 +417,74 @@ fn tombstones_that_take_little_space_are_compacted_once_reads_keep_meeting_them(
     };
     assert!((0..1_000).any(is_clean_after_read));
     assert_eq!(all(&tables).len(), 9_999);
+}
+
+/// Returns the bytes that the current thread has read from files.
+fn bytes_read() -> u64 {
+    let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+    counters.split_whitespace().nth(1).unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_lookup_in_a_large_table_reads_a_few_blocks_also_in_an_upgraded_directory() {
+    for prepare in [open, with_documents] {
+        let tmp = quick_dir();
+        let (_dir, tables) = prepare(tmp.path());
+        add_run(
+            &tables.trees[0],
+            (0..100_000).map(|n| (key(n), vec![1; 100])),
+        );
+        let before = bytes_read();
+        let value = tables.get(Space::Data, &key(50_000)).unwrap();
+        let read = bytes_read() - before;
+        assert_eq!(value.unwrap(), vec![1; 100]);
+        assert!((4_000..16_000).contains(&read), "{read} bytes");
+    }
+}
+
+/// Long keys make index partitions short, and the merges keep all versions of a row.
+#[test]
+fn lookups_and_ranges_are_exact_at_the_borders_of_index_partitions() {
+    let tmp = quick_dir();
+    let (_dir, tables) = open(tmp.path());
+    let long_key = |n| [key(n), vec![7; 900]].concat();
+    let (mut rng, mut model) = (Rng::new(1), Changes::new());
+    for round in 0..10 {
+        let mut change = |n: u64| {
+            (
+                long_key(2 * n),
+                rng.chance(0.8).then(|| noise(round, 1_000)),
+            )
+        };
+        let changes: Changes = (0..100).map(&mut change).collect();
+        flush(&tables, changes.clone());
+        model.extend(changes);
+        if round % 2 == 1 {
+            tables.trees[0].tree.major_compact(1 << 30, 0).unwrap();
+        }
+        let moment = tables.snapshot();
+        for n in 0..200 {
+            let (from, to) = (long_key(n), long_key(n + 1 + rng.below(9)));
+            let found = tables.get(Space::Data, &from).unwrap();
+            assert!(
+                found.map(Vec::from) == model.get(&from).cloned().flatten(),
+                "round {round}, key {n}"
+            );
+            let expected = model
+                .range(from.clone()..to.clone())
+                .filter_map(|(key, value)| {
+                    Some((Bytes::from(key.clone()), Bytes::from(value.clone()?)))
+                });
+            let rows = || {
+                tables
+                    .rows(&moment, Space::Data, &from, &to)
+                    .map(Result::unwrap)
+            };
+            assert!(rows().eq(expected.clone()), "round {round}, from {n}");
+            assert!(
+                rows().rev().eq(expected.rev()),
+                "round {round}, back to {n}"
+            );
+        }
+    }
 }

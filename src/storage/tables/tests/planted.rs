@@ -41,7 +41,7 @@ fn delete_a_share(seed: u64, plant: Option<Plant>) -> Result<(), String> {
     let (tmp, mut rng) = (quick_dir(), Rng::new(seed));
     let (_dir, tables) = with_documents(tmp.path());
     if plant == Some(Plant::MoveUnpacks) {
-        let policy = CompressionPolicy::new(compression::FORMER);
+        let policy = CompressionPolicy::new(policies::FORMER);
         let options = || KeyspaceCreateOptions::default().data_block_compression_policy(policy);
         let name = second_name(Space::Data).unwrap();
         tables.db.keyspace(name, options).unwrap();
