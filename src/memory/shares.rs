@@ -58,7 +58,10 @@ impl MemoryShares {
         max_in_flight: Option<u64>,
     ) -> MemoryShares {
         let all = maxmemory.unwrap_or(total / 4).max(LEAST);
-        let (blocks, segment) = (all / 8, (all / 5 / SEGMENTS).min(LARGEST_SEGMENT));
+        let segment = (all / 5 / SEGMENTS).min(LARGEST_SEGMENT);
+        // Scans and compactions fill the block cache even if the row cache holds all data, so by default it is small.
+        // It still holds the Bloom filters of twice as many short rows as the row cache holds.
+        let blocks = maxmemory.map_or((all / 64).max(LEAST / 8), |_| all / 8);
         // Allow large values three fifths of RAM, so that a machine with 1 GB accepts a value of 512 MB.
         let chosen = if total > 0 { total / 5 * 3 } else { u64::MAX };
         let in_flight = max_in_flight.unwrap_or(maxmemory.map_or(chosen, |_| all / 4));
@@ -121,6 +124,11 @@ impl MemoryShares {
     }
 }
 
+/// Returns the memory for table indexes. They seldom need it, so it is not reserved: the row cache shrinks as they grow.
+pub(crate) fn index_bytes(maxmemory: u64) -> u64 {
+    maxmemory.max(LEAST) / 8
+}
+
 /// `maxclients`, or the lower number of clients that fit into `maxmemory`.
 pub(crate) fn max_clients(maxmemory: Option<u64>, maxclients: u32) -> usize {
     let fitting = maxmemory.map_or(u64::MAX, |all| all.max(LEAST) / CLIENT_BYTES);
@@ -161,7 +169,7 @@ mod tests {
             [None, Some(200 * MIB)].map(|it| MemoryShares::within(16 * GIB, it, None));
         assert_eq!(opened.ceiling(&opened), usize::MAX);
         assert_eq!(lowered.ceiling(&lowered) as u64, 204 * MIB);
-        assert_eq!(lowered.ceiling(&opened) as u64, (204 + 1024 - 65) * MIB);
+        assert_eq!(lowered.ceiling(&opened) as u64, (204 + 576 - 65) * MIB);
     }
 
     #[test]

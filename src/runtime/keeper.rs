@@ -25,7 +25,7 @@ use super::disk_probe::{Questions, probe};
 use super::env::{TokioEnv, random, wall_ms};
 use super::links::Links;
 use super::wait_group::WaitGroup;
-use super::watch::{DiskNeeds, mb};
+use super::watch::{DiskNeeds, IndexMemory, mb};
 use super::{StartError, node_options, open_replica, open_store, start_committing};
 use crate::base::id::ActorId;
 use crate::base::timeouts::server::{DISK_PROBE_TIMEOUT, DISK_SPACE_TIMEOUT, STORE_CLOSE_TIMEOUT};
@@ -68,10 +68,11 @@ pub enum Ended {
     Lost(StartError),
 }
 
-/// The free disk space, and how much is required.
+/// The free disk space, how much is required, and the memory of table indexes.
 struct Left {
     space: DiskCapacity,
     needs: DiskNeeds,
+    indexes: IndexMemory,
 }
 
 /// Watches the store, and reopens it after a failure.
@@ -161,12 +162,17 @@ impl Keeper {
         self.current.get().replica().committer().clone()
     }
 
-    /// Restricts writes when disk space is low, and lifts the restriction when space is freed.
+    /// Restricts writes when disk space or index memory is low, and lifts the restriction when space is freed.
     async fn check_disk_space(&mut self) {
-        let Some(Left { space, needs }) = self.space().await else {
+        let Some(Left {
+            space,
+            needs,
+            indexes,
+        }) = self.space().await
+        else {
             return;
         };
-        self.space_is_tight = needs.is_tight(space.free);
+        self.space_is_tight = needs.is_tight(space.free) || indexes.is_tight();
         let may_wait = self.intake_since.elapsed() < NOTICE && !needs.is_urgent(space.free);
         let next = match (self.intake, needs.intake(space.free, self.intake)) {
             // Keep accepting writes briefly while reporting this node as unhealthy, so that peers take over before any write is
@@ -175,10 +181,19 @@ impl Keeper {
             (Intake::Leaving, Intake::Removals) if may_wait => Intake::Leaving,
             (_, next) => next,
         };
+        let no_memory = indexes
+            .complaint(self.intake)
+            .filter(|_| next < Intake::Removals);
+        let next = if no_memory.is_some() {
+            Intake::Removals
+        } else {
+            next
+        };
         if next == Intake::All && self.intake == next {
             return;
         }
-        let (node, why) = (self.current.get(), needs.complaint(space.free));
+        let node = self.current.get();
+        let why = no_memory.unwrap_or_else(|| needs.complaint(space.free));
         // Update even if the restriction is unchanged, since the figures in the message may differ.
         node.replica().intake().set(next, why.clone());
         if next == self.intake {
@@ -186,7 +201,10 @@ impl Keeper {
         }
         match next {
             Intake::All => {
-                tracing::info!("Disk space is available again: {} are free", mb(space.free))
+                tracing::info!(
+                    "All writes are accepted again: {} of the disk are free",
+                    mb(space.free)
+                )
             }
             Intake::Leaving => tracing::warn!("This node is excluded from quorums: {why}"),
             Intake::Removals => tracing::warn!("Only deletions are accepted: {why}"),
@@ -255,7 +273,7 @@ impl Keeper {
                 .ask(DISK_PROBE_TIMEOUT, move || probe(&dir))
                 .await;
             // Consider the disk recovered once it has enough free space to accept deletions, since clients can then free more.
-            let has_space = self.space().await.is_some_and(|Left { space, needs }| {
+            let has_space = self.space().await.is_some_and(|Left { space, needs, .. }| {
                 needs.intake(space.free, Intake::Nothing) != Intake::Nothing
             });
             match writes {
@@ -339,7 +357,12 @@ impl Keeper {
         } else {
             needs
         };
-        Some(Left { space, needs })
+        let indexes = IndexMemory::of(self.settings.config().maxmemory, &usage);
+        Some(Left {
+            space,
+            needs,
+            indexes,
+        })
     }
 
     fn dir(&self) -> PathBuf {

@@ -62,6 +62,7 @@ use crate::base::timeouts::server::{
 use crate::causality::context::{ContextKey, Sealer};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
 use crate::config::{Config, Fsync, Settings};
+use crate::memory::index_bytes;
 use crate::model::TextSizes;
 use crate::node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
 use crate::replica::{self, Options, Replica};
@@ -393,6 +394,7 @@ fn open_store(config: &Config) -> Result<Arc<ClosableStore>, StartError> {
     let shares = memory_shares(config);
     let options = || DiskOptions {
         cache_bytes: shares.blocks,
+        index_bytes: index_bytes(shares.all),
         segment_bytes: shares.segment,
         ..DiskOptions::default()
     };

@@ -1,4 +1,4 @@
-//! Pure logic that detects stalled commits and decides which writes to accept for the free disk space.
+//! Pure logic that detects stalled commits and decides which writes to accept for the free disk space and index memory.
 //!
 //! Deletions are accepted with less free disk space than other writes, but still need some, because they use space before they
 //! free it. A node that is low on space stops coordinating. It still counts in read quorums, since reads would otherwise fail
@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use crate::memory::index_bytes;
 use crate::replica::Intake;
 use crate::storage::StoreUsage;
 
@@ -148,6 +149,43 @@ impl DiskNeeds {
     }
 }
 
+/// The memory that table indexes use. They cannot be evicted, so at the limit only deletions are accepted.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IndexMemory {
+    used: u64,
+    limit: u64,
+}
+
+impl IndexMemory {
+    pub(crate) fn of(maxmemory: Option<u64>, usage: &StoreUsage) -> IndexMemory {
+        // The store chooses block sizes for the limit that it was opened with, so a lower one applies only after a restart.
+        let limit = maxmemory
+            .map_or(u64::MAX, index_bytes)
+            .max(usage.index_limit_bytes);
+        IndexMemory {
+            used: usage.index_bytes,
+            limit,
+        }
+    }
+
+    /// Returns whether a few flushes could reach the limit.
+    pub(crate) fn is_tight(&self) -> bool {
+        self.used > self.limit / 2
+    }
+
+    /// Returns why only deletions are accepted, if so. The restriction is lifted with some margin, so that it does not flap.
+    pub(crate) fn complaint(&self, before: Intake) -> Option<String> {
+        let margin = if before == Intake::All {
+            0
+        } else {
+            self.limit / 8
+        };
+        (self.used > self.limit - margin).then(|| format!(
+            "table indexes need {} of memory, and have {}: raise 'maxmemory', or delete keys with long names, fields or members",
+mb(self.used), mb(self.limit)))
+    }
+}
+
 /// Formats a byte count in megabytes.
 pub(crate) fn mb(bytes: u64) -> String {
     format!("{:.1} MB", bytes as f64 / (1024.0 * 1024.0))
@@ -159,6 +197,27 @@ mod tests {
 
     const fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
+    }
+
+    #[test]
+    fn table_indexes_restrict_writes_only_above_an_eighth_of_an_explicit_maxmemory() {
+        let refuses = |maxmemory: Option<u64>, used: u64, before| {
+            let usage = StoreUsage {
+                index_bytes: used << 20,
+                index_limit_bytes: 32 << 20,
+                ..StoreUsage::default()
+            };
+            IndexMemory::of(maxmemory.map(|it| it << 20), &usage)
+                .complaint(before)
+                .is_some()
+        };
+        assert!(refuses(Some(256), 33, Intake::All) && !refuses(Some(256), 32, Intake::All));
+        assert!(
+            refuses(Some(256), 29, Intake::Removals) && !refuses(Some(256), 28, Intake::Removals)
+        );
+        assert!(!refuses(Some(512), 33, Intake::Removals), "raised");
+        assert!(!refuses(Some(128), 32, Intake::All), "lowered");
+        assert!(!refuses(None, 1_000, Intake::All));
     }
 
     #[test]

@@ -7,6 +7,8 @@ pub(super) const MIB: u64 = 1024 * 1024;
 pub struct DiskOptions {
     /// Block cache, in bytes.
     pub cache_bytes: u64,
+    /// The memory for table indexes. A keyspace whose indexes exceed a quarter of it is rewritten with larger blocks.
+    pub index_bytes: u64,
     /// The size at which a WAL segment is sealed and flushed to tables. Larger segments need less compaction but more memory:
     /// each row takes its WAL size plus about 80 bytes.
     pub segment_bytes: u64,
@@ -22,6 +24,7 @@ impl Default for DiskOptions {
     fn default() -> Self {
         DiskOptions {
             cache_bytes: 256 * MIB,
+            index_bytes: 256 * MIB,
             segment_bytes: 64 * MIB,
             segments_waiting: 3,
             table_bytes: 64 * MIB,

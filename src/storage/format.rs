@@ -17,7 +17,7 @@
 //! A directory is created in this order: `LOCK`, `FORMAT.new`, `rows/`, `blobs/`, `journal/`, and finally `FORMAT.new` is renamed
 //! to `FORMAT`. A directory without `FORMAT` thus holds no data, and an interrupted creation is simply repeated. Format 1 is
 //! refused. Format 2 has one tree per keyspace, and formats before 4 lack pages, blobs and staged batches. Format 5 adds
-//! checkpoints and their notes, intents, JSON and Bloom filters. An upgrade replaces
+//! checkpoints and their notes, intents, JSON, Bloom filters and trees with larger blocks. An upgrade replaces
 //! `FORMAT` as its last action, before any write to the WAL. Files are replaced by writing and syncing a new file, renaming it,
 //! and syncing the directory.
 

@@ -217,6 +217,10 @@ pub struct StoreUsage {
     pub cache_bytes: u64,
     /// The capacity of the block cache.
     pub(crate) cache_limit_bytes: u64,
+    /// The memory that table indexes need outside the block cache.
+    pub(crate) index_bytes: u64,
+    /// The memory that the store was given for table indexes.
+    pub(crate) index_limit_bytes: u64,
 }
 
 /// An ordered key-value store.

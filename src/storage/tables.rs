@@ -1,6 +1,6 @@
 //! Sorted tables on disk. Within the store, only this module and its submodules use fjall.
 //!
-//! One fjall database holds an LSM tree per [`Space`]. Large keyspaces have a second tree, into which live rows are copied to
+//! One fjall database holds an LSM tree per [`Space`]. Large keyspaces have further trees, into which live rows are copied to
 //! reclaim space ([`moving`]). Rows are bulk-ingested one WAL segment at a time, bypassing fjall's journal and memtables. fjall's
 //! workers are disabled because they merge without regard to free disk space: see [`merging`].
 //!
@@ -9,6 +9,7 @@
 
 #[cfg(test)]
 mod assumptions;
+mod block_size;
 pub(super) mod manifest;
 mod merging;
 mod moving;
@@ -27,11 +28,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use ::fjall::config::BlockSizePolicy;
 use ::fjall::{AbstractTree, Database, Error, Keyspace, KeyspaceCreateOptions, Readable, Snapshot};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 
+use self::block_size::{TREES, block_bytes, detach};
 use self::moving::Cuts;
 use self::stale::Stale;
 use super::capacity::DiskCapacity;
@@ -50,11 +53,11 @@ type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// The sorted tables of all keyspaces, in one fjall database.
 pub(super) struct Tables {
     db: Database,
-    /// The first of each keyspace's two LSM trees. Unlike the second, it always exists.
+    /// The first LSM tree of each keyspace. Unlike the others, it always exists.
     trees: [Keyspace; Space::ALL.len()],
-    /// The second LSM tree of each keyspace, created on demand. Copying live rows between the two trees reclaims disk space.
-    seconds: [OnceLock<Keyspace>; Space::ALL.len()],
-    /// How each keyspace's keys are divided between its two LSM trees. A lookup holds this lock throughout, so that compaction
+    /// The other LSM trees of each keyspace, created on demand. Copying live rows from one tree to another reclaims disk space.
+    others: [[OnceLock<Keyspace>; TREES - 1]; Space::ALL.len()],
+    /// How each keyspace's keys are divided between its LSM trees. A lookup holds this lock throughout, so that compaction
     /// cannot move its row to the other tree meanwhile.
     cuts: RwLock<Arc<Cuts>>,
     /// Blocks flushes while compaction copies rows between LSM trees, so that the rows do not change meanwhile.
@@ -71,6 +74,10 @@ pub(super) struct Tables {
     skipped_micros: Arc<AtomicU64>,
     /// The target table size when disk space is plentiful.
     table_bytes: u64,
+    /// The memory for table indexes.
+    index_limit: u64,
+    /// For each keyspace: when rows were last copied into larger blocks.
+    enlarged_at: [Mutex<Option<Instant>>; Space::ALL.len()],
     compress: bool,
     steps: Steps,
     damage: Arc<Damage>,
@@ -96,14 +103,14 @@ pub(super) struct Moment {
 /// A snapshot of the tables of one keyspace.
 pub(super) struct FrozenTables {
     moment: Moment,
-    trees: [Keyspace; 2],
+    trees: [Keyspace; TREES],
     space: Space,
 }
 
 impl Moment {
     fn rows(
         &self,
-        trees: [&Keyspace; 2],
+        trees: [&Keyspace; TREES],
         space: Space,
         from: &[u8],
         to: &[u8],
@@ -111,15 +118,16 @@ impl Moment {
         let [before, behind] = self.cuts.parts(space, from, to).map(|part| {
             let (tree, from, to) = part?;
             let bounds = bounds(from, to)?;
-            Some(self.snapshot.range::<&[u8], _>(trees[tree], bounds))
+            let rows = self.snapshot.range::<&[u8], _>(trees[tree], bounds);
+            Some(rows.map(move |row| (tree, row)))
         });
         let rows = before
             .into_iter()
             .flatten()
             .chain(behind.into_iter().flatten());
-        let pair = |row: ::fjall::Guard| {
+        let pair = |(tree, row): (usize, ::fjall::Guard)| {
             row.into_inner()
-                .map(|(key, value)| (key.into(), value.into()))
+                .map(|(key, value)| (detach(tree, key), detach(tree, value)))
         };
         let damage = self.damage.clone();
         rows.map(move |row| pair(row).map_err(|error| unreadable(&damage, &error)))
@@ -132,10 +140,10 @@ impl Moment {
 
 impl FrozenTables {
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let tree = &self.trees[self.moment.cuts.tree_of(self.space, key)];
-        let value = self.moment.snapshot.get(tree, key);
+        let tree = self.moment.cuts.tree_of(self.space, key);
+        let value = self.moment.snapshot.get(&self.trees[tree], key);
         let value = value.map_err(|error| unreadable(&self.moment.damage, &error))?;
-        Ok(value.map(Bytes::from))
+        Ok(value.map(|value| detach(tree, value)))
     }
 
     /// Returns the rows of `[from, to)` in key order.
@@ -172,9 +180,10 @@ impl Tables {
 
     pub(crate) fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let cuts = self.cuts.read();
-        self.tree(space, cuts.tree_of(space, key))
+        let tree = cuts.tree_of(space, key);
+        self.tree(space, tree)
             .get(key)
-            .map(|value| value.map(Bytes::from))
+            .map(|value| value.map(|value| detach(tree, value)))
             .map_err(|error| unreadable(&self.damage, &error))
     }
 
@@ -195,7 +204,12 @@ impl Tables {
         from: &[u8],
         to: &[u8],
     ) -> impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
-        let rows = moment.rows([0, 1].map(|tree| self.tree(space, tree)), space, from, to);
+        let rows = moment.rows(
+            std::array::from_fn(|tree| self.tree(space, tree)),
+            space,
+            from,
+            to,
+        );
         let micros = if space == Space::Data {
             self.skipped_micros.clone()
         } else {
@@ -207,7 +221,7 @@ impl Tables {
     /// Takes a snapshot of one keyspace.
     pub(crate) fn freeze(&self, space: Space) -> FrozenTables {
         let moment = self.snapshot();
-        let trees = [0, 1].map(|tree| self.tree(space, tree).clone());
+        let trees = std::array::from_fn(|tree| self.tree(space, tree).clone());
         FrozenTables {
             moment,
             trees,
@@ -287,19 +301,23 @@ impl Tables {
             compaction_micros: steps(&self.steps.micros),
             cache_bytes: self.db.cache_size(),
             cache_limit_bytes: self.db.cache_capacity(),
+            index_bytes: self.index_bytes(),
+            index_limit_bytes: self.index_limit,
             ..StoreUsage::default()
         }
     }
 
     fn tree(&self, space: Space, tree: usize) -> &Keyspace {
-        let second = self.seconds[space as usize].get().filter(|_| tree > 0);
-        second.unwrap_or(&self.trees[space as usize])
+        let other = tree
+            .checked_sub(1)
+            .and_then(|at| self.others[space as usize][at].get());
+        other.unwrap_or(&self.trees[space as usize])
     }
 
     fn trees_of(&self, space: Space) -> impl Iterator<Item = &Keyspace> {
         [&self.trees[space as usize]]
             .into_iter()
-            .chain(self.seconds[space as usize].get())
+            .chain(self.others[space as usize].iter().filter_map(OnceLock::get))
     }
 
     fn all_trees(&self) -> impl Iterator<Item = &Keyspace> {
@@ -397,7 +415,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         ));
     }
     let open = |space: Space| {
-        db.keyspace(space.name(), || keyspace_options(options.compress))
+        db.keyspace(space.name(), || keyspace_options(options.compress, 0))
             .map_err(failed)
     };
     let trees = [
@@ -410,7 +428,9 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
     let tables = Tables {
         db,
         trees,
-        seconds: Default::default(),
+        others: Default::default(),
+        index_limit: options.index_bytes,
+        enlarged_at: Default::default(),
         compress: options.compress,
         cuts: RwLock::default(),
         writing: Mutex::default(),
@@ -438,9 +458,10 @@ fn most_open_tables() -> usize {
 }
 
 /// Keeps fjall's default Bloom filters on all levels. Lookups of absent rows are common, since every write reads first.
-fn keyspace_options(compress: bool) -> KeyspaceCreateOptions {
+fn keyspace_options(compress: bool, tree: usize) -> KeyspaceCreateOptions {
     // No compaction strategy is set here, since each merge passes its own.
     KeyspaceCreateOptions::default()
+        .data_block_size_policy(BlockSizePolicy::all(block_bytes(tree)))
         .data_block_compression_policy(policies::compression(compress))
         .filter_block_partitioning_policy(policies::partitioning())
         .index_block_partitioning_policy(policies::partitioning())

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::thread;
 use std::time::Duration;
 
+use redynamo::base::rng::Rng;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::place::coordinator;
@@ -77,6 +78,61 @@ fn add_members(node: &Node, command: &str, key: &str, count: usize) {
 fn value(n: usize) -> String {
     let len = [100, 20, 300, 60][n * 4 / sizes().1];
     format!("{n:len$}")
+}
+
+/// Returns a text that does not compress.
+fn long_text(len: usize) -> String {
+    let mut rng = Rng::new(1);
+    (0..len)
+        .map(|_| char::from(b'0' + rng.below(64) as u8))
+        .collect()
+}
+
+#[test]
+fn long_members_and_key_names_can_take_more_than_maxmemory() {
+    for (len, is_name) in [(1_000, false), (8_000, false), (8_000, true)] {
+        let mut cluster = limited(1);
+        let (count, stem) = (((sizes().0 as usize) << 20) * 3 / 2 / len, long_text(len));
+        let call = |command, n: usize| {
+            let text = format!("{stem}{:08}", n * 7_919 % count);
+            let words = if is_name {
+                [command, &text[..len / 2], &text[len / 2..]]
+            } else {
+                [command, "set", &text]
+            };
+            (request(&words), Value::Int(1))
+        };
+        for_each(&cluster.nodes[0], 0..count, |n| call("SADD", n));
+        check_peak(&cluster.nodes[0]);
+        cluster.nodes[0].kill();
+        cluster.nodes[0].serve();
+        for_each(&cluster.nodes[0], (0..count).step_by(50), |n| {
+            call("SISMEMBER", n)
+        });
+        check_peak(&cluster.nodes[0]);
+    }
+}
+
+#[test]
+fn writes_are_refused_while_table_indexes_do_not_fit_and_resume_after_a_deletion() {
+    let cluster = limited(1);
+    let (node, stem) = (&cluster.nodes[0], long_text(60_000));
+    let (mut wire, most) = (node.wire(), sizes().0 as usize * 50);
+    let add = |n| wire.call(&["SADD", "set", &format!("{n}{stem}")]);
+    let (added, refusal) = (0..most)
+        .map(add)
+        .enumerate()
+        .find(|it| it.1.is_error())
+        .unwrap();
+    assert!(
+        refusal.error().contains("table indexes need"),
+        "{refusal:?}"
+    );
+    assert!(added > most / 8, "{added}");
+    assert_eq!(wire.say("SCARD set"), Value::Int(added as i64));
+    assert_eq!(wire.say("DEL set"), Value::Int(1));
+    eventually("writes are accepted", || !wire.say("SET k v").is_error());
+    check_peak(node);
 }
 
 #[test]

@@ -424,6 +424,7 @@ fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static
         ("storage_flushes_pending", usage.flushes_pending),
         ("storage_compactions_running", usage.compactions_running),
         ("storage_cache_bytes", usage.cache_bytes),
+        ("storage_index_bytes", usage.index_bytes),
         ("row_cache_bytes", replica.row_cache().weight()),
         ("row_cache_misses", replica.row_cache().misses()),
         ("commit_batches", totals.batches),

@@ -14,6 +14,7 @@ const SMALL: DiskOptions = DiskOptions {
     segment_bytes: 2_000,
     segments_waiting: 3,
     table_bytes: 64 * MIB,
+    index_bytes: 64 * MIB,
     compress: true,
 };
 

@@ -8,9 +8,9 @@ use std::path::Path;
 use ::fjall::config::CompressionPolicy;
 use ::fjall::{AbstractTree, CompressionType, Database, Keyspace, KeyspaceCreateOptions, Readable};
 
+use super::block_size::BLOCK_SIZES;
 use super::manifest::MOST_RUNS;
 use super::merging::{UNMERGED, leveled, runs};
-use super::stale::BLOCK_BYTES;
 use super::tests::{add_run, document, key, noise, quick_dir};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 
@@ -133,7 +133,7 @@ fn item_count_includes_tombstones_and_blocks_are_sized_before_compression() {
     let tmp = quick_dir();
     let (_db, tree) = open(tmp.path());
     let mut ingestion = tree.start_ingestion().unwrap();
-    let half_a_block = vec![0; BLOCK_BYTES as usize / 2 - key(0).len()];
+    let half_a_block = vec![0; BLOCK_SIZES[0] as usize / 2 - key(0).len()];
     (0..10).for_each(|n| ingestion.write(key(n), half_a_block.clone()).unwrap());
     (10..13).for_each(|n| ingestion.write_tombstone(key(n)).unwrap());
     ingestion.finish().unwrap();

@@ -17,7 +17,7 @@ use ::fjall::{AbstractTree, Error, Keyspace};
 
 use super::super::capacity::DiskCapacity;
 use super::manifest::MOST_RUNS;
-use super::moving::second_name;
+use super::moving::can_move;
 use super::{Space, Tables};
 
 pub(super) const UNMERGED: u8 = 8;
@@ -35,6 +35,8 @@ impl Tables {
         Space::ALL.into_iter().any(|space| {
             let most = if self.is_stalled(space) {
                 RUNS_FULL
+            } else if self.needs_other_blocks(space) {
+                return true;
             } else {
                 RUNS_BEHIND
             };
@@ -137,6 +139,8 @@ impl Tables {
                     }
                 }
             }
+            // Merges cannot change the block size: like a merge without space, that takes a copying compaction.
+            stalled |= self.needs_other_blocks(space);
             self.stalled[space as usize].store(stalled, Ordering::Relaxed);
         }
         Ok(any)
@@ -160,7 +164,7 @@ impl Tables {
                     .compact(leveled(self.table_size(tree, capacity)), unseen)?;
             }
             // Small keyspaces have no second LSM tree to copy their live rows into, so fall back to a major compaction.
-            if is_due && !changed() && second_name(space).is_none() && bytes <= capacity.free / 2 {
+            if is_due && !changed() && !can_move(space) && bytes <= capacity.free / 2 {
                 tree.major_compact()?;
             }
             Ok::<_, Error>(changed())
@@ -200,7 +204,8 @@ impl Tables {
     /// the target is raised if the largest existing table could otherwise not be compacted.
     fn table_size(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let least = largest_merged_table(tree) / 40;
-        capacity.part().min(self.table_bytes).max(least)
+        let most = self.table_bytes.min(self.max_table_bytes(tree));
+        capacity.part().min(most).max(least)
     }
 }
 

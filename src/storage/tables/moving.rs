@@ -2,7 +2,7 @@
 //!
 //! A leveled merge drops overwritten and deleted rows, but the new entries are in top-level tables that span all keys, while the
 //! old rows are at the bottom. Merging them needs as much free space as the data itself, which a nearly full disk lacks. Large
-//! keyspaces therefore have two trees, divided at a split key (the *cut*):
+//! keyspaces therefore use two trees, divided at a split key (the *cut*):
 //!
 //! ```text
 //! target tree: the copied rows before the split key
@@ -12,7 +12,7 @@
 //! Each iteration copies the next live rows from the source LSM tree to the target tree, durably advances the split key that
 //! divides the two, and drops the source tables that lie entirely before it. Only rows of tables that span the split key exist
 //! twice, so this [`overlap`] is all the extra space needed. After the last row, the trees swap roles. Concurrent reads and
-//! writes choose their tree by the split key.
+//! writes choose their tree by the split key. The target tree may have another [block size](super::block_size).
 //!
 //! A crash after rows are copied but before that progress is recorded leaves stray copies in the target tree. They are dropped
 //! when the store is opened, before any merge can include them.
@@ -20,11 +20,13 @@
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use ::fjall::{AbstractTree, Error, Keyspace, Readable};
 use bytes::Bytes;
 
 use super::super::capacity::DiskCapacity;
+use super::block_size::{TREES, block_bytes};
 use super::stale::Stale;
 use super::{
     Marker, RESERVED_KEY, Space, Tables, encode_marker, ingest, keyspace_options, manifest,
@@ -33,34 +35,35 @@ use crate::base::codec::{Reader, put_bytes};
 
 /// The maximum bytes copied per compaction step. Flushes wait while a step runs.
 const STEP_BYTES: u64 = 16 << 20;
-/// The minimum free disk space for compacting a keyspace by copying its live rows to its other LSM tree.
+/// The minimum free disk space for compacting a keyspace by copying its live rows to another LSM tree.
 pub(super) const LEAST_ROOM: u64 = 1 << 20;
 
-/// For each keyspace: how its keys are split between its two LSM trees.
+/// For each keyspace: how its keys are split between its LSM trees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Cuts([Cut; Space::ALL.len()]);
 
-/// How the keys of one keyspace are split between its two LSM trees.
+/// How the keys of one keyspace are split between its LSM trees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Cut {
-    /// The index (0 or 1) of the LSM tree that holds all rows, except those that a running compaction has copied to the other.
+    /// The index of the LSM tree that holds all rows, except those that a running compaction has copied.
     from: usize,
-    /// Compaction has copied the rows before this key to the keyspace's other LSM tree.
+    /// The index of the LSM tree that a running compaction copies into; otherwise 0.
+    into: usize,
+    /// Compaction has copied the rows before this key.
     until: Bytes,
 }
 
 /// A key range within one tree: (tree index, start, end).
 type Part<'a> = (usize, &'a [u8], &'a [u8]);
 
-/// Returns the name of the second LSM tree that a keyspace uses for copying compaction; `None` for small keyspaces, which have
-/// only one tree.
-pub(super) fn second_name(space: Space) -> Option<&'static str> {
-    match space {
-        Space::Data => Some("data-2"),
-        Space::Hints => Some("hints-2"),
-        Space::Pages => Some("pages-2"),
-        Space::Clocks | Space::Node => None,
-    }
+/// Returns whether a keyspace uses copying compaction. Small keyspaces have only one tree.
+pub(super) fn can_move(space: Space) -> bool {
+    matches!(space, Space::Data | Space::Hints | Space::Pages)
+}
+
+/// Returns the name in fjall of an LSM tree other than a keyspace's first.
+pub(super) fn tree_name(space: Space, tree: usize) -> String {
+    format!("{}-{}", space.name(), tree + 1)
 }
 
 /// Returns an upper bound on the extra disk space for copying a tree's live rows in key order: the largest table of each sorted
@@ -81,10 +84,16 @@ impl Cuts {
     pub(crate) fn tree_of(&self, space: Space, key: &[u8]) -> usize {
         let cut = &self.0[space as usize];
         if key < &cut.until[..] {
-            cut.other()
+            cut.into
         } else {
             cut.from
         }
+    }
+
+    /// Returns the index of the tree that holds all rows, or `None` while they are being copied.
+    pub(super) fn only_tree(&self, space: Space) -> Option<usize> {
+        let cut = &self.0[space as usize];
+        cut.until.is_empty().then_some(cut.from)
     }
 
     /// Splits `[from, to)` into one range per tree, in key order. An empty `to` means no upper bound.
@@ -94,29 +103,33 @@ impl Cuts {
         from: &'a [u8],
         to: &'a [u8],
     ) -> [Option<Part<'a>>; 2] {
-        let Cut { from: tree, until } = &self.0[space as usize];
+        let Cut {
+            from: tree,
+            into,
+            until,
+        } = &self.0[space as usize];
         let moved = (from < &until[..]).then(|| {
             let to = if to.is_empty() || to > &until[..] {
                 &until[..]
             } else {
                 to
             };
-            (self.0[space as usize].other(), from, to)
+            (*into, from, to)
         });
         let others = (to.is_empty() || to > &until[..]).then(|| (*tree, from.max(&until[..]), to));
         [moved, others]
     }
 
     fn encoded(&self) -> Vec<u8> {
-        let mut out = vec![1];
+        let mut out = vec![2];
         for cut in &self.0 {
-            out.push(u8::from(cut.from > 0));
+            out.extend([cut.from as u8, cut.into as u8]);
             put_bytes(&mut out, &cut.until);
         }
         out
     }
 
-    /// Decodes how each keyspace is split between its two LSM trees; `None` if the bytes are invalid.
+    /// Decodes how each keyspace is split between its LSM trees; `None` if the bytes are invalid.
     fn decode(raw: Bytes) -> Option<Cuts> {
         // Older data formats store a zero WAL position in this metadata row. Those formats have one LSM tree per keyspace, so
         // return the default, which places all rows in the first tree.
@@ -124,26 +137,29 @@ impl Cuts {
             return Some(Cuts::default());
         }
         let mut reader = Reader::new(raw);
-        let known = reader.u8().ok()? == 1;
+        let version = reader.u8().ok()?;
         let mut cuts = Cuts::default();
         for cut in &mut cuts.0 {
             // Format 3 has no entry for the `pages` keyspace.
             if reader.remaining() == 0 {
                 break;
             }
-            *cut = Cut {
-                from: usize::from(reader.u8().ok()?),
-                until: reader.bytes().ok()?,
+            let from = usize::from(reader.u8().ok()?);
+            let into = match version {
+                // Format 4 has two trees per keyspace.
+                1 => from ^ 1,
+                2 => usize::from(reader.u8().ok()?),
+                _ => return None,
             };
+            let until = reader.bytes().ok()?;
+            let into = if until.is_empty() { 0 } else { into };
+            *cut = Cut { from, into, until };
         }
         reader.finish().ok()?;
-        (known && cuts.0.iter().all(|cut| cut.from < 2)).then_some(cuts)
-    }
-}
-
-impl Cut {
-    fn other(&self) -> usize {
-        1 - self.from.min(1)
+        let is_valid = |cut: &Cut| {
+            cut.from.max(cut.into) < TREES && (cut.until.is_empty() || cut.from != cut.into)
+        };
+        (matches!(version, 1 | 2) && cuts.0.iter().all(is_valid)).then_some(cuts)
     }
 }
 
@@ -162,35 +178,42 @@ impl Tables {
         let cuts = self.cuts.read().clone();
         for space in Space::ALL {
             let cut = &cuts.0[space as usize];
-            match second_name(space).filter(|name| self.db.keyspace_exists(name)) {
-                // Drop the copies that an interrupted compaction left in the keyspace's other LSM tree. A keyspace with only one
-                // tree is skipped, since this would drop its live rows.
-                Some(name) => {
-                    self.open_second(space, name)?;
-                    drop_tables(
-                        self.tree(space, cut.other()),
-                        Bound::Included(&cut.until),
-                        Bound::Unbounded,
-                    )?;
+            let exists =
+                |tree: &usize| *tree == 0 || self.db.keyspace_exists(&tree_name(space, *tree));
+            if !exists(&cut.from) || !exists(&cut.into) {
+                return Err(damaged());
+            }
+            for tree in (0..TREES).filter(exists) {
+                self.open_tree(space, tree)?;
+                // Drop the copies that an interrupted compaction left behind.
+                let copies = if tree == cut.into {
+                    Bound::Included(&cut.until)
+                } else {
+                    Bound::Unbounded
+                };
+                if tree != cut.from {
+                    drop_tables(self.tree(space, tree), copies, Bound::Unbounded)?;
                 }
-                None if *cut != Cut::default() => return Err(damaged()),
-                None => {}
             }
             *self.stale[space as usize].lock() = Stale::of(self.trees_of(space));
         }
         Ok(())
     }
 
-    fn open_second(&self, space: Space, name: &str) -> Result<(), Error> {
-        if self.seconds[space as usize].get().is_none() {
-            let tree = self.db.keyspace(name, || keyspace_options(self.compress))?;
-            manifest::sync_names(&tree)?;
-            let _ = self.seconds[space as usize].set(tree);
+    fn open_tree(&self, space: Space, tree: usize) -> Result<(), Error> {
+        let slot = tree
+            .checked_sub(1)
+            .map(|at| &self.others[space as usize][at]);
+        if let Some(slot) = slot.filter(|slot| slot.get().is_none()) {
+            let options = || keyspace_options(self.compress, tree);
+            let opened = self.db.keyspace(&tree_name(space, tree), options)?;
+            manifest::sync_names(&opened)?;
+            let _ = slot.set(opened);
         }
         Ok(())
     }
 
-    /// Returns whether there is enough disk space to copy all live rows of a keyspace to its other LSM tree. An unfinished copy
+    /// Returns whether there is enough disk space to copy all live rows of a keyspace to another LSM tree. An unfinished copy
     /// would use up the space that deletions need, and free none.
     pub(super) fn has_space_to_move(&self, space: Space, capacity: DiskCapacity) -> bool {
         let overlap: u64 = self.trees_of(space).map(overlap).sum();
@@ -198,12 +221,12 @@ impl Tables {
         needed.saturating_add(LEAST_ROOM) <= capacity.free
     }
 
-    /// Returns whether compaction is partway through copying the keyspace's live rows to its other LSM tree.
+    /// Returns whether compaction is partway through copying the keyspace's live rows to another LSM tree.
     pub(crate) fn is_moving(&self, space: Space) -> bool {
-        !self.cuts.read().0[space as usize].until.is_empty()
+        self.cuts.read().only_tree(space).is_none()
     }
 
-    /// Copies the next batch of a keyspace's live rows from one of its two LSM trees to the other, to reclaim disk space. Returns
+    /// Copies the next batch of a keyspace's live rows from one of its LSM trees to another, to reclaim disk space. Returns
     /// false if there is too little free space for the copy.
     pub(crate) fn move_rows(&self, space: Space, capacity: DiskCapacity) -> Result<bool, String> {
         let _alone = self.writing.lock();
@@ -215,55 +238,64 @@ impl Tables {
         space: Space,
         DiskCapacity { free, size }: DiskCapacity,
     ) -> Result<bool, Error> {
-        let Some(name) = second_name(space) else {
+        if !can_move(space) || free < LEAST_ROOM {
             return Ok(false);
-        };
-        self.open_second(space, name)?;
+        }
         let mut cuts = Cuts::clone(&self.cuts.read());
-        let cut = cuts.0[space as usize].clone();
-        let (from, into) = (self.tree(space, cut.from), self.tree(space, cut.other()));
+        let mut cut = cuts.0[space as usize].clone();
+        if cut.until.is_empty() {
+            cut.into = self.next_tree(space, cut.from);
+            self.open_tree(space, cut.into)?;
+        }
+        let (from, into) = (self.tree(space, cut.from), self.tree(space, cut.into));
+        if cut.until.is_empty() && into.table_count() > 0 {
+            // Empty the target tree, so that obsolete rows from the previous compaction do not reappear.
+            drop_tables(into, Bound::Unbounded, Bound::Unbounded)?;
+        }
         // Keep the new tables small: the next compaction needs enough temporary space to copy a whole table.
         let most = STEP_BYTES.min(free / 8).min(size / 64);
-        let mut bytes = 0;
-        let mut rows = Vec::new();
         let mut left = self
             .db
             .snapshot()
             .range::<&[u8], _>(from, (Bound::Included(&cut.until[..]), Bound::Unbounded));
+        // Write each row at once: a collected row would keep its whole block in memory, including the obsolete rows in it.
+        let (mut ingestion, mut bytes) = (None, 0);
         let next = loop {
             let Some(row) = left.next() else { break None };
             let (key, value) = row.into_inner()?;
-            if bytes >= most {
+            let is_enough = bytes >= most;
+            bytes += (key.len() + value.len()) as u64;
+            if is_enough || bytes > free / 2 {
                 break Some(Bytes::from(key));
             }
-            bytes += (key.len() + value.len()) as u64;
-            rows.push((key, value));
+            let ingestion = match &mut ingestion {
+                Some(ingestion) => ingestion,
+                None => {
+                    manifest::check_runs(into)?;
+                    ingestion.insert(into.start_ingestion()?)
+                }
+            };
+            ingestion.write(key, value)?;
         };
         // Drop the iterator, whose snapshot prevents the deletion of tables.
         drop(left);
-        if free < LEAST_ROOM || bytes > free / 2 {
-            return Ok(false);
+        match ingestion {
+            Some(ingestion) => ingestion.finish()?,
+            None if next.is_some() => return Ok(false),
+            None => {}
         }
         if cut.until.is_empty() {
             self.stale[space as usize].lock().clear();
-            if into.table_count() > 0 {
-                // Empty the target tree, so that obsolete rows from the previous compaction do not reappear.
-                drop_tables(into, Bound::Unbounded, Bound::Unbounded)?;
-            }
         }
-        if !rows.is_empty() {
-            manifest::check_runs(into)?;
-            let mut ingestion = into.start_ingestion()?;
-            rows.into_iter()
-                .try_for_each(|(key, value)| ingestion.write(key, value))?;
-            ingestion.finish()?;
+        if block_bytes(cut.into) > block_bytes(cut.from) {
+            *self.enlarged_at[space as usize].lock() = Some(Instant::now());
         }
         let moved = next.clone().map_or(Bound::Unbounded, Bound::Excluded);
         cuts.0[space as usize] = match next {
             Some(until) => Cut { until, ..cut },
             None => Cut {
-                from: cut.other(),
-                until: Bytes::new(),
+                from: cut.into,
+                ..Cut::default()
             },
         };
         self.write_cuts(&cuts)?;
@@ -501,18 +533,36 @@ mod tests {
         );
     }
 
+    #[test]
+    fn a_compaction_that_format_4_left_unfinished_continues_into_the_same_tree() {
+        let mut raw = vec![1];
+        for (from, until) in [(0, "m"), (0, ""), (1, "n"), (0, ""), (1, "")] {
+            raw.push(from);
+            put_bytes(&mut raw, until.as_bytes());
+        }
+        let cuts = Cuts::decode(raw.into()).unwrap();
+        let trees = |space| [b"a", b"z"].map(|key| cuts.tree_of(space, key));
+        assert_eq!(
+            Space::ALL.map(trees),
+            [[1, 0], [0, 0], [0, 1], [0, 0], [1, 1]]
+        );
+        let names = [Space::Data, Space::Hints, Space::Pages].map(|space| tree_name(space, 1));
+        assert_eq!(names, ["data-2", "hints-2", "pages-2"]);
+    }
+
     proptest! {
         #[test]
-        fn compaction_progress_encoding_round_trips(from in 0usize..2, until: Vec<u8>) {
+        fn compaction_progress_encoding_round_trips(from in 0..TREES, step in 1..TREES, until: Vec<u8>) {
+            let into = if until.is_empty() { 0 } else { (from + step) % TREES };
             let mut cuts = Cuts::default();
-            cuts.0[Space::Hints as usize] = Cut { from, until: until.into() };
+            cuts.0[Space::Hints as usize] = Cut { from, into, until: until.into() };
             prop_assert_eq!(Cuts::decode(cuts.encoded().into()), Some(cuts));
         }
 
         #[test]
         fn range_read_during_compaction_takes_each_key_from_either_the_old_or_the_new_lsm_tree(from: Vec<u8>, to: Vec<u8>, until: Vec<u8>, key: Vec<u8>) {
             let mut cuts = Cuts::default();
-            cuts.0[0] = Cut { from: 1, until: until.into() };
+            cuts.0[0] = Cut { from: 1, into: 4, until: until.into() };
             let within = |from: &[u8], to: &[u8]| key[..] >= *from && (to.is_empty() || key[..] < *to);
             let parts = cuts.parts(Space::Data, &from, &to).into_iter().flatten();
             let trees: Vec<usize> = parts.filter(|(_, from, to)| within(from, to)).map(|(tree, ..)| tree).collect();

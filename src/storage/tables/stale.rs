@@ -8,7 +8,8 @@ use ::fjall::{AbstractTree, Error, Keyspace};
 
 use super::super::capacity::DiskCapacity;
 use super::super::memtable::{Memtable, Row, Rows};
-use super::moving::second_name;
+use super::block_size::BLOCK_SIZES;
+use super::moving::can_move;
 use super::{Space, Tables};
 use crate::base::rng::Rng;
 
@@ -24,8 +25,6 @@ const MAX_SAMPLES: usize = 1024;
 const REWRITTEN_PER_MICRO: u64 = 16;
 /// Fewer tombstones than this do not slow a read enough to justify a compaction.
 const MANY_TOMBSTONES: u64 = 4096;
-/// The target size of a table block before compression.
-pub(super) const BLOCK_BYTES: u64 = 4096;
 
 /// The estimate of overwritten and deleted data in one keyspace.
 #[derive(Debug, Clone, Copy, Default)]
@@ -43,9 +42,13 @@ impl Stale {
     pub(crate) fn of<'a>(trees: impl Iterator<Item = &'a Keyspace>) -> Stale {
         let (mut stale, mut removals, mut items) = (Stale::default(), 0, 0);
         for tree in trees {
+            let block = u64::from(tree.config.data_block_size_policy[0]);
             for table in tree.tree.current_version().iter_tables() {
                 let table = &table.metadata;
-                stale.written += table.file_size.max(table.data_block_count * BLOCK_BYTES);
+                // The last block may be nearly empty.
+                let blocks =
+                    table.data_block_count.saturating_sub(1) * block + u64::from(BLOCK_SIZES[0]);
+                stale.written += table.file_size.max(blocks);
                 stale.stored += table.file_size;
                 removals += table.tombstone_count;
                 items += table.item_count;
@@ -127,11 +130,15 @@ impl Tables {
         capacity: DiskCapacity,
         busy: bool,
     ) -> bool {
-        if second_name(space).is_none() {
+        if !can_move(space) {
             return false;
         }
         let stale = *self.stale[space as usize].lock();
         let bytes = stale.bytes.saturating_add(more);
+        // Writes may be refused until the indexes shrink, and only a rewrite is sure to drop the entries of deleted rows.
+        if !busy && bytes > self.index_limit / 4 && self.index_bytes() > self.index_limit / 8 * 7 {
+            return true;
+        }
         // The more disk space is free, the more obsolete data is allowed before a full compaction. Ordinary compactions drop most
         // of it anyway, and reclaiming the rest means rewriting all live rows.
         let enough = self.stored(space).min(capacity.free) / 4 * 3;

@@ -23,11 +23,16 @@ pub(crate) const LITTLE: DiskCapacity = DiskCapacity {
 };
 
 pub(crate) fn open(path: &Path) -> (DataDir, Tables) {
+    open_with(path, DiskOptions::default().index_bytes)
+}
+
+pub(crate) fn open_with(path: &Path, index_bytes: u64) -> (DataDir, Tables) {
     let mut dir = DataDir::open(path).unwrap();
     let tables = Tables::open(
         &dir,
         &DiskOptions {
             cache_bytes: 1 << 20,
+            index_bytes,
             ..DiskOptions::default()
         },
     )

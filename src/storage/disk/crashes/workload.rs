@@ -36,6 +36,7 @@ const STEPS_OF_A_PROCESS: u64 = 66;
 
 const OPTIONS: DiskOptions = DiskOptions {
     cache_bytes: 1 << 20,
+    index_bytes: 1 << 20,
     segment_bytes: 3_000,
     // Never block writes: no flush thread is running to unblock them.
     segments_waiting: usize::MAX,
@@ -319,7 +320,13 @@ struct Session<'a> {
 
 impl Session<'_> {
     fn open(plan: &Plan) -> Result<Session<'_>, Trouble> {
-        let store = DiskStore::open_without_threads(&plan.dir, OPTIONS, plan.boot.into())?;
+        // Some processes have no memory for indexes, so that copying compactions change the block size in both directions.
+        let is_short = (plan.seed + plan.process).is_multiple_of(3);
+        let options = DiskOptions {
+            index_bytes: if is_short { 0 } else { OPTIONS.index_bytes },
+            ..OPTIONS
+        };
+        let store = DiskStore::open_without_threads(&plan.dir, options, plan.boot.into())?;
         let commits = verify(&store, plan.seed)?;
         Note::Opened(commits).say();
         Ok(Session {

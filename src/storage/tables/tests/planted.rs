@@ -2,7 +2,7 @@
 //! need more flushes and data than the crash tests in `disk/crashes` can record.
 
 use super::*;
-use crate::storage::tables::moving::second_name;
+use crate::storage::tables::moving::tree_name;
 
 /// A deliberate bug that a workload must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,8 +43,8 @@ fn delete_a_share(seed: u64, plant: Option<Plant>) -> Result<(), String> {
     if plant == Some(Plant::MoveUnpacks) {
         let policy = CompressionPolicy::new(policies::FORMER);
         let options = || KeyspaceCreateOptions::default().data_block_compression_policy(policy);
-        let name = second_name(Space::Data).unwrap();
-        tables.db.keyspace(name, options).unwrap();
+        let name = tree_name(Space::Data, 1);
+        tables.db.keyspace(&name, options).unwrap();
     }
     let (disk, percent) = (Disk::with_free(tmp.path(), FREE), 15 + rng.below(40));
     let removed = (0..DOCUMENTS).filter(|_| rng.below(100) < percent);
