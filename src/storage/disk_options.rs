@@ -14,7 +14,7 @@ pub struct DiskOptions {
     pub segment_bytes: u64,
     /// The number of sealed segments that may await flushing before writes block; at least 1.
     pub segments_waiting: usize,
-    /// The target size of a table. Segments and tables are smaller when disk space is low.
+    /// The largest target size of a table. Segments and tables are smaller when disk space is low.
     pub table_bytes: u64,
     /// Compress tables with LZ4. Fixed when the data directory is created.
     pub compress: bool,

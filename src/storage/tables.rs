@@ -72,7 +72,9 @@ pub(super) struct Tables {
     stale: [Mutex<Stale>; Space::ALL.len()],
     /// The CPU time that reads have spent skipping tombstones since [`Space::Data`] was last rewritten.
     skipped_micros: Arc<AtomicU64>,
-    /// The target table size when disk space is plentiful.
+    /// The size of a WAL segment, and thus of a flush.
+    segment_bytes: u64,
+    /// The largest target size of a table.
     table_bytes: u64,
     /// The memory for table indexes.
     index_limit: u64,
@@ -439,6 +441,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         kept_for_readers: AtomicBool::default(),
         stale: Default::default(),
         skipped_micros: Arc::default(),
+        segment_bytes: options.segment_bytes,
         table_bytes: options.table_bytes,
         steps: Steps::default(),
         damage: dir.damage().clone(),

@@ -28,7 +28,6 @@ pub(super) const TREES: usize = 2 * BLOCK_SIZES.len();
 const INDEX_PARTITION_BYTES: u64 = 4096;
 /// How long blocks stay enlarged at least. Each change rewrites the keyspace, so it must not follow every burst of long keys.
 const KEEP_ENLARGED: Duration = Duration::from_secs(3600);
-const MIN_TABLE_BYTES: u64 = 1 << 20;
 
 pub(super) fn block_bytes(tree: usize) -> u32 {
     BLOCK_SIZES[tree / 2]
@@ -94,8 +93,7 @@ impl Tables {
         let regions = version.iter_tables().map(|table| &table.regions);
         let indexes = regions.map(|it| u64::from(it.index.unwrap_or(it.tli).size()));
         let rows_per_index = tree.disk_space() / indexes.sum::<u64>().max(1);
-        let bytes = rows_per_index.saturating_mul(self.index_limit / 8);
-        bytes.max(MIN_TABLE_BYTES)
+        rows_per_index.saturating_mul(self.index_limit / 8)
     }
 }
 

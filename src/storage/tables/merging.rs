@@ -26,6 +26,10 @@ pub(super) const RUNS_CONGESTED: usize = 128;
 /// The number of level 0 runs at which flushes stop. It is below the manifest's limit, since compaction may add a few runs.
 pub(super) const RUNS_FULL: usize = MOST_RUNS - 5;
 
+/// Beyond this number of tables in a tree they grow, so that their files can stay open.
+const MANY_TABLES: u64 = 512;
+const MIN_TABLE_BYTES: u64 = 1 << 20;
+
 /// Below this much free space, compaction stops copying rows until readers release the obsolete tables that they pin.
 const ROOM_FOR_READERS: u64 = 256 << 20;
 
@@ -203,9 +207,13 @@ impl Tables {
     /// Returns the target size of the tables that compaction writes. A compaction's input is limited to 50 times this size, so
     /// the target is raised if the largest existing table could otherwise not be compacted.
     fn table_size(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
-        let least = largest_merged_table(tree) / 40;
-        let most = self.table_bytes.min(self.max_table_bytes(tree));
-        capacity.part().min(most).max(least)
+        let largest = largest_merged_table(tree);
+        // Level 1 holds `UNMERGED` tables, and each merge of level 0 rewrites all of it. So tables should be no larger than flushes.
+        let wanted = self.segment_bytes.max(tree.disk_space() / MANY_TABLES);
+        let wanted = wanted.min(self.max_table_bytes(tree)).max(MIN_TABLE_BYTES);
+        // Shrink gradually, since a table must be merged with about ten of the next level.
+        let most = wanted.max(largest / 4).min(self.table_bytes);
+        capacity.part().min(most).max(largest / 40)
     }
 }
 
