@@ -12,8 +12,8 @@ use crate::storage::Ticket;
 
 const LEAST_PLACES: usize = 16;
 /// The stride of the eviction hand. Evicting in slot order would empty one part of the table and leave long probe sequences in
-/// the rest.
-const STRIDE: usize = 0x9e37_79b9;
+/// the rest. It is prime, so the hand reaches every slot.
+const STRIDE: usize = 2_654_435_761;
 
 /// The bits of a slot's `mark`: occupied, used since the eviction hand last passed, and the low bits of the commit ticket.
 const TAKEN: u32 = 1 << 31;
@@ -65,7 +65,7 @@ pub(super) struct Uncommitted {
 /// A hash table of cached keys, identified by the lower 96 bits of their hashes.
 #[derive(Debug)]
 pub(super) struct RowTable {
-    /// The slots. Their number is a power of two, and at least one is always free.
+    /// The slots. At least one is always free.
     places: Box<[Place]>,
     len: usize,
     weight: u64,
@@ -171,7 +171,8 @@ impl RowTable {
         change(&mut place.key);
         self.weight += place.key.weight();
         if self.len * 4 > self.places.len() * 3 {
-            self.rebuild(self.places.len() * 2);
+            // Grow by a half and a third in turn. After doubling, the free slots would take half as much memory as short rows do.
+            self.rebuild(self.places.len() + (1 << self.places.len().ilog2()) / 2);
         }
     }
 
@@ -207,7 +208,7 @@ impl RowTable {
     /// Evicts the entry under the CLOCK hand, unless it was recently used or is uncommitted. Returns whether the hand advanced; a
     /// large collection takes one call per block of rows.
     pub(crate) fn evict_next(&mut self, uncommitted: Uncommitted) -> bool {
-        let at = self.hand & (self.places.len() - 1);
+        let at = self.hand % self.places.len();
         let step = |rows: &mut CachedRows| (!rows.is_one_piece()).then(|| rows.evict_next());
         let has_more_pieces = self.change_rows_at(at, step).flatten();
         if has_more_pieces == Some(true) {
@@ -220,26 +221,32 @@ impl RowTable {
             self.has_lost |= !place.key.is_absent();
             self.remove(at);
         }
-        self.hand = self.hand.wrapping_add(STRIDE);
+        self.hand = at + STRIDE;
         true
     }
 
     /// Empties a slot, and shifts later entries back so that linear probing still finds them.
     fn remove(&mut self, mut free: usize) {
-        let mask = self.places.len() - 1;
+        let count = self.places.len();
+        let distance = |from: usize, to: usize| {
+            if from <= to {
+                to - from
+            } else {
+                to + count - from
+            }
+        };
         self.weight -= std::mem::take(&mut self.places[free]).key.weight();
         self.len -= 1;
-        let mut at = (free + 1) & mask;
+        let mut at = self.next(free);
         while self.places[at].has(TAKEN) {
-            let from_home = at.wrapping_sub(self.home(self.places[at].low)) & mask;
-            if from_home >= at.wrapping_sub(free) & mask {
+            if distance(self.home(self.places[at].low), at) >= distance(free, at) {
                 self.places.swap(free, at);
                 free = at;
             }
-            at = (at + 1) & mask;
+            at = self.next(at);
         }
         if self.len * 8 < self.places.len() && self.places.len() > LEAST_PLACES {
-            self.rebuild(self.places.len() / 2);
+            self.rebuild(LEAST_PLACES.max(count / 2));
         }
     }
 
@@ -257,14 +264,23 @@ impl RowTable {
         let wanted = (hash as u64, (hash >> 64) as u32);
         let mut at = self.home(wanted.0);
         while self.places[at].has(TAKEN) && (self.places[at].low, self.places[at].high) != wanted {
-            at = (at + 1) & (self.places.len() - 1);
+            at = self.next(at);
         }
         at
     }
 
     #[inline]
     fn home(&self, low: u64) -> usize {
-        low as usize & (self.places.len() - 1)
+        ((u128::from(low) * self.places.len() as u128) >> 64) as usize
+    }
+
+    #[inline]
+    fn next(&self, at: usize) -> usize {
+        if at + 1 < self.places.len() {
+            at + 1
+        } else {
+            0
+        }
     }
 }
 
@@ -278,6 +294,15 @@ mod tests {
 
     use super::*;
     use crate::base::rng::Rng;
+
+    #[test]
+    fn a_growing_table_stays_at_least_half_full() {
+        let (mut rng, mut table) = (Rng::new(1), RowTable::new());
+        for len in 1..10_000 {
+            table.put(rng.next_u64().into(), Ticket(0), |_| {});
+            assert!(table.places.len() <= LEAST_PLACES.max(2 * len), "{len}");
+        }
+    }
 
     /// The test picks hashes near the end of the table, so that probe sequences are long and wrap around. It also picks commit
     /// tickets that overflow the bits that an entry stores of them.
@@ -293,7 +318,7 @@ mod tests {
                 last: first,
             };
             for turn in 1..1_500 {
-                let hash = u128::from(rng.below(8)) << 64 | u128::from(!rng.below(40));
+                let hash = u128::from(rng.below(8)) << 64 | u128::from(!(rng.below(40) << 56));
                 match rng.below(if turn < 900 { 10 } else { 5 }) {
                     0 => queue.committed = queue.last,
                     1..=3 => table.remove_absent(hash, queue),
