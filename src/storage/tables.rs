@@ -78,7 +78,7 @@ pub(super) struct Tables {
     table_bytes: u64,
     /// The memory for table indexes.
     index_limit: u64,
-    /// For each keyspace: when rows were last copied into larger blocks.
+    /// For each keyspace: when the last copy into larger blocks began.
     enlarged_at: [Mutex<Option<Instant>>; Space::ALL.len()],
     compress: bool,
     steps: Steps,

@@ -19,16 +19,6 @@ use crate::replica::region::RegionState;
 use crate::replica::{Intake, view_of};
 use crate::storage::{Space, Ticket};
 
-/// The size at which a batch of rows to purge ends early.
-const PURGE_BYTES: usize = 2 << 20;
-
-#[derive(Default)]
-struct PurgeBatch {
-    rows: Vec<(Bytes, Bytes)>,
-    /// The row at which the next batch starts, if more may follow.
-    next: Option<Bytes>,
-}
-
 /// An expired key, or a key with expired fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Expired {
@@ -154,7 +144,7 @@ impl Reclaimer<'_> {
         self.intake.check_takes(Intake::Removals)?;
         let [start, end] = row_bounds(self.partitions, region);
         let first = if from.is_empty() { start } else { from.clone() };
-        let PurgeBatch { rows, next } = self.purge_batch(&first, &end, limit)?;
+        let rows = self.store.range(Space::Data, &first, &end, limit)?;
         let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
@@ -170,27 +160,11 @@ impl Reclaimer<'_> {
                 self.rewrite(&mut state, region, row, &clear)?;
             }
         }
-        if next.is_none() {
+        if rows.len() < limit {
             state.hidden_until = state.hidden_until.filter(|until| *until != found);
+            return Ok(None);
         }
-        Ok(next)
-    }
-
-    /// Reads up to `limit` rows of `[from, to)`, and fewer if they are long.
-    fn purge_batch(&self, from: &[u8], to: &[u8], limit: usize) -> Result<PurgeBatch, Fault> {
-        let (mut batch, mut bytes) = (PurgeBatch::default(), 0);
-        self.store.visit(Space::Data, from, to, &mut |row, raw| {
-            batch
-                .rows
-                .push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(raw)));
-            bytes += row.len() + raw.len();
-            if batch.rows.len() < limit && bytes < PURGE_BYTES {
-                return ControlFlow::Continue(());
-            }
-            batch.next = Some(after(row));
-            ControlFlow::Break(())
-        })?;
-        Ok(batch)
+        Ok(rows.last().map(|(row, _)| after(row)))
     }
 
     /// Removes a region's range tombstone, if the clock covers it and no hidden rows remain. Call it after the deletions of
@@ -246,8 +220,9 @@ impl Reclaimer<'_> {
         } else {
             from.clone()
         };
-        let PurgeBatch { rows, next } =
-            self.purge_batch(&first, &RowKey::after_key(head), limit)?;
+        let rows = self
+            .store
+            .range(Space::Data, &first, &RowKey::after_key(head), limit)?;
         let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
@@ -261,7 +236,10 @@ impl Reclaimer<'_> {
                 self.rewrite(&mut state, region, row, &hidden)?;
             }
         }
-        Ok(next)
+        Ok(rows
+            .last()
+            .filter(|_| rows.len() >= limit)
+            .map(|(row, _)| after(row)))
     }
 
     /// Returns the dots that a key's range tombstones have deleted, and whose versions still need purging.

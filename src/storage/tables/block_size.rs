@@ -28,6 +28,8 @@ pub(super) const TREES: usize = 2 * BLOCK_SIZES.len();
 const INDEX_PARTITION_BYTES: u64 = 4096;
 /// How long blocks stay enlarged at least. Each change rewrites the keyspace, so it must not follow every burst of long keys.
 const KEEP_ENLARGED: Duration = Duration::from_secs(3600);
+/// How long a copy into larger blocks may delay flushes. Beyond that, an error serves clients better than a timeout.
+const MAX_FLUSH_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) fn block_bytes(tree: usize) -> u32 {
     BLOCK_SIZES[tree / 2]
@@ -42,17 +44,19 @@ pub(super) fn detach(tree: usize, slice: Slice) -> Bytes {
     }
 }
 
-/// Returns the memory that the top-level indexes of a tree need.
-pub(super) fn index_bytes(tree: &Keyspace) -> u64 {
+/// Returns the memory that the top-level indexes of a tree would need with blocks of `new` bytes, or need now if that is `None`.
+fn index_bytes(tree: &Keyspace, new: Option<u32>) -> u64 {
+    let now = tree.config.data_block_size_policy[0];
     let version = tree.tree.current_version();
     let sizes = version.iter_tables().map(|table| {
-        let top = u64::from(table.regions.tli.size());
-        if table.regions.index.is_some() {
-            return top;
+        let mut top = u64::from(table.regions.tli.size());
+        let per_block = top / table.metadata.data_block_count.max(1);
+        if table.regions.index.is_none() {
+            // A table of redynamo 0.2 has an index of one level. Estimate the top level that its next merge will give it.
+            top = top * per_block.min(INDEX_PARTITION_BYTES) / INDEX_PARTITION_BYTES;
         }
-        // A table of redynamo 0.2 has an index of one level. Estimate the top level that its next merge will give it.
-        let entry = top / table.metadata.data_block_count.max(1);
-        top * entry.min(INDEX_PARTITION_BYTES) / INDEX_PARTITION_BYTES
+        // A block holds at least one row, however long its key is.
+        top * per_block.max(now.into()) / per_block.max(new.unwrap_or(now).into())
     });
     sizes.sum()
 }
@@ -60,15 +64,15 @@ pub(super) fn index_bytes(tree: &Keyspace) -> u64 {
 impl Tables {
     /// Returns the tree into which a copying compaction should copy the rows of tree `from`.
     pub(super) fn next_tree(&self, space: Space, from: usize) -> usize {
-        let (used, size) = (index_bytes(self.tree(space, from)), block_bytes(from));
+        let (source, size) = (self.tree(space, from), block_bytes(from));
         // Grow well below the limit: writes continue during the copy, and a merge holds the indexes of its input and its output.
-        let must_grow = used > self.index_limit / 4;
+        let must_grow = index_bytes(source, None) > self.index_limit / 4;
         let enlarged_at = *self.enlarged_at[space as usize].lock();
         let may_shrink = enlarged_at.is_none_or(|at| at.elapsed() >= KEEP_ENLARGED);
         let fits = |tree: &usize| match block_bytes(*tree) {
             other if other == size => !must_grow,
             other if other < size && !may_shrink => false,
-            other => used * u64::from(size) / u64::from(other) <= self.index_limit / 16,
+            other => index_bytes(source, Some(other)) <= self.index_limit / 16,
         };
         let tree = (0..TREES).step_by(2).find(fits).unwrap_or(TREES - 2);
         tree + usize::from(tree == from)
@@ -81,9 +85,17 @@ impl Tables {
             && only.is_some_and(|it| block_bytes(self.next_tree(space, it)) != block_bytes(it))
     }
 
+    /// Returns whether flushes should wait for a copy into larger blocks, rather than take the indexes to their limit.
+    pub(super) fn awaits_larger_blocks(&self, space: Space) -> bool {
+        let began = *self.enlarged_at[space as usize].lock();
+        began.is_some_and(|at| at.elapsed() < MAX_FLUSH_DELAY)
+            && self.is_moving(space)
+            && self.index_bytes() > self.index_limit / 2
+    }
+
     /// Returns the memory that the top-level indexes of all tables need.
     pub(super) fn index_bytes(&self) -> u64 {
-        self.all_trees().map(index_bytes).sum()
+        self.all_trees().map(|tree| index_bytes(tree, None)).sum()
     }
 
     /// Returns the size of the largest table that a merge has memory for. lsm-tree buffers a table's whole index while writing it,

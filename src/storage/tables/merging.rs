@@ -44,7 +44,7 @@ impl Tables {
             } else {
                 RUNS_BEHIND
             };
-            self.trees_of(space).any(|tree| runs(tree) >= most)
+            self.trees_of(space).any(|tree| runs(tree) >= most) || self.awaits_larger_blocks(space)
         })
     }
 
@@ -96,7 +96,10 @@ impl Tables {
                     let_go = true;
                     break;
                 }
-                goes_on = self.move_rows(space, capacity())? && self.is_moving(space);
+                goes_on = self.move_rows(space, capacity())?
+                    && (self.is_moving(space)
+                        || self.needs_other_blocks(space)
+                            && self.has_space_to_move(space, capacity()));
                 let_go |= self.merge(capacity, stop)?;
             }
         }

@@ -286,10 +286,11 @@ impl Tables {
         }
         if cut.until.is_empty() {
             self.stale[space as usize].lock().clear();
+            if block_bytes(cut.into) > block_bytes(cut.from) {
+                *self.enlarged_at[space as usize].lock() = Some(Instant::now());
+            }
         }
-        if block_bytes(cut.into) > block_bytes(cut.from) {
-            *self.enlarged_at[space as usize].lock() = Some(Instant::now());
-        }
+
         let moved = next.clone().map_or(Bound::Unbounded, Bound::Excluded);
         cuts.0[space as usize] = match next {
             Some(until) => Cut { until, ..cut },

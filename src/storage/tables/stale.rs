@@ -115,9 +115,9 @@ impl Tables {
             let size = self
                 .tree(space, cuts.tree_of(space, row.key()))
                 .size_of(row.key());
-            size.ok()
-                .flatten()
-                .map_or(0, |size| u64::from(size) + row.key().len() as u64)
+            // A tombstone repeats the key, and is dropped together with the row.
+            let keys = row.key().len() as u64 * (1 + u64::from(row.value().is_none()));
+            size.ok().flatten().map_or(0, |size| u64::from(size) + keys)
         })
     }
 
@@ -137,6 +137,10 @@ impl Tables {
         let bytes = stale.bytes.saturating_add(more);
         // Writes may be refused until the indexes shrink, and only a rewrite is sure to drop the entries of deleted rows.
         if !busy && bytes > self.index_limit / 4 && self.index_bytes() > self.index_limit / 8 * 7 {
+            return true;
+        }
+        // Merges that run during a rewrite can lower the estimate twice for the same rows. The tables' own counts are exact.
+        if !busy && self.is_mostly_deleted(space) {
             return true;
         }
         // The more disk space is free, the more obsolete data is allowed before a full compaction. Ordinary compactions drop most
@@ -168,6 +172,12 @@ impl Tables {
                 (lost > cost).then_some(0)
             })
             .is_ok()
+    }
+
+    /// Returns whether there are tombstones for more than half of the rows in a keyspace's tables.
+    fn is_mostly_deleted(&self, space: Space) -> bool {
+        let entries: usize = self.trees_of(space).map(Keyspace::approximate_len).sum();
+        self.stored(space) > WORTHLESS && self.tombstones(space) * 3 > entries as u64
     }
 
     pub(super) fn tombstones(&self, space: Space) -> u64 {
