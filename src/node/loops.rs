@@ -14,6 +14,7 @@ use crate::model::Fault;
 use crate::peer::{LargeRequest, Request};
 use crate::replica::Intake;
 use crate::replication::repair::throttle::INTERVAL;
+use crate::storage::MAX_PAGE_BYTES;
 
 const REAP_PAUSE: Duration = Duration::from_millis(100);
 /// How often to check for blocked clients whose keys have data.
@@ -95,6 +96,15 @@ impl Chores {
         }
     }
 
+    /// Keeps a purge from queueing deletions faster than they are stored. A full queue would refuse the writes of clients.
+    async fn wait_for_commit_queue(&self) -> Result<(), Fault> {
+        let committer = self.core.replica().committer();
+        if committer.bytes_pending() >= MAX_PAGE_BYTES {
+            committer.wait(committer.last()).await?;
+        }
+        Ok(())
+    }
+
     /// Deletes the rows that a region's range tombstone hides, and then drops the tombstone.
     async fn purge(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
         let Some(ticket) = self.core.replica().reclaimer().hidden_until(region) else {
@@ -113,6 +123,7 @@ impl Chores {
             .await;
             let Some(step) = step else { return Ok(()) };
             from = step?;
+            self.wait_for_commit_queue().await?;
         }
         committer.wait(committer.last()).await.map_err(stored)?;
         self.core.replica().reclaimer().drop_clear(region)
@@ -153,6 +164,7 @@ impl Chores {
             // The node is stopping and hidden rows may remain, so the key is not marked as purged.
             let Some(step) = step else { return Ok(()) };
             from = step?;
+            self.wait_for_commit_queue().await?;
             self.core
                 .pace_repair(if from.is_some() { PURGE_BATCH } else { 0 }, 0)
                 .await;

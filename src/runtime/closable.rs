@@ -3,6 +3,7 @@
 //! A failed store must release its threads and directory lock before it can be reopened, but tasks, caches and committers may
 //! still hold references to it.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use super::wait_group::{WaitGroup, WaitToken};
 use crate::storage::{
     Batch, Blobs, Damage, Durability, Fingerprint, Frozen, RangeResult, Scroll, Space, Staged,
-    Store, StoreError, StoreUsage, Visitor,
+    Store, StoreError, StoreUsage, StoredPage, Visitor,
 };
 
 /// The reference to the store that the calls in progress share. The token is dropped after the reference.
@@ -82,6 +83,16 @@ impl Store for ClosableStore {
 
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         self.with(|store| store.range_back(space, from, to, limit))
+    }
+
+    fn page(
+        &self,
+        space: Space,
+        range: Range<&[u8]>,
+        descends: bool,
+        limit: usize,
+    ) -> Result<StoredPage, StoreError> {
+        self.with(|store| store.page(space, range, descends, limit))
     }
 
     fn scroll(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {

@@ -22,6 +22,7 @@ mod layers;
 mod sorting;
 
 use std::io;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,7 +46,7 @@ use super::tables::Tables;
 use super::wal::{self, Recovered, Sealed, Wal, Writer};
 use super::{
     Batch, Blobs, Change, Damage, Durability, FileCheck, Frozen, MAX_ROW_KEY_BYTES, RESERVED_KEY,
-    RangeResult, Scroll, Space, Staged, Store, StoreError, StoreUsage, Visitor, aside,
+    RangeResult, Scroll, Space, Staged, Store, StoreError, StoreUsage, StoredPage, Visitor, aside,
 };
 use crate::base::timeouts::storage::{
     FLUSH_RECHECK, MERGE_INTERVAL, STAGED_FLUSH_WAIT, STORE_IDLE_AFTER,
@@ -210,6 +211,21 @@ impl Store for DiskStore {
             .merged_back(space, from, to)
             .take(limit)
             .collect()
+    }
+
+    fn page(
+        &self,
+        space: Space,
+        range: Range<&[u8]>,
+        descends: bool,
+        limit: usize,
+    ) -> Result<StoredPage, StoreError> {
+        let scroll = if descends {
+            Self::scroll_back
+        } else {
+            Self::scroll
+        };
+        StoredPage::take(scroll(self, space, range.start, range.end), limit)
     }
 
     fn scroll(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {

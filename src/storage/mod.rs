@@ -41,7 +41,7 @@ mod waiters;
 mod wal;
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -247,6 +247,23 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the last `limit` rows of `[from, to)` in descending order.
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult;
 
+    /// Like `range` or `range_back`, but also stops once it has read [`MAX_PAGE_BYTES`].
+    fn page(
+        &self,
+        space: Space,
+        range: Range<&[u8]>,
+        descends: bool,
+        limit: usize,
+    ) -> Result<StoredPage, StoreError> {
+        let read = if descends {
+            Self::range_back
+        } else {
+            Self::range
+        };
+        let rows = read(self, space, range.start, range.end, limit)?;
+        StoredPage::take(rows.into_iter().map(Ok), limit)
+    }
+
     /// Iterates over a snapshot of `[from, to)`. The iterator pins its data on disk until it is dropped.
     fn scroll(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
         match self.range(space, from, to, usize::MAX) {
@@ -359,6 +376,37 @@ impl Frozen for BTreeMap<Bytes, Bytes> {
 
 /// A lazy iterator over sorted rows.
 pub type Scroll = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>> + Send>;
+
+/// The size at which a page of rows ends early. Unit tests use a small one, to check that all readers continue after a short page.
+pub(crate) const MAX_PAGE_BYTES: usize = if cfg!(test) { 2_000 } else { 1 << 20 };
+
+/// The first rows of a range.
+#[derive(Default)]
+pub struct StoredPage {
+    pub(crate) rows: Vec<(Bytes, Bytes)>,
+    /// The key of the last row, if more rows may follow.
+    pub(crate) stopped_at: Option<Bytes>,
+}
+
+impl StoredPage {
+    fn take(
+        rows: impl Iterator<Item = Result<(Bytes, Bytes), StoreError>>,
+        limit: usize,
+    ) -> Result<StoredPage, StoreError> {
+        let (mut page, mut bytes) = (StoredPage::default(), 0);
+        for row in rows.take(limit) {
+            let (key, value) = row?;
+            bytes += key.len() + value.len();
+            let is_full = page.rows.len() + 1 == limit || bytes >= MAX_PAGE_BYTES;
+            page.stopped_at = is_full.then(|| Bytes::copy_from_slice(&key));
+            page.rows.push((key, value));
+            if is_full {
+                break;
+            }
+        }
+        Ok(page)
+    }
+}
 
 /// The rows of a range as (key, value), or the error that ended the read.
 pub type RangeResult = Result<Vec<(Bytes, Bytes)>, StoreError>;

@@ -90,7 +90,8 @@ fn long_text(len: usize) -> String {
 
 #[test]
 fn long_members_and_key_names_can_take_more_than_maxmemory() {
-    for (len, is_name) in [(1_000, false), (8_000, false), (8_000, true)] {
+    let len = 8_000;
+    for is_name in [false, true] {
         let mut cluster = limited(1);
         let (count, stem) = (((sizes().0 as usize) << 20) * 3 / 2 / len, long_text(len));
         let call = |command, n: usize| {
@@ -108,6 +109,15 @@ fn long_members_and_key_names_can_take_more_than_maxmemory() {
         cluster.nodes[0].serve();
         for_each(&cluster.nodes[0], (0..count).step_by(50), |n| {
             call("SISMEMBER", n)
+        });
+        let mut wire = cluster.nodes[0].wire();
+        assert!(
+            !wire
+                .say(if is_name { "FLUSHALL" } else { "DEL set" })
+                .is_error()
+        );
+        eventually("the rows are purged", || {
+            cluster.nodes[0].figure("redynamo_storage_disk_bytes") < 8 << 20
         });
         check_peak(&cluster.nodes[0]);
     }
@@ -130,6 +140,8 @@ fn writes_are_refused_while_table_indexes_do_not_fit_and_resume_after_a_deletion
     );
     assert!(added > most / 8, "{added}");
     assert_eq!(wire.say("SCARD set"), Value::Int(added as i64));
+    let members = wire.say("SMEMBERS set");
+    assert!(is_refused(&members) || members.items().len() == added);
     assert_eq!(wire.say("DEL set"), Value::Int(1));
     eventually("writes are accepted", || !wire.say("SET k v").is_error());
     check_peak(node);

@@ -47,7 +47,8 @@ impl Replica {
         self.committer.commit_pending();
         let from = RowKey::element(head, Tag::SEEN, b"");
         let to = RowKey::after_tag(head, Tag::SEEN);
-        let rows = self.store.range(Space::Data, &from, &to, limit)?;
+        let page = self.store.page(Space::Data, &from..&to, false, limit)?;
+        let rows = page.rows;
         let mut seen = Vec::with_capacity(rows.len());
         let mut taken = Vec::with_capacity(rows.len());
         for (row, raw) in &rows {
@@ -79,7 +80,7 @@ impl Replica {
         let ended_again = cell
             .summary()
             .is_some_and(|summary| summary.hidden.is_some());
-        let more = rows.len() >= limit && !ended_again;
+        let more = page.stopped_at.is_some() && !ended_again;
         if !more && !ended_again {
             let summary = cell.summary().map(|summary| {
                 Box::new(KeySummary {

@@ -144,14 +144,14 @@ impl Reclaimer<'_> {
         self.intake.check_takes(Intake::Removals)?;
         let [start, end] = row_bounds(self.partitions, region);
         let first = if from.is_empty() { start } else { from.clone() };
-        let rows = self.store.range(Space::Data, &first, &end, limit)?;
+        let page = self.store.page(Space::Data, &first..&end, false, limit)?;
         let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
         let Some(clear) = state.clear.clone() else {
             return Ok(None);
         };
-        for (row, raw) in &rows {
+        for (row, raw) in &page.rows {
             let cell = decode(raw)?;
             let doubtful = cell
                 .summary()
@@ -160,11 +160,10 @@ impl Reclaimer<'_> {
                 self.rewrite(&mut state, region, row, &clear)?;
             }
         }
-        if rows.len() < limit {
+        if page.stopped_at.is_none() {
             state.hidden_until = state.hidden_until.filter(|until| *until != found);
-            return Ok(None);
         }
-        Ok(rows.last().map(|(row, _)| after(row)))
+        Ok(page.stopped_at.map(|row| after(&row)))
     }
 
     /// Removes a region's range tombstone, if the clock covers it and no hidden rows remain. Call it after the deletions of
@@ -220,9 +219,8 @@ impl Reclaimer<'_> {
         } else {
             from.clone()
         };
-        let rows = self
-            .store
-            .range(Space::Data, &first, &RowKey::after_key(head), limit)?;
+        let end = RowKey::after_key(head);
+        let page = self.store.page(Space::Data, &first..&end, false, limit)?;
         let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
@@ -230,16 +228,13 @@ impl Reclaimer<'_> {
         let Some(hidden) = cell.summary().and_then(|summary| summary.hidden.clone()) else {
             return Ok(None);
         };
-        for (row, raw) in &rows {
+        for (row, raw) in &page.rows {
             let is_kept = RowKey::split(row).is_some_and(|(tag, _)| tag == Tag::SEEN);
             if !is_kept && decode(raw)?.dots().any(|dot| hidden.contains(dot)) {
                 self.rewrite(&mut state, region, row, &hidden)?;
             }
         }
-        Ok(rows
-            .last()
-            .filter(|_| rows.len() >= limit)
-            .map(|(row, _)| after(row)))
+        Ok(page.stopped_at.map(|row| after(&row)))
     }
 
     /// Returns the dots that a key's range tombstones have deleted, and whose versions still need purging.

@@ -240,7 +240,10 @@ impl RowSource for HeldRegions<'_> {
         evaluator.committer.commit_pending();
         let (mut from, end) = (RowKey::bound(db, 0), RowKey::bound(db, u64::MAX));
         while keys.len() <= most {
-            let page = evaluator.store.range(Space::Data, &from, &end, PAGE)?;
+            let page = evaluator
+                .store
+                .page(Space::Data, &from..&end, false, PAGE)?
+                .rows;
             let Some((last, _)) = page.last() else { break };
             from =
                 RowKey::head_of(last).map_or_else(|| after(last), |head| RowKey::after_key(&head));

@@ -15,7 +15,7 @@ use crate::model::view::CellScroll;
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::elements::{LONGEST_NAME, WalkEnd};
 use crate::replica::cache::row_cache::{decode_shared, without_hidden};
-use crate::storage::{Space, StoreError};
+use crate::storage::{MAX_PAGE_BYTES, Space, StoreError};
 
 /// The minimum number of rows read from the store at once, so that a queue's next pops hit the cache.
 const READ_AHEAD: usize = if cfg!(test) { 2 } else { 32 };
@@ -83,14 +83,14 @@ impl RegionRows<'_> {
     /// Returns up to `limit` visible rows of a range, and the bound at which to resume if there may be more.
     pub(super) fn page(&self, mut scan: Scan, limit: usize) -> Result<RowPage, Fault> {
         let (head, limit) = (self.head_of_range(&scan)?, limit.max(1));
-        let (mut rows, end) = self.cached(&mut scan, (limit, usize::MAX));
+        let (mut rows, end) = self.cached(&mut scan, (limit, MAX_PAGE_BYTES));
         let mut next = None;
         if matches!(end, WalkEnd::Unknown(_)) {
             let (read, rest) = self.read_through(&head, &scan, limit - rows.len())?;
             rows.extend(read);
             next = rest;
         }
-        if rows.len() >= limit {
+        if rows.len() >= limit || end == WalkEnd::Stopped {
             rows.truncate(limit);
             next = rows.last().map(|(row, _)| scan.beyond(row));
         }
@@ -174,7 +174,7 @@ impl RegionRows<'_> {
         let ((prefix, from), to) = (scan.from.split_at(len), &scan.to[len..]);
         let take = |name: &[u8], value: &[u8]| {
             rows.push(joined(prefix, name, &[value]));
-            bytes += value.len();
+            bytes += prefix.len() + name.len() + value.len();
             rows.len() < count && bytes < size
         };
         let end = self.cache.read_rows(&scan.from[..=len], |_, cached| {
@@ -226,28 +226,23 @@ impl RegionRows<'_> {
         ))
     }
 
-    /// Returns the first `limit` stored rows of a range, including hidden ones, overlaid with uncommitted rows. Also returns the
+    /// Returns up to `limit` stored rows of a range, including hidden ones, overlaid with uncommitted rows. Also returns the
     /// bound at which to resume if there may be more.
     pub(super) fn stored(
         &self,
         scan: &Scan,
         limit: usize,
     ) -> Result<(Vec<StoredRow>, Option<Bytes>), Fault> {
-        let stored = if scan.descends {
-            self.store
-                .range_back(Space::Data, &scan.from, &scan.to, limit)
-        } else {
-            self.store.range(Space::Data, &scan.from, &scan.to, limit)
-        };
-        let stored = stored?;
-        let last = stored.last().filter(|_| stored.len() >= limit);
-        let next = last.map(|(row, _)| scan.beyond(&Bytes::copy_from_slice(row)));
+        let page = self
+            .store
+            .page(Space::Data, &scan.from..&scan.to, scan.descends, limit)?;
+        let next = page.stopped_at.map(|row| scan.beyond(&row));
         let mut read = scan.clone();
         if let Some(next) = &next {
             read.end_at(next.clone());
         }
         let rows = lay_over(
-            stored.into_iter().map(Ok),
+            page.rows.into_iter().map(Ok),
             self.pending_in(&read),
             scan.descends,
         );
