@@ -209,11 +209,12 @@ impl LayoutChanges {
         });
     }
 
-    /// Whether a client command may be waiting for a long operation on a peer. If so, this node must not leave yet: only members
-    /// receive the progress reports that extend the command's timeout.
-    fn may_await_large_work(&self) -> bool {
+    /// Whether a client command needs this node to stay a member. Peers accept two-phase commit requests only from members, and only
+    /// members receive the progress reports that extend the timeout of a long operation.
+    fn commands_need_membership(&self) -> bool {
         let coordinator = &self.core.coordinator;
-        coordinator.load().shares() > 0 && coordinator.progress().later(None).is_some()
+        coordinator.steps().runs_a_step()
+            || coordinator.load().shares() > 0 && coordinator.progress().later(None).is_some()
     }
 
     /// Waits until no client command is in progress, for at most the peer timeout.
@@ -240,7 +241,7 @@ impl LayoutChanges {
         let latest = membership.latest();
         let has_place = latest.member(self.core.me).is_some();
         if membership.state_of(&own) == MemberState::Leaving && !has_place && self.holds_nothing() {
-            return !self.may_await_large_work() && membership.remove(self.core.me);
+            return !self.commands_need_membership() && membership.remove(self.core.me);
         }
         let mut news = false;
         if own.state == MemberState::Up && !has_place && !membership.has_staged_edit(self.core.me) {

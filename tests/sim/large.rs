@@ -251,31 +251,62 @@ fn a_takeover_does_not_wait_for_a_large_write_of_a_deposed_coordinator() {
     });
 }
 
+/// Tells node 0 to leave, and waits until it owns no partition.
+async fn hand_over_to_leave(world: &Arc<World>) {
+    for own in keys_of(world, 0).take(10) {
+        assert_eq!(send(world, 1, &format!("SET {own} a")).await, Reply::ok());
+    }
+    let (leaving, node) = (world.node(0).unwrap().0, world.id(0));
+    leaving
+        .layout
+        .stage_edit(&LayoutRequest::Leave(node), true)
+        .unwrap();
+    // Once the node owns no partition, no layout change waits for its commands.
+    let has_handed_over = || {
+        let view = leaving.coordinator.view().load();
+        !view.epoch.is_changing() && view.ring.partitions().iter().all(|at| !view.owns(at))
+    };
+    while !has_handed_over() {
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
 #[test]
 fn a_large_write_is_acknowledged_while_the_node_that_it_was_sent_to_leaves() {
     simulate(async {
         let (world, key, _) = slow_cluster_of(config(4, 3, 8), 0).await;
-        for own in keys_of(&world, 0).take(10) {
-            assert_eq!(send(&world, 1, &format!("SET {own} a")).await, Reply::ok());
-        }
-        let (leaving, node) = (world.node(0).unwrap().0, world.id(0));
-        leaving
-            .layout
-            .stage_edit(&LayoutRequest::Leave(node), true)
-            .unwrap();
-        // Once the node owns no partition, no layout change waits for its commands.
-        let has_handed_over = || {
-            let view = leaving.coordinator.view().load();
-            !view.epoch.is_changing() && view.ring.partitions().iter().all(|at| !view.owns(at))
-        };
-        while !has_handed_over() {
-            sleep(Duration::from_millis(1)).await;
-        }
+        hand_over_to_leave(&world).await;
         let large = tokio::spawn(set_large(world.clone(), key));
         assert_eq!(large.await.unwrap(), Reply::ok());
         sleep(Duration::from_secs(30)).await;
         let view = world.node(1).unwrap().0.coordinator.view().load_full();
-        assert!(!view.nodes.contains_key(&node), "it leaves afterwards");
+        assert!(
+            !view.nodes.contains_key(&world.id(0)),
+            "it leaves afterwards"
+        );
         world.end();
     });
+}
+
+/// Peers refuse the two-phase commit requests of a node that has left, so it could not learn the outcome.
+#[test]
+fn a_flush_is_acknowledged_while_the_node_that_it_was_sent_to_leaves() {
+    for seed in 0..40 {
+        simulate(async move {
+            let world = started(config(4, 3, 8), seed).await;
+            world.net.set_weather(Weather {
+                delay_ms: 20,
+                ..Weather::default()
+            });
+            let operated = world.clone();
+            tokio::spawn(async move { hand_over_to_leave(&operated).await });
+            let (leaving, began) = (world.node(0).unwrap().0, Instant::now());
+            while !leaving.members.has_left() {
+                assert!(began.elapsed() < Duration::from_secs(60), "it never leaves");
+                assert_eq!(send(&world, 0, "FLUSHDB").await, Reply::ok(), "{seed}");
+                sleep(Duration::from_millis(20 + 5 * seed)).await;
+            }
+            world.end();
+        });
+    }
 }

@@ -157,6 +157,11 @@ impl StepEngine {
         }
     }
 
+    /// Returns whether this node is the runner of a two-phase commit that is in progress.
+    pub(crate) fn runs_a_step(&self) -> bool {
+        !self.running.is_empty()
+    }
+
     /// Returns a new id for an attempt or a step.
     fn next_number(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed)
