@@ -70,7 +70,7 @@ impl Replica {
         let [from, to] = row_bounds(self.partitions, region);
         let (mut rows, mut weight) = (Vec::new(), 0);
         self.store.visit(Space::Data, &from, &to, &mut |row, raw| {
-            weight += 1 + raw.len() / BYTES_PER_ROW;
+            weight += 1 + (row.len() + raw.len()) / BYTES_PER_ROW;
             if weight > MOST_ROWS {
                 return ControlFlow::Break(());
             }

@@ -128,7 +128,15 @@ fn writes_are_refused_while_table_indexes_do_not_fit_and_resume_after_a_deletion
     let cluster = limited(1);
     let (node, stem) = (&cluster.nodes[0], long_text(60_000));
     let (mut wire, most) = (node.wire(), sizes().0 as usize * 50);
-    let add = |n| wire.call(&["SADD", "set", &format!("{n}{stem}")]);
+    // Requests of this size get `OOM` while the process is at its limit, as it can be during the rewrite.
+    let add = |n| {
+        let mut reply = Value::Int(0);
+        eventually("there is memory for the request", || {
+            reply = wire.call(&["SADD", "set", &format!("{n}{stem}")]);
+            !reply.is_error() || !reply.error().starts_with("OOM")
+        });
+        reply
+    };
     let (added, refusal) = (0..most)
         .map(add)
         .enumerate()
