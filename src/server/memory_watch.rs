@@ -1,7 +1,7 @@
 //! Applies the [shares of memory](crate::memory) to a node, and shrinks the row cache when the process grows.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
@@ -16,6 +16,9 @@ use crate::node::Node;
 /// The memory per client that the row cache leaves free, since idle clients may become active faster than the cache can shrink.
 const WAKING_BYTES: u64 = 3 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the node checks whether its allocations have settled, and by how many bytes they may still vary.
+const SETTLE_INTERVAL: Duration = Duration::from_secs(5);
+const SETTLED_BYTES: u64 = 1 << 20;
 
 /// Returns the division of memory for these settings on this machine.
 pub(crate) fn memory_shares(config: &Config) -> MemoryShares {
@@ -45,6 +48,7 @@ impl Server {
             MemoryShares::within(total, config.maxmemory, config.max_in_flight)
         };
         let opened = shares();
+        let (mut allocated, mut measured_at) = (0, Instant::now());
         loop {
             let shares = shares();
             HEADROOM.set_limit(shares.ceiling(&opened), GAUGE);
@@ -53,6 +57,14 @@ impl Server {
             let env = node.coordinator.env().clone();
             let for_clients = self.clients.len() as u64 * WAKING_BYTES;
             blocking(&*env, move || fit(&node, &shares, for_clients)).await;
+            if measured_at.elapsed() >= SETTLE_INTERVAL {
+                let before = std::mem::replace(&mut allocated, system::allocated());
+                measured_at = Instant::now();
+                // jemalloc returns free pages only as threads allocate, so those of flushed memtables would stay with an idle node.
+                if before.abs_diff(allocated) < SETTLED_BYTES {
+                    blocking(&*env, system::purge).await;
+                }
+            }
             sleep(CHECK_INTERVAL).await;
         }
     }
