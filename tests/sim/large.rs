@@ -310,3 +310,33 @@ fn a_flush_is_acknowledged_while_the_node_that_it_was_sent_to_leaves() {
         });
     }
 }
+
+/// When a participant fails, the runner asks its peers for the outcome, and may have to try again.
+#[test]
+fn a_leaving_node_finishes_a_flush_whose_participant_fails() {
+    for seed in 0..40 {
+        simulate(async move {
+            let world = started(config(4, 3, 8), seed).await;
+            world.net.set_weather(Weather {
+                delay_ms: 120,
+                ..Weather::default()
+            });
+            let operated = world.clone();
+            let fault = tokio::spawn(async move {
+                hand_over_to_leave(&operated).await;
+                sleep(Duration::from_millis(10_000 + 53 * seed)).await;
+                if seed % 2 == 0 {
+                    operated.set_paused(1, true);
+                } else {
+                    operated.crash(1, Crash::Kill);
+                }
+            });
+            while !fault.is_finished() {
+                assert_eq!(send(&world, 0, "FLUSHDB").await, Reply::ok(), "{seed}");
+            }
+            sleep(Duration::from_secs(10)).await;
+            assert!(world.node(0).unwrap().0.members.has_left(), "{seed}");
+            world.end();
+        });
+    }
+}

@@ -132,6 +132,7 @@ async fn run(steps: &StepRouter<'_>, home: Region, task: &Task) -> Finished {
         waits: false,
         deadline,
     };
+    let _member = steps.hold_membership();
     let mut aborts = 0;
     loop {
         let runner = Runner::new(steps, task.quorum);

@@ -24,6 +24,7 @@ pub(crate) async fn clear(
     steps: &StepRouter<'_>,
     regions: &mut Vec<Region>,
 ) -> Result<Vec<(Region, Dot)>, Box<Finished>> {
+    let _member = steps.hold_membership();
     let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(steps.core.timeout), false);
     // An overloaded owner may briefly be marked as down. If that aborts the first attempt to flush, later attempts wait until
     // this time for it to return.

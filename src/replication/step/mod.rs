@@ -97,6 +97,8 @@ pub(crate) struct StepEngine {
     replies: resend::RecentReplies,
     participants: participant::Participants,
     running: runner::Running,
+    /// Cloned by [`StepEngine::hold_membership`].
+    membership_holds: Arc<()>,
     /// The last id given to a step or attempt. Starts at a random value, so that ids do not collide across nodes or restarts.
     last_number: AtomicU64,
     known_scripts: round::KnownScripts,
@@ -149,6 +151,7 @@ impl StepEngine {
             replies: resend::RecentReplies::new(REPLIES_KEPT.of(core.timeout)),
             participants: Default::default(),
             running: Default::default(),
+            membership_holds: Arc::default(),
             last_number: core.env.random().into(),
             known_scripts: Default::default(),
             spanning_scripts: Default::default(),
@@ -159,7 +162,13 @@ impl StepEngine {
 
     /// Returns whether this node is the runner of a two-phase commit that is in progress.
     pub(crate) fn runs_a_step(&self) -> bool {
-        !self.running.is_empty()
+        Arc::strong_count(&self.membership_holds) > 1
+    }
+
+    /// Keeps this node from leaving the cluster until the result is dropped. A runner holds it across all its tries, because peers
+    /// accept neither a retry nor a question about the outcome from a node that has left.
+    fn hold_membership(&self) -> Arc<()> {
+        self.membership_holds.clone()
     }
 
     /// Returns a new id for an attempt or a step.

@@ -45,10 +45,6 @@ impl Running {
         self.0.lock().remove(&step);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
-    }
-
     pub(crate) fn has(&self, step: u64) -> bool {
         self.0.lock().contains(&step)
     }

@@ -32,6 +32,7 @@ pub async fn run(
     if steps.core.view.load().is_sole_everywhere() {
         return CommandError::from(Fault::NoMemory).into();
     }
+    let _member = steps.hold_membership();
     let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(steps.core.timeout), false);
     while steps.core.view.load().has_steps() {
         let why = match try_to_swap(steps, scanner, task, dbs, &mut deadline).await {
