@@ -164,8 +164,15 @@ impl Tables {
         let (before, bytes) = (tree.tree.current_version().id(), tree.disk_space());
         // The manifest number changes only if the merge did any work.
         let changed = || tree.tree.current_version().id() != before;
+        // A copying compaction drops the tables of its source, so merging them must not take the space that deletions need.
+        let can_wait = !is_due && self.is_moving_from(space, tree);
+        let available = if can_wait {
+            capacity.free / 2
+        } else {
+            capacity.free
+        };
         let merged = self.steps.take(|| {
-            if !is_layered(tree) && self.space_to_merge(tree, capacity) <= capacity.free {
+            if !is_layered(tree) && self.space_to_merge(tree, capacity) <= available {
                 let unseen = self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
                 tree.tree
                     .compact(leveled(self.table_size(tree, capacity)), unseen)?;

@@ -226,6 +226,12 @@ impl Tables {
         self.cuts.read().only_tree(space).is_none()
     }
 
+    /// Returns whether compaction is partway through copying the live rows out of `tree`.
+    pub(super) fn is_moving_from(&self, space: Space, tree: &Keyspace) -> bool {
+        let from = self.cuts.read().0[space as usize].from;
+        self.is_moving(space) && std::ptr::eq(self.tree(space, from), tree)
+    }
+
     /// Copies the next batch of a keyspace's live rows from one of its LSM trees to another, to reclaim disk space. Returns
     /// false if there is too little free space for the copy.
     pub(crate) fn move_rows(&self, space: Space, capacity: DiskCapacity) -> Result<bool, String> {
@@ -364,6 +370,7 @@ mod tests {
 
     use proptest::prelude::*;
 
+    use super::super::merging::{UNMERGED, runs};
     use super::super::tests::{LITTLE, all, memtable, open};
     use super::*;
     use crate::base::rng::Rng;
@@ -432,6 +439,29 @@ mod tests {
             }
         }
         assert!(passes > 2, "all rows were moved {passes} times");
+    }
+
+    #[test]
+    fn a_merge_of_the_tree_that_is_being_copied_leaves_half_of_the_free_space() {
+        let tmp = tempfile::tempdir().unwrap();
+        let (_dir, tables) = open(tmp.path());
+        let rows = (0..200u8)
+            .map(|n| (vec![n], Some(vec![n; 2_000])))
+            .collect();
+        for _ in 0..=UNMERGED {
+            tables.ingest(&memtable(&rows), Marker::default()).unwrap();
+        }
+        assert!(tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data));
+        let source = tables.tree(Space::Data, 0);
+        let needed = tables.space_to_merge(source, LITTLE);
+        let is_merged_with = |free| {
+            tables
+                .merge(&|| DiskCapacity { free, ..LITTLE }, &|| false)
+                .unwrap();
+            runs(source) < usize::from(UNMERGED)
+        };
+        assert!(!is_merged_with(needed * 3 / 2));
+        assert!(is_merged_with(needed * 2));
     }
 
     #[test]
