@@ -621,16 +621,15 @@ fn fits(pattern: &[u8], key: &[u8]) -> bool {
 fn assert_all_named<'a>(
     actor: ActorId,
     given: std::ops::Range<u64>,
-    changes: impl Iterator<Item = &'a RowChange> + Clone,
+    changes: impl Iterator<Item = &'a RowChange>,
 ) {
+    let mut named = BTreeSet::new();
+    for change in changes {
+        named.extend(change.new.iter().map(|version| version.dot));
+        named.extend(change.superseded.iter().copied());
+    }
     for counter in given.start + 1..=given.end {
         let dot = Dot::new(actor, counter);
-        let named = |change: &RowChange| {
-            change.new.iter().any(|version| version.dot == dot) || change.superseded.contains(&dot)
-        };
-        assert!(
-            changes.clone().any(named),
-            "{dot} was given and is in no change"
-        );
+        assert!(named.contains(&dot), "{dot} was given and is in no change");
     }
 }
