@@ -216,6 +216,8 @@ STORAGE = {
               by_instance("rate(redynamo_row_cache_hits_total{S}[R]) / (rate(redynamo_row_cache_hits_total{S}[R]) + rate(redynamo_row_cache_misses_total{S}[R]))")),
         graph("Reads from disk", "Row reads that missed the cache.", "ops", by_instance("rate(redynamo_row_cache_misses_total{S}[R])")),
         graph("Block cache", "How full the store's cache of blocks is.", "percentunit", by_instance("redynamo_storage_cache_bytes{S} / redynamo_storage_cache_limit_bytes{S}")),
+        graph("Table indexes", "Memory of table indexes. At the limit only deletions are accepted; a limit of 0 means none.", "bytes",
+              ("used {{instance}}", "redynamo_storage_index_bytes{S}"), ("limit {{instance}}", "redynamo_storage_index_limit_bytes{S}"), width=24),
     ],
     "Backups": [
         graph("Age of the last good backup", "Time since each node's last verified backup began. Nodes that have made none are not shown.", "s",

@@ -218,6 +218,15 @@ groups:
           description: The disk cannot keep up with the write rate. Writes stall when three journals are waiting.
           runbook_url: http://localhost:9090/user/RedynamoCompactionBacklog.md
 
+      - alert: RedynamoIndexMemory
+        expr: redynamo_storage_index_bytes{job="redynamo"} / (redynamo_storage_index_limit_bytes{job="redynamo"} > 0) > 0.75
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "The table indexes of {{ $labels.instance }} use {{ $value | humanizePercentage }} of their memory"
+          description: At the limit, the node accepts only deletions.
+          runbook_url: http://localhost:9090/user/RedynamoIndexMemory.md
+
       - alert: RedynamoFileDescriptors
         expr: process_open_fds{job="redynamo"} / process_max_fds{job="redynamo"} > 0.8
         for: 1m

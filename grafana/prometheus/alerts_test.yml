@@ -104,6 +104,21 @@ tests:
           - {labels: '{alertname="RedynamoSyncToDiskSlow"}', value: 1}
           - {labels: '{alertname="RedynamoWritesFailing"}', value: 1}
 
+  - name: table indexes near their limit, and never without a limit
+    interval: 1m
+    input_series:
+      - {series: 'redynamo_storage_index_bytes{job="redynamo", instance="full:1"}', values: "80x5"}
+      - {series: 'redynamo_storage_index_limit_bytes{job="redynamo", instance="full:1"}', values: "100x5"}
+      - {series: 'redynamo_storage_index_bytes{job="redynamo", instance="spacious:1"}', values: "70x5"}
+      - {series: 'redynamo_storage_index_limit_bytes{job="redynamo", instance="spacious:1"}', values: "100x5"}
+      - {series: 'redynamo_storage_index_bytes{job="redynamo", instance="unlimited:1"}', values: "80x5"}
+      - {series: 'redynamo_storage_index_limit_bytes{job="redynamo", instance="unlimited:1"}', values: "0x5"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="RedynamoIndexMemory", instance="full:1"}', value: 1}
+
   - name: hourly backups that fail are named, and a node without a schedule never
     interval: 1m
     input_series:

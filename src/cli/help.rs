@@ -79,6 +79,7 @@ pages!(
     "RedynamoDiskNearlyFull",
     "RedynamoFileDescriptors",
     "RedynamoHintsPilingUp",
+    "RedynamoIndexMemory",
     "RedynamoLayoutDisagreement",
     "RedynamoNetworkCut",
     "RedynamoNodeDown",

@@ -31,5 +31,5 @@ mod turnstile;
 
 pub(crate) use budget::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, NO_MEMORY, Share};
 pub(crate) use headroom::{Growth, HEADROOM, Headroom, MemoryGauge, NoHeadroom, STEP};
-pub(crate) use shares::{MemoryShares, index_bytes, max_clients};
+pub(crate) use shares::{MemoryShares, index_bytes, index_limit, max_clients};
 pub(crate) use turnstile::Turnstile;

@@ -399,6 +399,8 @@ families! {
     STORAGE_COMPACTION_SECONDS: Fractions = "redynamo_storage_compaction_seconds_total" [], "Time spent compacting.";
     STORAGE_CACHE_BYTES: Gauge = "redynamo_storage_cache_bytes" [], "Bytes in the block cache.";
     STORAGE_CACHE_LIMIT_BYTES: Gauge = "redynamo_storage_cache_limit_bytes" [], "Capacity of the block cache in bytes.";
+    STORAGE_INDEX_BYTES: Gauge = "redynamo_storage_index_bytes" [], "Bytes of table indexes that must stay in memory.";
+    STORAGE_INDEX_LIMIT_BYTES: Gauge = "redynamo_storage_index_limit_bytes" [], "Size of table indexes at which only deletions are accepted; 0 without maxmemory.";
 
     DATA_BYTES: Gauge = "redynamo_data_bytes" [], "Bytes of the data that this node owns, before compression.";
     DATA_LIMIT_BYTES: Gauge = "redynamo_data_limit_bytes" [], "Limit on this node's data size: max-data, or less on a nearly full disk; 0 for none.";

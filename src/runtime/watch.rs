@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::memory::index_bytes;
+use crate::memory::index_limit;
 use crate::replica::Intake;
 use crate::storage::StoreUsage;
 
@@ -158,13 +158,9 @@ pub(crate) struct IndexMemory {
 
 impl IndexMemory {
     pub(crate) fn of(maxmemory: Option<u64>, usage: &StoreUsage) -> IndexMemory {
-        // The store chooses block sizes for the limit that it was opened with, so a lower one applies only after a restart.
-        let limit = maxmemory
-            .map_or(u64::MAX, index_bytes)
-            .max(usage.index_limit_bytes);
         IndexMemory {
             used: usage.index_bytes,
-            limit,
+            limit: index_limit(maxmemory, usage.index_limit_bytes).unwrap_or(u64::MAX),
         }
     }
 
@@ -182,7 +178,9 @@ impl IndexMemory {
         };
         (self.used > self.limit - margin).then(|| format!(
             "table indexes need {} of memory, and have {}: raise 'maxmemory', or delete keys with long names, fields or members",
-mb(self.used), mb(self.limit)))
+            mb(self.used),
+            mb(self.limit)
+        ))
     }
 }
 

@@ -147,6 +147,9 @@ fn writes_are_refused_while_table_indexes_do_not_fit_and_resume_after_a_deletion
         "{refusal:?}"
     );
     assert!(added > most / 8, "{added}");
+    let limit = node.figure("redynamo_storage_index_limit_bytes");
+    assert_eq!(limit, (sizes().0 << 20) / 8);
+    assert!(node.figure("redynamo_storage_index_bytes") > limit / 2);
     assert_eq!(wire.say("SCARD set"), Value::Int(added as i64));
     let members = wire.say("SMEMBERS set");
     assert!(is_refused(&members) || members.items().len() == added);

@@ -80,6 +80,8 @@ STILL = {
     "overview / Failed commands / overloaded": "it takes 65,536 commands at once",
     "storage / Pending flushes / {{instance}}": "a journal is not full so soon",
     "storage / Reads from disk / {{instance}}": "memory holds all rows",
+    "storage / Table indexes / used {{instance}}": "the few rows may not have been flushed",
+    "storage / Table indexes / limit {{instance}}": "maxmemory is not set",
 }
 
 

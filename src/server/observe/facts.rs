@@ -11,6 +11,7 @@ use crate::commands::core::facts::{
 use crate::commands::core::host::Host;
 use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
 use crate::config::Supervised;
+use crate::memory::index_limit;
 use crate::metrics::{self, BUCKETS_US};
 use crate::node::Node;
 use crate::replica::HintStats;
@@ -425,6 +426,10 @@ fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static
         ("storage_compactions_running", usage.compactions_running),
         ("storage_cache_bytes", usage.cache_bytes),
         ("storage_index_bytes", usage.index_bytes),
+        (
+            "storage_index_limit_bytes",
+            index_limit(server.settings.config().maxmemory, usage.index_limit_bytes).unwrap_or(0),
+        ),
         ("row_cache_bytes", replica.row_cache().weight()),
         ("row_cache_misses", replica.row_cache().misses()),
         ("commit_batches", totals.batches),

@@ -14,6 +14,7 @@ use crate::commands::Spec;
 use crate::commands::core::spec::Flags;
 use crate::commands::node::info::OWN_VERSION;
 use crate::config::Config;
+use crate::memory::index_limit;
 use crate::metrics::{self as m, BUCKETS_US, MetricsPage, Timings};
 use crate::node::Node;
 use crate::replication::repair::throttle::ThrottleReason;
@@ -48,7 +49,11 @@ impl Server {
         peers(node, &mut page);
         keys(&self.sampler, &mut page);
         commits(node, &mut page);
-        storage(&self.node().replica().store().usage(), &mut page);
+        storage(
+            &self.node().replica().store().usage(),
+            &self.settings.config(),
+            &mut page,
+        );
         let space = self.disk.lock().clone();
         disk(node, space, &mut page);
         self.backup_age(&mut page);
@@ -347,7 +352,7 @@ fn age_s(since_ms: u64, now_ms: u64) -> f64 {
     }
 }
 
-fn storage(usage: &StoreUsage, page: &mut MetricsPage) {
+fn storage(usage: &StoreUsage, config: &Config, page: &mut MetricsPage) {
     page.set(&m::STORAGE_DISK_BYTES, usage.disk_bytes);
     page.set(&m::STORAGE_WAL_BYTES, usage.wal_bytes);
     page.set(&m::STORAGE_WAL_SEGMENTS, usage.wal_segments);
@@ -357,6 +362,11 @@ fn storage(usage: &StoreUsage, page: &mut MetricsPage) {
     page.set(&m::STORAGE_COMPACTIONS_RUNNING, usage.compactions_running);
     page.set(&m::STORAGE_CACHE_BYTES, usage.cache_bytes);
     page.set(&m::STORAGE_CACHE_LIMIT_BYTES, usage.cache_limit_bytes);
+    page.set(&m::STORAGE_INDEX_BYTES, usage.index_bytes);
+    page.set(
+        &m::STORAGE_INDEX_LIMIT_BYTES,
+        index_limit(config.maxmemory, usage.index_limit_bytes).unwrap_or(0),
+    );
 
     page.set(&m::STORAGE_COMPACTIONS, usage.compactions_done);
     page.fractions(

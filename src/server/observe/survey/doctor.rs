@@ -245,7 +245,7 @@ fn backups(survey: &Survey) -> Vec<Finding> {
 
 /// Checks for signs of overload, with the same thresholds as the Prometheus alerts.
 fn strain(survey: &Survey) -> Vec<Finding> {
-    const SYMPTOMS: [Symptom; 5] = [
+    const SYMPTOMS: [Symptom; 6] = [
         (
             |own| own.number("foreground_p99_us") > 300_000.0,
             "has a p99 command latency above 300 ms",
@@ -260,6 +260,14 @@ fn strain(survey: &Survey) -> Vec<Finding> {
             |own| own.number("open_files") > 0.8 * own.number("open_files_limit"),
             "is close to its open file limit",
             "redynamo help RedynamoFileDescriptors",
+        ),
+        (
+            |own| {
+                let limit = own.number("storage_index_limit_bytes");
+                limit > 0.0 && own.number("storage_index_bytes") > 0.75 * limit
+            },
+            "is running out of memory for table indexes",
+            "redynamo help RedynamoIndexMemory",
         ),
         (
             |own| {
@@ -612,7 +620,7 @@ pub(crate) mod tests {
         fn says(survey: &mut Survey, name: &str, value: &str) {
             own(survey).info.insert(name.to_owned(), value.to_owned());
         }
-        let faults: [(Fault, &str); 19] = [
+        let faults: [(Fault, &str); 20] = [
             (
                 |all| says(all, "backup_overdue", "1"),
                 "node-2 has missed a scheduled backup",
@@ -688,6 +696,13 @@ pub(crate) mod tests {
             (
                 |all| says(all, "sync_overdue", "7"),
                 "node-2 has not compared 7 copies in time",
+            ),
+            (
+                |all| {
+                    says(all, "storage_index_bytes", "76");
+                    says(all, "storage_index_limit_bytes", "100");
+                },
+                "node-2 is running out of memory for table indexes",
             ),
         ];
         for (fault, what) in faults {
