@@ -81,7 +81,7 @@ fn value(n: usize) -> String {
 }
 
 /// Returns a text that does not compress.
-fn long_text(len: usize) -> String {
+pub fn long_text(len: usize) -> String {
     let mut rng = Rng::new(1);
     (0..len)
         .map(|_| char::from(b'0' + rng.below(64) as u8))

@@ -326,6 +326,7 @@ fn admin_subcommands_have_taken_effect_on_all_nodes_when_they_return() {
 
 mod long {
     use super::super::disk_faults::{HANGS, Injection, SYNCS};
+    use super::super::memory::long_text;
     use super::*;
 
     #[test]
@@ -390,6 +391,39 @@ mod long {
             .extend(variables.map(|(name, value)| (name.into(), value.into())));
         nodes[2].serve();
         check(nodes, ONE_MAY_FAIL, &["RedynamoClockSkew"]);
+    }
+
+    #[test]
+    #[ignore = "long: writes 100 MB to three nodes"]
+    fn health_reports_show_full_table_indexes_until_maxmemory_is_raised() {
+        let nodes = &cluster(3, &["--maxmemory", "128mb"]).nodes;
+        let (mut wire, stem, mut added) = (nodes[0].wire(), long_text(60_000), 0);
+        let began = Instant::now();
+        loop {
+            let reply = wire.call(&["SADD", "set", &format!("{added}{stem}")]);
+            assert!(began.elapsed() < 5 * TIMEOUT, "after {added}: {reply:?}");
+            if !reply.is_error() {
+                added += 1;
+            } else if reply.error().contains("table indexes need") {
+                break;
+            } else {
+                sleep(Duration::from_millis(50));
+            }
+        }
+        let warns = || {
+            tool(&nodes[0], &["doctor"])
+                .1
+                .contains("RedynamoIndexMemory")
+        };
+        assert!(warns());
+        for node in nodes {
+            ok(node, "CONFIG SET maxmemory 1gb");
+        }
+        check(nodes, ONE_MAY_FAIL, &[]);
+        assert!(!warns());
+        // An earlier try to add the refused member may have had an unknown outcome.
+        wire.call(&["SADD", "set", &format!("{added}{stem}")]);
+        assert_eq!(wire.say("SCARD set"), Value::Int(added + 1));
     }
 
     #[test]
