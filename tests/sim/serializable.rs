@@ -51,7 +51,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const HEALING: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Shape {
+pub enum Shape {
     OneNode,
     /// Three nodes with sloppy quorums, which are effectively strict because every node is an owner.
     ThreeNodes,
@@ -62,7 +62,7 @@ enum Shape {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Keys {
+pub enum Keys {
     Anywhere,
     /// All keys share one database and one hash tag.
     OneSlot,
@@ -105,7 +105,7 @@ fn the_checker_detects_non_linearizable_histories_when_fencing_is_disabled() {
     println!("{}", found.expect("some seed shows it"));
 }
 
-fn is_calm(seed: u64) -> bool {
+pub fn is_calm(seed: u64) -> bool {
     seed.is_multiple_of(5)
 }
 
@@ -143,7 +143,7 @@ fn run_seeds(shape: Shape, keys: Keys) {
 }
 
 /// The parameters that determine a simulation run.
-struct Case {
+pub struct Case {
     shape: Shape,
     keys: Keys,
     seed: u64,
@@ -152,7 +152,7 @@ struct Case {
 }
 
 impl Case {
-    fn new(shape: Shape, keys: Keys, seed: u64) -> Case {
+    pub fn new(shape: Shape, keys: Keys, seed: u64) -> Case {
         Case {
             shape,
             keys,
@@ -260,7 +260,7 @@ impl Case {
         })
     }
 
-    fn begin(&self) -> Run {
+    pub fn begin(&self) -> Run {
         let mut rng = Rng::new(self.seed);
         let config = self.draw(&mut rng);
         let keyspace = Keyspace {
@@ -289,16 +289,16 @@ impl Case {
     }
 }
 
-struct Run {
-    world: Arc<World>,
-    workload: Workload,
-    keys: Keys,
-    has_leases: bool,
+pub struct Run {
+    pub world: Arc<World>,
+    pub workload: Workload,
+    pub keys: Keys,
+    pub has_leases: bool,
 }
 
 impl Run {
     /// Runs the workload during and after the faults, then reads all keys.
-    async fn go(
+    pub async fn go(
         &self,
         is_calm: bool,
         tally: &Mutex<Tally>,
@@ -387,7 +387,7 @@ impl Run {
         .await;
     }
 
-    fn connect(&self, at: usize) -> Result<SimConnection, String> {
+    pub fn connect(&self, at: usize) -> Result<SimConnection, String> {
         let world = &self.world;
         if !self.has_leases {
             // Disable leases on every connect, since a restart enables them again.
@@ -408,7 +408,7 @@ impl Run {
 }
 
 /// A client connection to one incarnation of a simulated node.
-struct SimConnection {
+pub struct SimConnection {
     at: usize,
     node: Arc<Node>,
     env: Arc<SimEnv>,
