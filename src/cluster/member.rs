@@ -35,6 +35,7 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | STEPS
     | TRACKING
     | BACKUP_FORMAT_2
+    | SHORT_CURSORS
     | SHARED_STATE;
 
 /// Feature bit: the node decodes the outcome (done, not done, unknown) of a forwarded command in
@@ -58,6 +59,9 @@ pub(crate) const BACKUP_FORMAT_2: u64 = 1 << 23;
 
 /// Feature bit: the node can store JSON documents and Bloom filters.
 pub(crate) const MODULE_TYPES: u64 = 1 << 24;
+
+/// Feature bit: the node knows the [short cursors](crate::base::scan_order) of scans.
+pub(crate) const SHORT_CURSORS: u64 = 1 << 30;
 
 /// Feature bit: the node supports the atomic commit protocol ([`crate::peer::Request::Step`]).
 pub const STEPS: u64 = 1 << 18;

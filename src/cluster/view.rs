@@ -504,6 +504,11 @@ impl ClusterView {
         self.all_can(super::member::MODULE_TYPES)
     }
 
+    /// Whether all members know the short cursors of scans.
+    pub(crate) fn has_short_cursors(&self) -> bool {
+        self.all_can(super::member::SHORT_CURSORS)
+    }
+
     /// Returns the owners of a region, in the order in which they become its coordinator.
     pub(crate) fn succession(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         Succession::new(&self.ring, &self.nodes).of(self.ring.owners_of(region))

@@ -1,18 +1,27 @@
 //! The encoding of members and fields in row keys: each is prefixed with eight bytes of its hash, so rows sort by hash. A scan
-//! cursor is therefore just a hash, one seek finds a random element, and all sets store their members in the same order.
+//! therefore resumes at a hash, one seek finds a random element, and all sets store their members in the same order.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::base::scan_order::ScanOrder;
+
 /// The length of the hash prefix of an element name.
 pub(crate) const HASH_BYTES: usize = 8;
 
-/// Prefixes a member or field with its hash. The hash is below 2^63, for clients that parse cursors as signed integers.
+pub(crate) const ORDER: ScanOrder = ScanOrder::of_bits(63);
+
+/// Prefixes a member or field with its hash, which has 63 bits.
 pub fn name_of(member: &[u8]) -> Bytes {
     let mut name = BytesMut::with_capacity(HASH_BYTES + member.len());
     name.put_u64((xxh3_64(member) >> 1).max(1));
     name.put_slice(member);
     name.freeze()
+}
+
+/// Returns the hash prefix of an element name.
+pub(crate) fn hash_of(name: &[u8]) -> u64 {
+    name.first_chunk().map_or(0, |raw| u64::from_be_bytes(*raw))
 }
 
 /// Strips the hash prefix from an element name.

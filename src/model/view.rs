@@ -180,6 +180,11 @@ pub trait RowSource {
         true
     }
 
+    /// Returns whether all cluster members know the short cursors of scans.
+    fn has_short_cursors(&self) -> bool {
+        true
+    }
+
     /// Returns the size limits of Redis' compact encodings.
     fn compact_limits(&self) -> CompactLimits {
         CompactLimits::default()

@@ -75,7 +75,7 @@ impl CoordinatorCore {
     ) -> Arc<CoordinatorCore> {
         replica
             .row_cache()
-            .allow_module_types(view.has_module_types());
+            .set_shared_features(view.has_module_types(), view.has_short_cursors());
         let progress = Progress::new(timeout);
         let (reporter, aside) = (progress.clone(), env.clone());
         replica.long_work().on_begin(Box::new(move |region| {
@@ -138,7 +138,7 @@ impl CoordinatorCore {
     pub fn swap(&self, view: ClusterView) {
         self.replica
             .row_cache()
-            .allow_module_types(view.has_module_types());
+            .set_shared_features(view.has_module_types(), view.has_short_cursors());
         let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
         self.view.store(view.clone());
         self.tracking.set_view(&view);

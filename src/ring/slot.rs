@@ -1,12 +1,13 @@
 //! Redis Cluster hash slots, and tokens, which are the positions of keys on the ring.
 //!
 //! Tokens order all keys of a cluster. The slot comes first, so that a partition is a contiguous token range. 48 hash bits
-//! follow, so that a range can be scanned and compared in small pieces. A token is also a `SCAN` cursor, and stays below 2⁶² for
-//! clients that parse cursors as signed integers.
+//! follow, so that a range can be scanned and compared in small pieces. `SCAN` visits keys in token order.
 
 use memchr::memchr;
 use redis_protocol::redis_keyslot;
 use xxhash_rust::xxh3::xxh3_64;
+
+use crate::base::scan_order::ScanOrder;
 
 /// How many slots there are, as in Redis Cluster.
 pub const SLOTS: u16 = 1 << SLOT_BITS;
@@ -48,6 +49,8 @@ pub struct Token(u64);
 impl Token {
     pub const MAX: Token = Token((1 << (SLOT_BITS + HASH_BITS)) - 1);
 
+    pub(crate) const ORDER: ScanOrder = ScanOrder::of_bits(SLOT_BITS + HASH_BITS);
+
     /// Returns the token of `key`: its slot, then a hash of the whole key. A hash tag determines only the slot.
     pub fn of(key: &[u8]) -> Token {
         let hash = xxh3_64(key) >> (u64::BITS - HASH_BITS);
@@ -64,7 +67,7 @@ impl Token {
         Token(Token::first_of(slot).0 | ((1 << HASH_BITS) - 1))
     }
 
-    /// Returns the token with this raw value, such as a client's `SCAN` cursor; none above [`Token::MAX`].
+    /// Returns the token with this raw value; none above [`Token::MAX`].
     pub fn from_raw(raw: u64) -> Option<Token> {
         (raw <= Token::MAX.0).then_some(Token(raw))
     }

@@ -16,6 +16,7 @@ mod cli;
 mod clients;
 mod cluster_mode;
 mod crowd;
+mod cursors;
 mod damage;
 mod departures;
 mod disk;

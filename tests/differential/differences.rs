@@ -17,8 +17,7 @@ pub struct Difference {
 const ENCODING: &str =
     "nothing is kept in Redis' encodings: the answer is that of a string written whole";
 const DAMAGED: &str = "what is damaged is found before something is added to it";
-const CURSOR: &str = "a cursor is a token and below 2^63, where clients that read it as a signed number are safe; \
-                      what we never gave out is refused rather than wrapped around";
+const CURSOR: &str = "no scan returns a cursor with a sign or above 2^63, so one is refused rather than wrapped around";
 
 const WORDS: &str = "help is drawn from the tables, in our own words";
 const LATER: &str = "Redis 7.2 brought it, the one compared with is 7.0";

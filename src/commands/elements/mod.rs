@@ -14,14 +14,15 @@ use super::core::call::{Call, Cursor, above_zero, int, int_reply, keyword};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use crate::base::glob;
 use crate::base::kind::Kind;
-use crate::base::num::{parse_i64, parse_u64};
+use crate::base::num::parse_i64;
 use crate::base::rng::Rng;
+use crate::base::scan_order::parse_cursor;
 use crate::causality::expiry::Deadline;
 use crate::memory::HEADROOM;
 use crate::model::key_reader::{HeldKind, PAGE, Span};
 pub use crate::model::name::name_of;
-use crate::model::name::{self, HASH_BYTES};
-use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
+use crate::model::name::{self, ORDER, hash_of};
+use crate::model::{Draft, Element, Fault, KeyReader, ReadText, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 /// Returns an element's member or field name.
@@ -227,14 +228,12 @@ fn sample(
 /// `COUNT` and the cursor. `show` renders an element; its flag is true for a compact collection.
 pub(crate) fn scan(
     call: &Call,
-    reader: &mut impl KeyReader,
+    reader: &mut View,
     kind: Kind,
     show: impl Fn(&Element, u64, bool) -> Vec<Reply>,
 ) -> Answer {
     let key = call.arg(1);
-    let cursor = parse_u64(call.arg(2))
-        .filter(|cursor| i64::try_from(*cursor).is_ok())
-        .ok_or("ERR invalid cursor")?;
+    let cursor = parse_cursor(call.arg(2))?;
     let page = |next: u64, found: Vec<Reply>| {
         Reply::array([Reply::bulk(next.to_string()), Reply::Array(found)])
     };
@@ -262,10 +261,12 @@ pub(crate) fn scan(
         ));
     }
     let count = options.count;
-    let mut from = Some(Bytes::copy_from_slice(&cursor.to_be_bytes()));
+    let are_short = reader.source().has_short_cursors();
+    let start = ORDER.position_of(cursor, are_short);
+    let mut from = Some(Bytes::copy_from_slice(&start.to_be_bytes()));
     let mut found = Vec::new();
     let mut examined = 0u64;
-    let mut last: Option<Bytes> = None;
+    let mut last = start;
     while let Some(first) = from {
         let limit = usize::try_from(count.saturating_sub(examined))
             .unwrap_or(PAGE)
@@ -273,17 +274,12 @@ pub(crate) fn scan(
         let (elements, next) = reader.page(key, held, Span::new(&first, None), limit)?;
         from = next;
         for element in elements {
-            let hash = element.name.slice(..HASH_BYTES.min(element.name.len()));
-            // The scan cursor is an element's hash, so it cannot point between elements with equal hashes. End the page only
-            // where the hash changes.
-            if examined >= count && last.as_ref() != Some(&hash) {
-                return Ok(page(
-                    hash.first_chunk().map_or(0, |raw| u64::from_be_bytes(*raw)),
-                    found,
-                ));
+            let hash = hash_of(&element.name);
+            if examined >= count && ORDER.may_split(last, hash) {
+                return Ok(page(ORDER.cursor_at(hash, are_short), found));
             }
             examined += 1;
-            last = Some(hash);
+            last = hash;
             if options.fits(&member_of(&element)) {
                 found.extend(show(&element, reader.now(), false));
             }

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::base::num::{parse_i64, parse_u64};
+use crate::base::num::parse_i64;
+use crate::base::scan_order::parse_cursor;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{CommandError, SYNTAX};
 use crate::commands::core::session::Session;
@@ -26,10 +27,7 @@ pub(super) fn keys(call: &Call, _: &Session) -> Asked {
 }
 
 pub(super) fn scan(call: &Call, _: &Session) -> Asked {
-    // Clients parse cursors as signed integers, so no valid cursor exceeds `i64::MAX`.
-    let cursor = parse_u64(call.arg(1))
-        .filter(|cursor| i64::try_from(*cursor).is_ok())
-        .ok_or("ERR invalid cursor")?;
+    let cursor = parse_cursor(call.arg(1))?;
     let mut pattern = None;
     let mut kind = None;
     let mut count = 10;

@@ -210,6 +210,10 @@ impl RowSource for Draft<'_> {
         self.row_source.allows_module_types()
     }
 
+    fn has_short_cursors(&self) -> bool {
+        self.row_source.has_short_cursors()
+    }
+
     fn compact_limits(&self) -> CompactLimits {
         self.row_source.compact_limits()
     }

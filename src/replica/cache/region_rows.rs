@@ -214,6 +214,10 @@ impl RowSource for RegionRows<'_> {
         self.cache.allows_module_types()
     }
 
+    fn has_short_cursors(&self) -> bool {
+        self.cache.has_short_cursors()
+    }
+
     fn compact_limits(&self) -> CompactLimits {
         self.cache.compact_limits()
     }

@@ -63,6 +63,7 @@ pub(crate) struct RowCache {
     stream_settings: RwLock<StreamSettings>,
     compact_limits: RwLock<CompactLimits>,
     allows_module_types: AtomicBool,
+    has_short_cursors: AtomicBool,
 }
 
 /// A shard of the cache, aligned to its own CPU cache lines.
@@ -136,6 +137,7 @@ impl RowCache {
             stream_settings: RwLock::default(),
             compact_limits: RwLock::default(),
             allows_module_types: AtomicBool::new(true),
+            has_short_cursors: AtomicBool::new(true),
         }
     }
 
@@ -156,9 +158,16 @@ impl RowCache {
         *self.stream_settings.read()
     }
 
-    /// Sets whether all cluster members can store JSON documents and Bloom filters.
-    pub(crate) fn allow_module_types(&self, allowed: bool) {
-        self.allows_module_types.store(allowed, Ordering::Relaxed);
+    /// Sets whether all cluster members can store JSON documents and Bloom filters, and whether they know short cursors.
+    pub(crate) fn set_shared_features(&self, module_types: bool, short_cursors: bool) {
+        self.allows_module_types
+            .store(module_types, Ordering::Relaxed);
+        self.has_short_cursors
+            .store(short_cursors, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_short_cursors(&self) -> bool {
+        self.has_short_cursors.load(Ordering::Relaxed)
     }
 
     pub(crate) fn allows_module_types(&self) -> bool {

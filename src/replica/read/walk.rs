@@ -29,7 +29,7 @@ pub struct ScannedKey {
 
 impl RowReader<'_> {
     /// Returns about `count` visible keys starting at token `from`, optionally only those of type `of`, and the token at which to
-    /// resume if there may be more. Keys that share a token are always returned together.
+    /// resume if there may be more. Keys that a cursor cannot tell apart are always returned together.
     pub fn scan(
         &self,
         region: Region,
@@ -41,7 +41,9 @@ impl RowReader<'_> {
         let mut keys: Vec<ScannedKey> = Vec::new();
         let mut next = None;
         self.walk(region, from, u64::MAX, |token, key, cell| {
-            if keys.len() >= count && keys.last().is_some_and(|last| last.token != token) {
+            let may_follow =
+                |last: &ScannedKey| Token::ORDER.may_split(last.token.raw(), token.raw());
+            if keys.len() >= count && keys.last().is_some_and(may_follow) {
                 next = Some(token.raw());
                 return ControlFlow::Break(());
             }

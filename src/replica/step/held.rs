@@ -274,6 +274,10 @@ impl RowSource for HeldRegions<'_> {
         self.evaluator.row_cache.allows_module_types()
     }
 
+    fn has_short_cursors(&self) -> bool {
+        self.evaluator.row_cache.has_short_cursors()
+    }
+
     fn compact_limits(&self) -> CompactLimits {
         self.evaluator.row_cache.compact_limits()
     }

@@ -1,7 +1,7 @@
 //! Commands over many partitions (`SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY`), and the lookup of a key's replicas.
 //!
-//! Each partition is read at its coordinator. A scan's cursor is a token (a key's hash position), so scans are stateless, and
-//! return every key that exists for the whole scan.
+//! Each partition is read at its coordinator. A scan's cursor [stands for a token](crate::base::scan_order), so scans are
+//! stateless, and return every key that exists for the whole scan.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ pub enum ScanScope {
     OwnSlots,
 }
 
-/// A page of keys in token order, and the cursor of the next page.
+/// A page of keys in token order, and the token at which the next page starts.
 pub(crate) type KeyPage = (Vec<(u64, Bytes)>, Option<u64>);
 
 /// Returns whether `scope` includes a partition. All slots of a partition belong to one node, so the first slot decides.
@@ -199,8 +199,9 @@ impl KeyScanner<'_> {
         }
         let of = of.flatten();
         let pattern = pattern.filter(|pattern| !glob::is_everything(pattern));
+        let are_short = self.core.view.load().has_short_cursors();
         let (mut from, mut left, mut found) = (
-            Some(cursor),
+            Some(Token::ORDER.position_of(cursor, are_short)),
             count.clamp(1, u64::from(PAGE)) as u32,
             Vec::new(),
         );
@@ -216,7 +217,8 @@ impl KeyScanner<'_> {
             found.retain(|key| glob::matches(&pattern, key));
         }
         let keys = found.into_iter().map(Reply::bulk).collect();
-        Ok(reply(from.unwrap_or(0), keys))
+        let next = from.map_or(0, |token| Token::ORDER.cursor_at(token, are_short));
+        Ok(reply(next, keys))
     }
 
     async fn keys(self, scope: ScanScope, db: Db, pattern: &Bytes) -> Result<Reply, SweepError> {

@@ -414,6 +414,10 @@ impl RowSource for RemoteRows {
         self.replica.row_cache().allows_module_types()
     }
 
+    fn has_short_cursors(&self) -> bool {
+        self.replica.row_cache().has_short_cursors()
+    }
+
     fn compact_limits(&self) -> CompactLimits {
         self.replica.row_cache().compact_limits()
     }
