@@ -51,6 +51,8 @@ class Program:
     keys: list[str]
     stores_jobs: bool = True
     stores_finished: bool = True
+    # The directory of its Python libraries, if they conflict with the common ones.
+    libraries: str | None = None
 
 
 def bull_keys(name, *more):
@@ -68,6 +70,7 @@ PROGRAMS = {
     "redlock": Program("locks.mjs", 100, [f"locks:account:{number}" for number in range(3)], stores_jobs=False),
     "bottleneck": Program("locks.mjs", 80, ["b_api_settings", "b_api_job_weights", "b_api_job_expirations"], stores_jobs=False),
     "rq": Program("rq_dependencies.py", 32, [f"rq:{key}:default" for key in ("queue", "wip", "deferred", "finished")]),
+    "arq": Program("arq_jobs.py", 100, ["arq:queue"], libraries="python-arq"),
     "laravel": Program(
         "laravel.php", 300, [f"queues:default{key}" for key in ("", ":delayed", ":reserved", ":notify")], stores_finished=False,
     ),
@@ -216,9 +219,10 @@ class Clients:
             scripts[pathlib.Path(PROGRAMS[name].script)].append(name)
             record.ended = False
         for script, names in scripts.items():
+            own = {"PYTHONPATH": str(INSTALLED / libraries)} if (libraries := PROGRAMS[names[0]].libraries) else {}
             process = subprocess.Popen(
                 [interpreters[script.suffix], script, mode, *(f"{name}={records[name].jobs}" for name in names)],
-                cwd=HERE / "contention", env=environment, text=True, errors="replace",
+                cwd=HERE / "contention", env=environment | own, text=True, errors="replace",
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
             )
             self.processes.append(process)

@@ -35,6 +35,11 @@ def install_python():
         [environment / "bin" / "pip", "install", *PIP, "--no-deps", "--upgrade", "--target", old,
          "--requirement", HERE / "requirements-old.txt"],
     ])
+    # arq needs an older redis-py than the other libraries.
+    install_once("python-arq", HERE / "requirements-arq.txt", [
+        [environment / "bin" / "pip", "install", *PIP, "--no-warn-conflicts", "--upgrade", "--target", INSTALLED / "python-arq",
+         "--requirement", HERE / "requirements-arq.txt"],
+    ])
 
 
 def npm():

@@ -25,6 +25,7 @@ import threading
 import time
 
 import nodes
+import servers
 from libraries import INSTALLED, install_node, install_python, node_programs
 
 HERE = pathlib.Path(__file__).resolve().parent
@@ -34,6 +35,8 @@ PASSWORD = "correct horse"
 BY_THEMSELVES = ["contention", "haproxy", "ordinary", "readme", "restarts", "sentinel", "sentinel-queues", "tls"]
 # What is about nodes that die while others go on.
 ON_THREE = ["redis-py-cluster", "ioredis-cluster", "iovalkey-cluster", "node-redis-cluster", "applications", "bullmq"]
+# They run against redis-server too, which shows that their checks are right.
+WITH_CONTROL = ["node-redis-4"]
 # Longer than any script takes on a busy machine.
 PATIENCE = 600
 
@@ -71,6 +74,7 @@ def all_suites():
         "ioredis": [node, "ioredis.mjs", "ioredis"],
         "iovalkey": [node, "ioredis.mjs", "iovalkey"],
         "node-redis": [node, "node_redis.mjs"],
+        "node-redis-4": [node, "node_redis_4.mjs"],
         "redis-py-scripts": [python, "redis_py_scripts.py"],
         "redis-py-cluster": [python, "redis_py_cluster.py"],
         "ioredis-cluster": [node, "cluster.mjs", "ioredis"],
@@ -99,7 +103,7 @@ def install(suites):
     suites = [name.removesuffix("-queues") for name in suites]
     if any("py" in name.split("-") or name in ("applications", "contention", "restarts", "sentinel", "tls") for name in suites):
         install_python()
-    need_node = {"ioredis", "iovalkey", "node-redis", "bullmq", "contention", "sentinel", "tls"}
+    need_node = {"ioredis", "iovalkey", "node-redis", "node-redis-4", "bullmq", "contention", "sentinel", "tls"}
     if need_node & {name.removesuffix("-cluster") for name in suites}:
         install_node("node", HERE / "package.json")
 
@@ -120,6 +124,9 @@ def run_all(suites, binary, directory, tally):
             if name in BY_THEMSELVES:
                 run_suite(name, command, [binary], secured.port, {}, tally)
                 continue
+            if name in WITH_CONTROL:
+                with servers.redis("redis-server") as control:
+                    run_suite(f"{name}, redis-server", command, control.ports, secured.port, {}, tally)
             one_node = ("one node", [one.port], {"kill": lambda _: one.kill(), "start": lambda _: one.start()})
             orders = {"kill": local.kill, "start": local.start, "join": local.join, "drain": local.drain, "leave": local.leave}
             three_nodes = ("three nodes", local.ports, orders)
