@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use ureq::http::Uri;
 
+use super::aws;
 use super::proxies::Proxies;
 use super::role::RoleSource;
 use super::schedule::Schedule;
@@ -157,7 +158,7 @@ impl BucketConfig {
                 .filter(|part| !part.is_empty())
                 .flat_map(|part| [part, "/"])
                 .collect(),
-            endpoint: endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com")),
+            endpoint: endpoint.unwrap_or_else(|| aws::endpoint("s3", &region)),
             region,
             virtual_host,
             access_key,
@@ -233,6 +234,31 @@ mod tests {
             ("auto", "", false, None)
         );
         assert_eq!(own.secret_key.unwrap().as_str(), "hush-own");
+    }
+
+    #[test]
+    fn s3_and_sts_are_addressed_in_the_partition_of_the_region() {
+        for (region, domain) in [
+            ("cn-northwest-1", "amazonaws.com.cn"),
+            ("eusc-de-east-1", "amazonaws.eu"),
+            ("us-iso-east-1", "c2s.ic.gov"),
+            ("us-isob-east-1", "sc2s.sgov.gov"),
+            ("eu-isoe-west-1", "cloud.adc-e.uk"),
+            ("us-isof-south-1", "csp.hci.ic.gov"),
+            ("us-gov-west-1", "amazonaws.com"),
+        ] {
+            let environment = [
+                ("AWS_REGION", region),
+                ("AWS_ROLE_ARN", "role"),
+                ("AWS_WEB_IDENTITY_TOKEN_FILE", "token"),
+            ];
+            let bucket = bucket("backup-location s3://b", &environment);
+            assert_eq!(bucket.endpoint, format!("https://s3.{region}.{domain}"));
+            let Some(RoleSource::WebIdentity { endpoint, .. }) = bucket.role else {
+                panic!("{:?}", bucket.role);
+            };
+            assert_eq!(endpoint, format!("https://sts.{region}.{domain}"));
+        }
     }
 
     #[test]

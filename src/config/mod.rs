@@ -7,6 +7,7 @@
 //!
 //! This module does not apply settings: it binds no sockets and opens no data files. It only logs ignored directives, once.
 
+mod aws;
 mod backup;
 mod cluster_values;
 mod error;

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::aws;
 use super::texts::Values;
 use super::types::Secret;
 
@@ -41,10 +42,7 @@ impl RoleSource {
         if let Some((arn, file)) = get("AWS_ROLE_ARN").zip(get("AWS_WEB_IDENTITY_TOKEN_FILE")) {
             let endpoint = get("AWS_ENDPOINT_URL_STS").or(get("AWS_ENDPOINT_URL"));
             return Some(RoleSource::WebIdentity {
-                endpoint: endpoint.map_or_else(
-                    || format!("https://sts.{region}.amazonaws.com"),
-                    str::to_owned,
-                ),
+                endpoint: endpoint.map_or_else(|| aws::endpoint("sts", region), str::to_owned),
                 arn: arn.to_owned(),
                 session: get("AWS_ROLE_SESSION_NAME")
                     .unwrap_or("redynamo")
