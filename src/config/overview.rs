@@ -100,7 +100,8 @@ impl Config {
     }
 }
 
-/// Returns a one-line warning, with advice, for each configured setting that behaves differently than in Redis.
+/// Returns a one-line warning, with advice, for each configured setting that behaves differently than in Redis, or is
+/// probably a mistake.
 pub(super) fn doubts(values: &Values) -> Vec<String> {
     let text = |name| values.named(name);
     let evicts = text("maxmemory") != "0" && text("maxmemory-policy") != "noeviction";
@@ -130,9 +131,13 @@ pub(super) fn doubts(values: &Values) -> Vec<String> {
             "syslog-enabled yes: the log goes to logfile, or to standard output".to_owned(),
         ),
     ];
+    let padded = values.padded_secrets().map(|name| {
+        format!("{name}-file: the line begins or ends with a space or tab, which is part of the secret; remove it unless it is meant")
+    });
     doubts
         .into_iter()
         .filter_map(|(applies, doubt)| applies.then_some(doubt))
+        .chain(padded)
         .collect()
 }
 

@@ -118,6 +118,15 @@ impl Values {
         Ok(())
     }
 
+    /// Returns the secrets from files that begin or end with a blank. The blank stays part of the secret, because clients and
+    /// other nodes that read the same file send it.
+    pub(super) fn padded_secrets(&self) -> impl Iterator<Item = &'static str> {
+        let is_padded = |secret: &Secret| secret.as_str().trim() != secret.as_str();
+        self.from_files
+            .iter()
+            .filter_map(move |(name, secret)| is_padded(secret).then_some(*name))
+    }
+
     pub(super) fn secret(&self, name: &'static str) -> Option<Secret> {
         self.optional(name)
             .map(Secret::new)

@@ -103,6 +103,24 @@ fn a_password_comes_from_a_file_which_is_read_again_on_request() {
     fs::write(&file, "two").unwrap();
     ok(&mut wire, &["AUTH one", &again, "AUTH two"]);
     assert!(wire.say("AUTH one").is_error());
+
+    let warning = "requirepass-file: the line begins or ends with a space";
+    assert!(!node.log().contains(warning));
+    fs::write(&file, "three \n").unwrap();
+    ok(&mut wire, &[&again]);
+    node.wait_until_it_says(warning);
+    assert_eq!(wire.call(&["AUTH", "three "]), "OK".into());
+    let mut check = program();
+    let checked = check
+        .args(["--check-config", "--cluster-secret-file"])
+        .arg(&file)
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&checked.stdout);
+    assert!(
+        said.contains("cluster-secret-file: the line begins") && !said.contains("three"),
+        "{checked:?}"
+    );
 }
 
 #[test]
