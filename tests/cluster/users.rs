@@ -355,6 +355,28 @@ fn requirepass_is_per_node_and_survives_acl_changes_on_other_nodes() {
 }
 
 #[test]
+fn rules_may_name_the_modules_of_redis_8_and_survive_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let rules = "+@all -@search -@timeseries -@cuckoo -@cms -@topk -@tdigest +@array -ft.config|set +ts.add -@json";
+    let mut node = Node::new(
+        dir.path(),
+        "node",
+        &["--user", &format!("app on >pw ~* {rules}")],
+    );
+    node.serve().terminate();
+    let mut wire = login(node.serve(), "app pw").unwrap();
+    ok(&mut wire, &["SET k v"]);
+    assert!(wire.say("JSON.GET k").error().starts_with("NOPERM"));
+    assert_eq!(wire.say("ACL GETUSER app").field("commands").text(), rules);
+    for rule in ["-@serch", "+ft.", "+ft.a b", "--@search"] {
+        assert!(
+            wire.call(&["ACL", "SETUSER", "app", rule]).is_error(),
+            "{rule}"
+        );
+    }
+}
+
+#[test]
 fn subcommands_take_a_url_as_redis_cli_does() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(

@@ -9,7 +9,8 @@ use super::needs::Needs;
 use super::rule::{RuleError, is_word};
 use crate::commands::{Spec, by_full_name, everything};
 
-/// Commands of Redis and Valkey that do not exist here. Rules may name them, so that an existing `users.acl` loads.
+/// Commands and categories of Redis, Valkey and their packaged modules that do not exist here. Rules may name them, so that an
+/// existing `users.acl` loads. A final `*` stands for the rest of a command's name.
 const FOREIGN: &str = include_str!("foreign.txt");
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +66,7 @@ impl Permitted {
             *self = Permitted::new(permits);
             return Ok(());
         }
-        if let Some(category) = name.strip_prefix(b"@") {
+        if let Some(category) = name.strip_prefix(b"@").filter(|_| !is_foreign(&name)) {
             let category = CATEGORIES
                 .iter()
                 .find(|known| known.as_bytes() == category)
@@ -182,8 +183,17 @@ fn named(name: &[u8]) -> Option<&'static Spec> {
     Some(Needs::of(spec)?.command).filter(|command| command.name != spec.container)
 }
 
-fn is_foreign(name: &[u8]) -> bool {
+pub(super) fn is_foreign(name: &[u8]) -> bool {
+    let is_name = |rest: &[u8]| {
+        !rest.is_empty()
+            && rest
+                .iter()
+                .all(|byte| matches!(byte, b'a'..=b'z' | b'_' | b'|'))
+    };
     FOREIGN
         .split_whitespace()
-        .any(|foreign| foreign.as_bytes() == name)
+        .any(|foreign| match foreign.strip_suffix('*') {
+            Some(prefix) => name.strip_prefix(prefix.as_bytes()).is_some_and(is_name),
+            None => foreign.as_bytes() == name,
+        })
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use subtle::{Choice, ConstantTimeEq};
 
 use super::needs::Needs;
+use super::permitted::is_foreign;
 use super::rule::{BadRule, MAX_RULES, RuleError, rules_of};
 use super::selector::{Selector, narrower};
 use crate::base::id::Db;
@@ -242,9 +243,23 @@ impl User {
 
     /// Encodes the user for storage and replication: one line of flags and passwords, then one line per selector. Unlike in
     /// [`User::line`], quotes and parentheses are not special, because patterns may contain them.
+    ///
+    /// A rule like `-@search`, which denies nothing that exists here, is written `--@search`. A version that does not know the
+    /// category keeps that as it keeps an unknown command, whereas `-@search` would leave the user without any rights there.
     pub fn encode(&self) -> Bytes {
+        let tolerable = |rule: &[u8]| match rule {
+            [b'-', name @ ..] if name.starts_with(b"@") && is_foreign(name) => {
+                [b"-", rule].concat()
+            }
+            _ => rule.to_vec(),
+        };
+        let line = |selector: &Selector| {
+            let text = selector.text();
+            let rules: Vec<_> = text.split(|byte| *byte == b' ').map(tolerable).collect();
+            rules.join(&b' ')
+        };
         std::iter::once(self.login_text())
-            .chain(self.all().map(Selector::text))
+            .chain(self.all().map(line))
             .collect::<Vec<_>>()
             .join(&b'\n')
             .into()
@@ -264,6 +279,10 @@ impl User {
         let mut selectors = lines.map(|rules| {
             let mut selector = Selector::new(false);
             for rule in rules {
+                let rule = rule
+                    .strip_prefix(b"-")
+                    .filter(|rest| rest.starts_with(b"-@"))
+                    .unwrap_or(rule);
                 match (selector.apply(rule), rule) {
                     // Keep a rule that names an unknown command or category. An unknown `-@category` is an error instead, because
                     // it may be meant to deny commands that this node does know.
