@@ -9,7 +9,20 @@ pub struct StreamSettings {
     pub(crate) block: u64,
     /// The default deduplication window of a new stream.
     pub(crate) window: IdempotencyWindow,
+    pub(crate) bloom: BloomDefaults,
 }
+
+/// The parameters of a new Bloom filter that its command does not give.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct BloomDefaults {
+    pub(crate) error: f64,
+    pub(crate) capacity: i64,
+    /// 0 for a filter that does not grow.
+    pub(crate) expansion: i64,
+}
+
+/// The error rate is never NaN.
+impl Eq for BloomDefaults {}
 
 /// The time and size limits within which a stream detects duplicate entries from idempotent producers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +52,11 @@ impl Default for StreamSettings {
         StreamSettings {
             block: 100,
             window: IdempotencyWindow::default(),
+            bloom: BloomDefaults {
+                error: 0.01,
+                capacity: 100,
+                expansion: 2,
+            },
         }
     }
 }

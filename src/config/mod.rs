@@ -14,6 +14,7 @@ mod error;
 pub(crate) mod example;
 mod later;
 mod overview;
+mod packaged_modules;
 mod proxies;
 mod redis;
 mod redis_files;

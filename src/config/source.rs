@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use super::error::{self, ConfigError, Origin};
+use super::packaged_modules::{PackagedModule, is_absent_setting};
 use super::settings::Settings;
 use super::statement::{self, Statement};
 use super::table::{self, Directive, Meaning};
@@ -149,6 +150,8 @@ struct Loader {
     values: Values,
     /// Ignored directives that were set to a non-default value.
     ignored: Vec<&'static str>,
+    /// The modules that redynamo lacks, and their settings, that the sources name.
+    absent: Vec<String>,
     notes: Vec<String>,
     renamed: Vec<(String, String)>,
     /// The `user` lines. They are parsed last, once the default permissions are known.
@@ -234,9 +237,16 @@ impl Loader {
                 "list-max-ziplist-entries" | "list-max-ziplist-value" | "lua-replicate-commands",
                 [_],
             ) => {}
-            ("loadmodule", [_, ..]) => {
-                return Err("modules of Redis cannot be loaded here".to_owned());
-            }
+            ("loadmodule", [path, arguments @ ..]) => match PackagedModule::of(path, arguments)? {
+                PackagedModule::Absent(module) => self.absent.push(module.to_owned()),
+                PackagedModule::BuiltIn(settings) => {
+                    for (name, value) in settings {
+                        let directive = table::find(name).ok_or_else(|| error::unknown(name))?;
+                        self.assign(directive, std::slice::from_ref(value))?;
+                    }
+                }
+            },
+            (_, [_, ..]) if is_absent_setting(name) => self.absent.push(name.to_owned()),
             ("sentinel", _) => {
                 return Err("there is no sentinel mode: every node answers Sentinel commands; see sentinel-port and sentinel-master-name".to_owned());
             }
@@ -300,6 +310,12 @@ impl Loader {
                     self.ignored.join(", ")
                 ),
             );
+        }
+        if !self.absent.is_empty() {
+            self.notes.push(format!(
+                "Modules that redynamo lacks and their settings, ignored: {}",
+                self.absent.join(", ")
+            ));
         }
         let read = |all_channels| users::read(&self.users, &config, all_channels);
         let users = FileUsers {

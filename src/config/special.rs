@@ -36,6 +36,21 @@ pub(super) fn join(words: &[String], previous: &str) -> Result<String, String> {
     Ok(addresses.join(" "))
 }
 
+/// Parses `bf-error-rate`. As in Redis, a rate above 0.25 counts as 0.25.
+pub(super) fn error_rate(words: &[String], _previous: &str) -> Result<String, String> {
+    let [word] = words else {
+        return Err("wrong number of arguments".to_owned());
+    };
+    match word.parse::<f64>() {
+        Ok(rate) if rate > 0.25 && rate < 1.0 => Ok("0.25".to_owned()),
+        Ok(rate) if rate > 0.0 && rate < 1.0 => Ok(word.clone()),
+        Ok(_) => {
+            Err("Value for `bf-error-rate` must be in the range (0.000000, 1.000000)".to_owned())
+        }
+        Err(_) => Err("Invalid value for `bf-error-rate`".to_owned()),
+    }
+}
+
 /// Parses `save`. Statements in a file accumulate; `""` clears them.
 pub(super) fn save(words: &[String], previous: &str) -> Result<String, String> {
     let wrong = || Err("Invalid save parameters".to_owned());

@@ -509,6 +509,15 @@ const CLIENTS: &[Directive] = &[
     ours("stream-idmp-maxsize", int(1, 10_000), "100", Live)
         .cluster_wide()
         .doc("Number of entries per idempotent producer that a new stream tracks to detect duplicates."),
+    ours("bf-error-rate", SettingKind::Words(special::error_rate), "0.01", Live)
+        .cluster_wide()
+        .doc("Share of false positives of a Bloom filter that BF.ADD, BF.MADD or BF.INSERT creates; 0.25 at most."),
+    ours("bf-initial-size", int(1, 1 << 30), "100", Live)
+        .cluster_wide()
+        .doc("Number of items that such a filter holds before it grows."),
+    ours("bf-expansion-factor", int(0, 32_768), "2", Live)
+        .cluster_wide()
+        .doc("Factor by which a new Bloom filter grows when it is full. 0: it does not grow."),
     ours("redis-version", SettingKind::Choice(&["8.8", "7.2"]), "8.8", Fixed)
         .doc("Redis version reported to clients and scripts; with 7.2, XINFO STREAM returns only that version's fields."),
     ours("hash-max-listpack-entries", int(0, LONG), "512", Live)

@@ -13,7 +13,7 @@ use super::types::{
 };
 use super::value::SettingKind;
 use crate::base::eviction::{EvictionPolicy, EvictionRules, MaxData};
-use crate::base::stream_settings::{IdempotencyWindow, StreamSettings};
+use crate::base::stream_settings::{BloomDefaults, IdempotencyWindow, StreamSettings};
 use crate::model::compact::{CompactLimits, Listpack};
 
 /// The peer port of a node whose `port` is Redis' 6379.
@@ -306,6 +306,11 @@ impl Config {
                 window: IdempotencyWindow {
                     seconds: values.number("stream-idmp-duration")?,
                     size: values.number("stream-idmp-maxsize")?,
+                },
+                bloom: BloomDefaults {
+                    error: values.number("bf-error-rate")?,
+                    capacity: values.number("bf-initial-size")?,
+                    expansion: values.number("bf-expansion-factor")?,
                 },
             },
             compact_limits: compact_limits(values)?,

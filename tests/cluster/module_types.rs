@@ -83,6 +83,26 @@ fn json_and_bloom_filters_survive_a_kill_a_restore_and_an_export_and_import() {
     }
 }
 
+#[test]
+fn new_bloom_filters_follow_the_settings_on_every_node() {
+    let cluster = Cluster::of(3, SMALL);
+    let mut wire = cluster.nodes[0].wire();
+    let settings = "CONFIG SET bf-error-rate 0.001 bf-initial-size 7 bf-expansion-factor 0";
+    assert_eq!(wire.say(settings), "OK".into());
+    wire.say("BF.INSERT model ERROR 0.001 CAPACITY 7 EXPANSION 0 ITEMS a");
+    let model = wire.say("DUMP model");
+    for key in ["a", "b", "c", "d", "e", "f"] {
+        assert_eq!(wire.call(&["BF.ADD", key, "a"]).int(), 1);
+        assert!(wire.call(&["DUMP", key]) == model, "{key}");
+    }
+    assert!(wire.say("CONFIG SET bf-error-rate nan").is_error());
+    assert_eq!(wire.say("CONFIG SET bf-error-rate 0.5"), "OK".into());
+    assert_eq!(
+        wire.say("CONFIG GET bf-error-rate").items()[1],
+        "0.25".into()
+    );
+}
+
 /// Long arrays are indexed by row rank. The second half of the commands runs in one transaction.
 #[test]
 fn random_edits_of_a_long_json_array_match_a_vec_model() {

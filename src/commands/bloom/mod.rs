@@ -119,14 +119,17 @@ struct Parameters {
     is_fixed: bool,
 }
 
-const DEFAULTS: Parameters = Parameters {
-    error: 0.01,
-    capacity: 100,
-    expansion: 2,
-    is_fixed: false,
-};
-
 impl Parameters {
+    fn defaults(draft: &Draft) -> Parameters {
+        let defaults = draft.stream_settings().bloom;
+        Parameters {
+            error: defaults.error,
+            capacity: defaults.capacity,
+            expansion: defaults.expansion,
+            is_fixed: defaults.expansion == 0,
+        }
+    }
+
     fn header(self) -> Result<BloomHeader, CommandError> {
         let is_fixed = self.is_fixed || self.expansion == 0;
         // Redis caps the error rate. Each layer of a scaling filter halves the rate, so that the sum stays within the requested
@@ -159,7 +162,9 @@ fn reserve(call: &Call, draft: &mut Draft) -> Answer {
     }
     let find =
         |word: &[u8]| (4..call.args.len()).find(|at| call.arg(*at).eq_ignore_ascii_case(word));
-    let (is_fixed, mut expansion) = (find(b"NONSCALING").is_some(), DEFAULTS.expansion);
+    let defaults = Parameters::defaults(draft);
+    let is_fixed = defaults.is_fixed || find(b"NONSCALING").is_some();
+    let mut expansion = defaults.expansion;
     if let Some(at) = find(b"EXPANSION") {
         expansion = parse_i64(call.args.get(at + 1).ok_or("ERR no expansion")?)
             .ok_or("ERR bad expansion")?;
@@ -188,16 +193,19 @@ fn reserve(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn add(call: &Call, draft: &mut Draft) -> Answer {
-    let mut results = insert_all(draft, call.arg(1), call.cursor(2).rest(), Some(DEFAULTS))?;
+    let defaults = Some(Parameters::defaults(draft));
+    let mut results = insert_all(draft, call.arg(1), call.cursor(2).rest(), defaults)?;
     results.pop().unwrap_or(Ok(Reply::Nil))
 }
 
 fn add_many(call: &Call, draft: &mut Draft) -> Answer {
-    insert_all(draft, call.arg(1), call.cursor(2).rest(), Some(DEFAULTS)).map(listed)
+    let defaults = Some(Parameters::defaults(draft));
+    insert_all(draft, call.arg(1), call.cursor(2).rest(), defaults).map(listed)
 }
 
 fn insert(call: &Call, draft: &mut Draft) -> Answer {
-    let (mut parameters, mut may_create, mut rest) = (DEFAULTS, true, call.cursor(2));
+    let (mut parameters, mut may_create, mut rest) =
+        (Parameters::defaults(draft), true, call.cursor(2));
     let mut next = || rest.next_arg().ok_or_else(|| wrong_arity(call.spec.name));
     loop {
         // Match options by their first letters only, as Redis does. Abbreviated options are valid there, and so can occur in its
