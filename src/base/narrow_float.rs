@@ -14,6 +14,17 @@ pub(crate) enum FloatFormat {
 }
 
 impl FloatFormat {
+    /// Parses the value of the `FPHA` option of `JSON.SET`.
+    pub(crate) fn named(name: &[u8]) -> Option<FloatFormat> {
+        match &name.to_ascii_uppercase()[..] {
+            b"BF16" => Some(FloatFormat::BF16),
+            b"FP16" => Some(FloatFormat::F16),
+            b"FP32" => Some(FloatFormat::F32),
+            b"FP64" => Some(FloatFormat::F64),
+            _ => None,
+        }
+    }
+
     /// Rounds `value` to this format, and returns the shortest decimal that rounds to the same result; `None` on overflow.
     pub(crate) fn shortest(self, value: f64) -> Option<f64> {
         let exact = self.round(value)?;
@@ -31,7 +42,8 @@ impl FloatFormat {
         }
     }
 
-    fn round(self, value: f64) -> Option<f64> {
+    /// Rounds `value` to this format; `None` on overflow.
+    pub(crate) fn round(self, value: f64) -> Option<f64> {
         let (fraction_bits, max_exponent) = match self {
             FloatFormat::F16 => (10, 15),
             FloatFormat::BF16 => (7, 127),

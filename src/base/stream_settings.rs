@@ -1,4 +1,4 @@
-//! Settings of the Redis stream type: approximate trimming and deduplication of entries.
+//! Settings that commands read: the trimming and deduplication of streams, and the defaults of Bloom filters.
 
 use std::ops::RangeInclusive;
 

@@ -16,6 +16,8 @@ pub(super) enum ErrorCode {
     NoAuth,
     Loading,
     WrongPassword,
+    /// The message begins with an ordinary word, as many errors of JSON and Bloom filter commands do.
+    Absent,
     Other,
 }
 
@@ -36,6 +38,7 @@ impl ErrorCode {
             b"LOADING" => ErrorCode::Loading,
             b"NOAUTH" => ErrorCode::NoAuth,
             b"WRONGPASS" => ErrorCode::WrongPassword,
+            word if word.iter().any(u8::is_ascii_lowercase) => ErrorCode::Absent,
             _ => ErrorCode::Other,
         }
     }
@@ -58,6 +61,7 @@ mod tests {
             (NO_AUTH, ErrorCode::NoAuth),
             ("NOAUTHORITY here", ErrorCode::Other),
             ("ERR NOAUTH", ErrorCode::Generic),
+            ("Bad capacity", ErrorCode::Absent),
             ("", ErrorCode::Other),
         ] {
             assert_eq!(ErrorCode::of_text(text), code, "{text}");

@@ -87,6 +87,9 @@ fn cbor_head(input: &mut &[u8]) -> Result<(u8, u64), RdbError> {
 }
 
 /// Converts a little-endian CBOR typed array to JSON. Tag 0x10000 is specific to RedisJSON.
+///
+/// Floats keep all their digits: Redis packs an array into the narrowest format that holds its numbers exactly, and shortens only
+/// the text of the whole array.
 fn typed_array(input: &mut &[u8], tag: u64, out: &mut Vec<u8>) -> Result<(), RdbError> {
     let (width, format): (u64, _) = match tag {
         64 | 69..=72 | 77..=79 => (1 << (tag & 3), None),
@@ -104,7 +107,7 @@ fn typed_array(input: &mut &[u8], tag: u64, out: &mut Vec<u8>) -> Result<(), Rdb
     put_each(*b"[]", length / width, out, |out| {
         let bits = big_endian(take(input, width)?.iter().rev());
         match format {
-            Some(format) => put(format.shortest(format.decode(bits)), out),
+            Some(format) => put(format.decode(bits), out),
             None if is_signed => put((bits << unused).cast_signed() >> unused, out),
             None => put(bits, out),
         }

@@ -55,17 +55,22 @@ impl<R: Read> Input<R> {
         }
     }
 
-    /// Skips to the end of the value.
-    pub(super) fn skip_fields(&mut self) -> Result<(), RdbError> {
+    /// Skips to the end of the value. Returns whether it skipped any field but the integer 0.
+    pub(super) fn skip_fields(&mut self) -> Result<bool, RdbError> {
+        let mut has_data = false;
         loop {
             match self.byte()? {
-                END => return Ok(()),
-                SIGNED | UNSIGNED => self.skip_lengths(1)?,
+                END => return Ok(has_data),
+                SIGNED | UNSIGNED => {
+                    has_data |= self.length()? != 0;
+                    continue;
+                }
                 FLOAT => drop(self.array::<4>()?),
                 DOUBLE => drop(self.array::<8>()?),
                 STRING => self.skip_string()?,
                 _ => return Err(DAMAGED),
             }
+            has_data = true;
         }
     }
 }

@@ -116,10 +116,9 @@ impl<R: Read> SnapshotReader<R> {
                 SLOT_INFO => input.skip_lengths(3)?,
                 FUNCTION => break SnapshotRecord::Library(input.string()?),
                 MODULE_AUX => {
-                    break SnapshotRecord::Omitted(format!(
-                        "data of the module {}",
-                        foreign::skip_module(input)?
-                    ));
+                    if let Some(name) = foreign::skip_module_record(input)? {
+                        break SnapshotRecord::Omitted(format!("data of the module {name}"));
+                    }
                 }
                 IDLE => input.skip_lengths(1)?,
                 FREQUENCY => drop(input.byte()?),

@@ -7,5 +7,6 @@ mod at_start;
 mod data;
 mod files;
 mod live;
+mod modules;
 mod newer;
 mod rig;

@@ -17,6 +17,7 @@ use super::job::{Job, PAUSE};
 use super::options::Import;
 use super::progress::Display;
 use super::snapshot::Checked;
+use super::state::Table;
 use super::summary;
 use super::target::TargetFacts;
 use crate::cli::survey::Entrance;
@@ -108,7 +109,7 @@ fn run(load: &FirstLoad, node: OwnNode) -> Result<(), LoadError> {
         let (head_end, end) = check(&mut copier, &input, load)?;
         copier.load_checked(&input, head_end, end)
     })?;
-    if let Some((reason, subject)) = copier.state.omitted().next().transpose()? {
+    if let Some((reason, subject)) = copier.state.remarks(Table::Omitted).next().transpose()? {
         return Err(LoadError::LeftOut { subject, reason });
     }
     summary::print(job, from_ref(&copier), began.elapsed())?;

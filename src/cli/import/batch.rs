@@ -25,8 +25,17 @@ pub(crate) struct TargetCommand {
     /// The earliest time at which a key or field that the command depends on may expire in the target. If the reply does not
     /// arrive before then, the keys that the command wrote are treated as stale.
     pub(crate) valid_until: u64,
-    /// Whether an error reply causes the keys to be copied again instead of being reported.
-    pub(crate) recopy_on_error: bool,
+    pub(crate) on_error: OnError,
+}
+
+/// What an error reply means for the keys that a command writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnError {
+    /// They are reported as left out.
+    Omit,
+    CopyAgain,
+    /// They are named in the summary, with this reason why they may differ from the source.
+    Doubt(&'static str),
 }
 
 impl TargetCommand {
@@ -39,7 +48,7 @@ impl TargetCommand {
             value_file: None,
             replaces: false,
             valid_until: NEVER,
-            recopy_on_error: false,
+            on_error: OnError::Omit,
         }
     }
 

@@ -7,14 +7,14 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::batch::TargetCommand;
+use super::batch::{OnError, TargetCommand};
 use super::error::{ImportError, Result};
 use super::job::{Job, PAUSE, now};
 use super::options::Policy;
 use super::progress::ImportProgress;
 use super::state::{Checkpoint, Name, Phase, State, Table};
 use super::target::{Failure, ImportTarget, Sent};
-use super::wire::args;
+use super::wire::{RedisVersion, args};
 
 pub(crate) const BATCH_OPS: usize = 4096;
 pub(crate) const BATCH_BYTES: usize = 1 << 20;
@@ -36,6 +36,8 @@ pub(crate) struct Copier<'a> {
     pub(crate) postpones: bool,
     /// Whether the keys that are being loaded have never been written, so that none needs deleting first.
     pub(crate) is_first_pass: bool,
+    /// The version of Redis that logged the commands, if known.
+    pub(crate) writer: Option<RedisVersion>,
     target: ImportTarget<'a>,
     batch: Vec<TargetCommand>,
     batch_bytes: usize,
@@ -63,6 +65,7 @@ impl<'a> Copier<'a> {
             has_existing: !state.is_empty(Table::Existing)?,
             copies_libraries: true,
             postpones: false,
+            writer: None,
             is_first_pass: at.phase == Phase::New,
             at,
             state,
@@ -158,13 +161,19 @@ impl<'a> Copier<'a> {
                 op.valid_until <= answered || op.keys.iter().any(|name| self.failed.contains(name));
             match failure {
                 None => {}
-                Some(Failure::Rejected(_)) if stale || op.recopy_on_error => stale = true,
-                Some(Failure::Rejected(why)) => {
-                    let reason = format!("{} was refused ({why})", op.args[0].escape_ascii());
-                    written
+                Some(Failure::Rejected(_)) if stale => {}
+                Some(Failure::Rejected(why)) => match op.on_error {
+                    OnError::CopyAgain => stale = true,
+                    OnError::Doubt(reason) => written
                         .iter()
-                        .try_for_each(|name| self.omit(&reason, name))?;
-                }
+                        .try_for_each(|name| self.doubt(reason, name))?,
+                    OnError::Omit => {
+                        let reason = format!("{} was refused ({why})", op.args[0].escape_ascii());
+                        written
+                            .iter()
+                            .try_for_each(|name| self.omit(&reason, name))?;
+                    }
+                },
                 Some(Failure::Uncertain(why)) => {
                     self.state.add_all(Table::Suspect, written)?;
                     (stale, troubled, self.trouble) = (true, true, why);

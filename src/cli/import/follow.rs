@@ -37,6 +37,7 @@ enum End {
 impl Copier<'_> {
     pub(crate) fn follow(&mut self, mut primary: Primary) -> Result<()> {
         self.take_stock(|key| primary.serves(key))?;
+        self.writer = primary.version;
         let (job, mut offered) = (self.job, None);
         loop {
             let (link, spool) = self.attach(&mut primary, offered)?;

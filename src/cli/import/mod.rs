@@ -24,6 +24,7 @@ mod input;
 mod job;
 mod libraries;
 mod link;
+mod logged_modules;
 mod logged_streams;
 mod options;
 mod ownership;

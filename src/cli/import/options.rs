@@ -27,7 +27,7 @@ Options:
   --type TYPE                   only string, hash, list, set, zset, stream, ReJSON-RL or MBbloom--; may be repeated
   --dry-run                     read everything, write nothing, and report unsupported data
   --partial                     exit with 0 even if keys are left out, or the end of the file is unreadable
-  --list-omitted                name every key that is left out
+  --list-omitted                name every key that is left out or may differ
   --state DIR                   where progress is kept (default: redynamo-import-* in this directory)
   --restart                     delete what this import has copied so far, and begin again
   --retry SECONDS               how long to retry a source or target that is unavailable (default: 30)

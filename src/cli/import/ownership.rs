@@ -151,6 +151,12 @@ impl Copier<'_> {
         Ok(self.state.omit(reason, &self.show(name))?)
     }
 
+    pub(crate) fn doubt(&self, reason: &str, name: &Name) -> Result<()> {
+        Ok(self
+            .state
+            .remark(Table::Doubted, reason, &self.show(name))?)
+    }
+
     /// Deletes the imported keys of one or all databases, except those copied at replication offset `offset` or later.
     pub(crate) fn delete_imported(&mut self, db: Option<u8>, offset: u64) -> Result<()> {
         self.flush()?;
@@ -196,7 +202,7 @@ impl Copier<'_> {
         self.save()?;
         self.delete_imported(None, NEVER)?;
         self.delete_libraries()?;
-        [Table::Stale, Table::Inexact, Table::Omitted]
+        [Table::Stale, Table::Inexact, Table::Omitted, Table::Doubted]
             .into_iter()
             .try_for_each(|table| Ok(self.state.clear(table)?))
     }

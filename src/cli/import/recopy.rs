@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::batch::TargetCommand;
+use super::batch::{OnError, TargetCommand};
 use super::copier::{BATCH_OPS, Copier};
 use super::error::Result;
 use super::source::Primary;
@@ -129,7 +129,7 @@ impl Copier<'_> {
         groups.chain(expiry).try_for_each(|command| {
             self.push(TargetCommand {
                 valid_until: note.deadline,
-                recopy_on_error: true,
+                on_error: OnError::CopyAgain,
                 ..TargetCommand::new(name, command)
             })
         })

@@ -9,12 +9,13 @@ use std::io::BufRead;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::batch::TargetCommand;
+use super::batch::{OnError, TargetCommand};
 use super::copier::{BATCH_BYTES, BATCH_OPS, Copier};
 use super::error::{RESHARDED, Result};
 use super::expiry::Effect;
 use super::footprint::Footprint;
 use super::job::now;
+use super::logged_modules::{DoubtWhen, ReplayDoubt, follow_writer};
 use super::logged_streams::as_client_commands;
 use super::ownership::KeyClaim;
 use super::source::Primary;
@@ -23,6 +24,14 @@ use super::values::LONG_VALUE;
 use super::wire::{Args, Commands, args, one_line};
 use crate::base::num::parse_u64;
 use crate::rdb;
+
+/// Redis does not log the window that its settings give a new stream.
+const NEW_STREAMS: &str =
+    "streams that the changes created detect duplicates by the target's settings";
+
+/// Only Redis before 7 logs a script in place of its effects. It then sorts unordered replies, and repeats its random numbers.
+const SCRIPT: &str =
+    "a logged script ran again, with other random numbers and another order of sets and hashes";
 
 type NotedKeys = SmallVec<[(Name, Note); 1]>;
 
@@ -272,6 +281,17 @@ impl Replay<'_, '_, '_> {
         let ignores_fields =
             before.deadline == NEVER && matches!(&command[0][..], b"HDEL" | b"HSET" | b"HMSET");
         let is_timeless = !live || ignores_fields || matches!(effect, Effect::Overwrites(_));
+        if command[0] == "XIDMPRECORD" {
+            self.copier.state.remark(
+                Table::Doubted,
+                NEW_STREAMS,
+                "stream-idmp-duration and stream-idmp-maxsize",
+            )?;
+        } else if command[0].starts_with(b"EVAL") {
+            keys.iter()
+                .try_for_each(|(name, _)| self.copier.doubt(SCRIPT, name))?;
+        }
+        let doubt = follow_writer(&mut command, self.copier.writer);
         let op = TargetCommand {
             db,
             keys: keys.iter().map(|(name, _)| name.clone()).collect(),
@@ -281,15 +301,54 @@ impl Replay<'_, '_, '_> {
             } else {
                 before.deadline.min(before.field_deadline)
             },
-            recopy_on_error: live,
+            on_error: if live {
+                OnError::CopyAgain
+            } else {
+                OnError::Omit
+            },
             ..TargetCommand::new(&keys[0].0, command)
         };
+        if let Some(doubt) = doubt {
+            return self.push_doubted(op, doubt);
+        }
         if !footprint.reads_undeclared_keys {
             return self.copier.push(op);
         }
         self.copier.flush()?;
         self.copier.push(op)?;
         self.copier.flush().map(drop)
+    }
+
+    /// Sends a command whose result is in doubt. If the doubt applies, its keys are copied again from a live source, or else named
+    /// in the summary.
+    fn push_doubted(
+        &mut self,
+        op: TargetCommand,
+        ReplayDoubt { reason, when }: ReplayDoubt,
+    ) -> Result<()> {
+        let (live, names) = (self.primary.is_some(), op.keys.clone());
+        let probe = |read| TargetCommand {
+            on_error: if live {
+                OnError::CopyAgain
+            } else {
+                OnError::Doubt(reason)
+            },
+            ..TargetCommand::new(&names[0], read)
+        };
+        let ops = match when {
+            DoubtWhen::FailsBefore(read) => [probe(read), op],
+            DoubtWhen::FailsAfter(read) => [op, probe(read)],
+            DoubtWhen::Always if live => {
+                return names.iter().try_for_each(|name| self.give_up(name, reason));
+            }
+            DoubtWhen::Always => {
+                names
+                    .iter()
+                    .try_for_each(|name| self.copier.doubt(reason, name))?;
+                return self.copier.push(op);
+            }
+        };
+        ops.into_iter().try_for_each(|op| self.copier.push(op))
     }
 
     /// Returns a command's keys with their per-key import state, or `None` if the command cannot be replayed.

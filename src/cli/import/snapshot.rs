@@ -12,7 +12,7 @@ use super::options::Policy;
 use super::progress::ImportStage;
 use super::state::{Name, Table};
 use super::values::{IncomingValue, pending_ids};
-use super::wire::args;
+use super::wire::{args, parse_version};
 use crate::base::kind::Kind;
 use crate::base::num::parse_u64;
 use crate::rdb::{self, SnapshotKey, SnapshotReader, SnapshotRecord, Type};
@@ -57,6 +57,14 @@ impl Copier<'_> {
                 Err(why @ rdb::RdbError::Checksum) => return Err(input.unreadable(why)),
                 Err(why) => return Err(input.unreadable_at(start, why)),
             };
+            match &record {
+                SnapshotRecord::Aux(name, version) if name == "redis-ver" => {
+                    self.writer = parse_version(&String::from_utf8_lossy(version));
+                }
+                // Valkey descends from Redis 7.2.
+                SnapshotRecord::Aux(name, _) if name == "valkey-ver" => self.writer = Some((7, 2)),
+                _ => {}
+            }
             if !pending.is_empty() {
                 self.state.set_pending(start, &pending)?;
             }

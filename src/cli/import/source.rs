@@ -5,7 +5,10 @@ use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
 
 use super::error::{ImportError, RESHARDED, Result};
-use super::wire::{Args, Connection, args, bulk, describe, host, info_field, log_in, one_line};
+use super::wire::{
+    Args, Connection, RedisVersion, args, bulk, describe, host, info_field, log_in, one_line,
+    parse_version,
+};
 use crate::cli::client::{items, text};
 use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::Entrance;
@@ -19,8 +22,8 @@ pub(crate) struct Primary {
     pub(crate) entrance: Entrance,
     /// The hash slots that this primary serves; empty for a standalone server.
     pub(crate) slots: Slots,
-    /// The server's major version, if it reports one.
-    major: Option<u32>,
+    /// The server's version, if it reports one. Valkey reports 7.2.
+    pub(crate) version: Option<RedisVersion>,
     /// The addresses of all nodes of the source cluster.
     nodes: Vec<String>,
     /// A connection kept for reuse.
@@ -33,13 +36,12 @@ impl Primary {
         let mut first = Primary {
             entrance: entrance.clone(),
             slots: Vec::new(),
-            major: None,
+            version: None,
             nodes: Vec::new(),
             idle: None,
         };
         let info = text(&first.ask(&args!["INFO"])?);
-        first.major = info_field(&info, "redis_version")
-            .and_then(|version| version.split('.').next()?.parse().ok());
+        first.version = info_field(&info, "redis_version").and_then(parse_version);
         if info_field(&info, "cluster_enabled") == Some("1") {
             first.primaries()
         } else {
@@ -55,7 +57,7 @@ impl Primary {
                 ..self.entrance.clone()
             },
             slots: self.slots.clone(),
-            major: self.major,
+            version: self.version,
             nodes: self.nodes.clone(),
             idle: None,
         }
@@ -110,11 +112,11 @@ impl Primary {
 
     /// Returns whether the source is older than Redis 7, so it lacks `PEXPIRETIME` and replicates relative expiry times.
     pub(crate) fn is_before_7(&self) -> bool {
-        self.major.is_some_and(|major| major < 7)
+        self.version.is_some_and(|(major, _)| major < 7)
     }
 
     pub(crate) fn has_streams(&self) -> bool {
-        self.major.is_none_or(|major| major >= 5)
+        self.version.is_none_or(|(major, _)| major >= 5)
     }
 
     pub(crate) fn is_clustered(&self) -> bool {

@@ -44,6 +44,8 @@ pub enum Table {
     /// The items that were not imported, grouped by reason.
     Omitted = 9,
     Checkpoint = 10,
+    /// The items that were imported but may differ from the source, grouped by reason.
+    Doubted = 11,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -333,22 +335,24 @@ impl State {
 
     /// Records that `subject`, such as a key, was not or only partly imported.
     pub(crate) fn omit(&self, reason: &str, subject: &str) -> io::Result<()> {
-        let mut row = [
-            &[Table::Omitted as u8],
-            reason.as_bytes(),
-            b"\n",
-            subject.as_bytes(),
-        ]
-        .concat();
+        self.remark(Table::Omitted, reason, subject)
+    }
+
+    /// Records `subject` for the summary, in [`Table::Omitted`] or [`Table::Doubted`].
+    pub(crate) fn remark(&self, table: Table, reason: &str, subject: &str) -> io::Result<()> {
+        let mut row = [&[table as u8], reason.as_bytes(), b"\n", subject.as_bytes()].concat();
         // The appended hash keeps long names distinct after truncation.
         row.truncate(MAX_KEY_BYTES);
         row.put_u64(xxhash_rust::xxh3::xxh3_64(subject.as_bytes()));
         self.map.put(&row, &[])
     }
 
-    /// Iterates over the omitted items as sorted (reason, subject) pairs.
-    pub(crate) fn omitted(&self) -> impl Iterator<Item = io::Result<(String, String)>> + use<> {
-        self.rows(Table::Omitted).map(|row| {
+    /// Iterates over the remarks in `table` as sorted (reason, subject) pairs.
+    pub(crate) fn remarks(
+        &self,
+        table: Table,
+    ) -> impl Iterator<Item = io::Result<(String, String)>> + use<> {
+        self.rows(table).map(|row| {
             let key = row?.0;
             let text = String::from_utf8_lossy(
                 key.get(1..key.len().saturating_sub(8)).unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! The final report of an import: the data copied and the data omitted.
+//! The final report of an import: the data copied, the data in doubt and the data omitted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use super::copier::Copier;
 use super::error::Result;
 use super::job::Job;
 use super::ownership::KEPT;
-use super::state::Checkpoint;
+use super::state::{Checkpoint, Table};
 
-/// The number of example keys shown per omission reason without `--list-omitted`.
+/// The number of example keys shown per reason without `--list-omitted`.
 const EXAMPLES: usize = 3;
 const EXAMPLE_LENGTH: usize = 80;
 
@@ -54,11 +54,34 @@ pub(crate) fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<Lef
     }
     job.report(&format!("{line}."));
 
+    let heading = "Imported, but may differ from the source";
+    list(job, copiers, Table::Doubted, "doubted", heading)?;
+    let reasons = list(job, copiers, Table::Omitted, "omitted", "Left out")?;
+    Ok(if reasons.is_empty() {
+        LeftOut::Nothing
+    } else if reasons == [KEPT] {
+        LeftOut::Skipped
+    } else {
+        LeftOut::Data
+    })
+}
+
+/// Prints the remarks in `table` by reason, and returns the reasons. `label` begins each line of `--list-omitted`.
+fn list(
+    job: &Job,
+    copiers: &[Copier],
+    table: Table,
+    label: &str,
+    heading: &str,
+) -> Result<Vec<String>> {
     let mut reasons = BTreeMap::<String, (u64, Vec<String>)>::new();
-    for omitted in copiers.iter().flat_map(|copier| copier.state.omitted()) {
-        let (reason, subject) = omitted?;
+    for remark in copiers
+        .iter()
+        .flat_map(|copier| copier.state.remarks(table))
+    {
+        let (reason, subject) = remark?;
         if job.options.list_omitted {
-            job.report(&format!("omitted\t{subject}\t{reason}"));
+            job.report(&format!("{label}\t{subject}\t{reason}"));
         }
         let (count, examples) = reasons.entry(reason).or_default();
         *count += 1;
@@ -71,7 +94,7 @@ pub(crate) fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<Lef
         }
     }
     if !reasons.is_empty() {
-        job.report("Left out (--list-omitted names every key):");
+        job.report(&format!("{heading} (--list-omitted names every key):"));
     }
     for (reason, (count, examples)) in &reasons {
         let more = if *count > EXAMPLES as u64 {
@@ -85,11 +108,5 @@ pub(crate) fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<Lef
             examples.join(", ")
         ));
     }
-    Ok(if reasons.is_empty() {
-        LeftOut::Nothing
-    } else if reasons.len() == 1 && reasons.contains_key(KEPT) {
-        LeftOut::Skipped
-    } else {
-        LeftOut::Data
-    })
+    Ok(reasons.into_keys().collect())
 }

@@ -95,6 +95,7 @@ impl From<Failure> for ImportError {
 fn classify(error: &[u8]) -> Failure {
     match ErrorCode::of_text(error) {
         ErrorCode::Generic
+        | ErrorCode::Absent
         | ErrorCode::WrongType
         | ErrorCode::NoGroup
         | ErrorCode::BusyGroup

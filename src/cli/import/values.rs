@@ -16,7 +16,6 @@ use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::base::num::format_f64;
-use crate::base::stream_settings::IdempotencyWindow;
 use crate::model::RowKey;
 use crate::rdb::{self, DumpPayload, Item, StreamId, Type};
 
@@ -432,7 +431,8 @@ impl<'a, 'job> Writer<'a, 'job> {
                 self.consumer = None;
                 Ok(())
             }
-            Item::Window(window) if window != IdempotencyWindow::default() => self.push(args![
+            // Send even the usual window, since the target may be set to give new streams another.
+            Item::Window(window) => self.push(args![
                 "XCFGSET",
                 self.key(),
                 "IDMP-DURATION",
@@ -447,7 +447,7 @@ impl<'a, 'job> Writer<'a, 'job> {
                 name,
                 id.to_string()
             ]),
-            Item::Window(_) | Item::MessageTotals { .. } => Ok(()),
+            Item::MessageTotals { .. } => Ok(()),
         }
     }
 

@@ -81,6 +81,14 @@ pub fn describe(error: &io::Error) -> String {
     }
 }
 
+/// The major and minor number of a version of Redis.
+pub(crate) type RedisVersion = (u32, u32);
+
+pub(crate) fn parse_version(text: &str) -> Option<RedisVersion> {
+    let mut numbers = text.split('.').map(|number| number.parse().ok());
+    numbers.next()?.zip(numbers.next()?)
+}
+
 /// A field of the reply to `INFO`.
 pub(crate) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines()

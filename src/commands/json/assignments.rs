@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::conventions::{NO_KEY, count, json, option_value, path_at, utf8};
 use super::document::{Node, Result};
 use super::editor::{Editor, TOO_DEEP, fits_at};
-use super::json_value::{Json, ParseError};
+use super::json_value::{Json, Narrowing, ParseError};
 use super::jsonpath::{Path, Selector};
 use crate::base::narrow_float::FloatFormat;
 use crate::commands::core::call::{Call, Cursor};
@@ -40,12 +40,7 @@ fn target(editor: &mut Editor, path: Path, when: When) -> Result<Target> {
     if when == When::Present {
         return Ok(Target::Nowhere);
     }
-    let is_single = |selector: &Selector| match selector {
-        Selector::Members(names) => names.len() == 1,
-        Selector::Indexes(indexes) => indexes.len() == 1,
-        _ => false,
-    };
-    if !selectors.iter().all(is_single) {
+    if !selectors.iter().all(Selector::is_single) {
         return Ok(Target::Invalid("Err wrong static path"));
     }
     Ok(match selectors.pop() {
@@ -128,15 +123,12 @@ pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
         } else if when == When::Always && options.take("XX") {
             when = When::Present;
         } else if options.take("FPHA") {
-            floats = Some(
-                match &option_value(call, &mut options)?.to_ascii_uppercase()[..] {
-                    "BF16" => FloatFormat::BF16,
-                    "FP16" => FloatFormat::F16,
-                    "FP32" => FloatFormat::F32,
-                    "FP64" => FloatFormat::F64,
-                    _ => return Err("ERR invalid FPHA type".into()),
-                },
+            let format = FloatFormat::named(option_value(call, &mut options)?.as_bytes());
+            let narrowing: Narrowing = (
+                format.ok_or("ERR invalid FPHA type")?,
+                FloatFormat::shortest,
             );
+            floats = Some(narrowing);
         } else {
             skip_format(call, &mut options)?;
         }

@@ -40,6 +40,9 @@ impl From<ParseError> for CommandError {
     }
 }
 
+/// A floating-point format, and the function that rounds a number to it.
+pub(super) type Narrowing = (FloatFormat, fn(FloatFormat, f64) -> Option<f64>);
+
 /// The whitespace options for printing JSON.
 #[derive(Default)]
 pub(super) struct Spacing<'a> {
@@ -50,7 +53,7 @@ pub(super) struct Spacing<'a> {
 
 impl Json {
     /// Parses JSON text. If `floats` is set, the numbers at the start of each array are rounded to that floating-point precision.
-    pub(crate) fn parse(text: &str, floats: Option<FloatFormat>) -> Result<Json, ParseError> {
+    pub(crate) fn parse(text: &str, floats: Option<Narrowing>) -> Result<Json, ParseError> {
         let mut builder = Builder {
             floats,
             unread: text,
@@ -203,7 +206,7 @@ impl Printer<'_> {
 }
 
 struct Builder<'a> {
-    floats: Option<FloatFormat>,
+    floats: Option<Narrowing>,
     /// The JSON source text after the most recently parsed number.
     unread: &'a str,
     values: usize,
@@ -286,8 +289,8 @@ impl<'de> Visitor<'de> for &mut Builder<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut source: A) -> Result<Json, A::Error> {
         let (mut items, mut floats) = (Vec::new(), self.floats);
         while let Some(mut item) = source.next_element_seed(&mut *self)? {
-            if let Some((format, number)) = floats.zip(item.as_f64()) {
-                let Some(rounded) = format.shortest(number) else {
+            if let Some(((format, round), number)) = floats.zip(item.as_f64()) {
+                let Some(rounded) = round(format, number) else {
                     return Err(de::Error::custom(format!(
                         "value out of range for {format:?}"
                     )));

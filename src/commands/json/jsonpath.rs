@@ -31,6 +31,17 @@ pub(super) enum Selector {
     Filter(Condition),
 }
 
+impl Selector {
+    /// Returns whether the selector names one member or one element.
+    pub(super) fn is_single(&self) -> bool {
+        match self {
+            Selector::Members(names) => names.len() == 1,
+            Selector::Indexes(indexes) => indexes.len() == 1,
+            _ => false,
+        }
+    }
+}
+
 pub(super) enum Condition {
     Any(Vec<Condition>),
     All(Vec<Condition>),

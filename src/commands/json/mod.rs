@@ -1,5 +1,6 @@
 //! JSON documents: the `JSON.*` commands of Redis 8. `stored_form` describes the rows.
 
+pub(crate) mod arguments;
 mod assignments;
 mod conventions;
 mod document;
