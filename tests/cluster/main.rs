@@ -15,6 +15,7 @@ mod certificates;
 mod cli;
 mod clients;
 mod cluster_mode;
+mod collections;
 mod crowd;
 mod cursors;
 mod damage;

@@ -254,16 +254,23 @@ impl RowEditor<'_> {
         self.set
             .edit(head_at, self.scope)
             .write(Payload::RangeTombstone(clear));
+        let mut parts = Parts::new();
         for at in self.set.live_positions_of(&head) {
             self.set.keep(at);
-            // Only counter tombstones survive the deletion.
-            self.set.rows[at]
-                .supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
+            // Only counter tombstones survive the deletion. They stay counted, because the draft may change their rows again.
+            let row = &mut self.set.rows[at];
+            row.supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
+            if let Some((tag, name)) = RowKey::split(&row.key)
+                && let Some(kind) = tag.kind().filter(|_| !row.cell.is_empty())
+            {
+                let part = part_of(&mut parts, kind);
+                move_row(part, tag, name, &Cell::default(), &row.cell);
+            }
         }
         self.set.has_cleared = true;
         let collections = self.set.touch(head_at);
         collections.cleared = true;
-        collections.parts.clear();
+        collections.parts = parts;
     }
 }
 
