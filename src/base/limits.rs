@@ -47,6 +47,10 @@ pub const MAX_KEY_BYTES: usize = 32 * 1024;
 /// The storage engine's limit on the length of an encoded row key, in bytes.
 pub(crate) const MAX_ROW_KEY_BYTES: usize = 65_535;
 
+/// The maximum length of a sorted set's member, in bytes. It is stored within its row, so it stays below the size at which values
+/// are kept out of messages and backup frames.
+pub(crate) const MAX_SCORED_MEMBER_BYTES: usize = 4_000_000;
+
 /// Longest inline request, in bytes; Redis' PROTO_INLINE_MAX_SIZE.
 pub const MAX_INLINE_BYTES: usize = 64 * 1024;
 

@@ -2,7 +2,7 @@
 //!
 //! The deadline of a SET is part of its version. EXPIRE and PERSIST write a separate version that applies only to the values that
 //! they saw, identified by [`generation`]. Among concurrent expiries the latest deadline wins, and PERSIST beats any deadline. An
-//! expiry hides only versions stamped at or before its deadline.
+//! expiry hides only versions stamped at or before its deadline, or its own stamp if that is later: see [`Deadline::reach`].
 
 use super::cell::Version;
 use super::dot::Dot;
@@ -32,10 +32,28 @@ impl Deadline {
         }
     }
 
-    /// Returns whether a version written at `stamp` has expired at `now`. As in Redis, a deadline passes at the end of its
-    /// millisecond, so a later write has a later stamp and stays visible.
-    pub fn hides(self, stamp: Stamp, now: u64) -> bool {
-        matches!(self, Deadline::At(ms) if ms < now && stamp.ms() <= ms)
+    /// Returns the write time up to which this deadline of `row` hides versions once it has passed. That is the deadline itself,
+    /// unless EXPIRE met versions from a clock that was ahead of it. The expiry then has their stamp, so that they expire too.
+    pub(crate) fn reach(self, row: &[Version]) -> Option<u64> {
+        let ahead = row.iter().filter_map(|version| match &version.payload {
+            Payload::Expiry(expiry) if expiry.deadline? < version.stamp.ms() => {
+                Some(version.stamp.ms())
+            }
+            _ => None,
+        });
+        Some(ahead.fold(self.ms()?, u64::max))
+    }
+
+    /// Returns the [reach](Self::reach) of this deadline if it has passed at `now`. As in Redis, a deadline passes at the end of
+    /// its millisecond, so a later write has a later stamp and stays visible.
+    pub(crate) fn hidden_until(self, row: &[Version], now: u64) -> Option<u64> {
+        (self < Deadline::At(now)).then(|| self.reach(row))?
+    }
+
+    /// Returns whether a version of `row` that was written at `stamp` has expired at `now`.
+    pub fn hides(self, stamp: Stamp, row: &[Version], now: u64) -> bool {
+        self.hidden_until(row, now)
+            .is_some_and(|until| stamp.ms() <= until)
     }
 }
 
@@ -54,6 +72,11 @@ pub(crate) fn of_whole(row: &[Version]) -> Deadline {
         .map(|expiry| Deadline::from(expiry.deadline))
         .max()
         .unwrap_or(Deadline::Never)
+}
+
+/// Returns the write time up to which a key's elements have expired with it, given the versions of its head row.
+pub(crate) fn elements_hidden_until(head: &[Version], now: u64) -> Option<u64> {
+    of_whole(head).hidden_until(head, now)
 }
 
 /// Returns a value's generation: the dot of the write that last reset its time to live.
@@ -199,10 +222,10 @@ mod tests {
     #[test]
     fn a_passed_deadline_hides_only_versions_written_at_or_before_it() {
         let deadline = Deadline::At(100);
-        assert!(!deadline.hides(Stamp::at(50), 100));
-        assert!(deadline.hides(Stamp::at(50), 101));
-        assert!(deadline.hides(Stamp(Stamp::at(101).0 - 1), 101));
-        assert!(!deadline.hides(Stamp::at(101), 200));
-        assert!(!Deadline::Never.hides(Stamp::default(), u64::MAX));
+        assert!(!deadline.hides(Stamp::at(50), &[], 100));
+        assert!(deadline.hides(Stamp::at(50), &[], 101));
+        assert!(deadline.hides(Stamp(Stamp::at(101).0 - 1), &[], 101));
+        assert!(!deadline.hides(Stamp::at(101), &[], 200));
+        assert!(!Deadline::Never.hides(Stamp::default(), &[], u64::MAX));
     }
 }

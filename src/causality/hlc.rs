@@ -1,5 +1,5 @@
-//! Hybrid logical clock (Kulkarni et al. 2014): wall time that never runs backwards. It is used only to pick the sibling that a
-//! plain read returns, and to decide whether a write came before or after a deadline.
+//! Hybrid logical clock (Kulkarni et al. 2014): wall time that does not follow small steps backwards. It is used only to pick the
+//! sibling that a plain read returns, and to decide whether a write came before or after a deadline.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,12 +10,12 @@ pub struct Stamp(pub u64);
 impl Stamp {
     /// Returns the first stamp in millisecond `ms`.
     pub fn at(ms: u64) -> Stamp {
-        Stamp(ms << 16)
+        Stamp(ms.min(u64::MAX >> 16) << 16)
     }
 
     /// Returns the last stamp in millisecond `ms`.
     pub(crate) fn last_in(ms: u64) -> Stamp {
-        Stamp(ms << 16 | 0xffff)
+        Stamp(Stamp::at(ms).0 | 0xffff)
     }
 
     pub fn next(self) -> Stamp {
@@ -79,6 +79,11 @@ impl Hlc {
         }
         self.0.fetch_max(stamp.0, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Sets the clock back to wall time `now`.
+    pub(crate) fn rewind(&self, now: u64) {
+        self.0.fetch_min(Stamp::at(now).0, Ordering::Relaxed);
     }
 
     /// Returns the greatest stamp issued or observed.

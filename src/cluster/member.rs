@@ -29,6 +29,7 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | OUTCOMES
     | IDENTITY
     | EVICTION
+    | NEW_ROWS
     | CLEAR_DOTS
     | MODULE_TYPES
     | BACKUP_CATALOG
@@ -53,6 +54,10 @@ pub(crate) const BACKUP_CATALOG: u64 = 1 << 17;
 
 /// Feature bit: the node supports key eviction and its peer request, [`Fill`](crate::peer::ClusterRequest::Fill).
 pub(crate) const EVICTION: u64 = 1 << 25;
+
+/// Feature bit: the node reads the forms of rows that 0.4.0 added: a [long member](crate::model::long_member), and an expiry that
+/// is stamped after its deadline. It also answers [`Coordinated`](crate::peer::ClusterRequest::Coordinated).
+pub(crate) const NEW_ROWS: u64 = 1 << 31;
 
 /// Feature bit: the node can read backups that are compressed and include ACL users.
 pub(crate) const BACKUP_FORMAT_2: u64 = 1 << 23;

@@ -117,5 +117,5 @@ fn counts(version: &Version, cell: &Cell, now: u64) -> bool {
         .is_some_and(|(covered, _)| counter <= covered);
     !spent
         && !cell.versions().iter().any(later)
-        && !of_key(cell.versions()).hides(version.stamp, now)
+        && !of_key(cell.versions()).hides(version.stamp, cell.versions(), now)
 }

@@ -27,10 +27,11 @@ pub(crate) use self::working_set::{Became, WorkingSet};
 use super::delta::Delta;
 use super::image::Image;
 use super::key_reader::{KeyReader, Parts};
+use super::long_member;
 use super::order;
 use super::row::RowKey;
 use super::text::ReadText;
-use super::view::{Fault, KeyUsage, RowSource, UNISSUED};
+use super::view::{Fault, KeyUsage, RowSource, SharedFeatures, UNISSUED};
 use super::visible::Visible;
 use crate::base::id::{ActorId, Db, Region};
 use crate::base::invariant::{self, check};
@@ -255,6 +256,7 @@ impl<'a> Draft<'a> {
                 last_ms,
                 frequency,
                 backdated: true,
+                unknown_until_ms: 0,
             },
         );
     }
@@ -372,11 +374,12 @@ impl<'a> Draft<'a> {
         if self.row(key)?.more {
             return self.expire_all(key, deadline);
         }
+        let shared = self.row_source.shared_features();
         let mut row = self.edit(key)?;
         if row.visible().is_none() {
             return Ok(false);
         }
-        row.expire(deadline, None);
+        row.expire(deadline, None, shared);
         Ok(true)
     }
 
@@ -610,6 +613,8 @@ struct Edit<'d> {
     context: &'d mut DraftContext,
     /// For an element row, the expiry of its key.
     key_ends: Deadline,
+    /// For an element row, the first stamp that the passed deadline of its key does not hide, if that is still in the future.
+    earliest: Stamp,
 }
 
 #[cfg(test)]

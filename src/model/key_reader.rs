@@ -1,6 +1,7 @@
 //! [`KeyReader`] is the read interface that a [`View`] and a [`Draft`](super::Draft) share. It reads single elements, ordered
 //! pages and counts, and never loads a whole collection.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,13 +9,14 @@ use smallvec::SmallVec;
 
 use super::compact::CompactLimits;
 use super::image::Image;
+use super::long_member;
 use super::order;
 use super::row::RowKey;
 use super::text::ReadText;
 use super::view::{CellScroll, Fault, View};
 use super::visible::Visible;
 use crate::base::kind::{Kind, RowRole, Tag};
-use crate::causality::expiry::{Deadline, of_whole};
+use crate::causality::expiry::{Deadline, elements_hidden_until, of_whole};
 use crate::causality::{Cell, KindSummary, Payload, Version};
 
 /// The default number of rows per page. Most collections fit in one page.
@@ -62,7 +64,7 @@ impl KeyContents {
 
 /// Returns a key's type from its head row alone. Elements with their own deadlines count as present until they are deleted.
 pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
-    let past = of_whole(head.versions()).ms().filter(|ms| *ms < now);
+    let past = elements_hidden_until(head.versions(), now);
     let there = |part: &&KindSummary| part.is_there() && past.is_none_or(|past| part.latest > past);
     let last = head
         .summary()
@@ -135,10 +137,7 @@ impl Element {
     }
 
     fn visible((row, cell): (Bytes, Arc<Cell>), held: HeldKind, now: u64) -> Option<Element> {
-        Some(Element {
-            name: RowKey::element_of(&row),
-            cell: seen(cell, held, now)?,
-        })
+        Some(long_member::element_of(&row, seen(cell, held, now)?))
     }
 }
 
@@ -261,7 +260,7 @@ pub trait KeyReader: ReadText {
         let (known, now) = (self.known(key)?, self.now());
         let text = Visible::of(known.head.versions(), now).is_some();
         let ends = of_whole(known.head.versions());
-        let past = ends.ms().filter(|ms| *ms < now);
+        let past = ends.hidden_until(known.head.versions(), now);
         let mut parts = SmallVec::new();
         for part in known.parts() {
             parts.extend(self.held(key, part, past)?);
@@ -277,7 +276,7 @@ pub trait KeyReader: ReadText {
         })
     }
 
-    /// Counts the unexpired elements of a collection. `past` is the key's deadline if that has passed.
+    /// Counts the unexpired elements of a collection. Those written up to `past` have expired with the key.
     fn held(
         &mut self,
         key: &[u8],
@@ -373,7 +372,7 @@ pub trait KeyReader: ReadText {
         tag: Tag,
         name: &[u8],
     ) -> Result<Option<Element>, Fault> {
-        let row = RowKey::element(&self.head_row(key), tag, name);
+        let row = long_member::row_of(&self.head_row(key), tag, name);
         let (cell, now) = (self.row(&row)?, self.now());
         Ok(seen(cell, held, now).map(|cell| Element {
             name: Bytes::copy_from_slice(name),
@@ -451,6 +450,14 @@ pub trait KeyReader: ReadText {
         Ok(known.and_then(|row| Element::visible(row, held, now)))
     }
 
+    /// Returns the name under which the row `name` is stored, for use as a bound. It differs only for a [`long_member`].
+    fn stored_name(&self, key: &[u8], tag: Tag, name: Bytes) -> Bytes {
+        match long_member::stored_name(&self.head_row(key), tag, &name) {
+            Cow::Owned(abbreviated) => abbreviated.into(),
+            Cow::Borrowed(_) => name,
+        }
+    }
+
     /// Counts the collection's rows with `tag` that sort before `name`, which need not exist.
     fn rank(&mut self, key: &[u8], held: HeldKind, tag: Tag, name: &[u8]) -> Result<u64, Fault> {
         if held.hidden_until.is_none() {
@@ -496,7 +503,7 @@ pub trait KeyReader: ReadText {
                 self.page_of(key, held, tag, Span::new(&place, None), limit)?
             };
             if let Some(element) = usize::try_from(left).ok().and_then(|at| page.get(at)) {
-                return Ok(Some(element.name.clone()));
+                return Ok(Some(self.stored_name(key, tag, element.name.clone())));
             }
             (from, left) = (next, left - page.len() as u64);
         }
@@ -528,16 +535,13 @@ pub trait KeyReader: ReadText {
         let (mut rows, next) = self.rows(&first, &RowKey::after_key(&head), PAGE)?;
         order::as_put(&mut rows, |(_, cell)| cell);
         let exported_elements = rows.into_iter().filter_map(|(row, cell)| {
-            let (tag, name) = RowKey::split(&row)?;
+            let (tag, _) = RowKey::split(&row)?;
             let held = holds
                 .part(tag.kind()?)
                 .filter(|_| tag.role() != RowRole::Index)?;
-            let image = Image::of(&*seen(cell, held, now)?, now)?;
-            Some(ExportedElement {
-                tag,
-                name: Bytes::copy_from_slice(name),
-                image,
-            })
+            let Element { name, cell } = Element::visible((row, cell), held, now)?;
+            let image = Image::of(&cell, now)?;
+            Some(ExportedElement { tag, name, image })
         });
         Ok((exported_elements.collect(), next))
     }

@@ -31,8 +31,9 @@ pub fn of_key(
         let end = RowKey::after_tag(head, tag);
         while let Some(first) = from {
             let (rows, next) = row_source.range(&first, &end, PAGE)?;
-            for (row, _) in rows {
-                if !indexed_by(head, &row).is_some_and(|element| changes.contains(&element)) {
+            for (row, cell) in rows {
+                if !indexed_by(head, &row, &cell).is_some_and(|element| changes.contains(&element))
+                {
                     rebuilt.extend(of_row(row_source, &row, clear)?);
                 }
             }
@@ -53,11 +54,12 @@ pub(crate) fn of_row(
     let Some(head) = RowKey::head_of(row).filter(|_| is_index) else {
         return Ok(Vec::new());
     };
-    let Some(element) = indexed_by(&head, row) else {
+    let index = row_source.head(row)?;
+    let Some(element) = indexed_by(&head, row, &index) else {
         return Ok(Vec::new());
     };
     let clears: Vec<&Clock> = clear.into_iter().collect();
-    if without(&*row_source.head(row)?, &clears).is_empty() {
+    if without(&index, &clears).is_empty() {
         return Ok(Vec::new());
     }
     let cell = row_source.head(&element)?;

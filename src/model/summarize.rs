@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::long_member;
 use super::name::{HASH_BYTES, name_of};
 use super::row::RowKey;
 use super::score::{SCORE_BYTES, place_of};
@@ -17,7 +18,7 @@ use crate::base::invariant::check;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::counter::{Seen, seen_in, share_of};
 use crate::causality::key_summary::{KeySummary, KindSummary};
-use crate::causality::{Cell, Clock, Dot, Payload, Value, Version};
+use crate::causality::{Cell, Clock, Dot, Payload, Text, Value, Version};
 
 /// A collection row before and after a change, excluding versions that a range tombstone already hid.
 #[derive(Debug, Clone)]
@@ -153,18 +154,16 @@ pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes
     };
     let says =
         |version: &&Version| matches!(version.payload, Payload::Value(_) | Payload::Share(_));
-    let stands_for = cell
-        .versions()
-        .iter()
-        .filter(says)
-        .map(|Version { dot, stamp, .. }| {
-            let payload = Payload::Value(Value::plain(Bytes::new()));
-            Version {
-                dot: *dot,
-                stamp: *stamp,
-                payload,
-            }
-        });
+    let stands_for = cell.versions().iter().filter(says).map(|version| {
+        // The index row of a long member repeats the value, which holds the member.
+        let value = version.payload.text().map(Text::whole);
+        let long = value.filter(|it| index == Tag::ZSET_INDEX && it.len() > SCORE_BYTES);
+        Version {
+            dot: version.dot,
+            stamp: version.stamp,
+            payload: Payload::Value(Value::plain(long.cloned().unwrap_or_default())),
+        }
+    });
     Some((RowKey::element(head, index, &name), stands_for.collect()))
 }
 
@@ -197,12 +196,16 @@ pub(crate) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
 }
 
 /// Returns the row key of the element that an index row refers to.
-pub(crate) fn indexed_by(head: &[u8], index: &[u8]) -> Option<Bytes> {
+pub(crate) fn indexed_by(head: &[u8], index: &[u8], cell: &Cell) -> Option<Bytes> {
     let (tag, place) = RowKey::split(index)?;
     // Get the element's name by skipping the score or deadline by which the index is sorted. Both take `SCORE_BYTES`.
     let named = || place.get(SCORE_BYTES..);
     Some(match tag {
-        Tag::ZSET_INDEX => RowKey::element(head, Kind::Zset.tag(), &name_of(named()?)),
+        Tag::ZSET_INDEX => {
+            let long = long_member::attached(cell);
+            let name = name_of(long.as_deref().or_else(named)?);
+            long_member::row_of(head, Kind::Zset.tag(), &name)
+        }
         Tag::STREAM_PENDING => RowKey::element(head, Tag::STREAM_SIDE, &owned(place)?),
         _ => RowKey::element(head, Kind::Hash.tag(), named()?),
     })

@@ -171,18 +171,12 @@ pub trait RowSource {
         0
     }
 
+    fn shared_features(&self) -> SharedFeatures {
+        SharedFeatures::default()
+    }
+
     fn stream_settings(&self) -> StreamSettings {
         StreamSettings::default()
-    }
-
-    /// Returns whether all cluster members can store JSON documents and Bloom filters.
-    fn allows_module_types(&self) -> bool {
-        true
-    }
-
-    /// Returns whether all cluster members know the short cursors of scans.
-    fn has_short_cursors(&self) -> bool {
-        true
     }
 
     /// Returns the size limits of Redis' compact encodings.
@@ -213,6 +207,27 @@ fn all_pages(
     Ok(rows)
 }
 
+/// What all members of the cluster support. The default is everything.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SharedFeatures {
+    /// JSON documents and Bloom filters.
+    pub(crate) module_types: bool,
+    /// The short cursors of scans.
+    pub(crate) short_cursors: bool,
+    /// Long members of sorted sets, and expiries that are stamped after their deadline.
+    pub(crate) new_rows: bool,
+}
+
+impl Default for SharedFeatures {
+    fn default() -> Self {
+        SharedFeatures {
+            module_types: true,
+            short_cursors: true,
+            new_rows: true,
+        }
+    }
+}
+
 /// A key's access statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct KeyUsage {
@@ -222,6 +237,8 @@ pub struct KeyUsage {
     pub(crate) frequency: Option<u8>,
     /// Whether `RESTORE` set the access time. If so, it is used even though the restore wrote the key more recently.
     pub(crate) backdated: bool,
+    /// Reads up to this time may have gone unrecorded.
+    pub(crate) unknown_until_ms: u64,
 }
 
 impl KeyUsage {

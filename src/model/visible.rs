@@ -48,7 +48,8 @@ impl<'a> Visible<'a> {
         let end = of_key(row);
         let seen = seen_over(row.iter());
         visible.shares = total(
-            row.iter().filter(|version| !end.hides(version.stamp, now)),
+            row.iter()
+                .filter(|version| !end.hides(version.stamp, row, now)),
             &seen,
         );
         (visible.winner.is_some() || visible.shares.is_some()).then_some(visible)
@@ -60,7 +61,7 @@ impl<'a> Visible<'a> {
         row.iter()
             .filter_map(move |version| match &version.payload {
                 Payload::Value(value)
-                    if !of_value(version, value, row).hides(version.stamp, now) =>
+                    if !of_value(version, value, row).hides(version.stamp, row, now) =>
                 {
                     Some((version, value))
                 }

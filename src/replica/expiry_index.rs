@@ -279,9 +279,11 @@ pub(crate) fn end_of(row: &Cell) -> Option<u64> {
 /// after it, because those keep the collection alive.
 fn end_of_collections(row: &Cell, summary: &KeySummary) -> Option<u64> {
     let there = || summary.parts.iter().filter(|part| part.is_there());
-    let whole = of_whole(row.versions())
-        .ms()
-        .filter(|end| there().next().is_some() && there().all(|part| part.latest <= *end));
+    let end = of_whole(row.versions());
+    let whole = end
+        .reach(row.versions())
+        .filter(|reach| there().next().is_some() && there().all(|part| part.latest <= *reach))
+        .and(end.ms());
     let own = there()
         .filter(|part| part.ending > 0)
         .map(|part| part.next_end);

@@ -3,6 +3,9 @@
 use crate::causality::{Hlc, Moment, Stamp};
 use crate::model::Delta;
 
+/// How much further than a peer's clock the stamps may be ahead of a command's time, which was read before the command waited.
+const LEEWAY_MS: u64 = 10_000;
+
 /// The source of this replica's timestamps.
 pub(super) struct Stamps {
     hlc: Hlc,
@@ -17,8 +20,12 @@ impl Stamps {
         }
     }
 
-    /// Returns the time and hybrid timestamp for a new write.
+    /// Returns the time and hybrid timestamp for a new write. Stamps that are far ahead stem from a wall clock that has been
+    /// corrected since. They are not continued, or writes would seem to come after deadlines that still lie in the future.
     pub(crate) fn tick(&self, now: u64) -> Moment {
+        if self.latest().ms().saturating_sub(now) > self.max_skew_ms.saturating_add(LEEWAY_MS) {
+            self.hlc.rewind(now);
+        }
         self.hlc.tick(now)
     }
 
@@ -26,7 +33,7 @@ impl Stamps {
         self.hlc.last()
     }
 
-    /// Continues after the latest stored stamp, however far ahead of the wall clock that is.
+    /// Continues after the latest stored stamp.
     pub(crate) fn resume_after(&self, latest: Stamp) {
         let _ = self.hlc.observe(latest, latest.ms(), 0);
     }

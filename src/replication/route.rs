@@ -39,7 +39,7 @@ impl Coordinator {
         // Refuse JSON and Bloom filter commands while a member runs a version without them, since that member could be the
         // coordinator.
         if matches!(task.spec.group, Group::Json | Group::Bloom)
-            && !self.replica.row_cache().allows_module_types()
+            && !self.replica.row_cache().shared_features().module_types
         {
             return Started::Done(Finished::reply(Reply::error(OLD_MEMBER)));
         }

@@ -22,10 +22,11 @@ use super::tracking::Tracking;
 use super::{Finished, Started, Task};
 use crate::base::id::{ActorId, Db, NodeId, Region};
 use crate::base::timeouts::replication::FRESH_VIEW;
-use crate::cluster::{ClusterView, Health};
+use crate::cluster::{ClusterView, Health, NEW_ROWS};
 use crate::commands::Call;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::env::Env;
+use crate::model::SharedFeatures;
 use crate::peer::{Request, Response};
 use crate::replica::Replica;
 use crate::resp::Reply;
@@ -64,6 +65,14 @@ pub struct CoordinatorCore {
     batches: AtomicBool,
 }
 
+fn shared_features(view: &ClusterView) -> SharedFeatures {
+    SharedFeatures {
+        module_types: view.has_module_types(),
+        short_cursors: view.has_short_cursors(),
+        new_rows: view.all_can(NEW_ROWS),
+    }
+}
+
 impl CoordinatorCore {
     pub(super) fn new(
         env: Arc<dyn Env>,
@@ -73,10 +82,11 @@ impl CoordinatorCore {
         databases: u16,
         timeout: Duration,
     ) -> Arc<CoordinatorCore> {
+        let progress = Progress::new(timeout);
         replica
             .row_cache()
-            .set_shared_features(view.has_module_types(), view.has_short_cursors());
-        let progress = Progress::new(timeout);
+            .set_shared_features(shared_features(&view));
+        replica.access_stats().begin(env.now_ms());
         let (reporter, aside) = (progress.clone(), env.clone());
         replica.long_work().on_begin(Box::new(move |region| {
             let in_progress = reporter.begin(region);
@@ -136,11 +146,16 @@ impl CoordinatorCore {
     }
 
     pub fn swap(&self, view: ClusterView) {
+        let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
         self.replica
             .row_cache()
-            .set_shared_features(view.has_module_types(), view.has_short_cursors());
-        let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
-        self.view.store(view.clone());
+            .set_shared_features(shared_features(&view));
+        let former = self.view.swap(view.clone());
+        let is_gained =
+            |it| view.coordinator(it) == Some(view.me) && former.coordinator(it) != Some(view.me);
+        if view.ring.partitions().iter().any(is_gained) {
+            self.replica.access_stats().begin(self.env.now_ms());
+        }
         self.tracking.set_view(&view);
         *swapped = Instant::now();
         self.notify_standing();

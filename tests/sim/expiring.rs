@@ -1,8 +1,10 @@
-//! Expiry on one node never deletes a key whose TTL extension other nodes have acknowledged.
+//! Expiry on one node never deletes a key whose TTL extension other nodes have acknowledged, and depends only on the present
+//! clock.
 
 use std::time::Duration;
 
-use redynamo::base::id::Db;
+use redynamo::base::id::{Db, NodeId};
+use redynamo::cluster::{FEATURES, Member};
 use redynamo::config::StrictDatabases;
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
@@ -13,7 +15,7 @@ use redynamo::sim::{SimConfig, World, check};
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY};
-use super::scenarios::{config, started};
+use super::scenarios::{config, coordinated_by, started, unfenced};
 use super::simulate;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -222,6 +224,148 @@ fn the_checker_judges_key_expiry_by_skewed_node_clocks_rather_than_simulated_tim
         assert_eq!(send(&world, 0, Db(0), "SET k v PX 3000").await, Reply::ok());
         let ends_within = |seconds| check::ends_within(&world, Duration::from_secs(seconds));
         assert_eq!((ends_within(1), ends_within(4)), (Ok(false), Ok(true)));
+        world.end();
+    });
+}
+
+const HOURS_AHEAD: i64 = 2 * 3_600_000;
+
+/// Each case has commands that create a key, and commands that give it 5 s to live.
+const SHORT_LIVES: &[(&str, &str)] = &[
+    ("SET k v", "PEXPIRE k 5000"),
+    ("SET k v", "GETEX k PX 5000;APPEND k w"),
+    ("SET k v", "SET k w PX 5000;SET k x KEEPTTL"),
+    ("SET k v EX 9", "PEXPIRE k 5000;PERSIST k;PEXPIRE k 5000"),
+    ("INCR k", "PEXPIRE k 5000;INCR k"),
+    ("INCR k", "PEXPIRE k 5000;INCRBYFLOAT k 1"),
+    ("HSET k f v", "PEXPIRE k 5000;HINCRBY k g 1"),
+    ("HSET k f v", "HPEXPIRE k 5000 FIELDS 1 f"),
+    ("HSET k f v", "HGETEX k PX 5000 FIELDS 1 f"),
+    ("HINCRBY k f 1", "HPEXPIRE k 5000 FIELDS 1 f;HINCRBY k f 1"),
+    ("HSET k f v", "PEXPIRE k 5000;HPEXPIRE k 900000 FIELDS 1 f"),
+    ("ZINCRBY k 1 m", "PEXPIRE k 5000;RENAME k r;RENAME r k"),
+    ("RPUSH k v", "PEXPIRE k 5000;RPUSH k w"),
+    ("XADD k * f v;XGROUP CREATE k g 0", "PEXPIRE k 5000"),
+];
+
+/// Runs the commands in `lines` on `key`, and returns the last reply.
+async fn run(world: &World, at: usize, key: &str, lines: &str) -> Reply {
+    let mut reply = Reply::Nil;
+    for line in lines.split(';') {
+        let line = line.replace(" k", &format!(" {key}"));
+        reply = send(world, at, Db(0), &line).await;
+        assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
+    }
+    reply
+}
+
+#[test]
+fn a_time_to_live_does_not_depend_on_a_clock_that_was_once_ahead() {
+    for (nodes, restarts) in [(1, false), (1, true), (3, false), (3, true)] {
+        simulate(async {
+            let world = started(config(nodes, 3, 8), 1).await;
+            let cases = || SHORT_LIVES.iter().enumerate();
+            world.set_clock(0, HOURS_AHEAD);
+            let mut keys = Vec::new();
+            for (n, (make, end)) in cases() {
+                let key = coordinated_by(&world, 0).nth(n).unwrap();
+                run(&world, 0, &key, make).await;
+                keys.push((key, end));
+            }
+            world.set_clock(0, 0);
+            for at in (0..nodes).filter(|_| restarts) {
+                world.crash(at, Crash::Kill);
+                world.start(at);
+                assert!(world.settled(LONG).await);
+            }
+            let at = nodes - 1;
+            for (n, (make, end)) in cases() {
+                run(&world, at, &format!("new{n}"), make).await;
+                keys.push((format!("new{n}"), end));
+            }
+            for (key, end) in &keys {
+                run(&world, at, key, end).await;
+                let ttl = run(&world, at, key, "PTTL k").await;
+                assert!(
+                    matches!(ttl, Reply::Int(-1..=5000)),
+                    "{key}, {end}: {ttl:?}"
+                );
+            }
+            run(&world, at, "idle", "SET k v").await;
+            sleep(Duration::from_secs(20)).await;
+            let left = run(&world, at, "", "KEYS *").await;
+            let size = run(&world, at, "", "DBSIZE").await;
+            assert_eq!(
+                size,
+                Reply::Int(1),
+                "{nodes}, {restarts}: {left:?} of {keys:?}"
+            );
+            let idle = run(&world, at, "idle", "OBJECT IDLETIME k").await;
+            assert!(matches!(idle, Reply::Int(20..)), "{idle:?}");
+            for (key, end) in &keys {
+                let new = run(&world, at, key, "SADD k m;PTTL k").await;
+                assert_eq!(new, Reply::Int(-1), "{key}, {end}");
+            }
+            sleep(Duration::from_secs(5)).await;
+            check::converged(&world).unwrap();
+            world.end();
+        });
+    }
+}
+
+/// The hash outlives its deadline through a field that was written later on the other side of a network partition.
+#[test]
+fn a_write_is_not_hidden_by_a_passed_expiry_from_a_clock_that_was_ahead() {
+    simulate(async {
+        let mut config = unfenced(2, 2, 8);
+        (config.options.read_quorum, config.options.write_quorum) = (1, 1);
+        let world = started(config, 1).await;
+        let key = &coordinated_by(&world, 0).next().unwrap();
+        world.set_clock(0, HOURS_AHEAD);
+        run(&world, 0, key, "HSET k old v").await;
+        sleep(Duration::from_secs(1)).await;
+        for (from, to) in [(0, 1), (1, 0)] {
+            world.set_cut(from, to, Some(Cut::Swallow));
+        }
+        sleep(Duration::from_secs(10)).await;
+        run(&world, 1, key, "PEXPIRE k 30000").await;
+        run(&world, 0, key, "HSET k late v").await;
+        world.set_clock(0, 0);
+        world.calm();
+        assert!(world.settled(LONG).await);
+        sleep(Duration::from_secs(40)).await;
+        assert_eq!(run(&world, 0, key, "HLEN k").await, Reply::Int(1));
+        let written = "HSET k new v;HSETEX k PX 5000 FIELDS 1 brief v;HLEN k";
+        assert_eq!(run(&world, 0, key, written).await, Reply::Int(3));
+        sleep(Duration::from_secs(6)).await;
+        assert_eq!(run(&world, 0, key, "HLEN k").await, Reply::Int(2));
+        world.end();
+    });
+}
+
+#[test]
+fn rows_that_0_3_0_would_misread_are_not_written_while_it_is_a_member() {
+    simulate(async {
+        let world = started(config(3, 3, 8), 1).await;
+        let (node, key) = (world.node(0).unwrap().0, coordinated_by(&world, 0).next());
+        let key = &key.unwrap();
+        world.set_clock(0, HOURS_AHEAD);
+        run(&world, 0, key, "ZADD k 1 m").await;
+        world.set_clock(0, 0);
+        let former = Member {
+            id: NodeId(77),
+            name: "former".into(),
+            features: FEATURES & ((1 << 27) - 1),
+            ..node.member().unwrap()
+        };
+        node.members.admit(former, true).await.unwrap();
+        let ttl = run(&world, 0, key, "EXPIRE k 1;TTL k").await;
+        assert!(matches!(ttl, Reply::Int(7_000..)), "{ttl:?}");
+        let long = format!("ZADD {key} 1 {}", "m".repeat(70_000));
+        assert!(matches!(
+            send(&world, 0, Db(0), &long).await,
+            Reply::Error(_)
+        ));
         world.end();
     });
 }

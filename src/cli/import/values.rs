@@ -14,7 +14,7 @@ use super::state::{NEVER, Name, Note};
 use super::wire::{Args, args};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
-use crate::base::limits::MAX_ROW_KEY_BYTES;
+use crate::base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
 use crate::base::num::format_f64;
 use crate::model::RowKey;
 use crate::rdb::{self, DumpPayload, Item, StreamId, Type};
@@ -27,7 +27,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 const ELEMENT_OVERHEAD: usize = 9;
 
 pub(crate) const LONG_VALUE: &str = "value longer than the target's proto-max-bulk-len";
-const LONG_NAME: &str = "a field or member longer than 64 KB together with its key; the rest of the collection was copied";
+const LONG_NAME: &str = "a field or member longer than 64 KB with its key (4 MB in a sorted set); the rest of the collection was copied";
 
 /// A source value whose items are read incrementally.
 pub(crate) struct IncomingValue<'a> {
@@ -284,12 +284,18 @@ impl<'a, 'job> Writer<'a, 'job> {
     fn misfit(&self, kind: Kind, item: &Item) -> Option<&'static str> {
         let is_long = |value: &Bytes| value.len() as u64 > self.copier.job.facts.longest_value;
         match item {
-            Item::Element(name) | Item::Scored { member: name, .. } | Item::Field { name, .. }
+            Item::Scored { member, .. } if member.len() > MAX_SCORED_MEMBER_BYTES => {
+                Some(LONG_NAME)
+            }
+            Item::Element(name) | Item::Field { name, .. }
                 if kind != Kind::List && name.len() > self.longest_name =>
             {
                 Some(LONG_NAME)
             }
-            Item::Element(value) | Item::Field { value, .. } | Item::Document(value)
+            Item::Element(value)
+            | Item::Scored { member: value, .. }
+            | Item::Field { value, .. }
+            | Item::Document(value)
                 if is_long(value) =>
             {
                 Some(LONG_VALUE)

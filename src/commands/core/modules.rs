@@ -17,7 +17,7 @@ pub(crate) const OLD_MEMBER: &str =
 /// Rejects JSON and Bloom writes while any cluster member cannot read them. For scripts, transactions and `RESTORE`, this is the
 /// only such check.
 pub(crate) fn check_members(draft: &mut Draft) -> Result<(), CommandError> {
-    if draft.source().allows_module_types() {
+    if draft.source().shared_features().module_types {
         Ok(())
     } else {
         Err(OLD_MEMBER.into())

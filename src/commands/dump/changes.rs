@@ -14,7 +14,7 @@ use crate::commands::patch::{CommandSink, Patch};
 use crate::commands::stream::stream_changes;
 use crate::model::dirty::{Dirty, FormerRows};
 use crate::model::name::member_of;
-use crate::model::{Fault, HeldKind, KeyReader, RowKey, View, Visible};
+use crate::model::{Fault, HeldKind, KeyReader, View, Visible, long_member};
 use crate::rdb::write::RdbVersion;
 use crate::resp::encode_command;
 
@@ -103,9 +103,11 @@ impl Changes {
         former: &FormerRows,
     ) -> Result<Patch, Fault> {
         let now = view.now();
-        for row in former.keys() {
-            let member = member_of(&RowKey::element_of(row));
+        for (row, before) in former {
             let cell = view.row(row)?;
+            // Only its former cell names a long member that was removed.
+            let named = if cell.is_empty() { before } else { &cell };
+            let member = member_of(&long_member::element_of(row, named.clone()).name);
             match (held.kind, Visible::of(cell.versions(), now)) {
                 (Kind::Hash, Some(field)) => {
                     self.command(&[b"HSET", key, &member, field.text().whole()]);

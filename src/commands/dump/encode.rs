@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::Cell;
-use crate::causality::expiry::of_whole;
+use crate::causality::expiry::{elements_hidden_until, of_whole};
 use crate::commands::bloom::BloomEncoder;
 use crate::commands::elements::piece;
 use crate::commands::json::JsonRows;
@@ -14,7 +14,7 @@ use crate::commands::stream::StreamEncoder;
 use crate::model::ReadText;
 use crate::model::key_reader::{PAGE, seen};
 use crate::model::name::member_of;
-use crate::model::{Element, Fault, HeldKind, KeyReader, RowKey, View, Visible};
+use crate::model::{Element, Fault, HeldKind, KeyReader, RowKey, View, Visible, long_member};
 use crate::rdb::write::{CollectionWriter, EncodedValue, RdbVersion};
 
 /// A key encoded for export to Redis.
@@ -74,9 +74,7 @@ impl KeyEncoder {
             self.head = cell;
             return Ok(());
         }
-        let hidden_until = of_whole(self.head.versions())
-            .ms()
-            .filter(|ms| *ms < self.now);
+        let hidden_until = elements_hidden_until(self.head.versions(), self.now);
         let Some(cell) = seen(
             cell,
             HeldKind {
@@ -99,14 +97,7 @@ impl KeyEncoder {
         let collection = self
             .collection
             .get_or_insert_with(|| Collection::new(kind, self.version));
-        collection.add(
-            tag,
-            Element {
-                name: RowKey::element_of(row),
-                cell,
-            },
-            self.now,
-        )
+        collection.add(tag, long_member::element_of(row, cell), self.now)
     }
 
     /// Returns the key's value in RDB encoding, with its expiry time, or `None` if the key does not exist.

@@ -261,7 +261,7 @@ pub(crate) fn scan(
         ));
     }
     let count = options.count;
-    let are_short = reader.source().has_short_cursors();
+    let are_short = reader.source().shared_features().short_cursors;
     let start = ORDER.position_of(cursor, are_short);
     let mut from = Some(Bytes::copy_from_slice(&start.to_be_bytes()));
     let mut found = Vec::new();

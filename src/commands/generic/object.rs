@@ -68,7 +68,8 @@ pub(in crate::commands) fn freq(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Int(frequency.into()))
 }
 
-/// Returns the time since the last access known to this node, or else since the key's last write.
+/// Returns the time since the key's last access. Programs delete keys that seem idle, so a read that may have gone unrecorded
+/// counts as having happened.
 pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
     let (cell, now) = (view.cell(call.arg(2))?, view.now());
     if !view.exists(call.arg(2))? {
@@ -80,7 +81,10 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
                     between policies at runtime LRU and LFU data will take some time to adjust."
             .into());
     }
-    let used = usage.used_ms(written_ms(&cell).unwrap_or(now));
+    let mut used = usage.used_ms(written_ms(&cell).unwrap_or(now));
+    if !usage.backdated {
+        used = used.max(usage.unknown_until_ms);
+    }
     Ok(int_reply(now.saturating_sub(used) / 1000))
 }
 

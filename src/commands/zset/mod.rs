@@ -84,6 +84,7 @@ fn rank(call: &Call, view: &mut View, back: bool) -> Answer {
         score,
     }
     .place();
+    let place = view.stored_name(key, Tag::ZSET_INDEX, place);
     let before = view.rank(key, held, Tag::ZSET_INDEX, &place)?;
     let rank = if back {
         held.count.saturating_sub(before + 1)

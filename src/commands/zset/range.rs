@@ -77,14 +77,16 @@ impl RangeBound {
         }
     }
 
-    /// Converts a lexical bound to the inclusive start or exclusive end key in the score index. `at` is the encoded score.
-    fn place(&self, at: u64, is_end: bool) -> Bytes {
+    /// Converts a lexical bound to the inclusive start or exclusive end key in the score index. `at` is the encoded score, and
+    /// `stored` gives the name under which an index row is stored.
+    fn place(&self, at: u64, is_end: bool, stored: impl Fn(Bytes) -> Bytes) -> Bytes {
+        let behind = |edge: &[u8]| Bytes::from([&stored(place_at(at, edge))[..], b"\0"].concat());
         match self {
             RangeBound::First => place_at(at, b""),
             RangeBound::Last => place_at(at + 1, b""),
-            RangeBound::At(edge) if is_end => place_at(at, &[&edge[..], b"\0"].concat()),
-            RangeBound::Beyond(edge) if !is_end => place_at(at, &[&edge[..], b"\0"].concat()),
-            RangeBound::At(edge) | RangeBound::Beyond(edge) => place_at(at, edge),
+            RangeBound::At(edge) if is_end => behind(edge),
+            RangeBound::Beyond(edge) if !is_end => behind(edge),
+            RangeBound::At(edge) | RangeBound::Beyond(edge) => stored(place_at(at, edge)),
         }
     }
 }
@@ -202,7 +204,8 @@ impl Range {
         };
         let (first, last) = (end(false)?, end(true)?);
         let at = first.filter(|_| first == last);
-        Ok(at.map(|at| (low.place(at, false), high.place(at, true))))
+        let stored = |place| reader.stored_name(key, Tag::ZSET_INDEX, place);
+        Ok(at.map(|at| (low.place(at, false, stored), high.place(at, true, stored))))
     }
 
     /// A lexical range over members with different scores. Redis leaves the result unspecified.

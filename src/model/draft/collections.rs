@@ -95,7 +95,7 @@ impl Draft<'_> {
     /// Removes an element, and returns whether it existed. Removing the last element also removes the key and its expiry.
     pub fn remove_element(&mut self, key: &[u8], kind: Kind, name: &[u8]) -> Result<bool, Fault> {
         let head_at = self.editor().locate(key)?;
-        let row = RowKey::element(&self.rows.at(head_at).key, kind.tag(), name);
+        let row = long_member::row_of(&self.rows.at(head_at).key, kind.tag(), name);
         if !self.editor().locate_existing(&row)? {
             return Ok(false);
         }
@@ -178,10 +178,11 @@ impl Draft<'_> {
         name: &[u8],
         deadline: Deadline,
     ) -> Result<bool, Fault> {
+        let shared = self.row_source.shared_features();
         self.editor().change(key, kind.tag(), name, |edit| {
             let there = edit.visible().is_some();
             if there {
-                edit.expire(deadline, None);
+                edit.expire(deadline, None, shared);
             }
             there
         })
@@ -218,16 +219,20 @@ impl Draft<'_> {
     /// Sets the expiry time of a copied collection to `ends`, that of its source. Set `beside_text` if the key also holds a
     /// string, so that the expiry applies only to the collection.
     pub fn end_at(&mut self, key: &[u8], beside_text: bool, ends: Deadline) -> Result<(), Fault> {
-        let Some(ms) = ends.ms() else { return Ok(()) };
+        if ends == Deadline::Never {
+            return Ok(());
+        }
         let generations = if beside_text {
             vec![expiry::WHOLE]
         } else {
             Vec::new()
         };
-        self.edit(key)?.write(Payload::Expiry(Expiry {
-            deadline: Some(ms),
-            generations,
-        }));
+        // Counter tombstones keep the summary of an earlier collection, and with it that collection's last write time.
+        let parts = self.editor().parts_of(key)?;
+        let latest = parts.iter().map(|part| part.latest).max().unwrap_or(0);
+        let shared = self.row_source.shared_features();
+        self.edit(key)?
+            .write_expiry(ends, generations, latest, shared);
         Ok(())
     }
 
@@ -287,7 +292,8 @@ impl Draft<'_> {
         if !text && latest.is_none() {
             return Ok(false);
         }
-        self.edit(key)?.expire(deadline, latest);
+        let shared = self.row_source.shared_features();
+        self.edit(key)?.expire(deadline, latest, shared);
         Ok(true)
     }
 

@@ -202,16 +202,12 @@ impl RowSource for Draft<'_> {
         self.scroll_range(&RowRange::new(from, to, true))
     }
 
+    fn shared_features(&self) -> SharedFeatures {
+        self.row_source.shared_features()
+    }
+
     fn stream_settings(&self) -> StreamSettings {
         self.row_source.stream_settings()
-    }
-
-    fn allows_module_types(&self) -> bool {
-        self.row_source.allows_module_types()
-    }
-
-    fn has_short_cursors(&self) -> bool {
-        self.row_source.has_short_cursors()
     }
 
     fn compact_limits(&self) -> CompactLimits {

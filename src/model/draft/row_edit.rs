@@ -82,7 +82,12 @@ impl Edit<'_> {
     }
 
     /// Sets the deadline of the visible values. `collections` is the last write time of the key's collections, if it has any.
-    pub(super) fn expire(&mut self, deadline: Deadline, collections: Option<u64>) {
+    pub(super) fn expire(
+        &mut self,
+        deadline: Deadline,
+        collections: Option<u64>,
+        shared: SharedFeatures,
+    ) {
         let values = self
             .visible()
             .into_iter()
@@ -93,22 +98,31 @@ impl Edit<'_> {
         if collections.is_some() && !generations.is_empty() {
             generations.push(expiry::WHOLE);
         }
-        // An expiry time hides only versions written up to that time. Raise it to the latest version's timestamp, so that
-        // versions from nodes whose clocks were ahead expire too.
-        let stamps = self
-            .row
-            .cell
-            .versions()
-            .iter()
-            .map(|version| version.stamp.ms());
+        let stamps = self.row.cell.versions().iter().map(|it| it.stamp.ms());
         let latest = stamps.chain(collections).max().unwrap_or_default();
-        let deadline = deadline.ms().map(|ms| ms.max(latest));
         self.row
             .supersede(|version| matches!(version.payload, Payload::Expiry(_)));
-        self.write(Payload::Expiry(Expiry {
-            deadline,
+        self.write_expiry(deadline, generations, latest, shared);
+    }
+
+    /// Writes an expiry for versions that were written up to `latest`. If their clock was ahead, that may be after the deadline.
+    /// The expiry then takes their stamp, so that they expire too. A node of 0.3.0 ignores it, and needs the deadline raised.
+    pub(super) fn write_expiry(
+        &mut self,
+        mut deadline: Deadline,
+        generations: Vec<Dot>,
+        latest: u64,
+        shared: SharedFeatures,
+    ) {
+        if !shared.new_rows {
+            deadline = deadline.max(Deadline::At(latest));
+        }
+        let expiry = Expiry {
+            deadline: deadline.ms(),
             generations,
-        }));
+        };
+        let stamp = self.stamp_until(deadline).max(Stamp::at(latest));
+        self.write_at(stamp, Payload::Expiry(expiry));
     }
 
     /// Replaces the row's content with the values in `image`.
@@ -148,14 +162,17 @@ impl Edit<'_> {
         self.write_until(Deadline::Never, payload);
     }
 
-    /// Writes a version that expires at the future `deadline`. Its stamp is capped at the deadline: stamps can run ahead of the
-    /// wall clock, and a version stamped after its deadline would never expire.
+    /// Writes a version that expires at the future `deadline`.
     pub(super) fn write_until(&mut self, deadline: Deadline, payload: Payload) {
-        let latest = deadline
-            .min(self.key_ends)
-            .ms()
-            .map_or(self.context.moment.stamp, Stamp::at);
-        self.write_at(self.context.moment.stamp.min(latest), payload);
+        self.write_at(self.stamp_until(deadline), payload);
+    }
+
+    /// Returns the stamp for a version that expires at `deadline`. It is capped at the deadline: stamps can run ahead of the wall
+    /// clock, and a version stamped after its deadline would never expire.
+    fn stamp_until(&self, deadline: Deadline) -> Stamp {
+        let (stamp, end) = (self.context.moment.stamp, deadline.min(self.key_ends));
+        let capped = end.ms().map_or(stamp, |ms| stamp.min(Stamp::at(ms)));
+        capped.max(self.earliest)
     }
 
     fn write_at(&mut self, stamp: Stamp, payload: Payload) {

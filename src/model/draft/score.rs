@@ -29,17 +29,24 @@ impl Draft<'_> {
         name: &[u8],
         by: f64,
     ) -> Result<Option<f64>, Fault> {
+        let tag = Kind::Zset.tag();
+        let is_long = long_member::within(&self.head_row(key), tag, name).is_some();
         self.editor()
-            .change(key, Kind::Zset.tag(), name, |edit| edit.raise(by))
+            .change(key, tag, name, |edit| edit.raise(by, is_long))
     }
 }
 
 impl Edit<'_> {
-    fn raise(&mut self, by: f64) -> Option<f64> {
+    fn raise(&mut self, by: f64, is_long: bool) -> Option<f64> {
         let score = self.visible().map(|visible| visible.score());
         let sum = score.map_or(by, |score| score + by);
         if sum.is_nan() {
             return None;
+        }
+        // A counter share has no room for a long member, so its sum is written as a value.
+        if is_long {
+            self.set(to_value(sum).into(), Ttl::Set(Deadline::Never));
+            return Some(sum);
         }
         if score.is_none() {
             self.clear_out();

@@ -79,6 +79,7 @@ impl WorkingSet {
             context: scope.context_for(&row.key),
             row,
             key_ends: Deadline::Never,
+            earliest: Stamp::default(),
         }
     }
 

@@ -28,6 +28,8 @@ pub(crate) struct AccessStats {
     /// Whether LRU or LFU statistics are kept for all keys. Every command checks this, and a flag is cheaper to read than `all`.
     covers_all: AtomicBool,
     log_factor: AtomicU64,
+    /// The time before which other processes or nodes may have served reads that are not recorded here.
+    since_ms: AtomicU64,
 }
 
 impl Default for AccessStats {
@@ -37,6 +39,7 @@ impl Default for AccessStats {
             all: ArcSwapOption::empty(),
             covers_all: AtomicBool::new(false),
             log_factor: AtomicU64::new(0),
+            since_ms: AtomicU64::new(0),
         }
     }
 }
@@ -55,6 +58,11 @@ impl AccessStats {
         }
         self.covers_all.store(counts.is_some(), Relaxed);
         self.log_factor.store(rules.log_factor, Relaxed);
+    }
+
+    /// Records that this node begins to serve keys whose earlier reads it does not know.
+    pub(crate) fn begin(&self, now_ms: u64) {
+        self.since_ms.store(now_ms, Relaxed);
     }
 
     /// Ages the statistics, and grows the table to fit `keys` keys within `most_bytes`. May be slow.
@@ -118,10 +126,20 @@ impl AccessStats {
     /// Returns a key's last access time and frequency, if known.
     pub(crate) fn of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
         let hash = hash(db, key);
-        let recent =
-            Some(self.recent(hash).load(Relaxed)).filter(|it| *it != 0 && (it ^ hash) & TAG == 0);
+        let (held, time_of) = (self.recent(hash).load(Relaxed), |it: u64| {
+            u64::from(it as u32) * 1000
+        });
+        let recent = Some(held).filter(|it| *it != 0 && (it ^ hash) & TAG == 0);
+        // Another key's entry may have replaced this key's, which was then no later than that one.
+        let lost_until = match recent {
+            None if self.covers_all.load(Relaxed) => 0,
+            None if held & BACKDATED != 0 => now_ms,
+            None => time_of(held),
+            Some(_) => 0,
+        };
         let mut usage = KeyUsage {
-            last_ms: recent.map(|it| u64::from(it as u32) * 1000),
+            last_ms: recent.map(time_of),
+            unknown_until_ms: lost_until.max(self.since_ms.load(Relaxed)),
             frequency: None,
             backdated: recent.is_some_and(|it| it & BACKDATED != 0),
         };

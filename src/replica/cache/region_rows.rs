@@ -20,7 +20,7 @@ use crate::causality::{Cell, Clock, KeySummary, Text};
 use crate::memory::Budget;
 use crate::model::compact::CompactLimits;
 use crate::model::key_reader::RowPage;
-use crate::model::view::{CellScroll, KeyUsage};
+use crate::model::view::{CellScroll, KeyUsage, SharedFeatures};
 use crate::model::{Fault, ReadText, RowKey, RowSource, TextSizes, TouchedRow, rank, summarize};
 use crate::replica::long_work::{LongWork, ROW_BYTES};
 use crate::replica::pages::Pages;
@@ -206,16 +206,12 @@ impl RowSource for RegionRows<'_> {
         self.cache.access_stats().restore(db, key, now, usage);
     }
 
+    fn shared_features(&self) -> SharedFeatures {
+        self.cache.shared_features()
+    }
+
     fn stream_settings(&self) -> StreamSettings {
         self.cache.stream_settings()
-    }
-
-    fn allows_module_types(&self) -> bool {
-        self.cache.allows_module_types()
-    }
-
-    fn has_short_cursors(&self) -> bool {
-        self.cache.has_short_cursors()
     }
 
     fn compact_limits(&self) -> CompactLimits {

@@ -38,7 +38,7 @@ use crate::base::stream_settings::StreamSettings;
 use crate::causality::{Cell, Clock};
 use crate::metrics::COUNTS_ANYTHING;
 use crate::model::compact::CompactLimits;
-use crate::model::{Fault, RowKey};
+use crate::model::{Fault, RowKey, SharedFeatures};
 use crate::storage::{Committer, Space, Store, Ticket};
 
 pub(crate) struct RowCache {
@@ -60,10 +60,9 @@ pub(crate) struct RowCache {
     /// The number of random numbers generated so far.
     draws: AtomicU64,
     access_stats: AccessStats,
+    shared_features: RwLock<SharedFeatures>,
     stream_settings: RwLock<StreamSettings>,
     compact_limits: RwLock<CompactLimits>,
-    allows_module_types: AtomicBool,
-    has_short_cursors: AtomicBool,
 }
 
 /// A shard of the cache, aligned to its own CPU cache lines.
@@ -134,15 +133,22 @@ impl RowCache {
             is_cold: AtomicBool::new(false),
             draws: AtomicU64::new(0),
             access_stats: AccessStats::default(),
+            shared_features: RwLock::default(),
             stream_settings: RwLock::default(),
             compact_limits: RwLock::default(),
-            allows_module_types: AtomicBool::new(true),
-            has_short_cursors: AtomicBool::new(true),
         }
     }
 
     pub(crate) fn access_stats(&self) -> &AccessStats {
         &self.access_stats
+    }
+
+    pub(crate) fn set_shared_features(&self, features: SharedFeatures) {
+        *self.shared_features.write() = features;
+    }
+
+    pub(crate) fn shared_features(&self) -> SharedFeatures {
+        *self.shared_features.read()
     }
 
     pub(crate) fn set_stream_settings(&self, settings: StreamSettings) {
@@ -156,22 +162,6 @@ impl RowCache {
 
     pub(crate) fn stream_settings(&self) -> StreamSettings {
         *self.stream_settings.read()
-    }
-
-    /// Sets whether all cluster members can store JSON documents and Bloom filters, and whether they know short cursors.
-    pub(crate) fn set_shared_features(&self, module_types: bool, short_cursors: bool) {
-        self.allows_module_types
-            .store(module_types, Ordering::Relaxed);
-        self.has_short_cursors
-            .store(short_cursors, Ordering::Relaxed);
-    }
-
-    pub(crate) fn has_short_cursors(&self) -> bool {
-        self.has_short_cursors.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn allows_module_types(&self) -> bool {
-        self.allows_module_types.load(Ordering::Relaxed)
     }
 
     pub(crate) fn compact_limits(&self) -> CompactLimits {

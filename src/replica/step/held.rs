@@ -18,7 +18,7 @@ use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
 use crate::model::key_reader::{PAGE, RowPage, kind_of_head};
 use crate::model::row::after;
-use crate::model::view::{CellScroll, KeyUsage};
+use crate::model::view::{CellScroll, KeyUsage, SharedFeatures};
 use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
 use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::long_work::Access;
@@ -266,16 +266,12 @@ impl RowSource for HeldRegions<'_> {
         self.evaluator.row_cache.chance()
     }
 
+    fn shared_features(&self) -> SharedFeatures {
+        self.evaluator.row_cache.shared_features()
+    }
+
     fn stream_settings(&self) -> StreamSettings {
         self.evaluator.row_cache.stream_settings()
-    }
-
-    fn allows_module_types(&self) -> bool {
-        self.evaluator.row_cache.allows_module_types()
-    }
-
-    fn has_short_cursors(&self) -> bool {
-        self.evaluator.row_cache.has_short_cursors()
     }
 
     fn compact_limits(&self) -> CompactLimits {

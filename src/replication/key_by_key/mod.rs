@@ -39,7 +39,7 @@ use crate::memory::{Growth, HEADROOM};
 use crate::model::key_reader::{ExportedElement, ExportedElements, RowPage};
 use crate::model::name::name_of;
 use crate::model::score::to_value;
-use crate::model::{Fault, Image, RowKey, RowSource, View, summarize};
+use crate::model::{Fault, Image, RowKey, RowSource, View, long_member, summarize};
 use crate::replication::pubsub::Publisher;
 use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task, Wrote, arguments};
 use crate::resp::Reply;
@@ -310,8 +310,11 @@ impl Fallback<'_> {
             while let Some(first) = from {
                 let (page, next) = self.read_exported_elements(key, first).await?;
                 for ExportedElement { tag, name, image } in page {
-                    let row = RowKey::element(&head, tag, &name);
-                    let cell = cell_of(&image);
+                    let row = long_member::row_of(&head, tag, &name);
+                    let mut cell = cell_of(&image);
+                    if let Some(member) = long_member::within(&head, tag, &name) {
+                        long_member::attach(&mut cell, member);
+                    }
                     summarize::count_row(&mut summary, &row, &cell, |_, _| 0);
                     let index = summarize::index_of(&head, tag, &row, &cell);
                     for (row, cell) in index.into_iter().chain([(row, cell)]) {

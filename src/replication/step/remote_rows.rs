@@ -21,7 +21,7 @@ use crate::model::intent::DotSource;
 use crate::model::key_reader::RowPage;
 use crate::model::rank::{RankedRows, has_place};
 use crate::model::row::after;
-use crate::model::view::KeyUsage;
+use crate::model::view::{KeyUsage, SharedFeatures};
 use crate::model::{DraftContext, Fault, ReadText, RowKey, RowSource, TextSizes};
 use crate::peer::{Found, Query};
 use crate::replica::Replica;
@@ -406,16 +406,12 @@ impl RowSource for RemoteRows {
         self.rng.next_u64()
     }
 
+    fn shared_features(&self) -> SharedFeatures {
+        self.replica.row_cache().shared_features()
+    }
+
     fn stream_settings(&self) -> StreamSettings {
         self.replica.row_cache().stream_settings()
-    }
-
-    fn allows_module_types(&self) -> bool {
-        self.replica.row_cache().allows_module_types()
-    }
-
-    fn has_short_cursors(&self) -> bool {
-        self.replica.row_cache().has_short_cursors()
     }
 
     fn compact_limits(&self) -> CompactLimits {

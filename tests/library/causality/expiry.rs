@@ -366,7 +366,8 @@ fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
     let cell = me.visible(ROW);
     let deadline = of_key(cell.versions());
     let is_gone = |version: &&Version| {
-        matches!(version.payload, Payload::Expiry(_)) || deadline.hides(version.stamp, now)
+        matches!(version.payload, Payload::Expiry(_))
+            || deadline.hides(version.stamp, cell.versions(), now)
     };
     let gone: Vec<&Version> = cell.versions().iter().filter(is_gone).collect();
     let passed = deadline.ms().is_some_and(|ms| ms < now);
@@ -388,7 +389,7 @@ fn count(me: &Replica, now: u64) -> Option<i128> {
     let shown: Cell = cell
         .versions()
         .iter()
-        .filter(|version| !deadline.hides(version.stamp, now))
+        .filter(|version| !deadline.hides(version.stamp, cell.versions(), now))
         .cloned()
         .collect();
     total(shown.versions().iter(), &seen_over(shown.versions().iter()))
@@ -541,13 +542,13 @@ fn a_write_after_the_deadline_survives_deletion_of_the_expired_key() {
 fn an_elapsed_ttl_does_not_hide_later_writes_to_the_key() {
     for now in 90..110 {
         let (deadline, written) = (Deadline::At(100), Stamp::at(now));
-        let has_passed = deadline.hides(Stamp::at(50), now);
+        let has_passed = deadline.hides(Stamp::at(50), &[], now);
         assert_eq!(
             has_passed,
             now > 100,
             "as Redis: a key lives to the end of its millisecond"
         );
         // A write made after the deadline has passed must survive an equal deadline from another replica.
-        assert_eq!(deadline.hides(written, 1000), !has_passed);
+        assert_eq!(deadline.hides(written, &[], 1000), !has_passed);
     }
 }

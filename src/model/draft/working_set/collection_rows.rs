@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::base::kind::{RowRole, Tag};
-use crate::base::limits::MAX_ROW_KEY_BYTES;
+use crate::base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
 use crate::causality::{Clock, KindSummary};
 use crate::model::draft::collections::part_of;
 use crate::model::key_reader::{ExportedElement, HeadFacts, PAGE};
@@ -33,11 +33,22 @@ impl RowEditor<'_> {
         change: impl FnOnce(&mut Edit) -> T,
     ) -> Result<T, Fault> {
         let head_at = self.locate(key)?;
-        let row = RowKey::element(&self.set.rows[head_at].key, tag, name);
-        if row.len() > MAX_ROW_KEY_BYTES {
+        let head = &self.set.rows[head_at].key;
+        let row = long_member::row_of(head, tag, name);
+        let long = long_member::within(head, tag, name);
+        let is_refused = |member: &[u8]| {
+            member.len() > MAX_SCORED_MEMBER_BYTES || !self.row_source.shared_features().new_rows
+        };
+        if row.len() > MAX_ROW_KEY_BYTES || long.is_some_and(is_refused) {
             return Err(Fault::LongName);
         }
-        self.change_row(head_at, tag, row, change)
+        self.change_row(head_at, tag, row, |edit| {
+            let changed = change(edit);
+            if let Some(member) = long {
+                long_member::attach(Arc::make_mut(&mut edit.row.cell), member);
+            }
+            changed
+        })
     }
 
     /// Runs `change` on a row of the key whose head row is at `head_at`.
@@ -51,8 +62,9 @@ impl RowEditor<'_> {
         *self.has_read = true;
         self.set.touch(head_at);
         self.set.rows[head_at].more = true;
-        let ends = expiry::of_whole(self.set.rows[head_at].cell.versions());
-        let past = ends.ms().filter(|ms| *ms < self.scope.context().moment.now);
+        let head = self.set.rows[head_at].cell.versions();
+        let ends = expiry::of_whole(head);
+        let past = ends.hidden_until(head, self.scope.context().moment.now);
         let at = self.locate_row(row)?;
         let before = self.set.rows[at].cell.clone();
         let mut edit = self.set.edit(at, self.scope);
@@ -61,6 +73,10 @@ impl RowEditor<'_> {
             None => edit.key_ends = ends,
         }
         let changed = change(&mut edit);
+        // A version that had to be stamped after the element's own deadline expires only through an expiry with that stamp.
+        if past.is_some() && edit.deadline() < Deadline::At(edit.earliest.ms()) {
+            edit.expire(edit.deadline(), None, self.row_source.shared_features());
+        }
         if let Ok([head, row]) = self.set.rows.get_disjoint_mut([head_at, at])
             && let Some(collections) = &mut head.collections
             && let Some((kind, (_, name))) = tag.kind().zip(RowKey::split(&row.key))
@@ -275,8 +291,11 @@ impl RowEditor<'_> {
 }
 
 impl Edit<'_> {
-    /// Removes the versions written at or before `until`, a deadline that has passed.
+    /// Removes the versions written at or before `until`, which have expired with the key, and stamps new versions after it.
     fn clear_until(&mut self, until: u64) {
+        if until >= self.context.moment.now {
+            self.earliest = Stamp::at(until.saturating_add(1));
+        }
         self.clear_where(|version| version.stamp.ms() <= until);
     }
 

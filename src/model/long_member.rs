@@ -1,0 +1,81 @@
+//! Members of sorted sets that do not fit in a row key. Job queues keep whole jobs as members.
+//!
+//! The member's row and its index row are named by an abbreviation: the member's first kilobyte, then its digest. The member
+//! itself follows the score in the value of both rows. Readers get an ordinary [`Element`] with the whole name, so commands need
+//! to know of this only where they compute a position in the index.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+
+use super::name::HASH_BYTES;
+use super::score::SCORE_BYTES;
+use super::{Element, RowKey};
+use crate::base::kind::{Kind, Tag};
+use crate::base::limits::MAX_ROW_KEY_BYTES;
+use crate::causality::{Cell, Text};
+
+/// The length of what precedes the member in a name: its hash, or in the index its score.
+const PREFIX_BYTES: usize = HASH_BYTES;
+const _: () = assert!(PREFIX_BYTES == SCORE_BYTES);
+
+/// The bytes of a member that its abbreviation keeps. They order it among the members with the same score.
+const KEPT_BYTES: usize = 1024;
+
+/// Returns the member in `name` if the name needs an abbreviation under the key whose head row is `head`.
+#[inline]
+pub(crate) fn within<'a>(head: &[u8], tag: Tag, name: &'a [u8]) -> Option<&'a [u8]> {
+    let is_long = head.len() + name.len() > MAX_ROW_KEY_BYTES && is_of_sorted_set(tag);
+    name.get(PREFIX_BYTES..).filter(|_| is_long)
+}
+
+/// Returns the name under which an element or its index row is stored.
+#[inline]
+pub(crate) fn stored_name<'a>(head: &[u8], tag: Tag, name: &'a [u8]) -> Cow<'a, [u8]> {
+    match within(head, tag, name).zip(name.get(..PREFIX_BYTES + KEPT_BYTES)) {
+        Some((member, kept)) => [kept, digest(&SHA256, member).as_ref()].concat().into(),
+        None => name.into(),
+    }
+}
+
+/// Returns the row key of the element `name`.
+#[inline]
+pub(crate) fn row_of(head: &[u8], tag: Tag, name: &[u8]) -> Bytes {
+    RowKey::element(head, tag, &stored_name(head, tag, name))
+}
+
+/// Appends `member` to the scores in its cell that lack it.
+pub(crate) fn attach(cell: &mut Cell, member: &[u8]) {
+    for text in cell.texts_mut().filter(|text| text.len() == SCORE_BYTES) {
+        *text = Text::Whole([&text.whole()[..], member].concat().into());
+    }
+}
+
+/// Returns the member that is attached to a cell of a sorted set, if it has one.
+pub(crate) fn attached(cell: &Cell) -> Option<Bytes> {
+    let value = cell.texts().find(|text| text.whole().len() > SCORE_BYTES)?;
+    Some(value.whole().slice(SCORE_BYTES..))
+}
+
+/// Converts a row of any collection to an element. A long member moves from the value back into the name.
+#[inline]
+pub(crate) fn element_of(row: &Bytes, mut cell: Arc<Cell>) -> Element {
+    let mut name = RowKey::element_of(row);
+    if name.len() == PREFIX_BYTES + KEPT_BYTES + SHA256_OUTPUT_LEN
+        && RowKey::split(row).is_some_and(|(tag, _)| is_of_sorted_set(tag))
+        && let Some(member) = attached(&cell)
+    {
+        name = [&name[..PREFIX_BYTES], &member[..]].concat().into();
+        for text in Arc::make_mut(&mut cell).texts_mut() {
+            let value = text.whole();
+            *text = Text::Whole(value.slice(..SCORE_BYTES.min(value.len())));
+        }
+    }
+    Element { name, cell }
+}
+
+fn is_of_sorted_set(tag: Tag) -> bool {
+    tag == Kind::Zset.tag() || tag == Tag::ZSET_INDEX
+}
