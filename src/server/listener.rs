@@ -121,6 +121,14 @@ impl Server {
         line.pop_front()
     }
 
+    /// In a cluster, a client's id begins with 20 bits of its node's. Behind a load balancer, an id that is passed to `CLIENT KILL`,
+    /// `UNBLOCK` or `TRACKING REDIRECT` may reach another node, where it must not name an unrelated client.
+    fn next_client_id(&self) -> u64 {
+        let view = self.node().coordinator.view().load_full();
+        let node = if view.is_alone() { 0 } else { view.me.0 >> 44 };
+        (node << 32) + self.clients.next_id()
+    }
+
     fn is_full(&self) -> bool {
         self.clients.len() >= self.clients.limit(&self.settings.config())
     }
@@ -169,7 +177,7 @@ impl Server {
         };
         let laddr = laddr.unwrap_or_default();
         let mut session = Session::new(
-            self.clients.next_id(),
+            self.next_client_id(),
             peer.map_or_else(|| laddr.clone(), |peer| peer.to_string()),
             laddr,
             self.accounts.users().is_open(),

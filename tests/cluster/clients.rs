@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 
-use super::process::{Node, TIMEOUT, free_ports, signal};
+use super::process::{Cluster, Node, TIMEOUT, free_ports, signal};
 use super::wire::{Value, Wire};
 
 /// Returns the HTTP status line for `path` on the admin port.
@@ -154,5 +154,19 @@ fn an_http_post_is_dropped_without_running_commands_and_is_logged() {
             port == node.peer_port || log.lines().any(names_it),
             "{from}: {log}"
         );
+    }
+}
+
+/// Behind a load balancer, a client's second connection may reach another node than its first.
+#[test]
+fn a_client_id_names_no_client_of_another_node() {
+    let cluster = Cluster::of(2, &["--partitions", "16"]);
+    let connect = |at: usize| Vec::from_iter((0..100).map(|_| cluster.nodes[at].wire()));
+    let (mut here, mut there) = (connect(0), connect(1));
+    there.iter_mut().for_each(|wire| drop(wire.say("PING")));
+    for wire in &mut here {
+        let id = wire.say("CLIENT ID").int();
+        assert!(id < 1 << 53, "{id}");
+        assert_eq!(there[0].say(&format!("CLIENT KILL ID {id}")).int(), 0);
     }
 }
