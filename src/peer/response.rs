@@ -9,7 +9,7 @@ use super::codec::{Codec, Trailing, codec, messages};
 use super::key_ranges::{put_found, read_found};
 use super::{Acknowledgement, FillReport, KeyLogPage, PeerRefusal, StepResponse};
 use crate::base::codec::{Decoded, Reader};
-use crate::base::id::{Partition, Region, Term};
+use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::causality::Dot;
 use crate::causality::cell::RowAnswer;
 use crate::causality::text::Loan;
@@ -62,6 +62,8 @@ messages! {
         18 => LastContact(ago_ms: Option<u64>),
         /// The responder's data size and limits.
         69 => Fill(report: FillReport),
+        /// For each owner, the bytes of its data that the responder coordinates.
+        93 => Coordinated(owned: Vec<(NodeId, u64)>),
         /// A command's reply and whether it took effect, for peers that support [outcomes](crate::cluster::OUTCOMES).
         31 => Finished {
             outcome: CommandOutcome,

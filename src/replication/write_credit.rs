@@ -40,9 +40,15 @@ impl WriteCredit {
         self.is_on.load(Relaxed)
     }
 
-    /// Returns whether commands that add data are refused: a node is above `max-data`, and no key can be evicted.
+    /// Returns whether a node was above `max-data` when last measured, and no key could be evicted.
     pub(crate) fn is_full(&self) -> bool {
         self.is_full.load(SeqCst)
+    }
+
+    /// Records that no node is above `max-data` any more.
+    pub(crate) fn note_room(&self) {
+        self.is_full.store(false, SeqCst);
+        self.turn_due.notify_one();
     }
 
     /// Resets how many bytes clients may write, after a configuration change. If `is_on`, the credit is zero, so writes wait

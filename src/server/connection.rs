@@ -421,7 +421,9 @@ impl Connection {
         began: &mut Instant,
     ) {
         let spec = called.as_ref().ok().copied();
-        if !self.waiting.is_empty() && !self.may_overlap(spec, &args) {
+        // An earlier deletion may make room for this command.
+        let is_full = node.coordinator.credit().is_full();
+        if !self.waiting.is_empty() && (is_full || !self.may_overlap(spec, &args)) {
             self.drain().await;
         }
         if let Some(spec) = spec.filter(|spec| spec.allows(args.len()))

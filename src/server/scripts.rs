@@ -232,6 +232,11 @@ impl Calling {
             place,
             (keys, rest),
         );
+        // This node has just confirmed or withdrawn its finding that the data is too large; the coordinator's may be outdated.
+        let credit = self.node.coordinator.credit();
+        if self.found.permissions.allow_oom || credit.is_on() && !credit.is_full() {
+            script::ignore_data_limit(&mut task);
+        }
         if lists_reads(session, self.quorum) {
             script::list_reads(&mut task);
         }

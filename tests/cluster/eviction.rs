@@ -182,6 +182,99 @@ fn writes_are_refused_only_while_no_key_can_be_evicted() {
     }
 }
 
+/// Stores 100 KB, lowers `max-data` to half of that, and waits until every node refuses writes.
+fn overfill(cluster: &Cluster) {
+    let wire = &mut cluster.nodes[0].wire();
+    ok(wire, &["CONFIG SET max-data 0"]);
+    wire.call(&["SET", "large", &"v".repeat(100_000)]);
+    ok(wire, &["CONFIG SET max-data 50kb"]);
+    for node in &cluster.nodes {
+        let mut wire = node.wire();
+        eventually("writes are refused", || wire.say("SET k v").is_error());
+    }
+}
+
+#[test]
+fn a_write_succeeds_as_soon_as_there_is_room() {
+    const WRITES: [&[&str]; 3] = [
+        &["SET k v"],
+        &["EVAL return(redis.call('SET',KEYS[1],1)) 1 k"],
+        &["MULTI", "SET k v", "EXEC"],
+    ];
+    let requests = |lines: &[&str]| {
+        let words = |line: &&str| request(&line.split(' ').collect::<Vec<_>>());
+        Vec::from_iter(lines.iter().map(words))
+    };
+    for (count, words) in [(1, &[][..]), (3, &[]), (4, &SPREAD)] {
+        let cluster = Cluster::of(count, &[&PATIENT[..], words].concat());
+        let [first, last] = &mut [0, count - 1].map(|at| cluster.nodes[at].wire());
+        let reliefs = [
+            "DEL large",
+            "FLUSHALL",
+            "FLUSHDB",
+            "CONFIG SET max-data 1mb",
+        ];
+        for (relief, write) in reliefs.into_iter().zip(WRITES.into_iter().cycle()) {
+            overfill(&cluster);
+            let mut replies = vec![first.say(relief)];
+            replies.extend(last.pipeline(&requests(write)));
+            overfill(&cluster);
+            replies.extend(last.pipeline(&requests(&[&[relief], write].concat())));
+            assert!(
+                !replies.iter().any(Value::is_error),
+                "{count} nodes, {relief}, {write:?}: {replies:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_script_or_function_with_allow_oom_writes_to_a_full_store() {
+    let cluster = Cluster::of(2, &PATIENT);
+    let library = "#!lua name=l\nredis.register_function{function_name='f', flags={'allow-oom'}, \
+                   callback=function() return redis.call('INCR', 'n') end}";
+    cluster.nodes[0].wire().call(&["FUNCTION", "LOAD", library]);
+    overfill(&cluster);
+    for (node, before) in cluster.nodes.iter().zip([0, 2]) {
+        let mut wire = node.wire();
+        let mut eval = |flags: &str| {
+            let script = format!("#!lua{flags}\nreturn redis.call('INCR', KEYS[1])");
+            wire.call(&["EVAL", &script, "1", "n"])
+        };
+        assert!(eval("").error().starts_with("OOM "));
+        assert_eq!(eval(" flags=allow-oom"), Value::Int(before + 1));
+        assert_eq!(wire.say("FCALL f 1 n"), Value::Int(before + 2));
+    }
+}
+
+/// Cleanup jobs delete the keys whose idle time is long.
+#[test]
+fn a_key_that_was_just_read_is_not_idle_although_the_read_was_forgotten() {
+    let mut cluster = Cluster::of(1, &PATIENT);
+    let wire = &mut cluster.nodes[0].wire();
+    each(wire, 0..20, "SET k:# v");
+    eventually("the keys are idle", || {
+        wire.say("OBJECT IDLETIME k:19").int() >= 3
+    });
+    let assert_used_since = |wire: &mut Wire, read: Instant| {
+        for n in 0..20 {
+            let idle = wire.say(&format!("OBJECT IDLETIME k:{n}")).int();
+            assert!(idle <= read.elapsed().as_secs() as i64 + 1, "k:{n}: {idle}");
+        }
+    };
+    let read = Instant::now();
+    each(wire, 0..20, "STRLEN k:#");
+    // Reads of other keys push these out of the table of recent keys.
+    let others = Vec::from_iter((0..30_000).map(|n| format!("{{k}}{n}")));
+    wire.call(&[vec!["TOUCH".to_owned()], others].concat());
+    assert_used_since(wire, read);
+
+    let read = Instant::now();
+    each(wire, 0..20, "STRLEN k:#");
+    cluster.nodes[0].terminate();
+    assert_used_since(&mut cluster.nodes[0].serve().wire(), read);
+}
+
 #[test]
 fn all_types_count_towards_max_data_across_restarts_and_are_evicted() {
     let mut cluster = Cluster::of(1, &PATIENT);

@@ -9,6 +9,7 @@
 //! only if an eviction policy or `max-data` is set, and evicts nothing while any member's version does not support eviction.
 
 mod disk_bound;
+mod refusal;
 mod turns;
 
 use std::collections::BTreeMap;

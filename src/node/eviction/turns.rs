@@ -84,7 +84,7 @@ fn next_rules(evictor: &Evictor) -> Option<EvictionRules> {
 }
 
 /// Refreshes the size reports of all live peers. A late response is used in a later iteration.
-async fn ask_peers(evictor: &Arc<Evictor>) {
+pub(super) async fn ask_peers(evictor: &Arc<Evictor>) {
     let (env, coordinator) = (&evictor.core.env, &evictor.core.coordinator);
     let view = coordinator.view().load_full();
     let request = Request::Cluster(ClusterRequest::Fill {

@@ -53,6 +53,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
         ClusterRequest::Fill { is_urgent } => {
             now(Response::Fill(node.evictor.answer(from, is_urgent)))
         }
+        ClusterRequest::Coordinated => now(Response::Coordinated(node.evictor.coordinated())),
         ClusterRequest::Describe => now(node.description().into()),
     }
 }

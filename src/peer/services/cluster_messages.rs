@@ -36,6 +36,8 @@ messages! {
             /// Whether to start evicting at once, because writes on the sender are about to stall.
             is_urgent: bool,
         },
+        /// Requests the size of the data that the receiver coordinates, before a write is refused for lack of space.
+        93 => Coordinated,
     }
 }
 

@@ -198,7 +198,17 @@ pub fn task(
     )
 }
 
-/// Makes a script task also [return the keys that it reads](super::read_keys). This is encoded by capitalizing the `r` or `w`
+/// Lets a script that may write do so even if the node that runs it takes the data limit to be reached. This is encoded as the
+/// access flag `o`, which an older node reads as `w`.
+pub(crate) fn ignore_data_limit(task: &mut Task) {
+    if let Some(rights) = task.args.get_mut(2)
+        && let Some(function) = rights.strip_prefix(b"w")
+    {
+        *rights = [b"o", function].concat().into();
+    }
+}
+
+/// Makes a script task also [return the keys that it reads](super::read_keys). This is encoded by capitalizing the
 /// access flag in its arguments.
 pub fn list_reads(task: &mut Task) {
     if let Some(rights) = task.args.get_mut(2)
@@ -257,9 +267,13 @@ fn eval(call: &Call, draft: &mut Draft) -> Answer {
     )
 }
 
-/// Runs the script or function of an internal `.EVAL` command, collecting its writes in `draft`. Argument 2 is `r` (read-only) or
-/// `w`, followed by the function name, if any.
-pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Around) -> Answer {
+/// Runs the script or function of an internal `.EVAL` command, collecting its writes in `draft`. Argument 2 is `r` (read-only),
+/// `w` or [`o`](ignore_data_limit), followed by the function name, if any.
+pub(in crate::replication) fn perform(
+    call: &Call,
+    draft: &mut Draft,
+    mut around: Around,
+) -> Answer {
     let count = key_count(call.args).ok_or(SYNTAX)?;
     let (code, caller) = code_and_caller(call);
     if caller.is_some() && around.caller.is_none() {
@@ -290,6 +304,7 @@ pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Ar
         args,
         read_only: rights.eq_ignore_ascii_case(&b'r'),
     };
+    around.is_full &= !rights.eq_ignore_ascii_case(&b'o');
     if rights.is_ascii_lowercase() {
         return single_partition::run(&what, draft, around);
     }

@@ -36,7 +36,7 @@ pub(super) async fn pay(
         && let Some(spec) = adding(session, spec, args)
     {
         credit.spend(args).await;
-        if credit.is_full() && spec.flags.has(Flags::DENYOOM) {
+        if node.evictor.is_full().await && spec.flags.has(Flags::DENYOOM) {
             stats.rejected(spec);
             return Err(DATA_FULL.into());
         }

@@ -1,0 +1,84 @@
+//! Decides whether a command that adds data is refused.
+//!
+//! The eviction loop's finding that a node is full may be a tenth of a second old, and a replica may not have applied the latest
+//! deletions. A client that has just freed space must not be refused, so each refusal rests on a new measurement by the
+//! coordinators, which have applied every acknowledged deletion.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures_util::future::{join, join_all};
+
+use super::{Evictor, turns};
+use crate::base::id::NodeId;
+use crate::cluster::NEW_ROWS;
+use crate::peer::{ClusterRequest, Request, Response};
+
+impl Evictor {
+    /// Returns whether commands that add data must be refused. That costs a round trip to the other nodes, but only after the
+    /// eviction loop has found a node full.
+    pub(crate) async fn is_full(self: &Arc<Self>) -> bool {
+        let credit = self.core.coordinator.credit();
+        if !credit.is_full() {
+            return false;
+        }
+        let (sizes, ()) = join(self.ask_coordinators(), turns::ask_peers(self)).await;
+        let Some(sizes) = sizes else { return true };
+        let mut reports = self.reports.lock().clone();
+        reports.insert(self.core.me, self.report(&[], self.core.me));
+        let is_full = sizes.iter().any(|(node, size)| {
+            let most = reports.get(node).and_then(|report| report.max_data);
+            most.is_some_and(|most| *size > most)
+        });
+        if !is_full {
+            credit.note_room();
+        }
+        is_full
+    }
+
+    /// Returns, for each owner, the bytes of its data that this node coordinates.
+    pub(in crate::node) fn coordinated(&self) -> Vec<(NodeId, u64)> {
+        let (sizes, view) = (self.measure(), self.core.view());
+        let mut owned = BTreeMap::new();
+        for (region, size) in sizes {
+            if view.coordinator(region.partition) == Some(view.me) {
+                for owner in view.ring.owners_of(region) {
+                    *owned.entry(*owner).or_insert(0) += size.bytes();
+                }
+            }
+        }
+        owned.into_iter().collect()
+    }
+
+    /// Returns the data size of each node according to the coordinators, or `None` if one of them does not tell.
+    async fn ask_coordinators(&self) -> Option<BTreeMap<NodeId, u64>> {
+        let view = self.core.coordinator.view().load_full();
+        let partitions = view.ring.partitions();
+        let coordinators = partitions.iter().filter_map(|it| view.coordinator(it));
+        let coordinators: BTreeSet<NodeId> = coordinators.collect();
+        let asked = coordinators.iter().map(|node| self.ask_coordinator(*node));
+        let answers = join_all(Vec::from_iter(asked)).await;
+        let mut sizes = BTreeMap::new();
+        for answer in answers {
+            for (owner, bytes) in answer? {
+                let size: &mut u64 = sizes.entry(owner).or_default();
+                *size = size.saturating_add(bytes);
+            }
+        }
+        Some(sizes)
+    }
+
+    async fn ask_coordinator(&self, node: NodeId) -> Option<Vec<(NodeId, u64)>> {
+        if node == self.core.me {
+            return Some(self.coordinated());
+        }
+        if !self.core.view().can(node, NEW_ROWS) {
+            return None;
+        }
+        let request = Request::Cluster(ClusterRequest::Coordinated);
+        match self.core.ask(node, request).await? {
+            Response::Coordinated(owned) => Some(owned),
+            _ => None,
+        }
+    }
+}
