@@ -37,6 +37,8 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | TRACKING
     | BACKUP_FORMAT_2
     | SHORT_CURSORS
+    | SYNCED_STEPS
+    | WATCHES
     | SHARED_STATE;
 
 /// Feature bit: the node decodes the outcome (done, not done, unknown) of a forwarded command in
@@ -74,6 +76,13 @@ pub const STEPS: u64 = 1 << 18;
 /// The node supports client-side caching: it serves [`KeyLog`](crate::peer::ClientRequest::KeyLog), decodes which client sent a write, and
 /// lists the keys that a script reads.
 pub(crate) const TRACKING: u64 = 1 << 26;
+
+/// Feature bit: the node syncs the intents of a step over several sets of owners, unless they come as
+/// [`AcceptDivisible`](crate::peer::StepRequest::AcceptDivisible).
+pub(crate) const SYNCED_STEPS: u64 = 1 << 28;
+
+/// Feature bit: the node notes changes to watched keys, also as a follower ([`Watch`](crate::peer::StepRequest::Watch)).
+pub const WATCHES: u64 = 1 << 29;
 
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub(crate) const SPREADS_COORDINATORS: u64 = 1 << 19;

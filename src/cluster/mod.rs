@@ -17,9 +17,9 @@ pub use detector::{Health, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
 pub(crate) use member::{
     BACKUP_CATALOG, BACKUP_FORMAT_2, CLEAR_DOTS, Digest, EVICTION, NEW_ROWS, SHARED_STATE,
-    SPREADS_COORDINATORS, TRACKING, is_supported,
+    SPREADS_COORDINATORS, SYNCED_STEPS, TRACKING, is_supported,
 };
-pub use member::{FEATURES, IDENTITY, Member, MemberState, Membership, OUTCOMES, STEPS};
+pub use member::{FEATURES, IDENTITY, Member, MemberState, Membership, OUTCOMES, STEPS, WATCHES};
 pub use outlook::Outlook;
 pub(crate) use outlook::Uptimes;
 pub(crate) use view::ClusterView;

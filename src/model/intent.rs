@@ -91,6 +91,12 @@ impl Intent {
             .collect()
     }
 
+    /// Returns whether other nodes store or apply other parts of the step, so that losing this intent alone would split it. See
+    /// rule 23 (power cuts).
+    pub(crate) fn needs_sync(&self) -> bool {
+        !self.elsewhere.is_empty() || !self.id.is_fenced()
+    }
+
     /// Returns whether any of the intent's data is in a local or remote blob.
     pub(crate) fn is_large(&self) -> bool {
         self.pieces.iter().any(|piece| piece.large().is_some())

@@ -37,13 +37,14 @@ use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
 use crate::metrics;
 use crate::model::draft::Changed;
+use crate::model::intent::KeyId;
 use crate::model::summarize::cleared_by;
 use crate::model::{Delta, Fault, RowKey, RowSource, reindex};
 use crate::replica::cache::row_cache::RowCache;
 use crate::replica::observer::ObserverSlot;
 use crate::replica::region_table::RegionTable;
 use crate::replica::{
-    Arrivals, Hints, Identity, IntakeGate, LongWork, NewSiblings, Pages, RowReader, Taps,
+    Arrivals, Hints, Identity, IntakeGate, LongWork, NewSiblings, Pages, RowReader, Taps, Watches,
 };
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
@@ -114,6 +115,7 @@ pub(super) struct ApplyPath<'a> {
     hints: &'a Hints,
     stamps: &'a Stamps,
     taps: &'a Taps,
+    pub(super) watches: &'a Watches,
     observer: &'a ObserverSlot,
     arrivals: &'a Arrivals,
     new_siblings: &'a NewSiblings,
@@ -136,6 +138,7 @@ impl Replica {
             hints: &self.hints,
             stamps: &self.stamps,
             taps: &self.taps,
+            watches: &self.watches,
             observer: &self.observer,
             arrivals: &self.arrivals,
             new_siblings: &self.new_siblings,
@@ -206,6 +209,15 @@ impl ApplyPath<'_> {
                 if !gained.contains(dot) {
                     gained.push(*dot);
                 }
+            }
+            if self.watches.any() {
+                let unseen = changed
+                    .superseded
+                    .iter()
+                    .filter(|dot| !state.clock.contains(**dot));
+                let cells = (&*changed.before, &*changed.after);
+                self.watches
+                    .note_unseen(&changed.row, cells, unseen, |_| fan_out.is_some());
             }
             if let Some(conditional) = fan_out {
                 self.make_ready_to_send(state, &mut changed)?;
@@ -278,8 +290,14 @@ impl ApplyPath<'_> {
         for (row, change) in in_order(&delta.rows) {
             let before = self.reader.rows(state).head(row)?;
             let hides = self.hides_within(state, row, &row_update)?;
+            let known = gained.len();
             let after = changed_by(&before, state, hides.as_ref(), &mut gained, change);
             let stands = after.as_ref().unwrap_or(&before);
+            if self.watches.any() {
+                let (unseen, is_own) = (gained[known..].iter(), |dot| delta.passed(dot));
+                self.watches
+                    .note_unseen(row, (&before, stands), unseen, is_own);
+            }
             if let Some(now) = conflicts_at {
                 conflict |= delta.conflicts(change, stands, now);
             }
@@ -354,6 +372,11 @@ impl ApplyPath<'_> {
         let after = changed_by(&before, state, hides.as_ref(), &mut gained, &change);
         if after.is_none() && gained.is_empty() {
             return Ok(None);
+        }
+        if self.watches.any() {
+            let cells = (&*before, after.as_ref().unwrap_or(&before));
+            self.watches
+                .note_unseen(row, cells, gained.iter(), |_| false);
         }
         state.note_arrival(row, &change, Some(peer.clock));
         state
@@ -558,6 +581,10 @@ impl ApplyPath<'_> {
         };
         let (mut marks, mut others) = (SmallVec::<[_; 1]>::new(), Vec::with_capacity(cells.len()));
         for head in &mut heads {
+            if self.watches.any() {
+                self.watches
+                    .note_head(KeyId(region.db, head.token), &head.before, &head.after);
+            }
             let shown = state.clear.is_none().then_some(&*head.before);
             self.page(state, pages, (&head.row, shown), &mut head.after)?;
             growth.count_head(&head.row, &head.before, &head.after);

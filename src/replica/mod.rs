@@ -43,6 +43,7 @@ mod step;
 mod sync;
 mod tap;
 mod terms;
+mod watches;
 
 use std::sync::Arc;
 
@@ -101,6 +102,7 @@ pub use self::sync::region_snapshot::Snapshot;
 pub(crate) use self::sync::weight::{ROW_COST, weigh};
 pub(crate) use self::tap::{Tap, TapError, Taps};
 pub(crate) use self::terms::{TERM_KEYS, TermTable};
+pub(crate) use self::watches::{Watches, fingerprint};
 
 /// This node's rows, and the components that guard and observe their changes.
 ///
@@ -125,6 +127,7 @@ pub struct Replica {
     hints: Hints,
     pins: Pins,
     taps: Taps,
+    watches: Watches,
     observer: observer::ObserverSlot,
     missed: MissedRows,
     arrivals: Arrivals,

@@ -130,6 +130,7 @@ impl Replica {
             hints: Hints::open(store.clone(), options.partitions, intake.clone())?,
             pins: Default::default(),
             taps: Default::default(),
+            watches: super::Watches::new(options.partitions),
             observer: Default::default(),
             missed: Default::default(),
             overgrown: Default::default(),

@@ -61,6 +61,11 @@ impl Finished {
         Finished::failed(CommandOutcome::NotDone(Obstacle::NoReplicas), why)
     }
 
+    /// Reports that the command was not tried again because its client had closed the connection.
+    pub(super) fn abandoned() -> Finished {
+        Finished::not_done("the connection was closed while the command waited for another node")
+    }
+
     /// Reports that the command may have taken effect, or may still do so.
     pub fn unknown(why: impl Display) -> Finished {
         Finished::failed(CommandOutcome::Unknown(Uncertainty::Unconfirmed), why)

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::scripts::transaction::fingerprint;
 use super::{Coordinator, Finished, Task};
 use crate::commands::dump::encode_whole;
 use crate::commands::{Answer, Call};
 use crate::model::{Draft, View};
+use crate::replica::fingerprint;
 use crate::resp::Reply;
 use crate::resp::parts::items;
 

@@ -30,7 +30,7 @@ mod lost_copies;
 pub(crate) mod migrate;
 pub(crate) mod multi_key;
 pub(crate) mod peer_latency;
-pub(crate) mod pipeline;
+pub mod pipeline;
 pub mod pubsub;
 mod questions;
 pub(crate) mod quorum;
@@ -74,6 +74,7 @@ use crate::base::limits::{
     MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
 };
 use crate::cluster::{ClusterView, Uptimes};
+use crate::commands::core::requester::Requester;
 use crate::commands::core::session::Quorum;
 use crate::commands::{Answer, Call, Spec};
 use crate::env::Env;
@@ -112,8 +113,8 @@ pub struct Task {
     /// The latest time to start the command, by this node's [`Env::uptime_ms`]; `None` for no
     /// limit.
     pub(crate) until_ms: Option<u64>,
-    /// Whether the client's next command on the key may start before this one replies: see [`Started::Replicating`].
-    pub(crate) is_followed: bool,
+    /// The client that waits for the command on this node, if the command must not be retried after that client has left.
+    pub requester: Option<Requester>,
     /// Options and state for running the command as a step in a cluster.
     pub step: Option<Box<step::StepState>>,
 }
@@ -129,7 +130,7 @@ impl Task {
             hops: 0,
             idempotency_id: None,
             until_ms: None,
-            is_followed: false,
+            requester: None,
             step: None,
         }
     }
@@ -139,6 +140,16 @@ impl Task {
             spec: self.spec,
             args: &self.args,
         }
+    }
+
+    /// Returns whether the command may be tried again: see [`Requester::allows_retry`].
+    fn allows_retry(&self, after_failure: bool) -> bool {
+        let requester = self.requester.as_ref();
+        requester.is_none_or(|it| it.allows_retry(after_failure))
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.requester.as_ref().is_some_and(Requester::is_abandoned)
     }
 }
 
@@ -153,9 +164,6 @@ pub enum Started {
     Committed(Finished, Ticket),
     /// The command waits for other nodes.
     Later(BoxFuture<'static, Finished>),
-    /// A [pipelined](Task::is_followed) command waits for its replicas. It is already ordered before later commands on its key,
-    /// so those may start.
-    Replicating(BoxFuture<'static, Finished>),
 }
 
 /// Routes and runs commands. Dereferences to [`CoordinatorCore`], the state that all its components share.
@@ -228,7 +236,8 @@ impl Coordinator {
         let written = Arc::new(write::strict::Written::new(&core.replica));
         let load = Budget::for_queue(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY);
         let behind = Budget::for_queue(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND);
-        let (watched, lost_copies, credit, access) = Default::default();
+        let (lost_copies, credit, access) = Default::default();
+        let watched = scripts::watched::Watched::new(&core);
         let publisher = Publisher::new(&core);
         let reader = QuorumReader::new(
             &core,

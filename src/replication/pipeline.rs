@@ -1,262 +1,256 @@
-//! Forwards the commands of a client's pipeline in batches.
+//! Runs the commands of a client's pipeline in order, and in as few round trips as possible. See rule 22 (order of a connection).
 //!
 //! ```text
-//! SET a, INCR b, GET a ─▶ one request ─▶ one step at the coordinator ─▶ one response ─▶ three replies
-//!                                     └▶ no effect ─▶ the commands are forwarded one by one
+//! SET a, INCR b, GET c ─▶ one batch ─▶ one step at the coordinator ─▶ three replies
+//!                                   └▶ no effect ─▶ shorter batches, down to single commands
 //! ```
 //!
-//! A batch runs like a transaction, so its commands stay in order, and it is resent after a failover like a single write. Reads
-//! of keys that the pipeline has not written form a second batch, which needs no replication.
+//! A batch runs like a transaction, so its commands stay in order, and it is resent after a failover like a single write. The
+//! commands for one coordinator form a lane, in which a batch starts when the one before it has finished. Lanes run concurrently.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use smallvec::SmallVec;
+use tokio::time::Instant;
 
 use super::scripts::transaction;
 use super::step::entry;
 use super::{Coordinator, Finished, Started, Task};
-use crate::base::id::{NodeId, Partition, Region};
+use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
+use crate::base::timeouts::replication::SLOW_REFUSAL;
 use crate::cluster::ClusterView;
 use crate::commands::Call;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::CommandOutcome;
-use crate::commands::core::spec::{Flags, Group, Handler, Keys};
+use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::metrics;
 use crate::resp::Reply;
-use crate::ring::Token;
 
-/// The size at which a batch takes no more commands. A command of this size is forwarded alone.
-const FULL_BYTES: usize = 64 << 10;
+/// The size limit of a batch. It keeps a batch below the number of arguments at which a command counts as long work.
+const BATCH_BYTES: usize = 120 << 10;
 /// The bytes that each argument adds to a batch's size besides its length.
 const ARGUMENT_BYTES: usize = 192;
 
-/// The unsent batches of one connection. A batch is sent when the connection first waits for one of its replies.
+/// The commands of one connection whose replies are outstanding.
 #[derive(Default)]
-pub(crate) struct Pipeline {
-    open: Vec<OpenBatch>,
+pub struct Pipeline {
+    /// The commands that need no lane, each with its position: the first one if it has started, and the refused ones.
+    started: Vec<(usize, Started)>,
+    queued: Vec<Command>,
+    has_writes: bool,
 }
 
-struct OpenBatch {
-    class: BatchClass,
-    keys: Vec<Token>,
-    bytes: usize,
-    /// Shared with the future that sends the batch, which leaves it empty.
-    commands: Arc<Mutex<Vec<BatchedCommand>>>,
-}
-
-/// The properties that commands on different keys must share to travel in one batch.
-#[derive(PartialEq)]
-struct BatchClass {
-    coordinator: NodeId,
-    owners: (Partition, usize),
-    writes: bool,
-}
-
-struct BatchedCommand {
+struct Command {
+    position: usize,
     task: Task,
-    key: Token,
-    region: Region,
-    result: oneshot::Sender<Finished>,
+    /// The region of each key. There is at least one.
+    regions: SmallVec<[Region; 2]>,
 }
+
+/// Results, each with the position of its command.
+type Results = Vec<(usize, Finished)>;
 
 impl Pipeline {
-    /// Returns the token of a command's key if the command may be batched: it is small, has one key, and behaves the same inside
-    /// a transaction.
-    pub(crate) fn key_of(&Call { spec, args }: &Call) -> Option<Token> {
-        let key = match (&spec.keys, args) {
-            (Keys::Range { first: 1, .. }, [_, key]) => key,
-            _ => spec.keys.single(args)?,
-        };
-        let is_plain = matches!(spec.run, Handler::Read(_) | Handler::Write(_))
+    /// Returns whether a command can wait in a pipeline: it reads or writes the keys that it names, and does not block.
+    pub fn takes(call: &Call) -> bool {
+        let Call { spec, args } = *call;
+        matches!(spec.run, Handler::Read(_) | Handler::Write(_))
             && spec.allows(args.len())
-            && (spec.waits.is_none() && spec.in_draft.is_none() && spec.group != Group::Dynamo)
-            && !(spec.has(Mark::Debugs)
-                || spec.has(Mark::UsesAccessTime)
-                || spec.flags.has(Flags::NO_MULTI))
-            && !Call { spec, args }.reads_undeclared_keys();
-        (is_plain && key.len() <= MAX_KEY_BYTES && bytes_of(args) < FULL_BYTES)
-            .then(|| Token::of(key))
+            && (spec.waits.is_none() && !spec.has(Mark::Debugs))
+            && !call.reads_undeclared_keys()
+            && (spec.keys.single(args).is_some() || call.keys().next().is_some())
     }
 
     #[inline]
-    pub(crate) fn is_open(&self) -> bool {
-        !self.open.is_empty()
+    pub(crate) fn len(&self) -> usize {
+        self.started.len() + self.queued.len()
     }
 
-    /// Makes later commands start new batches, so that they are not sent ahead of a command that is forwarded alone.
-    #[inline]
-    pub(crate) fn close(&mut self) {
-        self.open.clear();
+    pub(crate) fn has_writes(&self) -> bool {
+        self.has_writes
     }
 
-    /// Returns whether a command on `key` would join the batch of the earlier commands on that key, and so need not wait for them.
-    pub(crate) fn continues(&self, key: Token) -> bool {
-        self.find(|batch| batch.keys.contains(&key)).is_some()
-    }
-
-    /// Returns the index of a matching batch that is neither full nor sent.
-    fn find(&self, matches: impl Fn(&OpenBatch) -> bool) -> Option<usize> {
-        self.open
-            .iter()
-            .position(|it| it.bytes < FULL_BYTES && matches(it) && !it.commands.lock().is_empty())
-    }
-
-    /// Adds a command to a batch if another node coordinates it, and otherwise starts it. `key` comes from [`Pipeline::key_of`].
-    pub(crate) fn start(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        key: Token,
-        mut task: Task,
-    ) -> Started {
-        let view = coordinator.view.load();
-        let region = Region {
-            db: task.db,
-            partition: view.ring.partitions().of_slot(key.slot()),
+    /// Adds a command that the pipeline [takes](Pipeline::takes). If no command precedes it and it finishes at once, as a read
+    /// under a lease does, returns its result instead.
+    pub fn add(&mut self, coordinator: &Arc<Coordinator>, task: Task) -> Option<Finished> {
+        let region_of = |key: &Bytes| coordinator.region_of(task.db, key);
+        let regions: SmallVec<_> = match task.spec.keys.single(&task.args) {
+            Some(key) => SmallVec::from_slice(&[region_of(key)]),
+            None => task.call().keys().map(region_of).collect(),
         };
-        let class = view
-            .coordinator(region.partition)
-            .filter(|node| *node != view.me)
-            .map(|coordinator| BatchClass {
-                coordinator,
-                owners: view.owner_set(region),
-                writes: writes(&task),
-            });
-        let found = self
-            .find(|it| it.keys.contains(&key))
-            .or_else(|| self.find(|it| Some(&it.class) == class.as_ref()));
-        let batch = match (found, class) {
-            (Some(at), _) => at,
-            (None, Some(class)) if may_run_as_step(coordinator, &view, region, &task) => {
-                self.open.push(OpenBatch {
-                    class,
-                    keys: Vec::new(),
-                    bytes: 0,
-                    commands: Arc::default(),
-                });
-                self.open.len() - 1
-            }
-            _ => return coordinator.start(task),
-        };
-        let (batch, (result, finished)) = (&mut self.open[batch], oneshot::channel());
-        task.is_followed = false;
-        batch.keys.push(key);
-        batch.bytes += bytes_of(&task.args);
-        batch.commands.lock().push(BatchedCommand {
+        let command = Command {
+            position: self.len(),
             task,
-            key,
-            region,
-            result,
-        });
-        // The future of the first command sends the whole batch.
-        let sending = found
-            .is_none()
-            .then(|| Box::pin(send(coordinator.clone(), batch.commands.clone())));
-        Started::Later(Box::pin(async move {
-            if let Some(sending) = sending {
-                sending.await;
-            }
-            finished
-                .await
-                .unwrap_or_else(|_| Finished::unknown("the coordinator sent an unexpected reply"))
-        }))
+            regions,
+        };
+        let view = coordinator.view.load();
+        if self.len() > 0 || command.writes() || command.coordinator(&view) != Some(view.me) {
+            self.has_writes |= command.writes();
+            self.queued.push(command);
+            return None;
+        }
+        match coordinator.start(command.task) {
+            Started::Done(finished) => return Some(finished),
+            started => self.started.push((0, started)),
+        }
+        None
+    }
+
+    /// Adds the result of a request that was refused, so that it keeps its place among the replies.
+    pub(crate) fn add_finished(&mut self, finished: Finished) {
+        self.started.push((self.len(), Started::Done(finished)));
+    }
+
+    /// Runs all commands, and returns their results in order.
+    pub async fn run(&mut self, coordinator: &Arc<Coordinator>) -> Vec<Finished> {
+        let mut results = Results::with_capacity(self.len());
+        let Pipeline {
+            started, queued, ..
+        } = std::mem::take(self);
+        for (position, started) in started {
+            results.push((position, coordinator.finish(started).await));
+        }
+        let mut rest = &queued[..];
+        while !rest.is_empty() {
+            let lanes = take_lanes(&coordinator.view.load(), &mut rest);
+            let running = lanes.values().map(|lane| run_lane(coordinator, lane));
+            results.extend(join_all(running).await.into_iter().flatten());
+        }
+        results.sort_unstable_by_key(|(position, _)| *position);
+        results.into_iter().map(|(_, finished)| finished).collect()
     }
 }
 
-fn bytes_of(args: &[Bytes]) -> usize {
-    args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum()
+impl Command {
+    fn writes(&self) -> bool {
+        matches!(self.task.spec.run, Handler::Write(_))
+    }
+
+    /// Returns the node that coordinates all the command's keys, if there is one.
+    fn coordinator(&self, view: &ClusterView) -> Option<NodeId> {
+        let mut nodes = self.regions.iter().map(|it| view.coordinator(it.partition));
+        let first = nodes.next()?;
+        first.filter(|_| nodes.all(|node| node == first))
+    }
+
+    fn bytes(&self) -> usize {
+        let args = self.task.args.iter();
+        args.map(|arg| ARGUMENT_BYTES + arg.len()).sum()
+    }
+
+    /// Returns whether the command gives the same result as part of a step, and whether such a step can run now.
+    fn fits_a_batch(&self, coordinator: &Coordinator, view: &ClusterView) -> bool {
+        let (task, spec, node) = (&self.task, self.task.spec, self.coordinator(view));
+        let is_plain = spec.in_draft.is_none()
+            && spec.group != Group::Dynamo
+            && !(spec.has(Mark::UsesAccessTime) || spec.flags.has(Flags::NO_MULTI))
+            && (task.args.iter().all(|arg| arg.len() <= MAX_KEY_BYTES)
+                || task.call().keys().all(|key| key.len() <= MAX_KEY_BYTES));
+        let suits = |region: &Region| {
+            let owners = view.ring.owner_count(*region);
+            // A small quorum is chosen so as not to wait for other nodes. At its coordinator, such a command needs no batch.
+            let is_weak =
+                || entry::is_weak(coordinator, view, *region, task.quorum, !self.writes());
+            view.has_majority(*region)
+                && coordinator.quorums.read(task, owners).replicas <= owners / 2 + 1
+                && !(node == Some(view.me) && is_weak())
+        };
+        // No single node could tell whether clients are blocked on the keys of a write across coordinators.
+        (is_plain && view.has_steps() && !task.quorum.report)
+            && (node.is_some() || !self.writes())
+            && self.regions.iter().all(suits)
+    }
 }
 
-fn writes(task: &Task) -> bool {
-    matches!(task.spec.run, Handler::Write(_))
-}
-
-/// Returns whether the client's quorums are those of a step, so that batching changes neither consistency nor availability.
-fn may_run_as_step(
-    coordinator: &Coordinator,
+/// Removes from `rest` the leading commands that may run side by side, and groups them by coordinator. Commands that span
+/// coordinators share keys with any lane, so they run apart from the others.
+fn take_lanes<'c>(
     view: &ClusterView,
-    region: Region,
-    task: &Task,
-) -> bool {
-    let owners = view.ring.owner_count(region);
-    view.has_steps()
-        && view.has_majority(region)
-        && !task.quorum.report
-        && coordinator.quorums.read(task, owners).replicas <= owners / 2 + 1
-        && !entry::is_weak(coordinator, view, region, task.quorum, true)
-        && !entry::is_weak(coordinator, view, region, task.quorum, false)
+    rest: &mut &'c [Command],
+) -> BTreeMap<Option<NodeId>, Vec<&'c Command>> {
+    let (mut lanes, mut spans) = (BTreeMap::<_, Vec<_>>::new(), None);
+    while let Some((command, later)) = rest.split_first() {
+        let node = command.coordinator(view);
+        if *spans.get_or_insert(node.is_none()) != node.is_none() {
+            break;
+        }
+        lanes.entry(node).or_default().push(command);
+        *rest = later;
+    }
+    lanes
 }
 
-/// Runs a batch, and gives each command its result.
-async fn send(coordinator: Arc<Coordinator>, commands: Arc<Mutex<Vec<BatchedCommand>>>) {
-    let commands = std::mem::take(&mut *commands.lock());
-    let [first, _, ..] = &commands[..] else {
-        return send_separately(&coordinator, commands).await;
+/// Runs commands in order. The length of a batch halves when one is refused, and doubles when one has run.
+async fn run_lane(coordinator: &Arc<Coordinator>, mut lane: &[&Command]) -> Results {
+    let (mut results, mut most) = (Results::with_capacity(lane.len()), usize::MAX);
+    while let Some(first) = lane.first() {
+        let (batch, rest) = lane.split_at(batch_length(coordinator, lane, most).max(1));
+        let finished = match batch {
+            _ if first.task.is_abandoned() => vec![Finished::abandoned(); batch.len()],
+            [_] => vec![Box::pin(coordinator.finish(coordinator.start(first.task.clone()))).await],
+            _ => run_batch(coordinator, batch).await,
+        };
+        if finished.is_empty() {
+            most = batch.len() / 2;
+            continue;
+        }
+        results.extend(batch.iter().map(|it| it.position).zip(finished));
+        (lane, most) = (rest, most.saturating_mul(2));
+    }
+    results
+}
+
+/// Returns how many of the leading commands, up to `most`, can form a batch.
+fn batch_length(coordinator: &Coordinator, lane: &[&Command], most: usize) -> usize {
+    let (view, mut bytes) = (coordinator.view.load(), 0);
+    let joins = |command: &&&Command| {
+        bytes += command.bytes();
+        bytes <= BATCH_BYTES
+            && (command.task.db, command.task.quorum) == (lane[0].task.db, lane[0].task.quorum)
+            && command.fits_a_batch(coordinator, &view)
     };
+    lane.iter().take(most).take_while(joins).count()
+}
+
+/// Runs several commands as one step. Returns no results if the step had no effect and a shorter one may succeed.
+async fn run_batch(coordinator: &Arc<Coordinator>, commands: &[&Command]) -> Vec<Finished> {
+    let (first, began) = (commands[0], Instant::now());
     let mut batch = transaction::batch(
         &first.task,
-        commands.iter().any(|it| writes(&it.task)),
+        commands.iter().any(|it| it.writes()),
         commands.iter().map(|it| &it.task.args),
     );
     batch.step_mut().options.any_keys = true;
-    let finished = coordinator
-        .finish(coordinator.start_in(first.region, batch))
-        .await;
-    if matches!(finished.outcome, CommandOutcome::NotDone(_)) {
-        return send_separately(&coordinator, commands).await;
-    }
-    metrics::FORWARDS.add(commands.len() as u64 - 1);
-    metrics::FORWARDED_BATCHES.increment();
-    let Reply::Array(replies) = finished.reply else {
-        // The outcome is unknown. A read can be repeated, unless it could then see a write that follows it in the pipeline.
-        let written = Vec::from_iter(
-            commands
-                .iter()
-                .filter(|it| writes(&it.task))
-                .map(|it| it.key),
-        );
-        let (unknown, reads): (Vec<_>, _) = commands
-            .into_iter()
-            .partition(|it| written.contains(&it.key));
-        for command in unknown {
-            drop(command.result.send(finished.clone()));
-        }
-        return send_separately(&coordinator, reads).await;
+    let (node, me) = {
+        let view = coordinator.view.load();
+        (first.coordinator(&view), view.me)
     };
-    for (command, reply) in commands.into_iter().zip(replies) {
-        let own = finished
-            .wrote
-            .all()
-            .iter()
-            .find(|it| it.0 == command.region);
-
-        let wrote = own.copied().filter(|_| writes(&command.task));
-        drop(command.result.send(if reply.is_error() {
-            reply.into()
-        } else {
-            Finished::done(reply, wrote)
-        }));
+    let started = coordinator.start_in(first.regions[0], batch);
+    let finished = coordinator.finish(started).await;
+    let Reply::Array(replies) = finished.reply else {
+        // Shorter batches would each wait as long again.
+        let is_final = !matches!(finished.outcome, CommandOutcome::NotDone(_))
+            || finished.lacked_replicas()
+                && began.elapsed() >= SLOW_REFUSAL.of(coordinator.timeout)
+                && batch_length(coordinator, commands, 2) == 2;
+        return vec![finished; if is_final { commands.len() } else { 0 }];
+    };
+    if replies.len() != commands.len() {
+        return vec![Finished::unknown("the coordinator sent an unexpected reply"); commands.len()];
     }
-}
-
-/// Runs commands concurrently, except that a command waits for the earlier ones on its key.
-async fn send_separately(coordinator: &Arc<Coordinator>, commands: Vec<BatchedCommand>) {
-    let (mut running, mut keys) = (Vec::new(), Vec::new());
-    for BatchedCommand {
-        task, key, result, ..
-    } in commands
-    {
-        if keys.contains(&key) {
-            join_all(std::mem::take(&mut running)).await;
-            keys.clear();
+    if node.is_some_and(|node| node != me) {
+        metrics::FORWARDS.add(commands.len() as u64 - 1);
+        metrics::FORWARDED_BATCHES.increment();
+    }
+    let result_of = |(command, reply): (&&Command, Reply)| {
+        if reply.is_error() || !command.writes() {
+            return reply.into();
         }
-        keys.push(key);
-        running.push(async move {
-            drop(result.send(coordinator.finish(coordinator.start(task)).await))
-        });
-    }
-    join_all(running).await;
+        Finished::done(reply, finished.wrote.within(&command.regions))
+    };
+    commands.iter().zip(replies).map(result_of).collect()
 }

@@ -15,7 +15,9 @@ use super::trace::{self, Step};
 use super::{Coordinator, Finished, MANY_ARGUMENTS, MAX_HOPS, Started, Task};
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
+use crate::base::timeouts::replication::LIVENESS_CHECK;
 use crate::cluster::ClusterView;
+use crate::commands::Call;
 use crate::commands::core::modules::OLD_MEMBER;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
 use crate::commands::core::session::{ClientMode, Quorum};
@@ -88,16 +90,9 @@ impl Coordinator {
     /// Starts a command whose keys all lie in `region`. The caller has checked the key length limit.
     pub(super) fn start_in(self: &Arc<Self>, region: Region, mut task: Task) -> Started {
         let view = self.view.load();
-        if view.has_steps() || leftovers::may_exist(&self.steps, &view) {
-            if entry::has_to_follow(&self.steps, &view, region, &task) {
-                return entry::follow(&self.steps(), task);
-            }
-            if leftovers::hold_up(&self.steps, &view, &task) {
-                let this = self.clone();
-                return leftovers::wait(&self.steps(), task, move |task| {
-                    this.start_in(region, task)
-                });
-            }
+        if leftovers::hold_up(&self.steps, &view, &task) {
+            let this = self.clone();
+            return leftovers::wait(&self.steps(), task, move |task| this.start_in(region, task));
         }
         match self.onwards_in(&view, region, &task) {
             Onwards::Here => {
@@ -137,12 +132,14 @@ impl Coordinator {
             return super::large::start_prepared(self, region, task);
         }
         if transaction::is_batch(task.spec) {
-            // Blocked clients must be served after each write of a pipeline, which a single step cannot do.
-            if task.spec.flags.has(Flags::WRITE) && self.waiters.is_awaited(&task) {
+            let calls = transaction::calls_of(&task);
+            // Blocked clients must be served after each write of a pipeline, which a step can do only after its last.
+            let is_awaited = |(db, call): &(Db, Call)| self.waiters.is_awaited(*db, call);
+            if task.spec.flags.has(Flags::WRITE) && calls.iter().rev().skip(1).any(is_awaited) {
                 return script::needs_more(task);
             }
             let now = self.env.now_ms();
-            for (db, call) in transaction::calls_of(&task) {
+            for (db, call) in calls {
                 self.note_use(db, &call, now);
             }
             return self.start_here(&view, region, task);
@@ -234,6 +231,7 @@ impl Coordinator {
         let writes = task.spec.flags.has(Flags::WRITE);
         // Allow the coordinator time to claim a term, read from its peers and reach a quorum.
         let time_limit = self.timeout + self.timeout_for(&task.args);
+        let resent = !writes || task.step_options().attempt.is_some();
         let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
         let mut refused = None;
         let misanswered = || Finished::unknown("the coordinator sent an unexpected reply");
@@ -241,13 +239,15 @@ impl Coordinator {
             Some(node) => tried.is_empty().then_some(node),
             None => self.next_to_try(region, task, &tried),
         } {
+            if refused.is_some() && !task.allows_retry(false) {
+                return Finished::abandoned();
+            }
             let _unreported = self
                 .tracking
                 .running_at(&self.view.load(), node, region.partition);
             if node == self.view.load().me {
                 return Box::pin(self.run(Task {
                     hops: MAX_HOPS,
-                    is_followed: false,
                     ..task.clone()
                 }))
                 .await;
@@ -265,7 +265,7 @@ impl Coordinator {
             });
             let sent = Instant::now();
             match self
-                .ask_coordinator(node, region, request, time_limit)
+                .ask_coordinator(node, region, request, (time_limit, resent))
                 .await
             {
                 Ok(
@@ -289,7 +289,7 @@ impl Coordinator {
                         && task.until_ms.is_none()
                         && !task.step_options().any_keys
                         && self.progress.last(Some(region)) >= Some(sent);
-                    if !was_held_up {
+                    if !was_held_up || !task.allows_retry(true) {
                         return finished;
                     }
                     tried.pop();
@@ -318,13 +318,14 @@ impl Coordinator {
     }
 
     /// Sends a command and waits for `time_limit`. The limit restarts whenever the peer fetches a part of the command, and is
-    /// extended while a large operation in the region makes progress.
+    /// extended while a large operation in the region makes progress. If the command can safely be `resent`, the wait ends as
+    /// soon as the peer is considered down, because its successor serves other clients from then on.
     async fn ask_coordinator(
         &self,
         node: NodeId,
         region: Region,
         request: Request,
-        time_limit: Duration,
+        (time_limit, resent): (Duration, bool),
     ) -> Result<Response, CallError> {
         let (mut call, lent) = self.transfers.forward(node, region, &request);
         // The timeout is extended while a large operation makes progress in the command's region. If the command may use any
@@ -334,8 +335,15 @@ impl Coordinator {
         drop(request);
         let mut deadline = Instant::now() + time_limit;
         let answer = loop {
-            if let Ok(answer) = self.progress.timeout_at(region, deadline, &mut call).await {
+            let check = deadline.min(Instant::now() + LIVENESS_CHECK.of(self.timeout) / 4);
+            if let Ok(answer) = self.progress.timeout_at(region, check, &mut call).await {
                 break answer?;
+            }
+            if resent && !self.view.load().is_live(node) {
+                return Err(CallError::NoAnswer);
+            }
+            if Instant::now() < deadline {
+                continue;
             }
             let later = lent.as_ref().and_then(|lent| lent.last_read());
             let later = later.map(|read| read + time_limit);

@@ -265,7 +265,7 @@ impl CoordinatorCore {
         match started {
             Started::Done(finished) => finished,
             Started::Committed(finished, ticket) => self.committed(finished, ticket).await,
-            Started::Later(later) | Started::Replicating(later) => later.await,
+            Started::Later(later) => later.await,
         }
     }
 

@@ -132,7 +132,7 @@ impl Trace {
     /// Starts a command under this trace, which also covers its asynchronous part.
     pub fn around<T>(&self, start: impl FnOnce() -> (Started, T)) -> (Started, T) {
         match TRACE.sync_scope(self.clone(), start) {
-            (Started::Later(later) | Started::Replicating(later), more) => (
+            (Started::Later(later), more) => (
                 Started::Later(Box::pin(TRACE.scope(self.clone(), later))),
                 more,
             ),

@@ -23,6 +23,12 @@ impl Wrote {
         &self.0
     }
 
+    /// Returns the writes to these regions.
+    pub(super) fn within(&self, regions: &[Region]) -> Wrote {
+        let writes = self.0.iter().filter(|(region, _)| regions.contains(region));
+        Wrote(writes.copied().collect())
+    }
+
     /// Adds later writes. Keeps only the first and last dot per region and actor, since a script may write millions.
     pub fn append(&mut self, later: &Wrote) {
         for (region, dot) in &later.0 {

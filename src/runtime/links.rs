@@ -275,7 +275,10 @@ impl Link {
         state.has_batch |= matches!(
             request,
             Request::Delta(DeltaRequest::Changes(_)) | Request::Sync(SyncRequest::Rows(_))
-        ) || matches!(step, Some(StepRequest::Accept { .. }));
+        ) || matches!(
+            step,
+            Some(StepRequest::Accept { .. } | StepRequest::AcceptDivisible { .. })
+        );
         state.waiting.insert(id, sender);
         state.silent_since.get_or_insert_with(Instant::now);
         drop(state);

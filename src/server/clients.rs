@@ -37,6 +37,7 @@ pub(crate) struct Clients {
     /// Set by the first [`Clients::changes`]. Before that, connections do not touch `changed`.
     is_watched: AtomicBool,
     changed: Notify,
+    is_stopping: AtomicBool,
 }
 
 /// The state of a connection that is shared with other tasks.
@@ -113,6 +114,7 @@ impl Default for Clients {
             buffers: Arc::default(),
             is_watched: AtomicBool::new(false),
             changed: Notify::new(),
+            is_stopping: AtomicBool::new(false),
         }
     }
 }
@@ -222,6 +224,19 @@ impl Clients {
         if self.is_watched.load(Ordering::Relaxed) {
             self.changed.notify_waiters();
         }
+    }
+
+    /// Makes every connection send the replies to the commands that it has started, and start no more.
+    pub(super) fn stop(&self) {
+        self.is_stopping.store(true, Ordering::SeqCst);
+        for client in self.all() {
+            client.task.get().inspect(|task| task.wake_by_ref());
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::SeqCst)
     }
 
     /// Closes the connections with these ids.

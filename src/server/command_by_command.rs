@@ -76,7 +76,7 @@ impl Calling {
             session: Session {
                 multi: None,
                 watched: None,
-                is_followed: false,
+                requester: None,
                 ..session
             },
             ticket: None,
@@ -115,7 +115,7 @@ impl FallbackHost<'_> {
                 finished
             }
             // `block_in_place` moves this thread's other tasks to another worker.
-            Started::Later(later) | Started::Replicating(later) => block_in_place(|| {
+            Started::Later(later) => block_in_place(|| {
                 Handle::current().block_on(async { later.await.gathered().await })
             }),
         }

@@ -1,12 +1,13 @@
 //! A client connection: reads the available input, starts every complete request, and writes all replies at once.
 //!
 //! Pipelined requests that this node can evaluate take effect immediately and in order; their replies wait for one shared commit.
-//! Requests that need other nodes run concurrently, unless an earlier request on the same key has yet to take effect.
+//! In a cluster, commands on keys collect in a [`Pipeline`], which runs them in order. Any other request waits for those first.
 //! [`exchange`] writes the replies and handles clients that do not read them.
 //!
 //! The request path uses plain functions, and futures only where it must wait, because large futures are costly to move. No
 //! `arc_swap` guard is held across an await: a thread has only eight fast guards, and further loads are slow.
 
+mod closing;
 mod credit;
 mod exchange;
 mod invalidations;
@@ -25,10 +26,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Instant;
 
-use futures_util::future::{BoxFuture, ready};
-use futures_util::stream::FuturesOrdered;
-use futures_util::{FutureExt, StreamExt};
-use smallvec::SmallVec;
+use futures_util::future::BoxFuture;
 use tokio::task::yield_now;
 
 use self::exchange::Exchange;
@@ -40,13 +38,13 @@ use self::turn::{PipelineTurn, unless_too_large};
 use self::waiting::Waiting;
 use super::Server;
 use super::clients::Client;
-use super::dispatch::{TouchedKeys, touched};
 use super::observe::key_costs::MeteredCalls;
 use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::host::Pause;
+use crate::commands::core::requester::Requester;
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::Handler;
 use crate::commands::{Call, CommandError, Session, Spec};
@@ -59,7 +57,6 @@ use crate::replication::pipeline::Pipeline;
 use crate::replication::trace::Trace;
 use crate::replication::{ConnectionWrites, Finished, MANY_ARGUMENTS, Started};
 use crate::resp::{Arguments, Decoder, Limits, ProtocolError, Reply, encode};
-use crate::ring::Token;
 use crate::storage::{StoreError, Ticket};
 use crate::tls::Stream;
 
@@ -116,10 +113,8 @@ struct Connection {
     replies: ReplyBuffer,
     exchange: Exchange,
     turn: PipelineTurn,
-    /// Pending replies in request order: those that wait for other nodes, and ready ones queued behind them.
-    waiting: FuturesOrdered<BoxFuture<'static, (Finished, Running)>>,
-    /// Hashes of the keys of the commands whose replies are pending.
-    touched: SmallVec<[u64; 8]>,
+    /// The measurements of the commands in `pipeline`, in the same order.
+    waiting: Vec<Running>,
     pipeline: Pipeline,
     wrote: ConnectionWrites,
     /// Whether the node had no peers when the last command began.
@@ -161,11 +156,10 @@ impl Server {
             replies: ReplyBuffer::default(),
             exchange: Exchange::default(),
             turn: PipelineTurn::new(),
-            waiting: FuturesOrdered::new(),
-            touched: SmallVec::new(),
+            waiting: Vec::new(),
             pipeline: Pipeline::default(),
             wrote: ConnectionWrites::default(),
-            is_alone: false,
+            is_alone: self.node().coordinator.view().load().is_alone(),
             queue: Vec::new(),
             was_moved: false,
             slot_refresh: SlotRefresh::default(),
@@ -237,6 +231,7 @@ impl Connection {
             // instance. Hold an `Arc`, not an `arc_swap` guard: a thread has only eight fast guards.
             let node = self.server.current.get();
             let ended = match read {
+                Ok(()) if self.must_end() => Err(End::AfterReply),
                 Ok(()) if self.must_queue() => Box::pin(self.queue_batch(&node, &mut stream)).await,
                 Ok(()) => self.serve_batch(&node, &mut stream).await,
                 Err(end) => Err(end),
@@ -258,7 +253,7 @@ impl Connection {
                 }
                 Err(End::AfterReply) => {
                     let _ = Box::pin(self.close_after_replies(&node, &mut stream)).await;
-                    if self.ends_node() {
+                    if self.stays_open() {
                         // As in Redis, the socket closes only at process exit, so a client that sees it close can restart the
                         // node at once.
                         std::mem::forget(stream);
@@ -304,10 +299,27 @@ impl Connection {
         self.session.closing && self.last.is_some_and(|spec| spec.has(Mark::StopsNode))
     }
 
+    /// Returns whether the socket is left open until the process exits. One with unread requests is not, because the kernel would
+    /// then reset it and discard the replies that it has not delivered.
+    fn stays_open(&self) -> bool {
+        self.ends_node() || self.server.clients.is_stopping() && self.requests.is_empty()
+    }
+
+    /// Returns whether no further request may start: the node is stopping, or the client has left during a failover.
+    #[inline]
+    fn must_end(&self) -> bool {
+        let requester = self.session.requester.as_ref();
+        self.server.clients.is_stopping() || requester.is_some_and(Requester::is_abandoned)
+    }
+
     /// Starts every complete buffered request, and writes the replies.
     async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut Stream) -> Result<(), End> {
         self.refresh();
         let mut began = Instant::now();
+        if self.session.requester.is_none() && !node.coordinator.view().load().is_alone() {
+            self.session.requester = Some(Requester::default());
+        }
+        let requester = self.session.requester.clone();
         self.turn.begin_batch();
         self.encode_invalidations();
         loop {
@@ -326,10 +338,12 @@ impl Connection {
                     if request.args.len() >= MANY_ARGUMENTS {
                         node.coordinator.env().step_aside();
                     }
-                    if let Some(rest) = self.serve_one(node, request, &mut began) {
-                        rest.await;
+                    match (self.serve_one(node, request, &mut began), &requester) {
+                        (Some(rest), Some(it)) => Box::pin(closing::watch(stream, it, rest)).await,
+                        (Some(rest), None) => rest.await,
+                        (None, _) => {}
                     }
-                    if self.session.closing {
+                    if self.session.closing || self.must_end() {
                         return Err(End::AfterReply);
                     }
                     if self.waits.is_some() {
@@ -354,7 +368,7 @@ impl Connection {
                     self.refuse(NO_MEMORY.into(), &mut began);
                 }
                 Err(error) => {
-                    self.drain().await;
+                    self.drain(node).await;
                     self.encode(&Reply::Error(error.reply()));
                     return Err(End::AfterReply);
                 }
@@ -370,8 +384,7 @@ impl Connection {
         request: Decoded,
         began: &'a mut Instant,
     ) -> Rest<'a> {
-        let Decoded { called, args, .. } = request;
-        self.session.is_followed = request.is_followed;
+        let Decoded { called, args } = request;
         if self.session.tracking.is_some() {
             invalidations::prepare_tracking(&mut self.session, node, called.as_ref().ok().copied());
         }
@@ -390,29 +403,30 @@ impl Connection {
             self.take_answer(moved.into(), None, Running::unwatched(None, *began), began);
             return None;
         }
-        let batch_key = self.batch_key(spec, &args);
-        let has_turn = self.waiting.is_empty()
-            || batch_key.is_some_and(|key| self.pipeline.continues(key))
-            || self.may_overlap(spec, &args);
-        if !has_turn
+        let is_pipelined = self.is_pipelined(spec, &args);
+        if !is_pipelined && !self.waiting.is_empty()
             || self.server.pause.active().is_some()
             || node.replica().is_behind()
             || !credit::try_pay(&self.session, node, spec, &args)
         {
             return Some(Box::pin(self.serve_in_turn(node, called, args, began)));
         }
-        self.start_one(node, called, args, batch_key, began)
+        self.start_one(node, called, args, is_pipelined, began)
     }
 
-    /// Returns the token of a request's key if the request is part of a pipeline and may be forwarded in a batch.
+    /// Returns whether a request comes with others, and may join them in the pipeline.
     #[inline]
-    fn batch_key(&self, spec: Option<&'static Spec>, args: &Arguments) -> Option<Token> {
-        let is_pipelined = self.pipeline.is_open() || !self.is_alone && !self.requests.is_empty();
-        let spec = spec.filter(|_| is_pipelined && self.session.tracking.is_none())?;
-        Pipeline::key_of(&Call { spec, args })
+    fn is_pipelined(&self, spec: Option<&'static Spec>, args: &Arguments) -> bool {
+        let has_others = !self.waiting.is_empty() || !self.is_alone && !self.requests.is_empty();
+        spec.filter(|_| has_others).is_some_and(|spec| {
+            // A key is tracked when its read is added. An earlier write that ran only afterwards would end that tracking.
+            let is_tracked =
+                self.session.tracking.is_some() && matches!(spec.run, Handler::Read(_));
+            Pipeline::takes(&Call { spec, args }) && !(is_tracked && self.pipeline.has_writes())
+        })
     }
 
-    /// Waits for conflicting requests, pauses and backpressure, then starts the request.
+    /// Waits for earlier requests, pauses and backpressure, then starts the request.
     async fn serve_in_turn(
         &mut self,
         node: &Arc<Node>,
@@ -421,11 +435,7 @@ impl Connection {
         began: &mut Instant,
     ) {
         let spec = called.as_ref().ok().copied();
-        // An earlier deletion may make room for this command.
-        let is_full = node.coordinator.credit().is_full();
-        if !self.waiting.is_empty() && (is_full || !self.may_overlap(spec, &args)) {
-            self.drain().await;
-        }
+        self.drain(node).await;
         if let Some(spec) = spec.filter(|spec| spec.allows(args.len()))
             && self.server.pause.active().is_some()
         {
@@ -437,8 +447,10 @@ impl Connection {
             return self.refuse(full, began);
         }
         node.replica().keep_up().await;
-        let batch_key = self.batch_key(spec, &args);
-        if let Some(rest) = self.start_one(node, called, args, batch_key, began) {
+        let is_pipelined = self.is_pipelined(spec, &args);
+        if !self.must_end()
+            && let Some(rest) = self.start_one(node, called, args, is_pipelined, began)
+        {
             rest.await;
         }
     }
@@ -448,16 +460,11 @@ impl Connection {
         node: &Arc<Node>,
         called: Called,
         args: Arguments,
-        batch_key: Option<Token>,
+        is_pipelined: bool,
         began: &'a mut Instant,
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
         self.is_alone = node.coordinator.view().load().is_alone();
-        // Hash the command's keys, so that pipelined commands on other keys can start while it waits for peers. A single node
-        // skips this, because its commands rarely wait.
-        let keys = spec
-            .filter(|_| !self.is_alone)
-            .and_then(|spec| touched(spec, &args));
         self.show(spec, &args);
         let held = self.server.slow.hold(spec, &args);
         let may_wait = waiting::may_wait(&self.session, spec, &args);
@@ -467,23 +474,18 @@ impl Connection {
         let exported = self.server.spans.draw();
         let followed = exported || explains(spec) || (held.is_some() && self.server.slow.follows());
         let trace = followed.then(|| (Trace::begin_after(began.elapsed()), exported));
-        let start = || match spec.zip(batch_key) {
-            Some(command) => self.server.start_pipelined(
-                node,
-                &mut self.session,
-                command,
-                args,
-                &mut self.pipeline,
-            ),
-            None => {
-                self.pipeline.close();
-                self.server
-                    .start(node, &mut self.session, called, args, &self.wrote)
-            }
-        };
-        let (started, ran) = match &trace {
-            Some((trace, _)) => trace.around(start),
-            None => start(),
+        let (server, session) = (&self.server, &mut self.session);
+        let (started, ran) = if let Some(spec) = spec.filter(|_| is_pipelined) {
+            let (finished, ran) =
+                server.start_pipelined(node, session, (spec, args), &mut self.pipeline);
+            (finished.map(Started::Done), ran)
+        } else {
+            let start = || server.start(node, session, called, args, &self.wrote);
+            let (started, ran) = match &trace {
+                Some((trace, _)) => trace.around(start),
+                None => start(),
+            };
+            (Some(started), ran)
         };
         self.follow_login();
         self.last = ran.or(self.last);
@@ -494,12 +496,27 @@ impl Connection {
             trace,
             metered,
         };
-        match may_wait {
-            Some(waiting) => Some(Box::pin(
-                self.wait_if_nothing(started, waiting, running, began),
-            )),
-            None => self.take_started(started, keys, running, began),
+        match (started, may_wait) {
+            (None, _) => self.waiting.push(running),
+            (Some(started), Some(waiting)) => {
+                return Some(Box::pin(
+                    self.wait_if_nothing(started, waiting, running, began),
+                ));
+            }
+            (Some(Started::Done(finished)), None) => {
+                self.take_answer(finished, None, running, began)
+            }
+            (Some(Started::Committed(finished, ticket)), None) => {
+                self.take_answer(finished, Some(ticket), running, began)
+            }
+            (Some(Started::Later(later)), None) => {
+                return Some(Box::pin(async move {
+                    let finished = unless_too_large(later.await, running.spec);
+                    self.take_answer(finished, None, running, began);
+                }));
+            }
         }
+        None
     }
 
     /// Blocks the client if a blocking command has found no data.
@@ -518,32 +535,6 @@ impl Connection {
         }
     }
 
-    /// Queues a started command's reply, ready or pending. If the command is `Started::Later` and its keys are unknown, returns a
-    /// future that waits for the pending replies, so that the next command cannot overtake it.
-    fn take_started<'a>(
-        &'a mut self,
-        started: Started,
-        keys: Option<TouchedKeys>,
-        running: Running,
-        began: &mut Instant,
-    ) -> Rest<'a> {
-        match started {
-            Started::Done(finished) => self.take_answer(finished, None, running, began),
-            Started::Committed(finished, ticket) => {
-                self.take_answer(finished, Some(ticket), running, began)
-            }
-            Started::Replicating(later) => self.await_reply(later, running),
-            Started::Later(later) => {
-                self.await_reply(later, running);
-                match keys {
-                    Some(keys) => self.touched.extend(keys),
-                    None => return Some(Box::pin(self.drain())),
-                }
-            }
-        }
-        None
-    }
-
     /// Buffers a finished command's reply, or queues it if earlier replies are still pending.
     fn take_answer(
         &mut self,
@@ -559,17 +550,9 @@ impl Connection {
         if self.waiting.is_empty() {
             self.complete(finished, running, *began);
         } else {
-            self.await_reply(ready(finished), running);
+            self.pipeline.add_finished(finished);
+            self.waiting.push(running);
         }
-    }
-
-    fn await_reply(
-        &mut self,
-        reply: impl Future<Output = Finished> + Send + 'static,
-        running: Running,
-    ) {
-        let answered = reply.map(move |it| (unless_too_large(it, running.spec), running));
-        self.waiting.push_back(Box::pin(answered));
     }
 
     fn complete(&mut self, finished: Finished, running: Running, now: Instant) {
@@ -618,23 +601,22 @@ impl Connection {
         }
     }
 
-    /// Returns whether a command may start before the pending ones finish: its keys are known, and disjoint from theirs.
-    fn may_overlap(&self, spec: Option<&'static Spec>, args: &Arguments) -> bool {
-        let keys = spec.and_then(|spec| touched(spec, args));
-        keys.is_some_and(|keys| keys.iter().all(|key| !self.touched.contains(key)))
-    }
-
     /// Encodes `reply` directly into the output buffer, in the session's protocol.
     fn encode(&mut self, reply: &Reply) {
         encode(reply, self.session.protocol, self.replies.buffer());
     }
 
-    async fn drain(&mut self) {
-        self.pipeline.close();
-        while let Some((finished, running)) = self.waiting.next().await {
-            self.complete(finished, running, Instant::now());
+    /// Runs the commands in the pipeline, and buffers their replies.
+    async fn drain(&mut self, node: &Node) {
+        if self.waiting.is_empty() {
+            return;
         }
-        self.touched.clear();
+        let results = Box::pin(self.pipeline.run(&node.coordinator)).await;
+        let (mut waiting, now) = (std::mem::take(&mut self.waiting), Instant::now());
+        for (finished, running) in results.into_iter().zip(waiting.drain(..)) {
+            self.complete(unless_too_large(finished, running.spec), running, now);
+        }
+        self.waiting = waiting;
     }
 
     /// Returns whether the client is in a blocking command.

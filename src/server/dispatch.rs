@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 use tokio::time::sleep;
 
 use super::Server;
@@ -24,10 +23,6 @@ use crate::replication::pipeline::Pipeline;
 use crate::replication::trace::{Trace, shown};
 use crate::replication::{ConnectionWrites, Coordinator, Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
-use crate::ring::Token;
-
-/// Keys that a command touches, as hashes: two commands with one in common must not overtake each other.
-pub(crate) type TouchedKeys = SmallVec<[u64; 2]>;
 
 impl Server {
     /// Looks up the command or subcommand without checking its arity. Renamed commands get their
@@ -86,24 +81,25 @@ impl Server {
         )
     }
 
-    /// Checks permissions, and starts a pipelined command that may be forwarded in a batch. Returns the same as [`Server::start`].
+    /// Checks permissions, and adds a command to a pipeline that [takes](Pipeline::takes) it. Returns its result if it has one
+    /// already, and its declaration unless it was refused.
     pub(super) fn start_pipelined(
         &self,
-        node: &Node,
+        node: &Arc<Node>,
         session: &mut Session,
-        (spec, key): (&'static Spec, Token),
-        args: Arguments,
+        (spec, args): (&'static Spec, Arguments),
         pipeline: &mut Pipeline,
-    ) -> (Started, Option<&'static Spec>) {
-        if let Err(error) = self.admits(session, &Call { spec, args: &args }, session.db) {
+    ) -> (Option<Finished>, Option<&'static Spec>) {
+        let call = Call { spec, args: &args };
+        if let Err(error) = self.admits(session, &call, session.db) {
             self.stats.rejected(spec);
-            return (done(error.into_reply()), None);
+            return (Some(error.into_reply().into()), None);
         }
-        let task = Task {
-            is_followed: session.is_followed,
-            ..Task::new(spec, args, session.db, session.quorum)
-        };
-        (pipeline.start(&node.coordinator, key, task), Some(spec))
+        if session.tracking.is_some() {
+            self.track(node, session, &call, session.quorum);
+        }
+        let task = task_of(session, spec, args, session.quorum);
+        (pipeline.add(&node.coordinator, task), Some(spec))
     }
 
     pub(super) fn start_admitted(
@@ -123,10 +119,9 @@ impl Server {
             self.track(node, session, &call, quorum);
         }
         match spec.run {
-            Handler::Read(_) | Handler::Write(_) => node.coordinator.start(Task {
-                is_followed: session.is_followed,
-                ..Task::new(spec, args, session.db, quorum)
-            }),
+            Handler::Read(_) | Handler::Write(_) => {
+                node.coordinator.start(task_of(session, spec, args, quorum))
+            }
             Handler::Session(run) => {
                 self.start_local(spec, session, |session| run(&call, session, &**self))
             }
@@ -149,7 +144,7 @@ impl Server {
                 ),
                 Ok(asked) => {
                     let coordinator = node.coordinator.clone();
-                    let task = Task::new(spec, args, session.db, quorum);
+                    let task = task_of(session, spec, args, quorum);
                     let writes = spec.flags.has(Flags::WRITE);
                     let host = coordinator.clone();
                     let scope = match session.mode {
@@ -287,6 +282,14 @@ impl Server {
     }
 }
 
+#[inline]
+fn task_of(session: &Session, spec: &'static Spec, args: Arguments, quorum: Quorum) -> Task {
+    Task {
+        requester: session.requester.clone(),
+        ..Task::new(spec, args, session.db, quorum)
+    }
+}
+
 /// A command's reply together with its trace.
 async fn explain(coordinator: &Arc<Coordinator>, trace: &Trace, started: Started) -> Finished {
     let (finished, steps) = coordinator.explained(trace, started).await;
@@ -328,25 +331,6 @@ fn uncallable(session: &Session, error: CommandError) -> Started {
     } else {
         done(Reply::error(NO_AUTH))
     }
-}
-
-/// Returns the hashes of a command's keys, or `None` if it may access any key.
-pub(crate) fn touched(spec: &Spec, args: &Arguments) -> Option<TouchedKeys> {
-    let named = !matches!(spec.run, Handler::Script(_));
-    if !named || (!spec.flags.has(Flags::READONLY) && !spec.flags.has(Flags::WRITE)) {
-        return None;
-    }
-    let positions = spec.keys.positions(args);
-    if positions.is_empty() {
-        return None;
-    }
-    Some(
-        positions
-            .into_iter()
-            .filter_map(|at| args.get(at))
-            .map(|key| xxhash_rust::xxh3::xxh3_64(key))
-            .collect(),
-    )
 }
 
 fn done(reply: Reply) -> Started {

@@ -4,7 +4,8 @@
 //! cluster clients get a `MOVED` from any node with their next command, and a short time to follow
 //! it.
 //!
-//! A shutdown does not wait for blocked clients or subscribers, because such connections do not move.
+//! A shutdown does not wait for blocked clients or subscribers to move, because such connections do not. Its last step is to
+//! answer every command that has started, so that a client can safely repeat a command that got no reply.
 //!
 //! Notifications use a timestamp as their sequence number, because redis-py ignores a number that it has received from another
 //! node.
@@ -13,11 +14,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures_util::future::join;
-use tokio::time::timeout;
+use tokio::task::spawn_blocking;
+use tokio::time::{Duration, timeout};
 
 use super::clients::{Client, ClientState, Clients};
 use super::observe::system::now_ms;
-use crate::base::timeouts::server::{REDIRECT_GRACE, handover_timeout};
+use crate::base::timeouts::server::{LAST_REPLIES_TIMEOUT, REDIRECT_GRACE, handover_timeout};
 use crate::cluster::Member;
 use crate::commands::Session;
 use crate::commands::core::session::{ClientMode, Notices};
@@ -71,16 +73,38 @@ impl Handover {
         Some(Reply::Push(vec![name, number, seconds, address]))
     }
 
-    /// Hands coordination and clients over to other nodes, and delivers hints to their owners.
-    /// Returns at once after `SHUTDOWN NOW`.
+    /// Hands the node's work over to other nodes, and answers the commands that have started. `SHUTDOWN NOW` skips both.
     pub(crate) async fn hand_over(&self) {
-        let node = self.current.get();
-        let time_limit = handover_timeout(self.settings.config().shutdown_timeout);
-        if self.hurried.load(Ordering::Relaxed) || time_limit.is_zero() {
+        if self.hurried.load(Ordering::Relaxed) {
             return;
         }
+        let node = self.current.get();
+        let time_limit = handover_timeout(self.settings.config().shutdown_timeout);
+        if !time_limit.is_zero() {
+            self.pass_on_work(&node, time_limit).await;
+        }
+        self.clients.stop();
+        // A Redis replica receives changes until the end, and a paused client's command has not started.
+        let is_answered = |client: &Arc<Client>| {
+            client.paused.load(Ordering::Relaxed)
+                || client.state.lock().session.follower.command.is_some()
+        };
+        let are_answered = || self.clients.all().iter().all(is_answered);
+        // The time limit uses a blocking thread, as a script may block Tokio's timers. Dropping the sender ends that thread.
+        let (_waiting, ended) = std::sync::mpsc::channel::<()>();
+        tokio::select! {
+            biased;
+            () = node.wait_until(self.clients.changes(), are_answered) => {}
+            _ = spawn_blocking(move || ended.recv_timeout(LAST_REPLIES_TIMEOUT)) => {
+                tracing::warn!("Some commands are still running at the shutdown: their clients get no reply");
+            }
+        }
+    }
+
+    /// Hands coordination and clients over to other nodes, and delivers hints to their owners.
+    async fn pass_on_work(&self, node: &Arc<Node>, time_limit: Duration) {
         let (gone, left) = join(
-            timeout(time_limit, self.move_clients(&node)),
+            timeout(time_limit, self.move_clients(node)),
             timeout(time_limit, node.handoff.hand_off_hints()),
         )
         .await;

@@ -237,6 +237,7 @@ impl Calling {
         if self.found.permissions.allow_oom || credit.is_on() && !credit.is_full() {
             script::ignore_data_limit(&mut task);
         }
+        task.requester.clone_from(&session.requester);
         if lists_reads(session, self.quorum) {
             script::list_reads(&mut task);
         }
@@ -267,7 +268,7 @@ impl Calling {
             Started::Done(finished) if wants_more(&finished) => {
                 self.start_command_by_command(session.clone())
             }
-            Started::Later(later) | Started::Replicating(later) => {
+            Started::Later(later) => {
                 let session = session.clone();
                 Started::Later(Box::pin(async move {
                     match later.await {

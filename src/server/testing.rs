@@ -150,7 +150,7 @@ pub fn run(server: &Arc<Server>, command: &str) -> Reply {
     );
     let reply = match started {
         Started::Done(finished) | Started::Committed(finished, _) => finished.reply,
-        Started::Later(_) | Started::Replicating(_) => panic!("{command} needs others"),
+        Started::Later(_) => panic!("{command} needs others"),
     };
     if let Some(spec) = spec {
         server

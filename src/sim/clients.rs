@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,9 +25,8 @@ use crate::commands::{self, Call};
 use crate::env::Env;
 use crate::replication::blocking::waiting;
 use crate::replication::pipeline::Pipeline;
-use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::{Arguments, Reply};
-use crate::ring::Token;
 
 /// How long a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -169,8 +167,9 @@ impl SimClient {
             let _ = sender.send(pipeline(&node.coordinator, first, second).await);
         }));
         let finished = timeout(TIMEOUT, received).await.ok().and_then(Result::ok);
-        let finished = finished.map_or([None, None], |both| both.map(Some));
-        for (value, finished) in values.into_iter().zip(finished) {
+        let mut results = finished.into_iter().flatten();
+        for value in values {
+            let finished = results.next();
             let began = self.history.lock().moment();
             self.note(key, began, Deed::Set(value), &ClientResult::of(finished));
         }
@@ -300,20 +299,15 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
 }
 
 /// Pipelines two writes to one key, as a client connection does.
-async fn pipeline(coordinator: &Arc<Coordinator>, mut first: Task, second: Task) -> [Finished; 2] {
-    first.is_followed = true;
-    let (mut pipeline, key) = (Pipeline::default(), Token::of(&first.args[1]));
-    let first = match pipeline.start(coordinator, key, first) {
-        Started::Later(first) if pipeline.continues(key) => {
-            let second = pipeline.start(coordinator, key, second);
-            return join(first, coordinator.finish(second)).await.into();
-        }
-        Started::Replicating(first) => return join(first, coordinator.run(second)).await.into(),
-        Started::Done(finished) => finished,
-        Started::Committed(finished, ticket) => coordinator.committed(finished, ticket).await,
-        Started::Later(later) => later.await,
-    };
-    [first, coordinator.run(second).await]
+async fn pipeline(coordinator: &Arc<Coordinator>, first: Task, second: Task) -> Vec<Finished> {
+    let mut pipeline = Pipeline::default();
+    for task in [first, second] {
+        assert!(
+            pipeline.add(coordinator, task).is_none(),
+            "a write is queued"
+        );
+    }
+    pipeline.run(coordinator).await
 }
 
 /// Dispatches a command as the server does.

@@ -24,6 +24,8 @@ pub struct SimConfig {
     pub unbatched: bool,
     /// Disables the atomic step protocol, as in a cluster with a 0.2.0 node.
     pub unfenced: bool,
+    /// The feature bits that the nodes do not announce.
+    pub hidden_features: u64,
     /// Enables `spread-coordinators`, so that each partition is coordinated by its own first owner.
     pub spread: bool,
     /// Monotonic clock drift in parts per million. A third of the nodes run fast by this much, and a third slow.
@@ -169,6 +171,7 @@ impl SimConfig {
             nodes,
             replicas,
             unbatched: false,
+            hidden_features: 0,
             spread: rng.clone().fork().fork().chance(0.3),
             unfenced: rng.clone().fork().chance(0.2),
             drift: 0,

@@ -25,7 +25,8 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
         return show_delta(oracle, at_ms, node, &lent);
     }
     if let Request::Step(step) = request
-        && let crate::peer::StepRequest::Accept { intent } = &**step
+        && let crate::peer::StepRequest::Accept { intent }
+        | crate::peer::StepRequest::AcceptDivisible { intent } = &**step
         && let Some(stored) = node.replica().intents().get(&intent.id)
     {
         for mut delta in stored.deltas().unwrap_or_default() {

@@ -4,7 +4,8 @@ use std::io::{self, ErrorKind};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use futures_util::FutureExt;
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsStream;
 
@@ -62,6 +63,16 @@ impl Stream {
             }
         }
         .map_err(io::Error::other)
+    }
+
+    /// Returns whether the other side has closed its sending side, even if some of its bytes are unread.
+    pub(crate) fn is_closed(&self) -> bool {
+        let ready = match self {
+            Stream::Plain(socket) => socket.ready(Interest::READABLE).now_or_never(),
+            Stream::Unix(socket) => socket.ready(Interest::READABLE).now_or_never(),
+            Stream::Tls(stream) => stream.get_ref().0.ready(Interest::READABLE).now_or_never(),
+        };
+        ready.is_some_and(|ready| ready.is_ok_and(Ready::is_read_closed))
     }
 
     /// Writes as much as can be written without waiting.

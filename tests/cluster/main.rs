@@ -14,6 +14,7 @@ mod caching;
 mod certificates;
 mod cli;
 mod clients;
+mod closing;
 mod cluster_mode;
 mod collections;
 mod crowd;
@@ -74,6 +75,7 @@ mod unix_socket;
 mod upgrade;
 mod users;
 mod wait;
+mod watch;
 mod wiped;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/wire.rs"]

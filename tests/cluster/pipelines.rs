@@ -1,4 +1,4 @@
-//! A pipeline travels to its coordinator in batches, with the same replies as if each command had travelled alone.
+//! A pipeline runs in batches and in order, with the same replies as if each command had been sent alone.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
@@ -83,7 +83,7 @@ fn commands_on_one_key_keep_their_order_across_batches_and_databases() {
 }
 
 #[test]
-fn a_pipeline_with_large_replies_is_forwarded_command_by_command_and_writes_once() {
+fn a_pipeline_with_large_replies_is_forwarded_in_shorter_batches_and_writes_once() {
     let cluster = Cluster::of(3, &[]);
     let node = forwarder(&cluster);
     let (mut wire, large) = (node.wire(), "x".repeat(3 << 20));
@@ -94,7 +94,7 @@ fn a_pipeline_with_large_replies_is_forwarded_command_by_command_and_writes_once
     );
     assert!(replies[2].text() == large + "y");
     assert_eq!([&replies[0], &replies[4]], [&Value::Int(1), &Value::Int(2)]);
-    assert_eq!(node.figure(BATCHES), 0);
+    assert_eq!(node.figure(BATCHES), 2, "before the GET, and after it");
 }
 
 #[test]
@@ -161,4 +161,45 @@ fn object_idletime_does_not_see_a_later_read_of_its_pipeline() {
         wire.say("OBJECT IDLETIME k").int() >= 2
     });
     assert!(pipeline(&mut wire, &["OBJECT IDLETIME k", "GET k"])[0].int() >= 2);
+}
+
+/// Each client sets its own flag and reads the other's. In any order of their commands, one of them sees a flag.
+#[test]
+fn a_read_does_not_overtake_an_earlier_write_of_another_key() {
+    let cluster = Cluster::of(3, &[]);
+    for (round, (one, other)) in (0..90).zip([(0, 0), (1, 1), (1, 2)].into_iter().cycle()) {
+        let mut wires = [one, other].map(|at| cluster.nodes[at].wire());
+        for (client, wire) in wires.iter_mut().enumerate() {
+            let [own, others] = [client, 1 - client].map(|it| format!("{round}:{it}"));
+            let requests = [request(&["SET", &own, "1"]), request(&["GET", &others])];
+            wire.send(&requests.concat()).unwrap();
+        }
+        let seen = wires.map(|mut wire| wire.read().and_then(|_| wire.read()).unwrap());
+        assert!(seen.contains(&"1".into()), "round {round}: {seen:?}");
+    }
+}
+
+#[test]
+fn the_events_of_a_pipeline_come_in_its_order_whatever_the_size_of_its_commands() {
+    let cluster = Cluster::of(3, &["--notify-keyspace-events", "E$"]);
+    let mut subscriber = cluster.nodes[0].wire();
+    subscriber.say("SUBSCRIBE __keyevent@0__:set");
+    let large = "x".repeat(2 << 20);
+    for node in &cluster.nodes {
+        let keys = Vec::from_iter((0..600).map(|at| format!("k{at}")));
+        let write = |(at, key): (usize, &String)| match at % 200 {
+            0 => request(&["SET", key, &large]),
+            7 => request(&["MSET", key, "v"]),
+            9 => request(&["DYNAMO.WITH", "W", "1", "SET", key, "v"]),
+            _ => request(&["SET", key, "v"]),
+        };
+        let replies = node
+            .wire()
+            .pipeline(&Vec::from_iter(keys.iter().enumerate().map(write)));
+        assert!(replies.iter().all(|it| *it == "OK".into()));
+        let events = keys
+            .iter()
+            .map(|_| subscriber.read().unwrap().items()[2].text());
+        assert_eq!(Vec::from_iter(events), keys);
+    }
 }

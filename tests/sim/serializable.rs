@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join3};
 use parking_lot::Mutex;
 use redynamo::base::id::Db;
 use redynamo::base::rng::Rng;
+use redynamo::cluster::WATCHES;
 use redynamo::commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::commands::resolve;
@@ -36,6 +37,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::campaign::{cpu_time, watchdog};
+use super::connections::{Findings, Flaw};
 use super::list_append::history::Outcome;
 use super::list_append::requests::{Command, Connection, Keyspace, Request, SCRIPT};
 use super::list_append::workload::{KINDS, Tally, Workload, too_few};
@@ -46,7 +48,7 @@ use super::{log_if_asked, number, simulate};
 /// How many seeds of each test a plain `cargo test` runs.
 const SEEDS: u64 = 20;
 /// How long a client waits for an answer.
-const TIMEOUT: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long nodes may take to recover after the faults end.
 const HEALING: Duration = Duration::from_secs(60);
 
@@ -149,6 +151,7 @@ pub struct Case {
     seed: u64,
     left_out: BTreeSet<FaultName>,
     is_printed: bool,
+    pub flaw: Option<Flaw>,
 }
 
 impl Case {
@@ -159,6 +162,7 @@ impl Case {
             seed,
             left_out: BTreeSet::new(),
             is_printed: false,
+            flaw: None,
         }
     }
 
@@ -193,6 +197,9 @@ impl Case {
         let mut drawn = std::iter::repeat_with(|| SimConfig::draw(rng).alike());
         let mut config = drawn.find(|it| it.old.is_empty() && !it.is_calm()).unwrap();
         config.unfenced = self.shape == Shape::Unfenced;
+        if self.flaw == Some(Flaw::NoWatches) {
+            config.hidden_features = WATCHES;
+        }
         config.nodes = match self.shape {
             Shape::OneNode => 1,
             Shape::ThreeNodes | Shape::Unfenced => 3,
@@ -239,7 +246,7 @@ impl Case {
     }
 
     /// Runs the simulation and returns its violations and faults. Adds the operations of the fault phase to `tally`.
-    fn run(&self, tally: &Mutex<Tally>) -> (Vec<String>, Vec<FaultName>) {
+    pub fn run(&self, tally: &Mutex<Tally>) -> (Vec<String>, Vec<FaultName>) {
         let _running = watchdog(self.seed);
         simulate(async {
             let run = self.begin();
@@ -251,6 +258,7 @@ impl Case {
                 println!("{config:?}\nleases: {}\nfaults: {faults:?}", run.has_leases);
             }
             run.world.end();
+            violations.append(&mut run.findings.violations.lock());
             violations.extend(assertions::take());
             violations.extend_from_slice(run.world.oracle.lock().violations());
             (
@@ -281,6 +289,9 @@ impl Case {
             }
         });
         Run {
+            findings: Findings::of(&world),
+            seed: self.seed,
+            flaw: self.flaw,
             world,
             workload,
             keys: self.keys,
@@ -294,6 +305,9 @@ pub struct Run {
     pub workload: Workload,
     pub keys: Keys,
     pub has_leases: bool,
+    pub seed: u64,
+    pub flaw: Option<Flaw>,
+    pub findings: Arc<Findings>,
 }
 
 impl Run {
@@ -380,9 +394,10 @@ impl Run {
             }
         };
         let numbers = 0..world.config.clients.max(world.len());
-        join(
+        join3(
             join_all(numbers.clone().map(client)),
             join_all(numbers.map(single_client)),
+            self.use_connections(end),
         )
         .await;
     }
@@ -402,6 +417,9 @@ impl Run {
             node,
             env,
             keys: self.keys,
+            has_one_coordinator: self.keys == Keys::OneSlot
+                || world.len() <= usize::from(world.config.replicas) && !world.config.spread,
+            flaw: self.flaw,
             watched: Vec::new(),
         })
     }
@@ -410,8 +428,10 @@ impl Run {
 /// A client connection to one incarnation of a simulated node.
 pub struct SimConnection {
     at: usize,
-    node: Arc<Node>,
-    env: Arc<SimEnv>,
+    pub node: Arc<Node>,
+    pub env: Arc<SimEnv>,
+    pub has_one_coordinator: bool,
+    pub flaw: Option<Flaw>,
     keys: Keys,
     watched: Vec<WatchedKey>,
 }
@@ -427,27 +447,28 @@ impl Connection for SimConnection {
         let (tell, told) = oneshot::channel();
         self.env.spawn(Box::pin(async move {
             let finished = serve(&coordinator, keys, &mut watched, request).await;
-            let was_error = finished.reply.is_error();
-            let Finished { outcome, reply, .. } = finished.gathered().await;
-            // A real server closes the connection if a streamed reply fails midway.
-            if was_error || !reply.is_error() {
-                let _ = tell.send((outcome, value_of(reply), watched));
+            if let Some(reply) = received(finished).await {
+                let _ = tell.send((reply, watched));
             }
         }));
-        let (outcome, reply, watched) = timeout(TIMEOUT, told)
+        let (reply, watched) = timeout(TIMEOUT, told)
             .await
             .map_err(|_| Outcome::Open("no answer".into()))?
             .map_err(|_| Outcome::Open("the connection broke".into()))?;
-        match outcome {
-            CommandOutcome::Done => {
-                self.watched = watched;
-                Ok(reply)
-            }
-            CommandOutcome::NotDone(Obstacle::Rejected) => Err(Outcome::Malformed(reply.text())),
-            CommandOutcome::NotDone(_) => Err(Outcome::NotDone(reply.text())),
-            CommandOutcome::Unknown(_) => Err(Outcome::Unknown(reply.text())),
-        }
+        reply.inspect(|_| self.watched = watched)
     }
+}
+
+/// Returns a result as its client sees it. `None` if a streamed reply fails midway, which closes a real connection.
+pub async fn received(finished: Finished) -> Option<Result<Value, Outcome>> {
+    let was_error = finished.reply.is_error();
+    let Finished { outcome, reply, .. } = finished.gathered().await;
+    (was_error || !reply.is_error()).then(|| match (outcome, value_of(reply)) {
+        (CommandOutcome::Done, reply) => Ok(reply),
+        (CommandOutcome::NotDone(Obstacle::Rejected), it) => Err(Outcome::Malformed(it.text())),
+        (CommandOutcome::NotDone(_), reply) => Err(Outcome::NotDone(reply.text())),
+        (CommandOutcome::Unknown(_), reply) => Err(Outcome::Unknown(reply.text())),
+    })
 }
 
 /// Executes a request as the real server would.

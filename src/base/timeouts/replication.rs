@@ -86,6 +86,9 @@ pub(crate) const REPLY_MARGIN: PeerTimeouts = HALF;
 pub(crate) const FENCE_FOR_PEER: PeerTimeouts = HALF;
 /// A command that has waited this long for its key locks gets priority over transactions that span coordinators.
 pub(crate) const URGENT_AFTER: PeerTimeouts = QUARTER;
+/// A batch of pipelined commands that is refused only after this long is not tried again in parts.
+pub(crate) const SLOW_REFUSAL: PeerTimeouts = HALF;
+
 /// The longest interval between liveness checks of a node that a distributed transaction is waiting for.
 pub(crate) const LIVENESS_CHECK: PeerTimeouts = EIGHTH;
 /// The timeout of a request whose receiver has to call other nodes.

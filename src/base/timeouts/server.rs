@@ -14,6 +14,12 @@ pub(crate) const LARGE_BATCH_HOLD: Duration = Duration::from_millis(500);
 /// With many clients connected, connections take turns even for small batches of requests. One turn delays the others for at most
 /// this long.
 pub(crate) const CROWDED_BATCH_HOLD: Duration = Duration::from_millis(50);
+/// How often a connection whose commands wait for other nodes checks whether its client has closed it.
+pub(crate) const CLOSE_CHECK: Duration = Duration::from_millis(20);
+
+/// How long a shutdown waits for the replies to the commands that have started.
+pub(crate) const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// How long a shutdown waits for the listeners to close.
 pub(crate) const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long after its start a node delays new clients instead of replying `LOADING`.

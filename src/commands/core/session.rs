@@ -10,6 +10,7 @@ use super::caching::{ClientTracking, WriterId};
 use super::credential::{Credential, Login};
 use super::errors::{CommandError, NO_AUTH};
 use super::handling::Mark;
+use super::requester::Requester;
 use super::spec::{Flags, Group, Spec};
 use crate::base::id::Db;
 use crate::rdb::write::RdbVersion;
@@ -175,9 +176,8 @@ pub struct Session {
     pub slots_seen: Option<u64>,
     /// When the client was notified of moved slots, in milliseconds since the epoch. Cleared when it fetches the slot map.
     pub slots_noticed_ms: Option<u64>,
-    /// Whether the current request is a write whose key a later command in the same pipeline also uses. That command may start
-    /// before this one replies.
-    pub is_followed: bool,
+    /// Tells commands whether their client still waits. `None` while the node has no peers, since nothing is resent then.
+    pub requester: Option<Requester>,
     /// The database that `SELECT` chose.
     pub db: Db,
     /// Which protocol replies are written in.

@@ -136,7 +136,7 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
                 .answer(from, coordinator.committed(finished, ticket).await)
         }
         .boxed(),
-        Started::Later(later) | Started::Replicating(later) => {
+        Started::Later(later) => {
             let began = Instant::now();
             async move {
                 let finished = later.await;

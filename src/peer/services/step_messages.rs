@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::base::codec::{DecodeError, Reader, put_bytes};
 use crate::base::id::{ActorId, Db, NodeId, Partition, Region, Term};
 use crate::base::wire::wire;
-use crate::causality::{Cell, Dot};
+use crate::causality::{Cell, Clock, Dot};
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::Quorum;
 use crate::model::intent::{DotSource, Fence, Intent, Part};
@@ -64,6 +64,10 @@ messages! {
         12 => Delivered { id: Part },
         /// To an owner: report whether `actor` is its current actor id, and it still has every write made under that id.
         13 => IsActor { actor: ActorId },
+        /// To an owner: store an intent without a sync, because each command of its step lies within one intent.
+        14 => AcceptDivisible { intent: Intent },
+        /// To an owner: note changes to a watched key too. The sender has seen none among the writes in `clock`.
+        15 => Watch { head: Bytes, offset: u128, clock: Clock },
         /// Pass an encoded request on to a node that the sender cannot reach.
         10 => Relay { to: NodeId, request: Bytes },
     }
@@ -124,7 +128,7 @@ messages! {
     pub enum Found: Wire {
         /// All rows of `[from, to)`.
         1 => Rows { from: Bytes, to: Bytes, rows: Vec<(Bytes, Arc<Cell>)> },
-        /// The value to XOR into the digest of the key with head row `head`, so that `WATCH` ignores writes that changed nothing.
+        /// The value to XOR into the digest of the key with head row `head`, with which `WATCH` tells whether it was written.
         2 => DigestOffset { head: Bytes, offset: u128 },
         /// The step should delete the expired keys that it encounters in this region.
         6 => Reapable { region: Region },
@@ -204,9 +208,9 @@ impl StepRequest {
     /// Returns the intents that the request carries.
     pub(crate) fn intents_mut(&mut self) -> &mut [Intent] {
         match self {
-            StepRequest::Accept { intent } | StepRequest::Deliver { intent, .. } => {
-                std::slice::from_mut(intent)
-            }
+            StepRequest::Accept { intent }
+            | StepRequest::AcceptDivisible { intent }
+            | StepRequest::Deliver { intent, .. } => std::slice::from_mut(intent),
             StepRequest::Fence { intents, .. }
             | StepRequest::Participate {
                 action: Action::Prepare { intents },

@@ -36,13 +36,14 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::base::timeouts::replication::{BLOCKED_TURN, REQUEUE_BACKOFF};
 use crate::causality::Cell;
 use crate::cluster::ClusterView;
+use crate::commands::Call;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::waiting::Waits;
 use crate::env::Env;
 use crate::model::RowKey;
 use crate::model::key_reader::kind_of_head;
 use crate::peer::{Awaited, CommandRequest, Request, Response};
-use crate::replication::scripts::transaction::fingerprint;
+use crate::replica::fingerprint;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task};
 use crate::resp::Reply;
@@ -138,13 +139,12 @@ impl Waiters {
         }
     }
 
-    /// Returns whether any client is blocked on one of the task's keys.
-    pub(in crate::replication) fn is_awaited(&self, task: &Task) -> bool {
+    /// Returns whether any client is blocked on one of a command's keys.
+    pub(in crate::replication) fn is_awaited(&self, db: Db, call: &Call) -> bool {
         self.queues.any()
-            && task
-                .call()
+            && call
                 .keys()
-                .any(|key| !self.queues.of_key(task.db, key).is_empty())
+                .any(|key| !self.queues.of_key(db, key).is_empty())
     }
 
     fn wanted_of(&self, heads: Vec<Bytes>) -> Vec<Wanted> {
@@ -176,7 +176,7 @@ impl Waiters {
                     this.core.committed(finished, ticket).await
                 })
             }
-            Started::Later(later) | Started::Replicating(later) => Box::pin(async move {
+            Started::Later(later) => Box::pin(async move {
                 let finished = later.await;
                 this.serve(wanted, !waits).await;
                 finished

@@ -18,7 +18,7 @@ impl Fallback<'_> {
             let region = self.coordinator.region_of(self.task.db, b"");
             return Ok(match self.coordinator.start_in(region, self.task.clone()) {
                 Started::Done(finished) | Started::Committed(finished, _) => finished,
-                Started::Later(later) | Started::Replicating(later) => later.await,
+                Started::Later(later) => later.await,
             });
         }
         let mut nothing = Finished::reply(Reply::NilArray);

@@ -49,7 +49,13 @@ const GATHERED_ROW_BYTES: usize = 320;
 
 impl Coordinator {
     /// Starts a command that spans regions. `regions` has the region of each key, in order.
-    pub(super) fn start_key_by_key(self: &Arc<Self>, task: Task, regions: &[Region]) -> Started {
+    pub(super) fn start_key_by_key(
+        self: &Arc<Self>,
+        mut task: Task,
+        regions: &[Region],
+    ) -> Started {
+        // The pieces are not atomic together, so they must all run even if the client leaves.
+        task.requester = None;
         if task.quorum.report {
             return Started::Done(
                 Reply::error("ERR REPORT is for commands whose keys lie in one partition").into(),

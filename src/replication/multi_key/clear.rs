@@ -16,7 +16,7 @@ use crate::causality::Dot;
 use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::step::flush;
 use crate::replication::write::fan_out::{FanOut, FanOutResult, Replicator, Under};
-use crate::replication::{Coordinator, CoordinatorCore, Finished};
+use crate::replication::{Coordinator, CoordinatorCore, Finished, Task};
 use crate::resp::Reply;
 use crate::storage::Ticket;
 
@@ -53,7 +53,7 @@ impl Coordinator {
 }
 
 impl Clearer<'_> {
-    pub(super) async fn flush(self, scope: ScanScope, which: Option<Db>) -> Finished {
+    pub(super) async fn flush(self, scope: ScanScope, which: Option<Db>, task: &Task) -> Finished {
         let dbs: Vec<Db> = match which {
             Some(db) => vec![db],
             None => (0..self.core.databases).map(|db| Db(db as u8)).collect(),
@@ -64,7 +64,7 @@ impl Clearer<'_> {
         };
         let _flushing = self.core.tracking.flushing();
         let mut left: Vec<Region> = shares.values().flatten().copied().collect();
-        let fenced = match flush::clear(&self.coordinator.steps(), &mut left).await {
+        let fenced = match flush::clear(&self.coordinator.steps(), &mut left, Some(task)).await {
             Ok(dots) => dots,
             Err(failed) => return *failed,
         };
@@ -148,7 +148,7 @@ impl Clearer<'_> {
         let (mut left, mut dots) = (known, Vec::new());
         for tried in 0.. {
             dots.extend(
-                flush::clear(&self.coordinator.steps(), &mut left)
+                flush::clear(&self.coordinator.steps(), &mut left, None)
                     .await
                     .map_err(|_| SweepError::StepFailed)?,
             );

@@ -136,10 +136,7 @@ impl MultiKey<'_> {
         is_command: bool,
         otherwise: impl FnOnce(Task) -> Started + Send + 'static,
     ) -> Started {
-        let mut step = Task {
-            is_followed: false,
-            ..task.clone()
-        };
+        let mut step = task.clone();
         let options = &mut step.step_mut().options;
         (options.any_keys, options.one_database) = (true, mode == ClientMode::Cluster);
         let (started, this) = (self.coordinator.start(step), self.coordinator.clone());

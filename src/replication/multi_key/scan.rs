@@ -71,10 +71,14 @@ impl Coordinator {
         self: &Arc<Self>,
         scope: ScanScope,
         call: ClusterCall,
-        task: Task,
+        mut task: Task,
         wrote: ConnectionWrites,
     ) -> Finished {
         let db = task.db;
+        if matches!(call, ClusterCall::CopyTo { .. } | ClusterCall::Move { .. }) {
+            // These run here in pieces, which must all run even if the client leaves.
+            task.requester = None;
+        }
         if task.quorum.report {
             return Reply::error("ERR REPORT is for commands whose keys lie in one partition")
                 .into();
@@ -100,7 +104,7 @@ impl Coordinator {
                 .await
                 .map(|tally| Reply::Int(tally.keys as i64)),
             ClusterCall::RandomKey => scanner.random_key(scope, db).await,
-            ClusterCall::Flush(which) => return self.clearer().flush(scope, which).await,
+            ClusterCall::Flush(which) => return self.clearer().flush(scope, which, &task).await,
             ClusterCall::Swap(dbs) => {
                 return Box::pin(swap::run(&self.steps(), self.scanner(), &task, dbs)).await;
             }

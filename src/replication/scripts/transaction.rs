@@ -5,23 +5,20 @@
 //! Only then can it contain the pseudo-commands `.SELECT db` and `.WATCH key seen`, which have no replies and are never sent to
 //! 0.2.0 nodes.
 //!
-//! `EXEC` checks the watched keys inside the same draft, by comparing fingerprints of their dots with those taken by `WATCH`. A
-//! new TTL or the key's expiry also counts as a change. A key that was absent and is absent again counts as unchanged.
+//! `EXEC` checks the [watched](super::watched) keys inside the same draft, by comparing their fingerprints with those taken by
+//! `WATCH`. A new TTL or the key's expiry also counts as a change.
 //!
 //! Anti-entropy and read repair work row by row, so a replica that missed a transaction's delta may briefly hold part of it. An
 //! authoritative coordinator never evaluates commands on such a state.
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use futures_util::future::try_join_all;
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::script;
 use crate::base::id::{Db, Region};
 use crate::base::num::parse_i64;
-use crate::causality::dot::put_dots;
-use crate::causality::{Cell, Dot, KeySummary, Payload};
 use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::notify::Events;
@@ -30,8 +27,9 @@ use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Group, Handler, KeySearch, Keys, Spec};
 use crate::commands::transactions::WatchedKey;
 use crate::commands::{Answer, Call, CommandError, resolve};
-use crate::model::key_reader::kind_of_head;
+use crate::memory::HEADROOM;
 use crate::model::{Draft, RowKey, View};
+use crate::replica::fingerprint;
 use crate::replication::{Coordinator, Finished, Task, WriteCommand, arguments};
 use crate::resp::{Arguments, Reply};
 
@@ -87,6 +85,8 @@ pub(in crate::replication) fn sees(spec: &Spec) -> bool {
 
 /// The size limit for the replies of a batch of pipelined commands, which are all held in memory at once.
 const BATCH_REPLY_BYTES: usize = 128 << 10;
+/// The limit for a batch of reads without `maxmemory`. It is higher because the owners do not store those replies.
+const READS_REPLY_BYTES: usize = 2 << 20;
 
 const SELECT: &str = ".SELECT";
 const WATCH: &str = ".WATCH";
@@ -132,6 +132,7 @@ pub(in crate::replication) fn batch<'c>(
     );
     batch.spec = &INTERNAL[if writes { 2 } else { 3 }];
     batch.args[0] = batch.spec.name.into();
+    batch.requester.clone_from(&first.requester);
     batch
 }
 
@@ -243,8 +244,8 @@ fn exec(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// Runs a transaction, calling `change` for each write command. As in Redis, a failed command changes nothing and the others
-/// still run. A script that needs keys or commands beyond this draft aborts the whole transaction. `digest_offset` adjusts a
-/// watched key's digest, so that writes without a visible effect do not fail `WATCH`.
+/// still run. A script that needs keys or commands beyond this draft aborts the whole transaction. `digest_offset` returns
+/// a watched key's [offset](crate::replica::Watches).
 pub(in crate::replication) fn perform(
     call: &Call,
     draft: &mut Draft,
@@ -263,7 +264,7 @@ pub(in crate::replication) fn perform(
         }
     }
     let mut replies = Vec::with_capacity(parts.commands.len());
-    let mut reply_bytes = 0;
+    let mut reply_bytes = BATCH_REPLY_BYTES;
     for (_, args) in parts.commands {
         if let Some(db) = selected_by(args) {
             if !draft.select(db) {
@@ -306,7 +307,12 @@ pub(in crate::replication) fn perform(
 
 /// `.READS`: runs a batch of read commands.
 fn read_batch(call: &Call, view: &mut View) -> Answer {
-    let (commands, mut reply_bytes) = (Parts::read(call.args).ok_or(SYNTAX)?.commands, 0);
+    let commands = Parts::read(call.args).ok_or(SYNTAX)?.commands;
+    let mut reply_bytes = if HEADROOM.is_limited() {
+        BATCH_REPLY_BYTES
+    } else {
+        READS_REPLY_BYTES
+    };
     let mut replies = Vec::with_capacity(commands.len());
     for (_, args) in commands {
         let spec = resolve(args)?;
@@ -324,12 +330,11 @@ fn read_batch(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Array(replies))
 }
 
-/// Adds a reply's size to `total`. Aborts the batch if its replies are too large; the sender then forwards each command alone.
-fn within_batch_limit(reply: Reply, total: &mut usize) -> Answer {
-    *total += reply.weight();
-    if *total > BATCH_REPLY_BYTES || matches!(reply, Reply::Long(_)) || reply.has_long() {
-        return Err(Obstacle::OtherRegion.into());
-    }
+/// Subtracts a reply's size from `left`. Aborts the batch if its replies are too large; the sender then tries a shorter one.
+fn within_batch_limit(reply: Reply, left: &mut usize) -> Answer {
+    let is_long = matches!(reply, Reply::Long(_)) || reply.has_long();
+    let rest = left.checked_sub(reply.weight()).filter(|_| !is_long);
+    *left = rest.ok_or(Obstacle::OtherRegion)?;
     Ok(reply)
 }
 
@@ -339,25 +344,6 @@ fn seen(call: &Call, view: &mut View) -> Answer {
     let now = view.now();
     let cell = view.cell(key)?;
     Ok(Reply::Bulk(fingerprint(&cell, now, 0)))
-}
-
-/// Returns the fingerprint that `WATCH` compares; empty if the key is absent. `digest_offset` corrects the collection's digest
-/// for writes that changed nothing visible, so that they do not abort `EXEC`.
-pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, digest_offset: u128) -> Bytes {
-    if kind_of_head(cell, now).is_none() {
-        return Bytes::new();
-    }
-    // Ignore counter tombstones, which can appear or disappear without a write to the key.
-    let shown = cell
-        .versions()
-        .iter()
-        .filter(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
-    let dots: Vec<Dot> = shown.map(|version| version.dot).collect();
-    let mut out = Vec::new();
-    put_dots(&mut out, &dots);
-    // Add the digest of the key's collections, so that `WATCH` also detects a change to any element.
-    out.put_u128(cell.summary().map_or(0, KeySummary::digest) ^ digest_offset);
-    Bytes::copy_from_slice(&xxh3_128(&out).to_be_bytes())
 }
 
 impl Coordinator {

@@ -1,98 +1,102 @@
-//! Keeps `WATCH` from failing on writes that change nothing visible.
+//! The coordinator's side of `WATCH`: begins [watches](crate::replica::Watches), copies them to the other owners, and keeps writes
+//! that change nothing visible from ending them.
 //!
-//! Adding an existing member gives it a new dot, so that it survives a concurrent removal, and
-//! deliveries to a group write rows of the stream. `WATCH` compares dots, so it would see a change
-//! where Redis sees none. For recently watched keys the coordinator therefore keeps a correction
-//! that cancels such writes in the digest. After a failover, or too long after the `WATCH`, the
-//! correction is lost and the key counts as changed.
+//! Adding an existing member gives it a new dot, so that it survives a concurrent removal, and deliveries to a group write rows
+//! of the stream. Redis sees no change in either, so the coordinator cancels such writes in the key's offset. The other owners do
+//! not, so after a failover they count as changes.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use quick_cache::unsync::Cache;
 
+use crate::base::kind::Kind;
+use crate::cluster::WATCHES;
 use crate::commands::events::{has_changed_nothing, may_change_nothing};
 use crate::commands::{Answer, Call};
-use crate::model::{Became, Draft, RowKey, View};
-use crate::replica::Replica;
+use crate::model::intent::KeyId;
+use crate::model::key_reader::kind_of_head;
+use crate::model::{Became, Draft, KeySet, RowKey, View};
+use crate::peer::{Request, StepRequest};
+use crate::replica::fingerprint;
+use crate::replication::CoordinatorCore;
 use crate::resp::Reply;
+use crate::ring::Token;
 
-/// The maximum number of watched keys whose no-op writes are remembered, so that `WATCH` does not count them as changes.
-const KEPT: usize = 10_000;
-/// For this long after the most recent `WATCH`, a write that leaves a watched key unchanged does not count as modifying it.
-const LATELY_MS: u64 = 60_000;
-
-/// Lets `WATCH` ignore a write that changed no value, by cancelling its effect on the digest that `EXEC` compares.
+/// Takes the fingerprints of watched keys.
 pub(in crate::replication) struct Watched {
-    /// Until this Unix time in milliseconds, a write that leaves a watched key's value unchanged does not count as a change. Each
-    /// `WATCH` extends the time.
-    until_ms: AtomicU64,
-    /// For each watched key's head row, the value to XOR into its digest to cancel out no-op writes.
-    digest_offset: Mutex<Cache<Bytes, u128>>,
-}
-
-impl Default for Watched {
-    fn default() -> Self {
-        Watched {
-            until_ms: AtomicU64::new(0),
-            digest_offset: Mutex::new(Cache::new(KEPT)),
-        }
-    }
+    core: Arc<CoordinatorCore>,
 }
 
 impl Watched {
-    /// Returns the correction to XOR into a key's digest before `WATCH` compares it. The correction cancels writes that changed
-    /// the digest but not the value, such as `SADD` of an existing member.
-    pub(crate) fn digest_offset(&self, head: &Bytes) -> u128 {
-        self.digest_offset.lock().get(head).copied().unwrap_or(0)
+    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<Watched> {
+        Arc::new(Watched { core: core.clone() })
     }
 
-    fn begin(&self, head: Bytes, now: u64) {
-        self.until_ms
-            .store(now.saturating_add(LATELY_MS), Ordering::Relaxed);
-        let mut digest_offset = self.digest_offset.lock();
-        if digest_offset.get(&head).is_none() {
-            digest_offset.insert(head, 0);
-        }
+    /// Returns the offset of the key with this head row; 0 if it is not watched.
+    pub(crate) fn digest_offset(&self, head: &Bytes) -> u128 {
+        let watches = self.core.replica.watches();
+        let key = KeyId::of_row(head).filter(|_| watches.any());
+        key.and_then(|key| watches.offset(key)).unwrap_or(0)
     }
-    /// `.SEEN key`: the WATCH fingerprint of a key that this node coordinates.
+
+    /// `.SEEN key`: watches a key that this node coordinates, and returns its fingerprint.
     pub(crate) fn see(&self, call: &Call, view: &mut View) -> Answer {
-        let key = call.arg(1);
-        let now = view.now();
-        let head = RowKey::head(view.db(), key);
+        let (key, db, now) = (call.arg(1), view.db(), view.now());
         let cell = view.cell(key)?;
-        self.begin(head.clone(), now);
-        Ok(Reply::Bulk(super::transaction::fingerprint(
-            &cell,
-            now,
-            self.digest_offset(&head),
-        )))
+        if kind_of_head(&cell, now) == Some(Kind::Text) {
+            return Ok(Reply::Bulk(fingerprint(&cell, now, 0)));
+        }
+        // A node of 0.3.0 that evaluates the `EXEC` would take the offset of an absent key for a change, at every try.
+        let members = self.core.view.load();
+        let fresh = if members.all_can(WATCHES) {
+            1 << 64 | u128::from(self.core.env.random())
+        } else {
+            0
+        };
+        let id = KeyId(db, Token::of(key));
+        let offset = self.core.replica.watches().begin(id, &cell, now, fresh);
+        if offset == fresh && fresh != 0 && !members.is_alone() {
+            self.copy_to_owners(id, RowKey::head(db, key));
+        }
+        Ok(Reply::Bulk(fingerprint(&cell, now, offset)))
+    }
+
+    /// Sends a new watch to the key's other owners. This needs a task of its own, because the caller holds the region's lock.
+    fn copy_to_owners(&self, key: KeyId, head: Bytes) {
+        let core = self.core.clone();
+        self.core.env.spawn(Box::pin(async move {
+            let (replica, region) = (&core.replica, key.region(core.replica.partitions()));
+            if replica.is_held(region, &KeySet::all) {
+                return;
+            }
+            // Read the clock first: a watch that still exists afterwards has seen all writes in it.
+            let clock = replica.clock(region);
+            if let Some(offset) = replica.watches().offset(key) {
+                let request = Request::Step(Box::new(StepRequest::Watch {
+                    head,
+                    offset,
+                    clock,
+                }));
+                for peer in core.view.load().live_holders(region) {
+                    drop(core.env.call(peer, &request));
+                }
+            }
+        }));
     }
 
     /// Returns whether a command may rewrite a watched key without changing its visible value. If so, call
     /// [`Watched::note_no_op`] afterwards, so that `WATCH` does not see the rewrite as a change.
     pub(crate) fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
-        draft.now() < self.until_ms.load(Ordering::Relaxed)
-            && may_change_nothing(call.spec)
-            && call.keys().any(|key| {
-                self.digest_offset
-                    .lock()
-                    .peek(&RowKey::head(draft.db(), key))
-                    .is_some()
-            })
+        let watches = self.core.replica.watches();
+        let is_watched = |key: &Bytes| watches.offset(KeyId(draft.db(), Token::of(key))).is_some();
+        watches.any() && may_change_nothing(call.spec) && call.keys().any(is_watched)
     }
 
     /// Keeps writes without a visible effect from aborting a `WATCH`: for each watched key that was so rewritten since the
     /// draft's savepoint, records a correction that cancels the change of its digest. Also appends the corrections to `noted`,
     /// for rollback.
-    pub(crate) fn note_no_op(
-        &self,
-        replica: &Replica,
-        call: &Call,
-        draft: &Draft,
-        noted: &mut Vec<(Bytes, u128)>,
-    ) {
+    pub(crate) fn note_no_op(&self, call: &Call, draft: &Draft, noted: &mut Vec<(Bytes, u128)>) {
+        let replica = &self.core.replica;
         let is_unchanged = |became: &Became| has_changed_nothing(call.spec, became, draft.now());
         for became in draft
             .working_set()
@@ -104,16 +108,8 @@ impl Watched {
             let by = became.rows.iter().fold(0, |by, (row, before, after)| {
                 by ^ hash(row, before) ^ hash(row, after)
             });
-            self.toggle_offset(&became.head, by);
+            replica.watches().toggle_offset(&became.head, by);
             noted.push((became.head, by));
-        }
-    }
-
-    /// XORs `by` into a key's digest offset. `WATCH` combines the offset with the key's digest to cancel out writes that changed
-    /// nothing visible. A second call with the same value undoes the first.
-    pub(crate) fn toggle_offset(&self, head: &Bytes, by: u128) {
-        if let Some(mut digest_offset) = self.digest_offset.lock().get_mut(head) {
-            *digest_offset ^= by;
         }
     }
 }

@@ -55,14 +55,19 @@ pub(super) fn is_valid(steps: &StepEngine, intent: &Intent) -> bool {
 
 fn answer_whole(steps: &StepRouter<'_>, from: NodeId, request: StepRequest) -> Pending {
     let (replica, this) = (&steps.replica, steps.owned());
+    let is_divisible = matches!(request, StepRequest::AcceptDivisible { .. });
     match request {
-        StepRequest::Accept { intent } => {
+        StepRequest::Accept { intent } | StepRequest::AcceptDivisible { intent } => {
             let (began, intent) = (Instant::now(), Arc::new(intent));
-            let terms = intent.terms();
-            let answer = acknowledge(steps, replica.intents().accept(intent.clone()), terms);
-            answer
-                .inspect(move |_| metrics::REPLICA_DURATION.note(0, began.elapsed()))
-                .boxed()
+            let accepted = replica.intents().accept(intent.clone());
+            acknowledge(
+                steps,
+                accepted,
+                intent.terms(),
+                intent.needs_sync() && !is_divisible,
+            )
+            .inspect(move |_| metrics::REPLICA_DURATION.note(0, began.elapsed()))
+            .boxed()
         }
         StepRequest::Fence { fences, intents } if fences.iter().all(|it| replica.knows(it.0)) => {
             let terms: Vec<_> = fences
@@ -73,6 +78,7 @@ fn answer_whole(steps: &StepRouter<'_>, from: NodeId, request: StepRequest) -> P
                 steps,
                 replica.intents().accept_fences(fences, intents),
                 terms.into_iter(),
+                true,
             )
         }
         StepRequest::Gather { db, claims } => Box::pin(async move {
@@ -110,6 +116,14 @@ fn answer_whole(steps: &StepRouter<'_>, from: NodeId, request: StepRequest) -> P
         StepRequest::Delivered { id } => now(done_if(
             !id.is_fenced() && replica.intents().remove(&id).is_ok(),
         )),
+        StepRequest::Watch {
+            head,
+            offset,
+            clock,
+        } => {
+            replica.copy_watch(&head, offset, &clock, steps.core.env.now_ms());
+            now(StepResponse::Done)
+        }
         StepRequest::IsActor { actor } => now(done_if(steps.core.is_actor(actor))),
         StepRequest::IsRunning { step } => now(done_if(steps.running.has(step))),
         StepRequest::Relay { to, request } => Box::pin(async move {
@@ -128,9 +142,10 @@ fn acknowledge(
     steps: &StepEngine,
     accepted: Result<Ticket, Rejection>,
     terms: impl Iterator<Item = (Partition, Term)>,
+    syncs: bool,
 ) -> Pending {
     let stored = match accepted {
-        Ok(ticket) => calls::stored(steps, ticket),
+        Ok(ticket) => calls::stored(steps, ticket, syncs),
         Err(Rejection::Deposed(terms)) => return now(StepResponse::Deposed { terms }),
         Err(Rejection::Fault(_)) => return now(StepResponse::Declined),
     };

@@ -147,6 +147,9 @@ async fn run(steps: &StepRouter<'_>, home: Region, task: &Task) -> Finished {
             Err(Ended::Aborted) => {
                 aborts += 1;
                 steps.terms.step_back(aborts.min(4)).await;
+                if !task.allows_retry(false) {
+                    return Finished::abandoned();
+                }
                 NO_TAKEOVER
             }
         };

@@ -19,7 +19,7 @@ use super::calls::{self, call};
 use super::{StepEngine, acceptor, forget, verdict};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{OUTCOME, STAND_IN_AFTER};
-use crate::cluster::ClusterView;
+use crate::cluster::{ClusterView, SYNCED_STEPS};
 use crate::commands::core::caching::WriterId;
 use crate::commands::core::session::Quorum;
 use crate::memory::COUNTED_FROM;
@@ -81,10 +81,16 @@ pub(super) struct Ballot {
     proposals: Vec<Proposal>,
     is_undecided: bool,
     began: Instant,
-    /// The number of commands in the step.
-    commands: usize,
-    /// The client that sent all the step's commands, if it uses `CLIENT TRACKING`. Needed for `NOLOOP`.
-    pub(crate) writer: Option<WriterId>,
+    pub(super) contents: Contents,
+}
+
+/// Describes the commands of a step.
+pub(super) struct Contents {
+    pub(super) commands: usize,
+    /// The client that sent all the commands, if it uses `CLIENT TRACKING`. Needed for `NOLOOP`.
+    pub(super) writer: Option<WriterId>,
+    /// Whether each command lies within one intent, so that a power cut may keep some intents and lose others.
+    pub(super) is_divisible: bool,
 }
 
 /// An intent that is being replicated to the owners.
@@ -155,13 +161,12 @@ pub(super) async fn commit(
     steps: &StepRouter<'_>,
     deltas: Vec<(Part, Delta)>,
     replies: Bytes,
-    commands: usize,
-    writer: Option<WriterId>,
+    contents: Contents,
 ) -> Result<Ballot, Failure> {
     let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
     let intents = pack(steps, deltas, &parts, &replies).map_err(Failure::Fault)?;
     let mut ballot = Ballot::open(steps, parts);
-    (ballot.commands, ballot.writer) = (commands, writer);
+    ballot.contents = contents;
     let committed = match ballot.propose(intents).await {
         Err(Failure::Unknown(why)) => Box::pin(ballot.await_outcome())
             .await
@@ -181,8 +186,11 @@ impl Ballot {
             proposals: Vec::new(),
             is_undecided: false,
             began: Instant::now(),
-            commands: 1,
-            writer: None,
+            contents: Contents {
+                commands: 1,
+                writer: None,
+                is_divisible: false,
+            },
         }
     }
 
@@ -194,7 +202,8 @@ impl Ballot {
         let steps = self.steps.owned();
         for (intent, deltas) in intents {
             // If the local store rejects an intent, it is never sent, so the step can safely abort.
-            let failure = match Proposal::begin(&steps, intent, deltas) {
+            let failure = match Proposal::begin(&steps, intent, deltas, self.contents.is_divisible)
+            {
                 Ok(proposal) => {
                     self.proposals.push(proposal);
                     continue;
@@ -248,7 +257,7 @@ impl Ballot {
         for proposal in &mut self.proposals {
             proposal.announce(&self.steps, committed);
             let applied = if committed {
-                proposal.apply(&self.steps, self.writer).await
+                proposal.apply(&self.steps, self.contents.writer).await
             } else {
                 Ok(())
             };
@@ -278,7 +287,7 @@ impl Ballot {
                 reached = Box::pin(proposal.reach(&steps, need)).await;
             }
             if copies.is_empty() {
-                proposal.note_acknowledged(need, self.began, self.commands);
+                proposal.note_acknowledged(need, self.began, self.contents.commands);
             }
             let has_hints = !matches!(reached, Ok(None));
             copies.push(reached.map(|nodes| nodes.unwrap_or_else(|| proposal.stored.clone())));
@@ -317,6 +326,7 @@ impl Proposal {
         steps: &StepRouter<'_>,
         intent: Intent,
         deltas: Vec<Delta>,
+        is_divisible: bool,
     ) -> Result<Proposal, Rejection> {
         let (view, intent) = (steps.core.view.load_full(), Arc::new(intent));
         let ticket = steps.replica.intents().accept(intent.clone())?;
@@ -338,11 +348,17 @@ impl Proposal {
         let (answers, me) = (FuturesUnordered::new(), view.me);
         for peer in asked.iter().copied() {
             let intent = Intent::clone(&intent);
-            let answer = call(steps, peer, StepRequest::Accept { intent });
+            let is_understood = || view.can(peer, SYNCED_STEPS) && view.way_to(peer) == peer;
+            let request = if is_divisible && is_understood() {
+                StepRequest::AcceptDivisible { intent }
+            } else {
+                StepRequest::Accept { intent }
+            };
+            let answer = call(steps, peer, request);
             answers.push(answer.map(move |answer| (peer, answer)).boxed());
         }
         answers.push(
-            calls::stored(steps, ticket)
+            calls::stored(steps, ticket, intent.needs_sync() && !is_divisible)
                 .map(move |answer| (me, answer))
                 .boxed(),
         );

@@ -17,7 +17,7 @@ use crate::model::intent::Intent;
 use crate::model::{Delta, Fault};
 use crate::peer::{Request, Response, StepRequest, StepResponse};
 use crate::replication::StepRouter;
-use crate::storage::Ticket;
+use crate::storage::{SyncPolicy, Ticket};
 
 pub type Pending = BoxFuture<'static, StepResponse>;
 
@@ -72,20 +72,53 @@ pub async fn ask(
     }
 }
 
-/// Waits for the commit of `ticket`, and returns `Done`. Returns `Declined` if the commit fails, or if this node is amnesiac and
-/// so must not count towards a quorum.
+/// Waits for the commit of `ticket`, and returns `Done`. With `syncs`, also waits until it is [on disk](synced). Returns
+/// `Declined` on failure, or if this node is amnesiac and so must not count towards a quorum.
 pub(crate) fn stored(
     steps: &StepEngine,
     ticket: Ticket,
+    syncs: bool,
 ) -> impl Future<Output = StepResponse> + use<> {
     let (committer, votes) = (
         steps.replica.committer().clone(),
         !steps.replica.identity().is_amnesiac(),
     );
+    let syncing = syncs.then(|| Box::pin(synced(steps, ticket)));
     async move {
-        match committer.wait(ticket).await {
-            Ok(()) if votes => StepResponse::Done,
-            _ => StepResponse::Declined,
+        let is_stored = match syncing {
+            Some(syncing) => syncing.await,
+            None => committer.wait(ticket).await.is_ok(),
+        };
+        acceptor::done_if(is_stored && votes)
+    }
+}
+
+/// Waits for the commit of `ticket`, and syncs it now instead of within the next second. Does not sync under `appendfsync no`.
+/// Returns false on failure. See rule 23 (power cuts).
+pub(super) fn synced(steps: &StepEngine, ticket: Ticket) -> impl Future<Output = bool> + use<> {
+    let committer = steps.replica.committer().clone();
+    let syncs = committer.policy() != SyncPolicy::No;
+    if syncs {
+        // The sync has a task of its own: a caller that has enough other answers stops polling, and would hold up all later syncs.
+        let (committer, env, syncing) = (
+            committer.clone(),
+            steps.core.env.clone(),
+            steps.syncing.clone(),
+        );
+        steps.core.env.spawn(Box::pin(async move {
+            let is_committed = committer.wait(ticket).await.is_ok();
+            let _one_at_a_time = syncing.lock().await;
+            if is_committed && committer.synced() < ticket {
+                // The committer reports a failure to its waiters.
+                blocking(&*env, move || committer.sync().is_ok()).await;
+            }
+        }));
+    }
+    async move {
+        if syncs {
+            committer.wait_synced(ticket).await.is_ok()
+        } else {
+            committer.wait(ticket).await.is_ok()
         }
     }
 }

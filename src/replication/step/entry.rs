@@ -8,13 +8,7 @@
 //! otherwise ─────────────────────────────────▶ run as a step across coordinators
 //! ```
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use bytes::Bytes;
-use futures_util::future::{FutureExt, Shared, join_all};
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -221,7 +215,7 @@ fn start_locked(steps: &StepRouter<'_>, view: &ClusterView, region: Region, task
                 && let Err(why) = check_quorum(view, region, need)
             {
                 if view.has_majority(region) && steps.core.is_view_fresh() {
-                    return reroute(steps, task, Instant::now(), None);
+                    return reroute(steps, task, Instant::now());
                 }
                 metrics::WRITE_QUORUM_FAILURES.increment();
                 return Started::Done(Finished::not_done(why));
@@ -241,7 +235,7 @@ fn read_confirmed(
     steps: &StepRouter<'_>,
     view: &ClusterView,
     region: Region,
-    mut task: Task,
+    task: Task,
     term: Term,
 ) -> Started {
     let reading = steps.start_unfenced(view, region, task.clone());
@@ -249,7 +243,6 @@ fn read_confirmed(
     let began = Instant::now();
     Started::Later(Box::pin(async move {
         let finished = steps.core.finish(reading).await;
-        task.is_followed = false;
         let is_confirmed = takeover::confirm(&steps, &[(region, term)]).await;
         let started = match (is_confirmed, finished.lacked_replicas()) {
             // The quorum read can fail if a collection changes faster than it is compared with a peer. Retry with the key locked.
@@ -260,7 +253,7 @@ fn read_confirmed(
                 start_locked(&steps, &steps.core.view.load(), region, task)
             }
             (true, _) => return finished,
-            (false, _) => reroute(&steps, task, began, None),
+            (false, _) => reroute(&steps, task, began),
         };
         steps.core.finish(started).await
     }))
@@ -282,7 +275,7 @@ fn start_unfenced(
     steps: &StepRouter<'_>,
     view: &ClusterView,
     region: Region,
-    mut task: Task,
+    task: Task,
     term: Option<Term>,
 ) -> Started {
     let options = task.step_options();
@@ -300,18 +293,13 @@ fn start_unfenced(
     if let Some(_guard) = steps.locks.try_lock(&keys, mode) {
         return start(steps, view, task);
     }
-    task.is_followed = false;
     let deadline = task.deadline(&steps.core, Instant::now());
     let steps = steps.owned();
     Started::Later(Box::pin(async move {
         let Some(guard) = lock(&steps, keys, mode, deadline).await else {
             return timed_out(&task, LOCKED);
         };
-        let turn = steps.rerouted.turn_of(&task);
-        let started = match turn {
-            Some(turn) => reroute(&steps, task, Instant::now(), Some(turn)),
-            None => start(&steps, &steps.core.view.load(), task),
-        };
+        let started = start(&steps, &steps.core.view.load(), task);
         drop(guard);
         steps.core.finish(started).await
     }))
@@ -360,9 +348,8 @@ fn after_takeover(
     steps: &StepRouter<'_>,
     view: &ClusterView,
     region: Region,
-    mut task: Task,
+    task: Task,
 ) -> Started {
-    task.is_followed = false;
     let entered = match Entered::admit(&steps.load, view, &task.args) {
         Ok(entered) => entered,
         Err(overloaded) => return Started::Done(overloaded),
@@ -378,7 +365,8 @@ fn after_takeover(
         let is_read =
             matches!(task.spec.in_step(), Handler::Read(_)) && !task.step_options().any_keys;
         let started = match waited {
-            Ok(_) | Err(Unfenced::Moved) => reroute(&steps, task, began, None),
+            _ if !task.allows_retry(false) => return Finished::abandoned(),
+            Ok(_) | Err(Unfenced::Moved) => reroute(&steps, task, began),
             Err(Unfenced::Late) if !may_go_on || task.until_ms.is_some() => {
                 return timed_out(&task, NO_TAKEOVER);
             }
@@ -405,153 +393,22 @@ fn reads_alone(steps: &StepEngine, region: Region, task: &Task) -> bool {
         && steps.replica.intents().of(|it| it == region).1.is_empty()
 }
 
-/// Routes a task again after a try that had no effect. If `turn` is given, first waits for earlier pipelined writes to its keys.
-pub(super) fn reroute(
-    steps: &StepRouter<'_>,
-    mut task: Task,
-    began: Instant,
-    turn: Option<Turn>,
-) -> Started {
+/// Routes a task again after a try that had no effect.
+pub(super) fn reroute(steps: &StepRouter<'_>, mut task: Task, began: Instant) -> Started {
     let (steps, deadline) = (steps.owned(), task.deadline(&steps.core, began));
-    let holds_turn = std::mem::take(&mut task.is_followed);
     let state = task.step_mut();
     (state.deadline, state.reroutes) = (Some(deadline), state.reroutes + 1);
-    state.has_turn |= turn.is_some();
     let reroutes = state.reroutes;
     Started::Later(Box::pin(async move {
-        if let Some(turn) = &turn {
-            join_all(turn.after.iter().cloned()).await;
-        }
-        let _turn = turn.filter(|_| holds_turn);
         if let Some(tried) = reroutes.checked_sub(3) {
             if reroutes > MAX_REROUTES || is_overdue(&steps.core, deadline) {
                 return timed_out(&task, NO_TAKEOVER);
             }
             steps.terms.step_back(tried).await;
         }
+        if !task.allows_retry(false) {
+            return Finished::abandoned();
+        }
         steps.run_streamed(task).await
     }))
-}
-
-/// Returns whether a command must explicitly wait for earlier [pipelined](Task::is_followed) writes, because it would bypass the
-/// lock queue that orders them.
-#[inline]
-pub(crate) fn has_to_follow(
-    steps: &StepEngine,
-    view: &ClusterView,
-    region: Region,
-    task: &Task,
-) -> bool {
-    let joins_queue = || {
-        view.coordinator(region.partition) == Some(view.me) && steps.fences.term(region).is_some()
-    };
-    // Check the key locks first, then `rerouted`. A write that is forwarded to a new coordinator registers in `rerouted` before
-    // it releases its locks, so one of the two checks sees it.
-    Rerouted::concerns(task)
-        && (steps.rerouted.followed.load(Ordering::SeqCst) > 0
-            && !joins_queue()
-            && steps.locks.is_busy(|| key_ids(task))
-            || steps.rerouted.is_in_use())
-}
-
-/// Starts a task after the earlier pipelined writes to its keys. See [`has_to_follow`].
-pub(crate) fn follow(steps: &StepRouter<'_>, mut task: Task) -> Started {
-    task.is_followed = false;
-    let (steps, began) = (steps.owned(), Instant::now());
-    Started::Later(Box::pin(async move {
-        let deadline = task.deadline(&steps.core, began);
-        if lock(&steps, key_ids(&task), Mode::Shared, deadline)
-            .await
-            .is_none()
-        {
-            return timed_out(&task, LOCKED);
-        }
-        let turn = steps.rerouted.turn_of(&task);
-        task.step_mut().has_turn = true;
-        steps.core.finish(reroute(&steps, task, began, turn)).await
-    }))
-}
-
-type TurnEnd = Shared<oneshot::Receiver<()>>;
-
-/// Preserves pipeline order when this node stops coordinating a key. Each command is forwarded only after the earlier pipelined
-/// writes to its keys have finished.
-#[derive(Default)]
-pub(super) struct Rerouted {
-    /// The number of pipelined writes that are queued or running.
-    followed: AtomicUsize,
-    /// For each key, resolves when its last rerouted write has finished.
-    last: Arc<Mutex<BTreeMap<KeyId, TurnEnd>>>,
-}
-
-/// A command's place in the queue that keeps pipelined commands in order while they move to a new coordinator. Dropping it lets
-/// the next command on its keys proceed.
-pub(super) struct Turn {
-    after: Vec<TurnEnd>,
-    _end: oneshot::Sender<()>,
-    last: Arc<Mutex<BTreeMap<KeyId, TurnEnd>>>,
-}
-
-impl Rerouted {
-    /// Increments the number of pipelined writes in progress. Call [`Rerouted::end_followed`] when the write ends.
-    pub(super) fn begin_followed(&self) {
-        self.followed.fetch_add(1, Ordering::SeqCst);
-    }
-
-    pub(super) fn end_followed(&self) {
-        self.followed.fetch_sub(1, Ordering::SeqCst);
-    }
-
-    fn concerns(task: &Task) -> bool {
-        task.hops == 0 && !task.step.as_ref().is_some_and(|it| it.has_turn)
-    }
-
-    /// Returns whether any rerouted command is still queued or running.
-    pub(crate) fn is_in_use(&self) -> bool {
-        Arc::strong_count(&self.last) > 1
-    }
-
-    /// Returns whether an earlier write to one of the task's keys was rerouted and has not finished. The task must then wait, to
-    /// preserve pipeline order.
-    pub(crate) fn holds_up(&self, task: &Task) -> bool {
-        self.is_in_use() && Rerouted::concerns(task) && {
-            let last = self.last.lock();
-            let is_open = |end: &TurnEnd| end.clone().now_or_never().is_none();
-            key_ids(task)
-                .iter()
-                .any(|key| last.get(key).is_some_and(is_open))
-        }
-    }
-
-    /// Preserves pipeline order when commands move to a new coordinator: returns the task's place in a queue behind earlier
-    /// rerouted writes to its keys. Returns `None` if there are no such writes and no pipelined command follows the task.
-    pub(crate) fn turn_of(&self, task: &Task) -> Option<Turn> {
-        (task.is_followed || self.holds_up(task)).then(|| {
-            let ((end, ended), mut last) = (oneshot::channel(), self.last.lock());
-            let (keys, ended) = (key_ids(task), ended.shared());
-            let after = keys
-                .iter()
-                .filter_map(|key| last.get(key).cloned())
-                .collect();
-            last.extend(
-                keys.into_iter()
-                    .filter(|_| task.is_followed)
-                    .map(|key| (key, ended.clone())),
-            );
-            Turn {
-                after,
-                _end: end,
-                last: self.last.clone(),
-            }
-        })
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        let mut last = self.last.lock();
-        if Arc::strong_count(&self.last) == 2 {
-            last.clear();
-        }
-    }
 }

@@ -16,13 +16,14 @@ use crate::model::Delta;
 use crate::model::intent::Part;
 use crate::peer::Action;
 use crate::replication::write::WriteError;
-use crate::replication::{Finished, StepRouter};
+use crate::replication::{Finished, StepRouter, Task};
 
 /// Deletes all keys in those `regions` that use the atomic step protocol, and leaves only the other regions in the list. Returns
-/// the dots of the range tombstones.
+/// the dots of the range tombstones. `client` is the command, if it came from a client of this node.
 pub(crate) async fn clear(
     steps: &StepRouter<'_>,
     regions: &mut Vec<Region>,
+    client: Option<&Task>,
 ) -> Result<Vec<(Region, Dot)>, Box<Finished>> {
     let _member = steps.hold_membership();
     let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(steps.core.timeout), false);
@@ -46,6 +47,9 @@ pub(crate) async fn clear(
             }
             Err(Ended::With(finished)) => return Err(finished),
             Err(Ended::Contended) => LOCKED,
+            Err(Ended::Aborted) if client.is_some_and(|it| !it.allows_retry(false)) => {
+                return Err(Box::new(Finished::abandoned()));
+            }
             Err(Ended::Aborted) => NO_TAKEOVER,
         };
         patient_until.get_or_insert(Instant::now() + STALLED_OWNERS.of(steps.core.timeout));

@@ -19,7 +19,7 @@ use crate::replication::{Started, StepRouter, Task};
 /// Returns whether steps may still be unfinished although the cluster has switched to unfenced writes. It switches when it
 /// shrinks to one node or gains a 0.2.0 member.
 #[inline]
-pub(crate) fn may_exist(steps: &StepEngine, view: &ClusterView) -> bool {
+fn may_exist(steps: &StepEngine, view: &ClusterView) -> bool {
     !view.has_steps() && steps.may_have_leftovers.load(Ordering::SeqCst)
 }
 
@@ -40,10 +40,9 @@ pub(crate) fn are_in(steps: &StepEngine, view: &ClusterView, region: Region) -> 
 /// Starts a task once it is no longer [blocked](hold_up) by steps that were still running when atomic steps were disabled.
 pub fn wait(
     steps: &StepRouter<'_>,
-    mut task: Task,
+    task: Task,
     start: impl FnOnce(Task) -> Started + Send + 'static,
 ) -> Started {
-    task.is_followed = false;
     let deadline = task.deadline(&steps.core, Instant::now());
     let steps = steps.owned();
     Started::Later(Box::pin(async move {
@@ -72,14 +71,14 @@ fn concern_task(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
 /// key locks, or if a region selected by `is_meant` has an intent whose keys are not yet locked. Clears `may_have_leftovers` once
 /// no unfinished step remains.
 fn concern(steps: &StepEngine, view: &ClusterView, is_meant: impl Fn(Region) -> bool) -> bool {
-    // Read the locks before the intents and rerouted commands. A step appears in those before it releases its locks, so the
-    // opposite order could miss it.
+    // Read the locks before the intents. A step appears in those before it releases its locks, so the opposite order
+    // could miss it.
     let (is_running, has_locks) = (steps.locks.has_holders(), steps.locks.is_in_use());
     let mut intents = steps.replica.intents().all();
     // Commands wait for leftover intents only in a one-node cluster. In a larger one, another coordinator's intent is merged with
     // later writes like any concurrent change.
     intents.retain(|intent| view.is_sole_everywhere() && intent.id.is_fenced());
-    if !has_locks && intents.is_empty() && !steps.rerouted.is_in_use() {
+    if !has_locks && intents.is_empty() {
         steps.may_have_leftovers.store(false, Ordering::SeqCst);
     }
     let is_open = |intent: &Arc<Intent>| {

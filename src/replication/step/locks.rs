@@ -182,8 +182,8 @@ impl Locks {
     ) -> Pass {
         self.with(|table| {
             let goes_first = |waiter: &Waiter| matches!(waiter, Waiter::Job(job) if is_urgent(job));
-            // Move urgent commands ahead of the multi-coordinator steps. All commands queued before them move too, to preserve
-            // pipeline order.
+            // Move urgent commands ahead of the multi-coordinator steps. All commands queued before them move too, so that
+            // commands keep their order of arrival.
             if let Some(last) = table.queue.iter().rposition(goes_first) {
                 table.queue.make_contiguous()[..=last]
                     .sort_by_key(|waiter| matches!(waiter, Waiter::Turn(..)));

@@ -103,7 +103,8 @@ pub(crate) struct StepEngine {
     last_number: AtomicU64,
     known_scripts: round::KnownScripts,
     spanning_scripts: across::SpanningScripts,
-    rerouted: entry::Rerouted,
+    /// Held during a sync of the disk, so that the steps that need one share the next.
+    syncing: Arc<tokio::sync::Mutex<()>>,
     may_have_leftovers: AtomicBool,
 }
 
@@ -155,7 +156,7 @@ impl StepEngine {
             last_number: core.env.random().into(),
             known_scripts: Default::default(),
             spanning_scripts: Default::default(),
-            rerouted: Default::default(),
+            syncing: Arc::default(),
             may_have_leftovers: true.into(),
         }
     }
@@ -230,9 +231,6 @@ pub struct StepState {
     /// Whether the task needs a key in a region that this node has not taken over as coordinator, and so cannot run in a local
     /// round.
     spans: bool,
-    /// Whether the task has already joined the queue of [rerouted](entry::Rerouted) commands. That queue keeps pipelined commands
-    /// on the same key in order.
-    has_turn: bool,
 }
 
 impl StepState {

@@ -473,7 +473,7 @@ impl Participant {
         let Some(mut ballot) = self.ballot.take() else {
             return StepResponse::Declined;
         };
-        ballot.writer = quorum.writer;
+        ballot.contents.writer = quorum.writer;
         ballot.conclude(true).await;
         self.unlock();
         let reached = ballot.reach(quorum).await;

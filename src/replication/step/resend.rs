@@ -23,7 +23,7 @@ use crate::base::wire::Wire;
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
-use crate::commands::core::spec::Handler;
+use crate::commands::core::spec::{Flags, Handler};
 use crate::commands::{Answer, CommandError};
 use crate::metrics;
 use crate::model::intent::{Intent, Part, reply_to};
@@ -152,11 +152,14 @@ pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut T
     // The term learned from the coordinator's last refusal. The next attempt uses it even if the local store has failed to record
     // it.
     let mut learned = Term::NONE;
-    let mut deadline = None;
+    let (mut deadline, mut has_failed) = (None, false);
     for tried in 0u32.. {
+        if tried > 0 && !task.allows_retry(has_failed) {
+            return Finished::abandoned();
+        }
         if task.step_options().any_keys && runs_here(steps, region, task, was_late) {
-            if transaction::is_batch(task.spec) {
-                // Have the pipeline's commands routed separately, so that blocked clients are served between them.
+            if transaction::is_batch(task.spec) && task.spec.flags.has(Flags::WRITE) {
+                // Have the pipeline route its commands anew, so that blocked clients are served between them.
                 return CommandError::from(Obstacle::OtherRegion).into();
             }
             task.step_mut().options.attempt = None;
@@ -174,6 +177,11 @@ pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut T
             task.step_mut().options.attempt = attempt;
         }
         let finished = steps.send(region, task).await;
+        has_failed |= matches!(
+            finished.outcome,
+            CommandOutcome::Unknown(Uncertainty::Silent)
+                | CommandOutcome::NotDone(Obstacle::TooLate)
+        );
         match (finished.outcome, attempt) {
             (CommandOutcome::NotDone(Obstacle::OtherTerm), Some(attempt)) => match finished.reply {
                 Reply::Bulk(term) => {
@@ -187,6 +195,8 @@ pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut T
                     Some(Some((dots, reply)))
                         if promises_only_its_commit(steps, &view, region, task) =>
                     {
+                        // The connection's later commands are as late as a resent one would be.
+                        task.allows_retry(true);
                         return Finished::done(reply, dots);
                     }
                     Some(None) => {

@@ -10,7 +10,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::ballot::{self, Ballot, Failure};
+use super::ballot::{self, Ballot, Contents, Failure};
 use super::entry::{self, LOCKED};
 use super::locks::{Guard, KeyIds, Waiter};
 use super::verdict::OutOfReach;
@@ -126,18 +126,12 @@ pub(super) fn submit(
     steps: &StepRouter<'_>,
     view: &ClusterView,
     home: Region,
-    mut task: Task,
+    task: Task,
     keys: KeyIds,
     entered: Entered,
 ) -> Started {
     let (done, started) = oneshot::channel();
     let trace = Trace::current();
-    // If clients are blocked on the key, the next pipelined command must wait until they have been served.
-    task.is_followed &= !steps.waiters.is_awaited(&task);
-    let is_followed = task.is_followed;
-    if is_followed {
-        steps.rerouted.begin_followed();
-    }
     let is_internal =
         task.spec.name.starts_with('.') && !script::is(task.spec) && !transaction::is(task.spec);
     let class = (
@@ -162,18 +156,13 @@ pub(super) fn submit(
         done,
     };
     enqueue(steps, Waiter::Job(Box::new(job)), false);
-    let finished = Box::pin(async move {
+    Started::Later(Box::pin(async move {
         match started.await {
             Ok(Started::Done(finished)) => finished,
             Ok(Started::Later(later)) => later.await,
             _ => Finished::unknown("this node is stopping"),
         }
-    });
-    if is_followed {
-        Started::Replicating(finished)
-    } else {
-        Started::Later(finished)
-    }
+    }))
 }
 
 /// Queues a lock request, at the front if `first` is set.
@@ -211,7 +200,7 @@ async fn dispatch(steps: StepRouter<'static>) {
         for job in pass.expelled {
             let refusal =
                 busy(&job).map_or_else(|| entry::timed_out(&job.task, LOCKED), Finished::from);
-            job.end(&steps, Started::Done(refusal));
+            job.end(Started::Done(refusal));
         }
         let mut rounds = pass.rounds.into_iter().map(|round| {
             let trace = round.jobs.first().and_then(|job| job.trace.clone());
@@ -326,19 +315,25 @@ pub(super) fn finished_with(task: &Task, answer: Answer) -> Finished {
 }
 
 impl Job {
-    fn end(self, steps: &StepEngine, started: Started) {
-        if self.task.is_followed {
-            steps.rerouted.end_followed();
-        }
+    fn end(self, started: Started) {
         drop(self.done.send(started));
     }
 
-    /// Routes the job's command again, to its current coordinator. Call this while its keys are still locked, so that later
-    /// pipelined commands cannot overtake it.
+    /// Routes the job's command again, to its current coordinator.
     fn reroute(self, steps: &StepRouter<'_>) {
-        let turn = steps.rerouted.turn_of(&self.task);
-        let started = entry::reroute(steps, self.task.clone(), self.began, turn);
-        self.end(steps, started);
+        drop(self.done.send(entry::reroute(steps, self.task, self.began)));
+    }
+
+    /// Returns whether the keys of each single command of the job have the same owners.
+    fn has_no_spanning_command(&self, steps: &StepEngine, view: &ClusterView) -> bool {
+        if !transaction::is_batch(self.task.spec) {
+            let partitions = steps.replica.partitions();
+            let regions = self.keys.iter().map(|key| key.region(partitions));
+            return have_same_owners(view, regions);
+        }
+        transaction::calls_of(&self.task).iter().all(|(db, call)| {
+            have_same_owners(view, call.keys().map(|key| steps.core.region_of(*db, key)))
+        })
     }
 
     fn may_run_under(&self, term: Term) -> bool {
@@ -418,9 +413,7 @@ impl Round {
                 }
                 Dropped::Contended => return self.start_over(&steps),
             };
-            self.jobs
-                .remove(at)
-                .end(&steps, Started::Done(error.into()));
+            self.jobs.remove(at).end(Started::Done(error.into()));
         }
     }
 
@@ -435,7 +428,7 @@ impl Round {
                 .fences
                 .term(job.home)
                 .is_some_and(|term| job.may_run_under(term));
-            if !is_at_home || steps.rerouted.holds_up(&job.task) {
+            if !is_at_home {
                 job.reroute(steps);
             } else if job.keys.iter().all(is_fenced) {
                 staying.push(job);
@@ -508,7 +501,6 @@ impl Round {
                 terms
                     .get(&job.home)
                     .is_some_and(|term| job.may_run_under(*term))
-                    && !steps.rerouted.holds_up(&job.task)
             };
             let all: Vec<KeyId> = jobs.iter().flat_map(|job| &job.keys).copied().collect();
             if !jobs.iter().all(|job| is_in_place(job)) || !guard.extend(&all) {
@@ -551,8 +543,12 @@ impl Round {
             for (job, answer) in self.jobs.iter().zip(&evaluated.answers) {
                 resend::put_reply(&job.task, answer, &mut replies);
             }
-            let writer = self.jobs[0].task.quorum.writer;
-            ballot::commit(steps, deltas, replies.freeze(), self.jobs.len(), writer)
+            let contents = Contents {
+                commands: self.jobs.len(),
+                writer: self.jobs[0].task.quorum.writer,
+                is_divisible: self.is_divisible(steps, &parts),
+            };
+            ballot::commit(steps, deltas, replies.freeze(), contents)
                 .await
                 .map(Some)
         };
@@ -571,13 +567,20 @@ impl Round {
         for job in self.jobs {
             match (&failure, job.task.spec.in_step()) {
                 (Failure::Aborted, _) | (_, Handler::Read(_)) => job.reroute(steps),
-                (Failure::Fault(fault), _) => job.end(
-                    steps,
-                    Started::Done(CommandError::from(fault.clone()).into()),
-                ),
-                (Failure::Unknown(why), _) => job.end(steps, Started::Done(ballot::unknown(why))),
+                (Failure::Fault(fault), _) => {
+                    job.end(Started::Done(CommandError::from(fault.clone()).into()))
+                }
+                (Failure::Unknown(why), _) => job.end(Started::Done(ballot::unknown(why))),
             }
         }
+    }
+
+    /// Returns whether the round's parts have different owners although no command's keys have, as in a pipeline of `SET`s.
+    fn is_divisible(&self, steps: &StepEngine, parts: &[Part]) -> bool {
+        let view = steps.core.view.load();
+        let mut jobs = self.jobs.iter();
+        !have_same_owners(&view, parts.iter().map(|part| part.region))
+            && jobs.all(|job| job.has_no_spanning_command(steps, &view))
     }
 
     /// Releases the locks of a committed round, waits for the write quorum, and replies to the round's commands.
@@ -601,7 +604,7 @@ impl Round {
             steps.known_scripts.note(&job.task);
             let mut finished = finished_with(&job.task, answer);
             if !writes {
-                job.end(steps, Started::Done(finished));
+                job.end(Started::Done(finished));
                 continue;
             }
             let part_of = |key: &KeyId| {
@@ -646,9 +649,15 @@ impl Round {
                 let heads = evaluated.heads.iter().filter(is_own).cloned().collect();
                 started = steps.waiters.serving_changed(&job.task, heads, started);
             }
-            job.end(steps, started);
+            job.end(started);
         }
     }
+}
+
+fn have_same_owners(view: &ClusterView, regions: impl Iterator<Item = Region>) -> bool {
+    let mut owners = regions.map(|region| view.owner_set(region));
+    let first = owners.next();
+    owners.all(|it| Some(it) == first)
 }
 
 /// Reports a job with very many keys as a large operation, so that other nodes extend their timeouts.

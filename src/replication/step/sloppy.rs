@@ -160,6 +160,10 @@ pub(super) async fn receive(
         acceptor::drop_overtaken_patches(&steps.replica, delta);
     }
     acceptor::apply(steps, &deltas, None).await?;
+    // The intent is removed once all its parts are delivered, so from then on this copy must survive a power cut.
+    if !calls::synced(steps, steps.replica.committer().last()).await {
+        return Err(WriteError::Unconfirmed);
+    }
     let mut copies = Vec::new();
     for delta in deltas {
         let region = delta.region;

@@ -39,6 +39,7 @@ pub async fn run(
             Ok(finished) => return finished,
             Err(Ended::With(finished)) => return *finished,
             Err(Ended::Contended) => LOCKED,
+            Err(Ended::Aborted) if !task.allows_retry(false) => return Finished::abandoned(),
             Err(Ended::Aborted) => NO_TAKEOVER,
         };
         if !deadline.allows_retry(&steps.core) {

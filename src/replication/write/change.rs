@@ -149,7 +149,7 @@ impl Evaluator {
         noted.news.clear();
         noted.monitored = ScriptLines::default();
         while let Some((head, by)) = noted.offsets.pop() {
-            self.watched.toggle_offset(&head, by);
+            self.core.replica.watches().toggle_offset(&head, by);
         }
     }
 
@@ -173,8 +173,7 @@ impl Evaluator {
                 events.extend(events::of(call, draft));
             }
             if self.watched.may_be_no_op(call, draft) {
-                self.watched
-                    .note_no_op(&self.core.replica, call, draft, offsets);
+                self.watched.note_no_op(call, draft, offsets);
             }
         };
         if script::is(call.spec) {

@@ -200,9 +200,6 @@ impl UnfencedWriter {
         };
         let this = self.clone();
         match self.evaluate(&writing, &replica_slots, term, |_| Ok(())) {
-            Ok((_, Some(attempt))) if writing.task.is_followed => {
-                Started::Replicating(Box::pin(this.conclude(writing, attempt)))
-            }
             Ok((_, Some(attempt))) => Started::Later(Box::pin(this.conclude(writing, attempt))),
             unchanged => this.start_found(view, writing, unchanged.map(|it| it.0), term, router),
         }
@@ -266,7 +263,6 @@ impl UnfencedWriter {
         mut writing: Writing,
         router: Router,
     ) -> Finished {
-        writing.task.is_followed = false;
         self.await_dots(writing.deadline).await;
         if let Err(why) = self.await_replica_slots(&writing).await {
             return too_few(why);

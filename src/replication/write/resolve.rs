@@ -123,8 +123,7 @@ impl UnfencedWriter {
             Some(dots) => self.is_built_on(region, &dots, attempt.term).await,
             None => false,
         };
-        let judgement = self.judge(writing, attempt, outcome, is_built_on, tried);
-        *attempt = match keeping_its_place(writing, attempt, judgement) {
+        *attempt = match self.judge(writing, attempt, outcome, is_built_on, tried) {
             Judgement::Stands => self.replicated_again(&replica_slots, attempt, under, None),
             Judgement::Replies(reply) => {
                 self.replicated_again(&replica_slots, attempt, under, Some(reply))
@@ -464,22 +463,6 @@ impl UnfencedWriter {
             took_sums: attempt.took_sums | again.took_sums,
             ..again
         })
-    }
-}
-
-/// Overrides a conflict's resolution if the write could otherwise take effect after the client's next pipelined command. That can
-/// happen if the write is evaluated again, or if a new coordinator ran the next command first. A strict write then replies
-/// `UNKNOWN`; any other keeps its first result.
-fn keeping_its_place(writing: &Writing, attempt: &Attempt, judgement: Judgement) -> Judgement {
-    let is_moved = matches!(judgement, Judgement::Again);
-    if !writing.task.is_followed || writing.abandoned {
-        judgement
-    } else if writing.need.strict && (is_moved || attempt.fan_out.deposed().is_some()) {
-        Judgement::Unknown
-    } else if is_moved {
-        Judgement::Stands
-    } else {
-        judgement
     }
 }
 

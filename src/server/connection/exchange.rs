@@ -18,11 +18,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use futures_util::stream::FuturesOrdered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
-use super::{Connection, End, FLUSH_BYTES};
+use super::{Connection, End, FLUSH_BYTES, closing};
 use crate::base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
 use crate::commands::Session;
 use crate::config::OutputLimit;
@@ -74,7 +73,7 @@ impl Exchange {
 }
 
 impl Connection {
-    /// Waits for requests or invalidations, and writes pending output meanwhile.
+    /// Waits for requests, invalidations or a shutdown, and writes pending output meanwhile.
     pub(super) async fn read(&mut self, stream: &mut Stream) -> Result<(), End> {
         while !std::mem::take(&mut self.exchange.has_read) {
             if self.exchange.at_end {
@@ -112,7 +111,9 @@ impl Connection {
         let read = if self.exchange.unsent.is_empty() {
             let read = poll_fn(
                 |context| match self.poll_input(context, stream, is_frugal) {
-                    Poll::Pending if self.client.mailbox.has_mail() => Poll::Ready(None),
+                    Poll::Pending if self.client.mailbox.has_mail() || self.must_end() => {
+                        Poll::Ready(None)
+                    }
                     read => read.map(Some),
                 },
             );
@@ -196,11 +197,8 @@ impl Connection {
             *buffer = BytesMut::new();
         }
         self.requests.release();
-        self.touched.shrink_to_fit();
         self.queue.shrink_to(self.queue.len() * 2);
-        if self.waiting.is_empty() {
-            self.waiting = FuturesOrdered::new();
-        }
+        self.waiting.shrink_to_fit();
     }
 
     /// Disconnects a client that has stopped reading, if memory has stayed exhausted or its output buffer limit is exceeded.
@@ -278,7 +276,16 @@ impl Connection {
         stream: &mut Stream,
     ) -> Result<(), End> {
         let waited = self.waiting.len();
-        self.drain().await;
+        match self
+            .session
+            .requester
+            .as_ref()
+            .filter(|_| waited > 0)
+            .cloned()
+        {
+            Some(requester) => Box::pin(closing::watch(stream, &requester, self.drain(node))).await,
+            None => self.drain(node).await,
+        }
         self.turn.end(waited, self.replies.encoded_bytes());
         let mut ended = Ok(());
         if let Some((ticket, at)) = self.replies.take_commit()
@@ -430,12 +437,15 @@ impl Connection {
         self.finish_batch(node, stream).await?;
         while !self.exchange.unsent.is_empty() {
             self.go_on(stream).await?;
-            self.requests.buffer().clear();
+            // Keep a byte, which shows that requests are unread.
+            self.requests.buffer().truncate(1);
         }
-        if !self.session.closing {
-            close_and_drain(stream).await;
-        } else if !self.ends_node() {
+        if self.stays_open() {
+            drop(stream.flush().await);
+        } else if self.session.closing {
             drop(stream.shutdown().await);
+        } else {
+            close_and_drain(stream).await;
         }
         Ok(())
     }

@@ -1,5 +1,4 @@
-//! Decodes requests, and reads ahead in a pipeline to prefetch the rows of upcoming commands together. A write is flagged if a
-//! later command uses the same key, so that both can be replicated in one round trip.
+//! Decodes requests, and reads ahead in a pipeline to prefetch the rows of upcoming commands together.
 //!
 //! A pipeline's commands are not grouped by region to share a lock, because other clients could then see a later write before an
 //! earlier one. Locking once per command costs at most 2 % of the time of a pipelined `SET`.
@@ -24,8 +23,6 @@ const AHEAD: usize = 64;
 pub(super) struct Decoded {
     pub(crate) called: Called,
     pub args: Arguments,
-    /// Whether a later pipelined command uses the same key: see [`Task::is_followed`](crate::replication::Task::is_followed).
-    pub(crate) is_followed: bool,
 }
 
 impl Decoded {
@@ -34,7 +31,6 @@ impl Decoded {
         Decoded {
             called: server.lookup(&mut args),
             args,
-            is_followed: false,
         }
     }
 
@@ -136,28 +132,16 @@ impl RequestReader {
             let next = Decoded::new(server, args);
             self.ahead.push_back(next);
         }
-        // Scan backwards to collect the distinct keys, and to find the requests whose key is used again later.
-        let mut keys = SmallVec::<[(Token, &[u8]); AHEAD]>::new();
-        let (mut followed, mut writes) = (SmallVec::<[usize; AHEAD]>::new(), false);
-        for (at, request) in self.ahead.iter().enumerate().rev() {
-            let Some((spec, key)) = request.plain().zip(request.key()) else {
-                continue;
-            };
-            let is_write = matches!(spec.run, Handler::Write(_));
+        let (mut keys, mut writes) = (SmallVec::<[(Token, &[u8]); AHEAD]>::new(), false);
+        for (spec, key) in self.ahead.iter().filter_map(|it| it.plain().zip(it.key())) {
             let token = Token::of(key);
-            writes |= is_write;
-            if keys.iter().all(|(later, _)| *later != token) {
+            writes |= matches!(spec.run, Handler::Write(_));
+            if keys.iter().all(|(earlier, _)| *earlier != token) {
                 keys.push((token, key));
-            } else if spec.waits.is_none() {
-                followed.push(at);
             }
         }
         node.replica()
             .reader()
             .prefetch_keys(session.db, &keys, writes);
-        drop(keys);
-        for at in followed {
-            self.ahead[at].is_followed = true;
-        }
     }
 }

@@ -3,15 +3,9 @@
 //! If the cluster supports atomic steps, or all keys are in one region, the commands on keys run as one atomic command. Commands
 //! without keys (`PING`, `SELECT`, `PUBLISH`, `WAIT`) run afterwards on this node, so that a notified subscriber sees the change.
 //! Otherwise all commands run in order, like a pipeline.
-//!
-//! In the pipeline fallback, commands with disjoint keys wait for other nodes concurrently, because many clients wrap every
-//! pipeline in `MULTI`.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-use futures_util::future::{BoxFuture, join_all};
 
 use super::{Called, Connection, Running, credit};
 use crate::base::id::{Db, Region};
@@ -28,16 +22,16 @@ use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, ab
 use crate::commands::{Call, CommandError, Session, Spec};
 use crate::memory::HEADROOM;
 use crate::node::Node;
+use crate::replication::pipeline::Pipeline;
 use crate::replication::scripts::script::{needs_more, wants_more};
 use crate::replication::scripts::{read_keys, transaction};
-use crate::replication::{Finished, Started};
+use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
-use crate::server::dispatch::{TouchedKeys, touched};
 use crate::server::tracking::lists_reads;
 use crate::storage::Ticket;
 
-/// The maximum number of a transaction's commands that wait for other nodes concurrently.
-const SIDE_BY_SIDE: usize = 1000;
+/// The maximum number of commands that collect in a pipeline when a transaction cannot run as one step.
+const PIPELINED: usize = 1000;
 
 /// The memory overhead of a command queued by `MULTI`, excluding its arguments.
 const QUEUED_BYTES: u64 = 64;
@@ -76,12 +70,6 @@ impl Queued {
     fn names_its_keys(&self) -> bool {
         let call = self.call();
         !call.reads_undeclared_keys() && call.keys().next().is_some()
-    }
-
-    /// Returns whether this is a data command that needs no special handling inside a transaction. A transaction of only such
-    /// commands never falls back to non-atomic execution.
-    fn is_plain_data(&self) -> bool {
-        self.is_data() && self.held.is_none() && self.spec.in_draft.is_none()
     }
 
     fn data(&self) -> &Arguments {
@@ -250,7 +238,7 @@ impl Connection {
         args: &Arguments,
         began: &mut Instant,
     ) {
-        self.drain().await;
+        self.drain(node).await;
         let multi = self.session.multi.take().unwrap_or_default();
         let watched = self
             .session
@@ -287,27 +275,10 @@ impl Connection {
             .coordinator
             .multi_key()
             .takes_steps(self.session.quorum);
-        let mut at_once = match self.start_at_once(node, &queue, &watched, is_step).await {
-            // Later requests may start while this transaction waits for other nodes.
-            Some((started, Some(keys))) if queue.iter().all(Queued::is_plain_data) => {
-                for queued in &queue {
-                    self.server.stats.ran(queued.spec, Duration::ZERO, false);
-                }
-                if let Some(rest) = self.take_started(started, Some(keys), running, began) {
-                    rest.await;
-                }
-                return;
-            }
-            Some((started, _)) => Some(finished(started).await),
-            None => None,
-        };
+        let mut at_once = self.run_at_once(node, &queue, &watched, is_step).await;
         // If a 0.2.0 node has joined meanwhile, retry as a single-region transaction, which is still atomic.
-        if is_step
-            && !self.is_alone
-            && at_once.as_ref().is_some_and(|(data, _)| wants_more(data))
-            && let Some((started, _)) = self.start_at_once(node, &queue, &watched, false).await
-        {
-            at_once = Some(finished(started).await);
+        if is_step && !self.is_alone && at_once.as_ref().is_some_and(|(data, _)| wants_more(data)) {
+            at_once = self.run_at_once(node, &queue, &watched, false).await;
         }
         let (finished, ticket) = match at_once {
             Some((data, ticket)) if !wants_more(&data) => {
@@ -385,38 +356,36 @@ impl Connection {
             .map_or(queued.db, Db)
     }
 
-    /// Starts a transaction's data commands as one atomic command, or returns `None` if they cannot run atomically. If that
-    /// command goes to a single coordinator, the result includes the keys that it accesses.
-    async fn start_at_once(
+    /// Runs a transaction's data commands as one atomic command, or returns `None` if they cannot run atomically.
+    async fn run_at_once(
         &mut self,
         node: &Arc<Node>,
         queue: &[Queued],
         watched: &[WatchedKey],
         is_step: bool,
-    ) -> Option<(Started, Option<TouchedKeys>)> {
+    ) -> Option<(Finished, Option<Ticket>)> {
         if !fits_a_draft(queue) {
             return None;
         }
         let (coordinator, quorum) = (&node.coordinator, self.session.quorum);
         let data = || data_of(queue).map(|queued| (queued.db, queued.data()));
+        let task_of = |db, watched| Task {
+            requester: self.session.requester.clone(),
+            ..transaction::task(db, quorum, watched, data())
+        };
         if is_step && (data().next().is_some() || !watched.is_empty()) {
-            let task = transaction::task(self.session.db, quorum, watched, data());
-            return Some((
-                coordinator
-                    .multi_key()
-                    .start_step(task, self.session.mode, needs_more),
-                None,
-            ));
+            let (task, mode) = (task_of(self.session.db, watched), self.session.mode);
+            return Some(
+                finished(coordinator.multi_key().start_step(task, mode, needs_more)).await,
+            );
         }
         let region = region_of_all(node, queue)?;
         let lies_there = |key: &WatchedKey| coordinator.region_of(key.db, &key.key) == region;
         let (inside, outside): (Vec<_>, Vec<_>) = watched.iter().cloned().partition(lies_there);
         if let Some(finished) = changed(node, quorum, &outside).await {
-            return Some((Started::Done(finished), None));
+            return Some((finished, None));
         }
-        let task = transaction::task(region.db, quorum, &inside, data());
-        let keys = touched(task.spec, &task.args);
-        Some((coordinator.start(task), keys))
+        Some(finished(coordinator.start(task_of(region.db, &inside))).await)
     }
 
     /// Runs the transaction's keyless commands, and merges their replies with those of the data commands in queue order.
@@ -472,8 +441,7 @@ impl Connection {
         }
     }
 
-    /// Runs the queued commands separately and in order. As in a pipeline, they wait for other
-    /// nodes concurrently unless they share a key.
+    /// Runs the queued commands in order, like a pipeline.
     async fn exec_in_order(
         &mut self,
         node: &Arc<Node>,
@@ -483,57 +451,52 @@ impl Connection {
         if let Some(finished) = changed(node, self.session.quorum, &watched).await {
             return (finished, None);
         }
-        let mut done = Vec::with_capacity(queue.len());
-        let (mut last, mut noted) = (None, 0);
-        let mut waiting = Vec::new();
-        let mut taken = HashSet::new();
-        for queued in queue {
-            let keys = touched(queued.spec, &queued.args);
-            let may_overlap = keys
-                .as_ref()
-                .is_some_and(|keys| keys.iter().all(|key| !taken.contains(key)));
-            if !may_overlap || waiting.len() >= SIDE_BY_SIDE {
-                take_answer(&mut done, &mut waiting).await;
-                taken.clear();
-                self.note_writes(&done[noted..]);
-                noted = done.len();
+        let specs = Vec::from_iter(queue.iter().map(|queued| queued.spec));
+        let (mut replies, mut last) = (Vec::with_capacity(queue.len()), None);
+        let mut pipeline = Pipeline::default();
+        for Queued { spec, args, .. } in queue {
+            let is_pipelined = !self.is_alone
+                && self.session.tracking.is_none()
+                && Pipeline::takes(&Call { spec, args: &args });
+            if !is_pipelined || pipeline.len() >= PIPELINED {
+                self.collect(node, &mut pipeline, &mut replies).await;
             }
             node.replica().keep_up().await;
-            let Queued { spec, args, .. } = queued;
-            let (started, _) =
-                self.server
-                    .start(node, &mut self.session, Ok(spec), args, &self.wrote);
-            let finished = match started {
-                Started::Later(later) | Started::Replicating(later) => {
-                    waiting.push((done.len(), later));
-                    taken.extend(keys.into_iter().flatten());
-                    Reply::Nil.into()
-                }
-                Started::Done(finished) => finished,
-                Started::Committed(finished, ticket) => {
-                    last = last.max(Some(ticket));
-                    finished
-                }
+            let (server, session) = (&self.server, &mut self.session);
+            let result = if is_pipelined {
+                server
+                    .start_pipelined(node, session, (spec, args), &mut pipeline)
+                    .0
+            } else {
+                let (started, _) = server.start(node, session, Ok(spec), args, &self.wrote);
+                let (result, ticket) = finished(started).await;
+                last = last.max(ticket);
+                Some(result)
             };
-            done.push((spec, finished));
-            if !may_overlap {
-                take_answer(&mut done, &mut waiting).await;
-            }
+            result.into_iter().for_each(|it| pipeline.add_finished(it));
         }
-        take_answer(&mut done, &mut waiting).await;
-        self.note_writes(&done[noted..]);
-        done.iter().for_each(|(spec, finished)| {
+        self.collect(node, &mut pipeline, &mut replies).await;
+        for (spec, reply) in specs.into_iter().zip(&replies) {
             self.server
                 .stats
-                .ran(spec, Duration::ZERO, finished.reply.is_error())
-        });
-        let replies = done.into_iter().map(|(_, finished)| finished.reply);
-        (Finished::done(Reply::array(replies), None), last)
+                .ran(spec, Duration::ZERO, reply.is_error());
+        }
+        (Finished::done(Reply::Array(replies), None), last)
     }
 
-    fn note_writes(&mut self, done: &[(&'static Spec, Finished)]) {
-        for (_, finished) in done {
+    /// Runs the commands in `pipeline`, and appends their replies to `replies`.
+    async fn collect(&mut self, node: &Node, pipeline: &mut Pipeline, replies: &mut Vec<Reply>) {
+        for finished in pipeline.run(&node.coordinator).await {
             self.wrote.note(&finished.wrote, self.is_alone);
+            let is_remote = !self.is_alone;
+            replies.push(
+                if is_remote {
+                    finished.gathered().await
+                } else {
+                    finished
+                }
+                .reply,
+            );
         }
     }
 
@@ -583,21 +546,6 @@ fn region_of_all(node: &Node, queue: &[Queued]) -> Option<Region> {
         .one_region(data_of(queue).flat_map(Queued::keys))
 }
 
-/// Awaits the pending replies, and stores each at its index in `done`.
-async fn take_answer(
-    done: &mut [(&'static Spec, Finished)],
-    waiting: &mut Vec<(usize, BoxFuture<'static, Finished>)>,
-) {
-    let waited = waiting
-        .drain(..)
-        .map(|(at, later)| async move { (at, later.await.gathered().await) });
-    for (at, finished) in join_all(waited).await {
-        if let Some((_, place)) = done.get_mut(at) {
-            *place = finished;
-        }
-    }
-}
-
 /// Returns the reply of `EXEC` if a watched key has changed or cannot be checked.
 async fn changed(node: &Node, quorum: Quorum, watched: &[WatchedKey]) -> Option<Finished> {
     match node.coordinator.is_unchanged(quorum, watched).await {
@@ -612,6 +560,6 @@ pub(super) async fn finished(started: Started) -> (Finished, Option<Ticket>) {
     match started {
         Started::Done(finished) => (finished, None),
         Started::Committed(finished, ticket) => (finished, Some(ticket)),
-        Started::Later(later) | Started::Replicating(later) => (later.await.gathered().await, None),
+        Started::Later(later) => (later.await.gathered().await, None),
     }
 }

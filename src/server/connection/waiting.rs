@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
 use super::{Connection, End, Running};
@@ -69,13 +69,15 @@ impl Connection {
             tracked.extend(task.call().keys().filter(|_| reads && may_cache).cloned());
         }
         let forbidden = forbidden(&server, self.session.clone(), task.clone());
+        let stop = Notify::new();
         let ended = async {
-            tokio::select! {
+            Some(tokio::select! {
                 biased;
+                () = stop.notified() => return None,
                 error = forbidden => (Reply::error(error), None),
                 Ok(with_error) = unblocked => (if with_error { Reply::error(UNBLOCKED) } else { Reply::NilArray }, Some(spec)),
                 () = timeout_elapsed(timeout) => (Reply::NilArray, Some(spec)),
-            }
+            })
         };
         let mut waited = pin!(waiting::wait(
             || server.node().coordinator.clone(),
@@ -89,6 +91,11 @@ impl Connection {
                 waited = &mut waited => break waited,
                 read = self.read(stream) => {
                     read?;
+                    if self.must_end() {
+                        // Data may be on its way to the client, so the command cannot simply be dropped.
+                        stop.notify_one();
+                        break waited.await;
+                    }
                     self.encode_invalidations();
                     if self.replies.encoded_bytes() > 0 {
                         self.write(stream).await?;
@@ -105,7 +112,8 @@ impl Connection {
         server.tracking.remember_late(self.session.id, &tracked);
         let (finished, ran) = match waited {
             Ok(finished) => (finished, Some(spec)),
-            Err((reply, ran)) => (Finished::reply(reply), ran),
+            Err(Some((reply, ran))) => (Finished::reply(reply), ran),
+            Err(None) => return Err(End::AfterReply),
         };
         // Time spent blocked does not count as execution time.
         let began = Instant::now();

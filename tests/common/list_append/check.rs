@@ -371,6 +371,7 @@ impl<'a> Checker<'a> {
                 Dependency::WriteWrite(key) => format!("T{one} wrote {key} before T{next} (ww)"),
                 Dependency::WriteRead(key) => format!("T{one} was seen in {key} by T{next} (wr)"),
                 Dependency::ReadWrite(key) => format!("T{one} read {key} without T{next} (rw)"),
+                Dependency::Connection => format!("its connection sent T{one} in this order"),
                 Dependency::RealTime => format!("T{one} ended before T{next} began"),
             }
         };

@@ -1,8 +1,8 @@
 //! The dependency graph between transactions, and cycle detection.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use super::history::{Key, Outcome, Step};
+use super::history::{Key, Kind, Outcome, Step};
 
 /// The number of starting points tried when shortening a cycle. Each search takes linear time.
 const SEARCHES: usize = 32;
@@ -14,6 +14,8 @@ pub enum Dependency {
     WriteRead(Key),
     ReadWrite(Key),
     RealTime,
+    /// One connection sent both commands, in this order.
+    Connection,
 }
 
 /// The first vertices are transactions. The rest form a chain of acknowledgement times, which encodes real-time order with a
@@ -24,7 +26,7 @@ pub struct Graph {
 }
 
 impl Graph {
-    /// Builds a graph with only real-time edges. An unacknowledged transaction precedes no other.
+    /// Builds a graph with the edges of real time and of pipelines. In real time, an unacknowledged transaction precedes no other.
     pub fn new(steps: &[Step]) -> Graph {
         let mut done: Vec<usize> = (0..steps.len()).collect();
         done.retain(|at| steps[*at].outcome == Outcome::Done);
@@ -45,7 +47,21 @@ impl Graph {
                 graph.add(steps.len() + earlier - 1, at, Dependency::RealTime);
             }
         }
+        graph.add_pipelines(steps);
         graph
+    }
+
+    /// Orders the commands of each pipeline, which are recorded in order and share their start.
+    fn add_pipelines(&mut self, steps: &[Step]) {
+        let mut last = BTreeMap::new();
+        for (at, step) in steps.iter().enumerate() {
+            if let Kind::Pipelined { is_ordered } = step.kind {
+                let key = step.ops[0].key().filter(|_| !is_ordered);
+                if let Some(earlier) = last.insert((step.began, key), at) {
+                    self.add(earlier, at, Dependency::Connection);
+                }
+            }
+        }
     }
 
     pub fn add(&mut self, from: usize, to: usize, why: Dependency) {

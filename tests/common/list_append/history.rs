@@ -37,6 +37,15 @@ pub enum Op {
     Balance(Account, Option<i64>),
 }
 
+impl Op {
+    pub fn key(&self) -> Option<Key> {
+        match self {
+            Op::Append(key, ..) | Op::Read(key, _) => Some(*key),
+            _ => None,
+        }
+    }
+}
+
 /// The outcome of a transaction as its client sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
@@ -64,6 +73,11 @@ pub enum Kind {
     Transfer,
     WatchedTransfer,
     Audit,
+    /// One command of a pipeline. It follows the earlier ones on its key, and all earlier ones if `is_ordered`.
+    #[allow(dead_code, reason = "only simulated clients pipeline")]
+    Pipelined {
+        is_ordered: bool,
+    },
     /// A read after all writes have ended.
     Final,
     /// A single-key command. Its operations are recorded and checked in `single_keys`.

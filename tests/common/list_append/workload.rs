@@ -1,5 +1,8 @@
 //! Clients that contend for a few lists, strings, accounts and single keys, and record their history.
 
+#[allow(dead_code, reason = "only simulated clients pipeline")]
+pub mod pipelines;
+
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -143,7 +146,7 @@ impl Plan {
                 ]
             }
             Kind::Audit => balances.collect(),
-            Kind::Single(_) => unreachable!("`SingleKeys` draws these"),
+            Kind::Single(_) | Kind::Pipelined { .. } => unreachable!("these are drawn elsewhere"),
         };
         (watched, ops)
     }

@@ -1,0 +1,226 @@
+//! Notes writes to watched keys, for `WATCH`. See rule 24 (watches).
+//!
+//! A string's dots show every write to it. An absent key or a collection can return to an earlier state: the key comes and goes,
+//! or a member does. Such a key gets a random **offset** when it is watched, which is part of its [`fingerprint`]. The first
+//! write removes the offset, so the fingerprint never returns. Losing an offset for any other reason is safe: `EXEC` then aborts.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::{BufMut, Bytes};
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::Replica;
+use crate::base::id::Region;
+use crate::base::kind::Kind;
+use crate::causality::dot::put_dots;
+use crate::causality::{Cell, Clock, Dot, KeySummary, Payload};
+use crate::memory::HEADROOM;
+use crate::model::intent::KeyId;
+use crate::model::key_reader::kind_of_head;
+use crate::model::{KeySet, RowKey, RowSource};
+use crate::ring::partition::Partitions;
+
+/// A key is remembered until it is written, or until this many others have been watched and not written: without `maxmemory`, and
+/// with it. Nothing tells a node that a client has stopped watching.
+const REMEMBERED: (usize, usize) = (100_000, 7_000);
+
+/// The offsets of the watched keys.
+pub(crate) struct Watches {
+    partitions: Partitions,
+    any: AtomicBool,
+    table: Mutex<Table>,
+}
+
+#[derive(Default)]
+struct Table {
+    recent: HashMap<KeyId, Watch>,
+    /// The former `recent`, which is dropped when `recent` is full again.
+    older: HashMap<KeyId, Watch>,
+    /// How often each region has learned of writes without seeing their rows. Any of them may have been to a watched key.
+    gaps: BTreeMap<Region, u64>,
+}
+
+struct Watch {
+    offset: u128,
+    /// The key's fingerprint at the time `at`. Later states are judged at that time too, so that the removal of a key that had
+    /// already expired is no change.
+    seen: Option<u128>,
+    at: u64,
+    /// The region's count of gaps when the watch began.
+    gaps: u64,
+}
+
+/// Returns what `WATCH` compares of a key; empty if the key is absent and has no offset.
+pub(crate) fn fingerprint(cell: &Cell, now: u64, offset: u128) -> Bytes {
+    let hash = hash_of(cell, now, offset);
+    hash.map_or_else(Bytes::new, |it| Bytes::copy_from_slice(&it.to_be_bytes()))
+}
+
+fn hash_of(cell: &Cell, now: u64, offset: u128) -> Option<u128> {
+    let offset = match kind_of_head(cell, now) {
+        None => return (offset != 0).then_some(offset),
+        Some(Kind::Text) => 0,
+        Some(_) => offset,
+    };
+    // Ignore counter tombstones, which can appear or disappear without a write to the key.
+    let shown = cell
+        .versions()
+        .iter()
+        .filter(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
+    let dots: Vec<Dot> = shown.map(|version| version.dot).collect();
+    let mut out = Vec::new();
+    put_dots(&mut out, &dots);
+    // Add the digest of the key's collections, so that `WATCH` also detects a change to any element.
+    out.put_u128(cell.summary().map_or(0, KeySummary::digest) ^ offset);
+    Some(xxh3_128(&out))
+}
+
+impl Watches {
+    pub(super) fn new(partitions: Partitions) -> Watches {
+        Watches {
+            partitions,
+            any: AtomicBool::new(false),
+            table: Mutex::default(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn any(&self) -> bool {
+        self.any.load(Ordering::SeqCst)
+    }
+
+    /// Returns a key's offset, if it is watched.
+    pub(crate) fn offset(&self, key: KeyId) -> Option<u128> {
+        self.with(key, |watch| watch.as_ref().map(|it| it.offset))
+    }
+
+    /// Watches a key whose head row is `cell`, and returns its offset. That is `fresh` unless the key is watched already. The
+    /// caller holds the key's lock.
+    pub(crate) fn begin(&self, key: KeyId, cell: &Cell, now: u64, fresh: u128) -> u128 {
+        let is_current = |it: &Watch| it.offset != 0 && it.seen == hash_of(cell, now, it.offset);
+        let known = self.with(key, |watch| watch.take().filter(is_current));
+        self.insert(key, cell, now, known.map_or(fresh, |it| it.offset))
+    }
+
+    /// Changes a key's offset by `by`, which cancels a change of its digest that `WATCH` must not see. A second call with the same
+    /// value undoes the first.
+    pub(crate) fn toggle_offset(&self, head: &[u8], by: u128) {
+        if let Some(key) = KeyId::of_row(head) {
+            self.with(key, |watch| watch.iter_mut().for_each(|it| it.offset ^= by));
+        }
+    }
+
+    /// Ends the watch of a key if this change of its head row is visible.
+    pub(super) fn note_head(&self, key: KeyId, before: &Cell, after: &Cell) {
+        let is_written = |it: &mut Watch| {
+            kind_of_head(before, it.at) != kind_of_head(after, it.at)
+                || hash_of(after, it.at, it.offset) != it.seen
+        };
+        self.with(key, |watch| drop(watch.take_if(is_written)));
+    }
+
+    /// Ends the watch of a key if versions came and went without ever being in this row: within one step, or on other nodes.
+    /// `unseen` are the dots that the change adds to the clock. One of them may only number the removal of older versions, if
+    /// `may_mark` allows that.
+    pub(super) fn note_unseen<'d>(
+        &self,
+        row: &[u8],
+        (before, after): (&Cell, &Cell),
+        unseen: impl Iterator<Item = &'d Dot>,
+        may_mark: impl Fn(Dot) -> bool,
+    ) {
+        // A version that stays changes the fingerprint.
+        if after.versions().iter().any(|it| !it.payload.is_tombstone()) {
+            return;
+        }
+        let mut gone = unseen.filter(|dot| !after.holds(**dot));
+        let is_written = match (gone.next(), gone.next()) {
+            (None, _) => false,
+            (Some(dot), None) => !may_mark(*dot) || before.dots().all(|it| after.holds(it)),
+            _ => true,
+        };
+        if let Some(key) = KeyId::of_row(row).filter(|_| is_written) {
+            self.with(key, |watch| *watch = None);
+        }
+    }
+
+    /// Ends all watches in a region.
+    pub(super) fn forget_region(&self, region: Region) {
+        if self.any() {
+            *self.table.lock().gaps.entry(region).or_default() += 1;
+        }
+    }
+
+    fn insert(&self, key: KeyId, cell: &Cell, at: u64, offset: u128) -> u128 {
+        let most = if HEADROOM.is_limited() {
+            REMEMBERED.1
+        } else {
+            REMEMBERED.0
+        };
+        let mut table = self.table.lock();
+        if table.recent.len() >= most {
+            table.older = std::mem::take(&mut table.recent);
+        }
+        let watch = Watch {
+            offset,
+            seen: hash_of(cell, at, offset),
+            at,
+            gaps: table.gaps_of(key.region(self.partitions)),
+        };
+        table.older.remove(&key);
+        table.recent.insert(key, watch);
+        self.any.store(true, Ordering::SeqCst);
+        offset
+    }
+
+    /// Calls `work` with a key's watch, which it may change or remove.
+    fn with<T>(&self, key: KeyId, work: impl FnOnce(&mut Option<Watch>) -> T) -> T {
+        let mut table = self.table.lock();
+        let found = table.recent.remove(&key);
+        let is_recent = found.is_some();
+        let found = found.or_else(|| table.older.remove(&key));
+        let mut watch = found.filter(|it| it.gaps == table.gaps_of(key.region(self.partitions)));
+        let result = work(&mut watch);
+        match watch {
+            Some(watch) if is_recent => drop(table.recent.insert(key, watch)),
+            Some(watch) => drop(table.older.insert(key, watch)),
+            None if table.recent.is_empty() && table.older.is_empty() => {
+                self.any.store(false, Ordering::SeqCst)
+            }
+            None => {}
+        }
+        result
+    }
+}
+
+impl Table {
+    fn gaps_of(&self, region: Region) -> u64 {
+        self.gaps.get(&region).copied().unwrap_or(0)
+    }
+}
+
+impl Replica {
+    pub(crate) fn watches(&self) -> &Watches {
+        &self.watches
+    }
+
+    /// Watches a key as its coordinator does, so that the watch survives a failover. `clock` holds the writes that the coordinator
+    /// has checked. If this replica has applied any other, that may have been to the key, and nothing is done.
+    pub(crate) fn copy_watch(&self, head: &Bytes, offset: u128, clock: &Clock, now: u64) {
+        let Some(key) = KeyId::of_row(head).filter(|_| RowKey::is_head(head)) else {
+            return;
+        };
+        let region = key.region(self.partitions);
+        if !self.knows(region) || self.is_held(region, &KeySet::all) {
+            return;
+        }
+        let state = self.regions.lock(region);
+        if clock.covers(&state.clock)
+            && let Ok(cell) = self.reader().rows(&state).head(head)
+        {
+            self.watches.insert(key, &cell, now, offset);
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The end of a connection: a command is not sent again after its client has left, and a stopping node answers all that it ran.
+
+use std::io::Read;
+use std::net::Shutdown;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use super::process::{Cluster, eventually, signal};
+use super::transactions::coordinator_of;
+use super::wire::{Value, Wire, request};
+
+#[test]
+fn commands_of_a_client_that_timed_out_do_not_overwrite_its_later_writes() {
+    let cluster = Cluster::of(3, &[]);
+    let coordinator = coordinator_of(&cluster, "k");
+    let node = &cluster.nodes[(coordinator + 1) % 3];
+    node.wire().say("SET k v");
+    let lines: [&[&str]; 4] = [
+        &["SET alone old"],
+        &["SET first old", "SET second old", "PING", "SET behind old"],
+        &["MULTI", "SET queued old", "EXEC"],
+        &["EVAL redis.call('SET',KEYS[1],'old') 1 script"],
+    ];
+    signal(cluster.nodes[coordinator].pid(), "STOP");
+    let forwards = node.figure("redynamo_forwards_total");
+    let clients = lines.map(|lines| {
+        let encode = |line: &&str| request(&Vec::from_iter(line.split(' ')));
+        let (mut wire, bytes) = (node.wire(), Vec::from_iter(lines.iter().flat_map(encode)));
+        wire.send(&bytes).unwrap();
+        wire
+    });
+    eventually("the commands are forwarded", || {
+        node.figure("redynamo_forwards_total") >= forwards + 4
+    });
+    std::thread::sleep(Duration::from_millis(100));
+    drop(clients);
+    let mut wire = node.wire();
+    eventually("the node has ended the connections", || {
+        let clients = wire.say("INFO clients").text();
+        clients.contains("connected_clients:1\r")
+    });
+    signal(cluster.nodes[coordinator].pid(), "CONT");
+    let keys = "alone first second behind queued script";
+    assert_eq!(wire.say(&format!("EXISTS {keys}")), Value::Int(0));
+}
+
+/// The first write needs a takeover, and so a second attempt.
+#[test]
+fn a_client_that_closes_right_behind_its_requests_is_served_by_a_new_cluster() {
+    let cluster = Cluster::of(3, &[]);
+    for (db, node) in cluster.nodes.iter().enumerate() {
+        let mut wire = node.wire();
+        let select = request(&["SELECT", &(db + 1).to_string()]);
+        let requests = [select, request(&["SET", "k", "v"]), request(&["DBSIZE"])];
+        let (mut socket, mut replies) = (wire.writer(), String::new());
+        wire.send(&requests.concat()).unwrap();
+        socket.shutdown(Shutdown::Write).unwrap();
+        socket.read_to_string(&mut replies).unwrap();
+        assert_eq!(replies, "+OK\r\n+OK\r\n:1\r\n");
+    }
+}
+
+/// Increments a key until the connection ends, and returns the last reply.
+fn count_until_closed(mut wire: Wire, key: &str, depth: usize, rounds: &AtomicUsize) -> i64 {
+    let (requests, mut last) = (request(&["INCR", key]).repeat(depth), 0);
+    while wire.send(&requests).is_ok() {
+        for _ in 0..depth {
+            match wire.read() {
+                Ok(reply) => last = reply.int(),
+                Err(_) => return last,
+            }
+        }
+        rounds.fetch_add(1, SeqCst);
+    }
+    last
+}
+
+#[test]
+fn a_stopping_node_answers_every_command_that_took_effect() {
+    for count in [1, 3] {
+        let mut cluster = Cluster::of(count, &[]);
+        for at in 0..count.min(2) {
+            let rounds = AtomicUsize::new(0);
+            let keys = Vec::from_iter((0..8).map(|client| format!("{at}:{client}")));
+            let mut blocked = cluster.nodes[at].wire();
+            blocked.send(&request(&["BLPOP", "jobs", "0"])).unwrap();
+            let last: Vec<i64> = std::thread::scope(|scope| {
+                let clients = Vec::from_iter(keys.iter().enumerate().map(|(client, key)| {
+                    let (wire, rounds) = (cluster.nodes[at].wire(), &rounds);
+                    scope.spawn(move || count_until_closed(wire, key, 1 + client % 2 * 15, rounds))
+                }));
+                eventually("the clients write", || rounds.load(SeqCst) > 100);
+                assert!(cluster.nodes[at].terminate().success());
+                clients.into_iter().map(|it| it.join().unwrap()).collect()
+            });
+            assert!(blocked.read().is_err());
+            assert!(!cluster.nodes[at].log().contains("still running"));
+            cluster.nodes[at].serve();
+            cluster.wait_until_whole();
+            let mut wire = cluster.nodes[at].wire();
+            let stored = keys
+                .iter()
+                .map(|key| wire.call(&["INCRBY", key, "0"]).int());
+            assert_eq!(Vec::from_iter(stored), last, "node {at} of {count}");
+        }
+    }
+}

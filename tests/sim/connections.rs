@@ -1,0 +1,310 @@
+//! Clients that rely on what a connection promises: they pipeline, give up on a command, and watch keys that come and go. They
+//! run beside the clients of [`serializable`](super::serializable). See rule 22 (order of a connection) and rule 24 (watches).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, join3};
+use parking_lot::Mutex;
+use redynamo::base::id::Db;
+use redynamo::commands::core::requester::Requester;
+use redynamo::commands::core::session::Quorum;
+use redynamo::commands::resolve;
+use redynamo::env::Env;
+use redynamo::peer::{CommandRequest, Request as PeerRequest};
+use redynamo::replication::pipeline::Pipeline;
+use redynamo::replication::{Coordinator, Finished, Task};
+use redynamo::resp::Arguments;
+use redynamo::sim::World;
+use redynamo::sim::net::PendingCall;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::list_append::history::Outcome;
+use super::list_append::requests::{Command, Connection, Request};
+use super::list_append::workload::pipelines::Pipelining;
+use super::serializable::{Case, Keys, Run, Shape, SimConnection, TIMEOUT, is_calm, received};
+use super::wire::Value;
+
+const SENT_AGAIN: &str = "SentAgain";
+const WATCH_MISSED: &str = "WatchMissed";
+
+/// A behaviour of version 0.3.0, which the checkers must find.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Flaw {
+    /// Pipelined commands wait only for earlier ones on the same key.
+    KeysRunApart,
+    /// Commands do not learn that their connection has closed.
+    CloseUnnoticed,
+    /// All absent keys have one fingerprint.
+    NoWatches,
+}
+
+/// What these clients have found in a run.
+#[derive(Default)]
+pub struct Findings {
+    last_key: AtomicU64,
+    /// For the key of each impatient client: whether its command was forwarded, and whether the client has left.
+    impatient: Mutex<BTreeMap<Bytes, (bool, bool)>>,
+    pub violations: Mutex<Vec<String>>,
+}
+
+#[test]
+fn the_checker_finds_pipelines_that_run_out_of_order() {
+    assert_found(Flaw::KeysRunApart, "its connection sent");
+}
+
+#[test]
+fn the_checker_finds_commands_that_are_sent_again_after_their_client_left() {
+    assert_found(Flaw::CloseUnnoticed, SENT_AGAIN);
+}
+
+#[test]
+fn the_checker_finds_a_watch_that_misses_a_key_that_came_and_went() {
+    assert_found(Flaw::NoWatches, WATCH_MISSED);
+}
+
+fn assert_found(flaw: Flaw, wanted: &str) {
+    let found = (0..500).find_map(|seed| {
+        let mut case = Case::new(Shape::ThreeNodes, Keys::Anywhere, seed);
+        case.flaw = Some(flaw);
+        let violations = case.run(&Mutex::default()).0;
+        Some((seed, violations.into_iter().find(|it| it.contains(wanted))?))
+    });
+    let (seed, violation) = found.expect("some seed shows it");
+    println!("seed {seed}: {violation}");
+}
+
+impl Findings {
+    /// Returns findings that see every forwarded command of `world`.
+    pub fn of(world: &World) -> Arc<Findings> {
+        let findings = Arc::new(Findings::default());
+        let seeing = findings.clone();
+        let intercept = move |_,
+                              request: PeerRequest,
+                              send: &dyn Fn(&PeerRequest) -> PendingCall| {
+            if let PeerRequest::Command(CommandRequest::Execute { hops: 1, args, .. }) = &request {
+                args.iter().for_each(|arg| seeing.note_forwarded(arg));
+            }
+            send(&request)
+        };
+        *world.net.interceptor.lock() = Some(Arc::new(intercept));
+        findings
+    }
+
+    fn note_forwarded(&self, key: &Bytes) {
+        if let Some((was_sent, has_left)) = self.impatient.lock().get_mut(key)
+            && std::mem::replace(was_sent, true)
+            && *has_left
+        {
+            let what = format!("{SENT_AGAIN} for {key:?}, after its connection had closed");
+            self.violations.lock().push(what);
+        }
+    }
+}
+
+impl Run {
+    /// Runs one client of each kind for each machine, until `end`.
+    pub async fn use_connections(&self, end: Instant) {
+        let world = &self.world;
+        let think = || sleep(Duration::from_millis(1 + world.below(self.think_ms() * 4)));
+        let clients_of = |at| {
+            let pipelines = async move {
+                while Instant::now() < end {
+                    if let Ok(mut connection) = self.connect(at) {
+                        self.workload.pipeline(&mut connection).await;
+                    }
+                    think().await;
+                }
+            };
+            let impatient = async move {
+                while Instant::now() < end {
+                    self.give_up_on_a_write(at).await;
+                    think().await;
+                }
+            };
+            let watches = async move {
+                while Instant::now() < end {
+                    self.watch_a_key(at).await;
+                    think().await;
+                }
+            };
+            join3(pipelines, impatient, watches)
+        };
+        join_all((0..world.len()).map(clients_of)).await;
+    }
+
+    fn think_ms(&self) -> u64 {
+        1 + self.world.config.think.as_millis() as u64
+    }
+
+    /// Returns a key that no other client uses.
+    fn private_key(&self) -> String {
+        let number = self.findings.last_key.fetch_add(1, Ordering::Relaxed);
+        format!("{{own{number}}}")
+    }
+
+    /// Sends a write, alone or in a pipeline, and closes the connection if the reply is late.
+    async fn give_up_on_a_write(&self, at: usize) {
+        let Ok(connection) = self.connect(at) else {
+            return;
+        };
+        let (key, requester) = (self.private_key(), Requester::default());
+        let mut tasks = vec![task_of(words(&format!("SET {key} first")))];
+        if self.world.below(2) == 0 {
+            tasks.push(task_of(words(&format!("DEL {key}:other"))));
+        }
+        for task in &mut tasks {
+            task.requester = (self.flaw != Some(Flaw::CloseUnnoticed)).then(|| requester.clone());
+        }
+        let (key, impatient) = (Bytes::from(key), &self.findings.impatient);
+        impatient.lock().insert(key.clone(), (false, false));
+        let patience = self
+            .world
+            .below(self.world.config.options.peer_timeout.as_millis() as u64);
+        let patience = Duration::from_millis(20 + patience);
+        if timeout(patience, connection.start_pipeline(tasks))
+            .await
+            .is_err()
+        {
+            requester.note_gave_up();
+            impatient.lock().entry(key).or_default().1 = true;
+        }
+    }
+
+    /// Watches an absent key or a set, while another client either leaves it alone, or writes it and restores its state.
+    async fn watch_a_key(&self, at: usize) -> Option<()> {
+        let (world, key) = (&self.world, self.private_key());
+        let mut watcher = self.connect(at).ok()?;
+        let changes = if world.below(2) == 0 {
+            ["SET # v", "DEL #"]
+        } else {
+            if world.below(2) == 0 {
+                watcher
+                    .send(command(&format!("SADD {key} kept")))
+                    .await
+                    .ok()?;
+            }
+            ["SADD # member", "SREM # member"]
+        };
+        let is_written = world.below(3) > 0;
+        let target = if is_written {
+            key.clone()
+        } else {
+            format!("{key}:neighbour")
+        };
+        let changes = changes.map(|it| words(&it.replace('#', &target)));
+        let pause = || sleep(Duration::from_millis(world.below(self.think_ms() * 2)));
+
+        watcher
+            .send(Request::Watch {
+                db: 0,
+                key: key.clone(),
+            })
+            .await
+            .ok()?;
+        pause().await;
+        let mut writer = self
+            .connect(world.below(world.len() as u64) as usize)
+            .ok()?;
+        if world.below(2) == 0 {
+            writer
+                .send(Request::Transaction(changes.into()))
+                .await
+                .ok()?;
+        } else {
+            for change in changes {
+                writer.send(Request::Command(change)).await.ok()?;
+            }
+        }
+        pause().await;
+        let claim = vec![words(&format!("DEL {key}"))];
+        let is_aborted = watcher.send(Request::Transaction(claim)).await.ok()? == Value::Nil;
+        let what = if is_written && !is_aborted {
+            format!("{WATCH_MISSED} the writes to {key}")
+        } else if !is_written && is_aborted && is_calm(self.seed) {
+            format!("WatchAborted without a write to {key}, and without a fault")
+        } else {
+            return None;
+        };
+        self.findings.violations.lock().push(what);
+        None
+    }
+}
+
+impl SimConnection {
+    /// Runs commands at the node, as a connection runs the requests of one read.
+    fn start_pipeline(&self, tasks: Vec<Task>) -> oneshot::Receiver<Vec<Finished>> {
+        let (coordinator, flaw) = (self.node.coordinator.clone(), self.flaw);
+        let (tell, told) = oneshot::channel();
+        self.env.spawn(Box::pin(async move {
+            let _ = tell.send(if flaw == Some(Flaw::KeysRunApart) {
+                run_apart(&coordinator, tasks).await
+            } else {
+                run_in_order(&coordinator, tasks).await
+            });
+        }));
+        told
+    }
+}
+
+async fn run_in_order(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<Finished> {
+    let mut pipeline = Pipeline::default();
+    let at_once = tasks
+        .into_iter()
+        .filter_map(|it| pipeline.add(coordinator, it));
+    let mut results: Vec<Finished> = at_once.collect();
+    results.extend(pipeline.run(coordinator).await);
+    results
+}
+
+async fn run_apart(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<Finished> {
+    let (mut results, mut running, mut keys) = (Vec::new(), Vec::new(), Vec::new());
+    for task in tasks {
+        if keys.contains(&task.args[1]) {
+            results.extend(join_all(std::mem::take(&mut running)).await);
+            keys.clear();
+        }
+        keys.push(task.args[1].clone());
+        running.push(coordinator.run(task));
+    }
+    results.extend(join_all(running).await);
+    results
+}
+
+impl Pipelining for SimConnection {
+    fn has_one_coordinator(&self) -> bool {
+        self.has_one_coordinator
+    }
+
+    async fn send_all(&mut self, commands: Vec<Command>) -> Vec<Result<Value, Outcome>> {
+        let count = commands.len();
+        let running = self.start_pipeline(commands.into_iter().map(task_of).collect());
+        let Ok(Ok(results)) = timeout(TIMEOUT, running).await else {
+            return vec![Err(Outcome::Open("no answer".into())); count];
+        };
+        let mut replies = Vec::new();
+        for finished in results {
+            let reply = timeout(TIMEOUT, received(finished)).await.ok().flatten();
+            replies.push(reply.unwrap_or(Err(Outcome::Open("the reply broke off".into()))));
+        }
+        replies
+    }
+}
+
+fn words(line: &str) -> Command {
+    let words = line.split(' ').map(str::to_owned).collect();
+    Command { db: 0, words }
+}
+
+fn command(line: &str) -> Request {
+    Request::Command(words(line))
+}
+
+fn task_of(Command { db, words }: Command) -> Task {
+    let args: Arguments = words.into_iter().map(Bytes::from).collect();
+    Task::new(resolve(&args).unwrap(), args, Db(db), Quorum::default())
+}
