@@ -214,15 +214,15 @@ mod long {
 
     /// Starts three nodes, of which the named one runs version 0.2.0.
     fn with_0_2_0(name: &str) -> Cluster {
-        let former = std::env::var_os("REDYNAMO_FORMER").map(PathBuf::from);
-        let former = former.expect("REDYNAMO_FORMER names a build of 0.2.0 (commit 47040cb)");
+        let former = std::env::var_os("REDYNAMO_0_2_0").map(PathBuf::from);
+        let former = former.expect("REDYNAMO_0_2_0 names a build of 0.2.0 (commit 47040cb)");
         cluster_of(3, |node| {
             node.build = (node.name == name).then(|| former.clone())
         })
     }
 
     #[test]
-    #[ignore = "long: needs a build of 0.2.0 in REDYNAMO_FORMER"]
+    #[ignore = "long: needs a build of 0.2.0 in REDYNAMO_0_2_0"]
     fn a_0_2_0_node_that_reaches_the_wrong_member_at_an_address_is_refused() {
         let mut cluster = with_0_2_0("node-1");
         displace_the_third(&mut cluster, |_| {});
@@ -230,7 +230,7 @@ mod long {
     }
 
     #[test]
-    #[ignore = "long: needs a build of 0.2.0 in REDYNAMO_FORMER"]
+    #[ignore = "long: needs a build of 0.2.0 in REDYNAMO_0_2_0"]
     fn a_0_2_0_node_is_not_mistaken_for_the_member_whose_address_it_took() {
         let mut cluster = with_0_2_0("node-2");
         cluster.nodes[1..].iter_mut().for_each(Node::kill);

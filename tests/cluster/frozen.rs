@@ -1,21 +1,27 @@
-//! Compatibility with the data directories, configuration files and peer frames of earlier releases.
+//! Compatibility with the data directories, backups, configuration files and peer frames of earlier releases.
 //!
-//! The fixtures in `tests/frozen` never change. Each release adds new ones; [`freeze`] generates its data directories:
+//! The fixtures in `tests/frozen` never change. Each release adds new ones. To generate them into a directory, check out the
+//! release, add its new kinds of data to [`freeze`], and run:
 //!
 //! ```sh
-//! REDYNAMO_FORMER=path/to/redynamo REDYNAMO_FREEZE=tests/frozen/data-4-47040cb.tar.gz cargo test --test cluster data_of_0_2_0
+//! REDYNAMO=path/to/redynamo REDYNAMO_FREEZE=directory cargo test --release --test cluster frozen::data_of_0_3_0
 //! ```
+
+mod frames;
+mod freeze;
 
 use std::path::Path;
 use std::process::Command;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use redynamo::base::codec::DecodeError;
 use redynamo::cluster::FEATURES;
 use redynamo::peer::{Request, Response};
 
 use super::bucket::{fails, succeeds};
+use super::cursors::{OF_COLLECTIONS, Scan, fill_collections, is_short, long_names};
 use super::process::{Node, eventually};
+use super::upgrade::FEATURES_OF_0_3_0;
 use super::wire::{Value, Wire};
 
 /// The commands that populated every fixture directory.
@@ -72,7 +78,37 @@ const SEEN: [(&str, &str); 18] = [
     ("SELECT 0", "OK"),
 ];
 
-/// The 0.2.0 fixture also contains this function library, the users below and [`LARGE`].
+/// The fixtures of 0.3.0 also contain the results of these commands, [`SETTING`], and three collections of [`SCANNED`] elements.
+const WRITTEN_SINCE_0_3_0: &str = r#"
+JSON.SET document $ {"price":199.75,"tags":["a"]}
+JSON.ARRAPPEND document $.tags "b"
+BF.ADD filter a
+XGROUP CREATE once group 0 MKSTREAM
+XCFGSET once IDMP-DURATION 86400 IDMP-MAXSIZE 7
+XADD once IDMP producer 1 * field value
+MSET from 10 to 0
+MULTI
+DECRBY from 3
+INCRBY to 3
+EXEC
+EVAL redis.call('DECR',KEYS[1]);redis.call('INCR',KEYS[2]) 2 from to
+SELECT 3
+SET moved three
+MOVE moved 0
+SELECT 0"#;
+
+const SEEN_SINCE_0_3_0: [(&str, &str); 5] = [
+    ("JSON.GET document", r#"{"price":199.75,"tags":["a","b"]}"#),
+    ("BF.MEXISTS filter a b", "[1 0]"),
+    ("XLEN once", "1"),
+    ("MGET from to", "[6 4]"),
+    ("GET moved", "three"),
+];
+
+const SETTING: &str = "CONFIG SET stream-node-max-entries 77";
+const SCANNED: usize = 30;
+
+/// The fixtures since 0.2.0 also contain this function library, the users below and [`LARGE`].
 const LIBRARY: &str =
     "#!lua name=frozen\nredis.register_function('answer', function() return 42 end)";
 const USERS: [&str; 3] = [
@@ -240,59 +276,10 @@ fn wait_until_ready(nodes: &[Node]) {
     eventually("all are ready", || nodes.iter().all(is_ready));
 }
 
-/// Generates the data directories of a [`trio`] with the binary in `REDYNAMO_FORMER`. The third node stops before the first
-/// write, so the others store hints for it. The file `hints` records their number.
-fn freeze(archive: &Path) {
-    let place = tempfile::tempdir().unwrap();
-    let mut nodes = trio(place.path());
-    for (node, port) in nodes.iter_mut().zip(9_001..) {
-        node.build = Some(std::env::var_os("REDYNAMO_FORMER").unwrap().into());
-        // These addresses are stored in the fixture, so no other test may use them.
-        node.peer_port = port;
-        let words = "--bind 127.0.0.1 127.0.2.1 --cluster-announce-ip 127.0.2.1";
-        node.words.extend(words.split(' ').map(str::to_owned));
-    }
-    join_the_first(&mut nodes);
-    for node in &mut nodes {
-        node.serve();
-    }
-    wait_until_ready(&nodes);
-    assert_eq!(nodes[2].terminate().code(), Some(0));
-    let mut wire = nodes[0].wire();
-    let mut write = |line: &str, last: Option<&str>| {
-        let reply = wire.call(&line.split(' ').chain(last).collect::<Vec<_>>());
-        assert!(!reply.is_error(), "{line}: {reply:?}");
-    };
-    for line in WRITTEN.trim().lines().chain(USERS) {
-        write(line, None);
-    }
-    write("FUNCTION LOAD", Some(LIBRARY));
-    for (set, _, len) in LARGE {
-        write(set, Some(&large(len)));
-    }
-    for key in ["paged", "blob"] {
-        write(&format!("SETRANGE {key} {}", PATCH.0), Some(PATCH.1));
-    }
-    let kept = hints(&nodes[..2]).to_string();
-    std::fs::write(place.path().join("hints"), kept).unwrap();
-    for node in &mut nodes[..2] {
-        assert_eq!(node.terminate().code(), Some(0));
-    }
-    let tar = Command::new("tar")
-        .args(["--sparse", "-czf"])
-        .arg(archive)
-        .arg("-C")
-        .arg(place.path())
-        .arg("hints")
-        .args(nodes.iter().map(|node| &node.name))
-        .status();
-    assert!(tar.unwrap().success());
-}
-
-/// Checks all that [`freeze`] wrote.
-fn check_0_2_0(node: &Node) {
+/// Checks the data of 0.2.0 or later, which has this many keys.
+fn check_0_2_0(node: &Node, keys: i64) {
     let mut wire = node.wire();
-    check(&mut wire, 15);
+    check(&mut wire, keys);
     assert_eq!(wire.say("FCALL answer 0"), Value::Int(42));
     for (_, get, len) in LARGE {
         let mut value = large(len);
@@ -308,17 +295,29 @@ fn check_0_2_0(node: &Node) {
     assert!(wire.say("GET count").error().starts_with("NOPERM"));
 }
 
-#[test]
-fn data_of_0_2_0_opens_and_its_hints_are_delivered() {
-    if let Some(archive) = std::env::var_os("REDYNAMO_FREEZE") {
-        freeze(Path::new(&archive));
+/// Checks all keys, functions and users that [`freeze::freeze`] wrote.
+fn check_0_3_0(node: &Node) {
+    check_0_2_0(node, 24);
+    let mut wires = [node.wire()];
+    for (command, expected) in SEEN_SINCE_0_3_0 {
+        assert_eq!(shown(&wires[0].say(command)), expected, "{command}");
     }
-    let place = tempfile::tempdir().unwrap();
-    unpack("data-4-47040cb.tar.gz", place.path());
-    let kept = std::fs::read_to_string(place.path().join("hints")).unwrap();
+    for command in OF_COLLECTIONS {
+        Scan::new(command).finish(&mut wires, 10, &long_names(SCANNED));
+    }
+}
+
+fn has_the_setting(node: &Node) -> bool {
+    shown(&node.wire().say("CONFIG GET stream-node-max-entries")) == "[stream-node-max-entries 77]"
+}
+
+/// Starts the [`trio`] in `place`, and waits until its hints are delivered.
+fn deliver_hints(place: &Path) -> [Node; 3] {
+    let kept = std::fs::read_to_string(place.join("hints")).unwrap();
     let kept: u64 = kept.parse().unwrap();
-    let mut nodes = trio(place.path());
-    assert!(kept > 0 && nodes[0].dir.join("blobs").read_dir().unwrap().count() > 0);
+    let mut nodes = trio(place);
+    let has_blobs = |node: &Node| node.dir.join("blobs").read_dir().unwrap().count() > 0;
+    assert!(kept > 0 && has_blobs(&nodes[0]));
     join_the_first(&mut nodes);
     nodes[0].serve();
     nodes[1].serve();
@@ -331,41 +330,135 @@ fn data_of_0_2_0_opens_and_its_hints_are_delivered() {
     eventually("the third node has the users", || {
         nodes[2].wire().say("ACL USERS").items().len() == 2
     });
-    nodes.iter().for_each(check_0_2_0);
+    nodes
 }
 
-/// The frames of one kind in `frames-0.2.0.txt`, whose header says how they were made.
-fn frames(kind: &str) -> Vec<Bytes> {
-    let lines = include_str!("../frozen/frames-0.2.0.txt").lines();
+#[test]
+fn data_of_0_2_0_opens_and_its_hints_are_delivered() {
+    let place = tempfile::tempdir().unwrap();
+    unpack("data-4-47040cb.tar.gz", place.path());
+    for node in &deliver_hints(place.path()) {
+        check_0_2_0(node, 15);
+    }
+}
+
+#[test]
+fn data_of_0_3_0_opens_and_its_hints_are_delivered() {
+    if let Some(into) = std::env::var_os("REDYNAMO_FREEZE") {
+        freeze::freeze(Path::new(&into));
+    }
+    let place = tempfile::tempdir().unwrap();
+    unpack("data-5-78b2d148.tar.gz", place.path());
+    for node in &deliver_hints(place.path()) {
+        check_0_3_0(node);
+        eventually("it has the setting", || has_the_setting(node));
+    }
+}
+
+#[test]
+fn a_killed_node_of_0_3_0_keeps_its_data_and_finishes_its_scans() {
+    let place = tempfile::tempdir().unwrap();
+    unpack("data-5-78b2d148.tar.gz", place.path());
+    let mut node = Node::new(place.path(), "killed", &[]);
+    check_0_3_0(node.serve());
+    assert!(has_the_setting(&node));
+    let mut wires = [node.wire()];
+    let keys: Vec<String> = wires[0]
+        .say("KEYS *")
+        .items()
+        .iter()
+        .map(Value::text)
+        .collect();
+    let scans = std::fs::read_to_string(place.path().join("scans")).unwrap();
+    assert_eq!(scans.lines().count(), 4);
+    for line in scans.lines() {
+        let mut words = line.split(',').map(str::to_owned);
+        let scan = Scan {
+            command: words.next().unwrap(),
+            cursor: words.next().unwrap().parse().unwrap(),
+            found: words.collect(),
+        };
+        let names = if scan.command == "SCAN" {
+            keys.clone()
+        } else {
+            long_names(SCANNED)
+        };
+        assert!(!is_short(scan.cursor));
+        assert!(is_short(scan.finish(&mut wires, 5, &names)));
+    }
+}
+
+#[test]
+fn a_backup_of_three_nodes_of_0_3_0_is_restored() {
+    let place = tempfile::tempdir().unwrap();
+    unpack("backup-78b2d148.tar.gz", place.path());
+    let location = place.path().join("backups");
+    let words = [
+        "--partitions",
+        "16",
+        "--backup-location",
+        location.to_str().unwrap(),
+    ];
+    let mut node = Node::new(place.path(), "node", &words);
+    let mut wire = node.serve().wire();
+    for (restore, mistake) in [
+        ("restore b", "FLUSHALL"),
+        ("restore b missing", "MSET text 1 document 2 members 3"),
+        ("restore b replace", "PING"),
+    ] {
+        succeeds(&node, restore);
+        check_0_3_0(&node);
+        assert!(!wire.say(mistake).is_error());
+    }
+}
+
+const FRAMES_OF_0_2_0: &str = include_str!("../frozen/frames-0.2.0.txt");
+
+/// The frames of one kind in a file of frames, whose comments say how they were made.
+fn frames(file: &str, kind: &str) -> Vec<Bytes> {
     let bytes = |hex: &str| {
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
         (0..hex.len()).step_by(2).map(byte).collect()
     };
-    let of_kind = lines.filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
+    let of_kind = file
+        .lines()
+        .filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
     let frames: Vec<Bytes> = of_kind.map(bytes).collect();
     assert!(!frames.is_empty(), "no {kind}");
     frames
 }
 
-#[test]
-fn peer_frames_of_0_2_0_round_trip_unchanged() {
-    for frame in frames("request") {
-        let (read, mut again) = (Request::read(frame.clone()), BytesMut::new());
-        read.unwrap_or_else(|error| panic!("{frame:x}: {error}"))
-            .put(FEATURES, &mut again);
-        assert_eq!(again, frame);
-    }
-    for frame in frames("response") {
-        let (read, mut again) = (Response::read(frame.clone()), BytesMut::new());
-        read.unwrap_or_else(|error| panic!("{frame:x}: {error}"))
-            .put(&mut again);
-        assert_eq!(again, frame);
+/// Checks that frames are decoded, and are encoded to the same bytes for a peer with `features`.
+fn check_round_trip(file: &str, kinds: &[&str], features: u64) {
+    for kind in kinds {
+        for frame in frames(file, kind) {
+            let recoded = frames::recode(kind, frame.clone(), features);
+            let (shown, again) =
+                recoded.unwrap_or_else(|error| panic!("{kind} {frame:x}: {error}"));
+            assert_eq!(again, frame, "{shown}");
+        }
     }
 }
 
 #[test]
+fn peer_frames_of_0_2_0_round_trip_unchanged() {
+    check_round_trip(FRAMES_OF_0_2_0, &["request", "response"], FEATURES);
+}
+
+#[test]
+fn peer_frames_of_0_3_0_round_trip_unchanged() {
+    assert_eq!(FEATURES & FEATURES_OF_0_3_0, FEATURES_OF_0_3_0);
+    let file = include_str!("../frozen/frames-0.3.0.txt");
+    check_round_trip(
+        file,
+        &["handshake", "request", "response"],
+        FEATURES_OF_0_3_0,
+    );
+}
+
+#[test]
 fn requests_encoded_by_0_2_0_without_optional_features_are_decoded() {
-    for frame in frames("featureless") {
+    for frame in frames(FRAMES_OF_0_2_0, "featureless") {
         Request::read(frame.clone()).unwrap_or_else(|error| panic!("{frame:x}: {error}"));
     }
 }

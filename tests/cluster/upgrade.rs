@@ -1,7 +1,7 @@
 //! A node interoperates with peers of 0.2.0 and of the next version, and refuses peers of 0.1.0. The peer is a mock that speaks
-//! the wire protocol.
-//!
-//! `REDYNAMO_FORMER=path` names a real build of 0.2.0, from which a cluster is upgraded under load.
+//! the wire protocol. [`long`] upgrades real nodes of the previous release.
+
+mod long;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -21,6 +21,7 @@ use redynamo::peer::{ClusterRequest, DeltaRequest, PeerRefusal, Request, Respons
 use redynamo::resp::Reply;
 use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
 
+use super::cursors::{OF_COLLECTIONS, fill_collections, is_short, long_names};
 use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports};
 use super::wire::Value;
 
@@ -42,6 +43,8 @@ const V0_2_0: Program = Program {
     features: 0x1fff,
     ..V0_1_0
 };
+
+pub const FEATURES_OF_0_3_0: u64 = 0x7a6_ffff;
 
 /// The node id of the mock peer.
 const OTHER: NodeId = NodeId(7);
@@ -396,13 +399,13 @@ fn an_outgoing_link_to_a_0_1_0_peer_is_closed_with_upgrade_advice() {
     ));
 }
 
-/// Rewrites a stopped node's stored membership as if all members ran 0.1.0.
-fn store_members_of_0_1_0(node: &Node) {
+/// Rewrites a stopped node's stored membership as if all members had these features.
+fn store_features(node: &Node, features: u64) {
     let store = DiskStore::open(&node.dir, DiskOptions::default()).unwrap();
     let stored = store.get(Space::Node, MEMBERSHIP_KEY).unwrap().unwrap();
     let mut membership = Membership::read(&mut Reader::new(stored)).unwrap();
     for member in membership.members.values_mut() {
-        member.features = V0_1_0.features;
+        member.features = features;
     }
     let change = Change::put(Space::Node, MEMBERSHIP_KEY, membership.encode());
     store.write(vec![change], Durability::Synced).unwrap();
@@ -414,7 +417,7 @@ fn a_fully_stopped_0_1_0_cluster_restarts_on_this_version() {
     assert_eq!(cluster.nodes[0].wire().say("SET k v"), "OK".into());
     for node in &mut cluster.nodes {
         assert_eq!(node.terminate().code(), Some(0));
-        store_members_of_0_1_0(node);
+        store_features(node, V0_1_0.features);
     }
     // Two nodes must connect and serve while they still record the third as running 0.1.0.
     for node in &mut cluster.nodes[..2] {
@@ -433,142 +436,26 @@ fn a_fully_stopped_0_1_0_cluster_restarts_on_this_version() {
     }
 }
 
-mod long {
-    use std::path::PathBuf;
-    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-
-    use super::super::process::{holdings, program};
-    use super::super::wire::{Wire, request};
-    use super::*;
-
-    /// Repeats `SET`, `SADD` and `INCR` until `is_over` is set. Returns which writes of each round were acknowledged.
-    fn write_rounds(port: u16, (rounds, is_over): (&AtomicUsize, &AtomicBool)) -> Vec<[bool; 3]> {
-        let mut acknowledged = Vec::new();
-        while !is_over.load(Ordering::Relaxed) {
-            let Ok(mut wire) = Wire::open(port) else {
-                thread::sleep(TIMEOUT / 1_000);
-                continue;
-            };
-            let n = acknowledged.len();
-            let requests = [
-                request(&["SET", &format!("{port}:{n}"), "v"]),
-                request(&["SADD", &format!("{port}:set:{}", n % 16), &n.to_string()]),
-                request(&["INCR", &format!("{port}:count")]),
-            ];
-            let is_sent = wire.send(&requests.concat()).is_ok();
-            let round = [(); 3].map(|()| is_sent && wire.read().is_ok_and(|it| !it.is_error()));
-            rounds.fetch_add(usize::from(round == [true; 3]), Ordering::Relaxed);
-            acknowledged.push(round);
-            thread::sleep(TIMEOUT / 30_000);
-        }
-        acknowledged
+#[test]
+fn cursors_are_long_while_a_member_runs_0_3_0() {
+    let mut cluster = Cluster::of(3, &["--partitions", "16"]);
+    fill_collections(&mut cluster.nodes[0].wire(), &long_names(9));
+    for node in &mut cluster.nodes {
+        assert_eq!(node.terminate().code(), Some(0));
+        store_features(node, FEATURES_OF_0_3_0);
     }
-
-    /// Writes, edits and reads large values through different nodes, so that chunked transfers and patches pass between versions
-    /// in both directions.
-    fn exchange_large_values(cluster: &Cluster, round: usize) {
-        let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
-        for at in 0..6 {
-            let (key, mut value) = (
-                format!("large:{round}:{at}"),
-                at.to_string().repeat(5 << 20),
-            );
-            assert_eq!(wires[at % 3].call(&["SET", &key, &value]), "OK".into());
-            let patched = wires[(at + 1) % 3].call(&["SETRANGE", &key, "70000", "patched"]);
-            assert_eq!(patched, Value::Int(5 << 20));
-            value.replace_range(70_000..70_007, "patched");
-            let read = wires[(at + 2) % 3].call(&["DYNAMO.WITH", "R", "3", "GET", &key]);
-            assert!(read.text() == value, "{key}");
+    let mut are_short = |started: &[usize], expected: bool| {
+        for at in started {
+            cluster.nodes[*at].serve();
         }
-    }
-
-    /// Checks that `doctor`, run against any node, lists the versions while they differ.
-    fn check_builds(cluster: &Cluster, upgraded: usize) {
-        let names: Vec<&str> = cluster.nodes.iter().map(|it| &it.name[..]).collect();
-        let (new, old) = names.split_at(upgraded);
-        let build = format!("{} ({})", env!("CARGO_PKG_VERSION"), env!("BUILT_FROM"));
-        let expected = if old.is_empty() {
-            "all nodes run the same version".to_owned()
-        } else {
-            let (old, new) = (old.join(", "), new.join(", "));
-            format!("versions differ: \"0.2.0\" at {old}; \"{build}\" at {new}")
-        };
-        for port in cluster.ports() {
-            let doctor = program()
-                .args(["doctor", "--port", &port.to_string()])
-                .output();
-            let said = String::from_utf8(doctor.unwrap().stdout).unwrap();
-            assert!(said.contains(&expected), "{said}");
-        }
-    }
-
-    #[test]
-    #[ignore = "long: needs a build of 0.2.0 in REDYNAMO_FORMER"]
-    fn a_cluster_of_0_2_0_is_upgraded_node_by_node_and_loses_nothing() {
-        let former = std::env::var_os("REDYNAMO_FORMER").map(PathBuf::from);
-        let former = former.expect("REDYNAMO_FORMER names a build of 0.2.0 (commit 47040cb)");
-        let mut cluster = Cluster::placed(3, &[], |node| node.build = Some(former.clone()));
         let mut wire = cluster.nodes[0].wire();
-        assert_eq!(
-            wire.say("ACL SETUSER reader on >secret ~* +get"),
-            "OK".into()
-        );
-        let (ports, rounds, is_over) =
-            (cluster.ports(), AtomicUsize::new(0), AtomicBool::new(false));
-        let go_on = || {
-            // Wait in increments with separate timeouts, so that a slow machine is not mistaken for a stalled cluster.
-            for _ in 0..10 {
-                let enough = rounds.load(Ordering::Relaxed) + 100;
-                eventually("writes go on", || rounds.load(Ordering::Relaxed) > enough);
-            }
-        };
-        let written: Vec<_> = thread::scope(|scope| {
-            let shared = (&rounds, &is_over);
-            let write = |&port: &u16| scope.spawn(move || write_rounds(port, shared));
-            let writers: Vec<_> = ports.iter().map(write).collect();
-            let upgrading = scope.spawn(|| {
-                for at in 0..3 {
-                    go_on();
-                    cluster.nodes[at].terminate();
-                    cluster.nodes[at].build = None;
-                    cluster.nodes[at].serve();
-                    cluster.wait_until_whole();
-                    exchange_large_values(&cluster, at);
-                    check_builds(&cluster, at + 1);
-                }
-                go_on();
+        for command in ["SCAN"].into_iter().chain(OF_COLLECTIONS) {
+            eventually(command, || {
+                let page = wire.say(&format!("{command} 0 COUNT 1"));
+                !page.is_error() && is_short(page.items()[0].text().parse().unwrap()) == expected
             });
-            let upgraded = upgrading.join();
-            is_over.store(true, Ordering::Relaxed);
-            upgraded.unwrap();
-            writers.into_iter().map(|it| it.join().unwrap()).collect()
-        });
-        for node in &cluster.nodes {
-            assert_eq!(node.wire().say("AUTH reader secret"), "OK".into());
         }
-        let mut wire = cluster.nodes[0].wire();
-        for (port, written) in ports.iter().zip(written) {
-            for (n, [string, member, _]) in written.iter().enumerate() {
-                let key = format!("{port}:{n}");
-                assert!(!string || wire.call(&["GET", &key]) == "v".into(), "{key}");
-                let asked = format!("SISMEMBER {port}:set:{} {n}", n % 16);
-                assert!(!member || wire.say(&asked) == Value::Int(1), "{asked}");
-                eventually("all owners hold it", || {
-                    let held = holdings(&wire.call(&["DYNAMO.WHERE", &key]));
-                    held.iter().all(|dots| dots.is_some() && *dots == held[0])
-                });
-            }
-            let increments = written.iter().filter(|[.., counted]| *counted).count();
-            let count: usize = wire
-                .say(&format!("GET {port}:count"))
-                .text()
-                .parse()
-                .unwrap();
-            println!(
-                "{port}: {increments} of {} rounds, counted {count}",
-                written.len()
-            );
-            assert!((increments..=written.len()).contains(&count));
-        }
-    }
+    };
+    are_short(&[0, 1], false);
+    are_short(&[2], true);
 }
