@@ -9,13 +9,14 @@ use tokio::time::sleep;
 use super::client::{NodeClient, field, items, text};
 use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::commands::core::known_error::KnownError;
-use crate::node::BackupCoverage;
+use crate::node::{BackupCoverage, BackupStage};
 use crate::resp::Reply;
 
 /// How often to poll a node for completion.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) const RESTORE_USAGE: &str = "NAME [missing|replace|users] [match PATTERN] [partial]";
+pub(super) const RESTORE_USAGE: &str =
+    "NAME [missing|replace|users|settings] [match PATTERN] [partial]";
 
 /// The counters reported by a restore in `missing` or `replace` mode.
 const KEY_COUNTS: &[&str] = &["keys-written", "keys-existing", "keys-ended"];
@@ -91,7 +92,7 @@ impl NodeOutcome {
     }
 }
 
-/// Writes the backup `name` on all nodes concurrently. With `partial`, it succeeds if at least one node does.
+/// Writes the backup `name`, and waits for the files of all nodes. With `partial`, it succeeds if at least one node does.
 pub(super) async fn make(
     entrance: &Entrance,
     client: &mut NodeClient,
@@ -99,12 +100,18 @@ pub(super) async fn make(
     partial: bool,
 ) -> io::Result<Report> {
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let begun = items(&members)
+    let (own, others): (Vec<&Reply>, _) = items(&members)
         .iter()
-        .map(SurveyedNode::of)
-        .map(|node| (begin(entrance, &node, &["DYNAMO.BACKUP", name]), node.name));
-    let ended =
-        begun.map(|(begun, node)| async move { NodeOutcome::new(node, wait(begun, name).await) });
+        .partition(|member| *field(member, "myself") == Reply::Bool(true));
+    let (mut snapshot, mut begun) = (Reply::Nil, Vec::new());
+    for node in own.into_iter().chain(others).map(SurveyedNode::of) {
+        let joined = take_part(entrance, &node, name, &mut snapshot, begun.is_empty()).await;
+        begun.push((node.name, joined));
+    }
+    begun.sort_by(|one, other| one.0.cmp(&other.0));
+    let ended = begun
+        .into_iter()
+        .map(|(node, begun)| async move { NodeOutcome::new(node, wait(begun, name).await) });
     let outcomes = join_all(ended).await;
     let (warning, failure) = match shortfall(&outcomes) {
         why if outcomes.iter().all(|one| one.error.is_some()) => (None, why),
@@ -119,6 +126,29 @@ pub(super) async fn make(
         warnings: warning.into_iter().collect(),
         failure,
     })
+}
+
+/// Starts the backup on a node, unless it is already writing `snapshot`. The first node takes that snapshot for all that it can
+/// include, which is only itself while a member runs 0.3.0.
+async fn take_part(
+    entrance: &Entrance,
+    node: &SurveyedNode,
+    name: &str,
+    snapshot: &mut Reply,
+    is_first: bool,
+) -> io::Result<NodeClient> {
+    let mut client = connect_to(entrance, node)?;
+    if *snapshot == Reply::Nil || field(&client.ask(&["DYNAMO.BACKUP"])?, "snapshot") != &*snapshot
+    {
+        client.ask(&["DYNAMO.BACKUP", name])?;
+    }
+    if is_first {
+        let status = poll_while(&mut client, "DYNAMO.BACKUP", |status| {
+            is_running(status) && text(field(status, "stage")) == BackupStage::Snapshotting.name()
+        });
+        *snapshot = field(&status.await?, "snapshot").clone();
+    }
+    Ok(client)
 }
 
 /// Returns an error message if the new backup is incomplete.
@@ -147,7 +177,7 @@ fn shortfall(outcomes: &[NodeOutcome]) -> Option<String> {
 /// Lists the backups visible to the connected node.
 pub(super) async fn list(client: &mut NodeClient) -> io::Result<Reply> {
     client.ask(&["DYNAMO.BACKUPS", "REFRESH"])?;
-    let listing = poll(client, "DYNAMO.BACKUPS").await?;
+    let listing = poll_while(client, "DYNAMO.BACKUPS", is_running).await?;
     match field(&listing, "error") {
         Reply::Nil => Ok(field(&listing, "backups").clone()),
         error => Err(io::Error::other(text(error))),
@@ -171,6 +201,7 @@ pub(super) async fn restore(
         ["missing" | "anew" | "replace", "match", _, rest @ ..]
         | ["missing" | "anew" | "replace", rest @ ..] => (Some(KEY_COUNTS), rest),
         ["users", rest @ ..] => (Some(&["users-written"][..]), rest),
+        ["settings", rest @ ..] => (Some(&["settings-written"][..]), rest),
         rest => (None, rest),
     };
     let partial = match rest {
@@ -212,9 +243,17 @@ pub(super) async fn restore(
     if let Some(restored) = restored {
         let skipped = outcomes.iter().flat_map(|one| one.list("skipped"));
         warnings.extend(skipped.map(|file| format!("{file} is damaged and was left out")));
-        for (what, mode) in [("users", "users"), ("libraries", "replace")] {
+        for (what, mode) in [
+            ("users", "users"),
+            ("libraries", "replace"),
+            ("settings", "settings"),
+        ] {
             let names = restored.list(&format!("{what}-skipped")).join(", ");
-            if !names.is_empty() {
+            if !names.is_empty() && options.first() == Some(&"settings") {
+                warnings.push(format!(
+                    "These settings do not fit this cluster, as the node's log explains: {names}"
+                ));
+            } else if !names.is_empty() {
                 warnings.push(format!("These {what} differ from the backup: {names}. 'redynamo restore {name} {mode}' rolls them back"));
             }
         }
@@ -245,7 +284,7 @@ fn begin(entrance: &Entrance, node: &SurveyedNode, words: &[&str]) -> io::Result
 
 /// Waits until a node has finished its work on the backup `name`, and returns its status.
 async fn wait(begun: io::Result<NodeClient>, name: &str) -> io::Result<Reply> {
-    let status = poll(&mut begun?, "DYNAMO.BACKUP").await?;
+    let status = poll_while(&mut begun?, "DYNAMO.BACKUP", is_running).await?;
     if text(field(&status, "name")) != name {
         return Err(io::Error::other(
             "the node has started another backup; its log has the outcome of this one",
@@ -254,10 +293,18 @@ async fn wait(begun: io::Result<NodeClient>, name: &str) -> io::Result<Reply> {
     Ok(status)
 }
 
-async fn poll(client: &mut NodeClient, command: &str) -> io::Result<Reply> {
+fn is_running(status: &Reply) -> bool {
+    text(field(status, "running")) == "true"
+}
+
+async fn poll_while(
+    client: &mut NodeClient,
+    command: &str,
+    goes_on: fn(&Reply) -> bool,
+) -> io::Result<Reply> {
     loop {
         let status = client.ask(&[command])?;
-        if text(field(&status, "running")) != "true" {
+        if !goes_on(&status) {
             return Ok(status);
         }
         sleep(CHECK_INTERVAL).await;

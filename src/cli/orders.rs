@@ -82,7 +82,7 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     (
         "backup",
         "NAME [partial]",
-        "Back up every node to a directory or a bucket",
+        "Back up the cluster at one moment, to a directory or a bucket",
     ),
     ("backups", "", "List the backups"),
     (

@@ -33,6 +33,7 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | CLEAR_DOTS
     | MODULE_TYPES
     | BACKUP_CATALOG
+    | BACKUP_CUT
     | STEPS
     | TRACKING
     | BACKUP_FORMAT_2
@@ -53,6 +54,9 @@ pub(crate) const CLEAR_DOTS: u64 = 1 << 15;
 
 /// Feature bit: the node lists its backups for peers ([`BackupCatalog`](crate::peer::FetchRequest::BackupCatalog)).
 pub(crate) const BACKUP_CATALOG: u64 = 1 << 17;
+
+/// Feature bit: the node takes part in backups of one moment ([`WriteBackup`](crate::peer::FetchRequest::WriteBackup)).
+pub(crate) const BACKUP_CUT: u64 = 1 << 27;
 
 /// Feature bit: the node supports key eviction and its peer request, [`Fill`](crate::peer::ClusterRequest::Fill).
 pub(crate) const EVICTION: u64 = 1 << 25;

@@ -1,6 +1,6 @@
 //! The settings of a running node, both as text for `CONFIG` and as a typed snapshot for all other code.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -193,6 +193,15 @@ impl Settings {
     /// Returns the current value of a setting, if it is cluster-wide.
     pub fn cluster_text(&self, name: &[u8]) -> Option<SettingText> {
         Some(text_of(&self.values.lock(), find_cluster_wide(name)?))
+    }
+
+    /// Returns the current value of each cluster-wide setting.
+    pub(crate) fn cluster_texts(&self) -> BTreeMap<String, String> {
+        let values = self.values.lock();
+        let shared = table::all().filter(|it| it.scope == SettingScope::Cluster);
+        shared
+            .map(|it| (it.name.to_owned(), values.text(it).to_owned()))
+            .collect()
     }
 
     /// Applies cluster-wide values in one update, and returns the changed settings. A value that conflicts with this node's other

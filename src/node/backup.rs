@@ -1,6 +1,6 @@
-//! Online backup of this node's data to a file, and restore from such files.
+//! Online backup of the cluster to one file for each node, and restore from such files.
 //!
-//! A file holds a point-in-time copy of each region, including siblings, counters and dots. A restore merges the file as
+//! A file holds the node's regions at the moment of a cut, including siblings, counters and dots. A restore merges the file as
 //! anti-entropy would merge a peer's data, even for regions that this node does not own. The owners then pull their regions, and
 //! this node hands off the rest. A backup therefore fits a cluster of any size, and overlapping files of several nodes merge.
 //!
@@ -11,6 +11,7 @@ mod backup_error;
 mod frame;
 mod history;
 mod inventory;
+mod job;
 mod listing;
 mod new_writes;
 mod restore;
@@ -18,17 +19,21 @@ mod retention;
 mod site;
 mod write;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 pub(crate) use self::backup_error::BackupError;
 pub(super) use self::inventory::read_catalog;
 pub(crate) use self::inventory::{BackupCoverage, BackupInventory};
+use self::job::Job;
+pub(crate) use self::job::Occasion;
 pub(crate) use self::listing::Listing;
 use self::site::Site;
 use super::handoff::Handoff;
@@ -43,6 +48,22 @@ use crate::storage::{Change, Space};
 
 /// The key in [`Space::Node`] of [`LastBackup::good_ms`], so that a restart does not reset the age of the last backup.
 const LAST_GOOD_KEY: &[u8] = b"last-backup";
+
+/// The settings that backups use and contain. The server has them, and outlives the node.
+pub(crate) trait BackupHost: Send + Sync {
+    /// Returns where backups go, and how many bytes they must leave free on the data disk.
+    fn destination(&self) -> (BackupConfig, u64);
+
+    /// Returns the value of each cluster-wide setting.
+    fn shared_settings(&self) -> BTreeMap<String, String>;
+
+    /// Sets cluster-wide settings on all nodes. Those that an operator has set are changed only with `replace`.
+    fn restore_settings(
+        &self,
+        settings: BTreeMap<String, String>,
+        replace: bool,
+    ) -> BoxFuture<'_, RestoredNames>;
+}
 
 /// The results of this node's most recent backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +85,8 @@ pub(crate) struct BackupStatus {
     pub(crate) began_ms: u64,
     /// The end time, or 0 while the operation is running.
     pub(crate) ended_ms: u64,
+    /// The id of the cut that this node writes or has written.
+    pub(crate) cut: Option<u64>,
     /// The number of regions processed.
     pub(crate) regions: u64,
     /// The number of rows processed.
@@ -78,6 +101,8 @@ pub(crate) struct BackupStatus {
     pub(crate) users: RestoredNames,
     /// The result of restoring function libraries as new writes.
     pub(crate) libraries: RestoredNames,
+    /// The result of restoring cluster-wide settings.
+    pub(crate) settings: RestoredNames,
     pub(crate) error: Option<String>,
     /// Damaged files that a partial restore left out.
     pub(crate) skipped: Vec<String>,
@@ -92,7 +117,7 @@ impl BackupStatus {
     }
 
     pub(super) fn is_restoring(&self) -> bool {
-        self.is_running() && self.stage != BackupStage::Writing
+        self.is_running() && !self.stage.is_backing_up()
     }
 }
 
@@ -101,6 +126,8 @@ pub(crate) enum BackupStage {
     /// No backup or restore has been requested.
     #[default]
     None,
+    /// This node is taking the cut of the cluster.
+    Snapshotting,
     /// The backup file is being written or verified.
     Writing,
     /// The backup file has been written and verified.
@@ -114,10 +141,15 @@ pub(crate) enum BackupStage {
 }
 
 impl BackupStage {
+    fn is_backing_up(self) -> bool {
+        matches!(self, BackupStage::Snapshotting | BackupStage::Writing)
+    }
+
     /// Returns the name shown in status replies.
     pub(crate) fn name(self) -> &'static str {
         match self {
             BackupStage::None => "none",
+            BackupStage::Snapshotting => "snapshotting",
             BackupStage::Writing => "writing",
             BackupStage::Written => "written",
             BackupStage::Reading => "reading",
@@ -132,6 +164,9 @@ pub struct Backups {
     core: Arc<NodeCore>,
     members: Arc<Members>,
     handoff: Arc<Handoff>,
+    host: OnceLock<Weak<dyn BackupHost>>,
+    /// What the running backup has yet to do. Lock it before `backup`.
+    job: Mutex<Job>,
     backup: Mutex<BackupStatus>,
     /// The results of the most recent backups, loaded from the store on first use.
     last_backup: OnceLock<Mutex<LastBackup>>,
@@ -149,9 +184,21 @@ impl Backups {
             members: members.clone(),
             handoff: handoff.clone(),
             last_backup: OnceLock::new(),
+            host: OnceLock::new(),
+            job: Mutex::default(),
             backup: Mutex::default(),
             listing: Mutex::default(),
         })
+    }
+
+    /// Connects the backups to the server's settings. Later calls have no effect.
+    pub(crate) fn set_host(&self, host: Weak<dyn BackupHost>) {
+        let _ = self.host.set(host);
+    }
+
+    fn host(&self) -> Result<Arc<dyn BackupHost>, BackupError> {
+        let host = self.host.get().and_then(Weak::upgrade);
+        host.ok_or(BackupError::Starting)
     }
 
     /// Returns the status of the running or most recent backup or restore.
@@ -188,47 +235,6 @@ impl Backups {
         })
     }
 
-    /// Starts writing this node's data to the backup `name`, leaving `reserve` bytes free on the data disk.
-    pub(crate) fn begin_backup(
-        self: &Arc<Self>,
-        name: &str,
-        config: BackupConfig,
-        reserve: u64,
-    ) -> Result<(), BackupError> {
-        if self.core.replica().identity().is_amnesiac() {
-            return Err(BackupError::Amnesiac);
-        }
-        let owned = name.to_owned();
-        self.begin(name, BackupStage::Writing, move |this| async move {
-            let site = this.site(&owned, &config, reserve).await?;
-            this.write_backup(&site, &config).await?;
-            tracing::info!(
-                "Backup {} was written to {} and verified",
-                site.name,
-                site.location
-            );
-            Ok(())
-        })
-    }
-
-    /// Starts a backup or restore in the background, unless one is running.
-    fn begin<F>(
-        self: &Arc<Self>,
-        name: &str,
-        stage: BackupStage,
-        work: impl FnOnce(Arc<Backups>) -> F + Send + 'static,
-    ) -> Result<(), BackupError>
-    where
-        F: Future<Output = Result<(), BackupError>> + Send,
-    {
-        self.note_begun(name, stage)?;
-        let this = self.clone();
-        self.core.spawn(async move {
-            this.note_ended(work(this.clone()).await);
-        });
-        Ok(())
-    }
-
     fn note_begun(&self, name: &str, stage: BackupStage) -> Result<(), BackupError> {
         let mut status = self.backup.lock();
         if status.is_running() {
@@ -249,7 +255,7 @@ impl Backups {
     fn note_ended(&self, done: Result<(), BackupError>) {
         let mut status = self.backup.lock();
         status.ended_ms = self.core.env.now_ms().max(1);
-        let was_writing = status.stage == BackupStage::Writing;
+        let was_writing = status.stage.is_backing_up();
         if was_writing {
             self.note_backup(done.is_ok().then_some(status.began_ms));
         }

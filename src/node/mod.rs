@@ -27,7 +27,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-pub(crate) use self::backup::{BackupCoverage, BackupError, BackupInventory, Backups, Listing};
+pub(crate) use self::backup::{
+    BackupCoverage, BackupError, BackupHost, BackupInventory, BackupStage, Backups, Listing,
+    Occasion,
+};
 pub(crate) use self::catch_up::CatchUp;
 pub(crate) use self::current::CurrentNode;
 pub(crate) use self::describe::Describes;

@@ -1,11 +1,12 @@
-//! Requests from an exporting node to the coordinators. Each coordinator keeps a feed: its share of the snapshot and of later
-//! changes.
+//! Requests from a node that exports or backs up the cluster. Each node that takes part keeps a feed: its share of the snapshot
+//! and of later changes.
 
 use bytes::BufMut;
 
 use super::codec::{codec, messages};
 use crate::base::codec::DecodeError;
-use crate::base::id::Partition;
+use crate::base::id::{Partition, Region};
+use crate::causality::Clock;
 use crate::rdb::write::RdbVersion;
 
 /// The data that an export requests from one coordinator.
@@ -26,11 +27,15 @@ messages! {
     pub enum FeedStep: "export request" {
         /// Catches up with the other owners, and starts the export on this coordinator.
         0 => Open(plan: FeedPlan),
-        /// Pauses new writes.
+        /// Like `Open`, for a backup in which this node coordinates these partitions, possibly none.
+        8 => OpenBackup(partitions: Vec<Partition>),
+        /// Pauses new writes. For a backup, returns the clocks of the coordinated regions.
         1 => Hold,
         /// Takes the snapshot of the exported regions, while writes are paused.
         2 => Cut,
-        /// Resumes writes. Fails if the pause has already timed out.
+        /// Like `Cut`, for a backup: copies all regions of this node, and returns those that have reached these clocks.
+        9 => CutBackup(clocks: Vec<(Region, Clock)>),
+        /// Resumes writes. Fails if the pause has already timed out, or the coordinator was replaced.
         3 => Release,
         /// Adds the next chunk of the snapshot to its size and key counts, without sending the data. Returns the totals after the
         /// last chunk.

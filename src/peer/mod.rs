@@ -28,7 +28,8 @@ mod weight;
 pub(crate) use awaited::Awaited;
 pub(crate) use batch::{Acknowledgement, BatchWriter, ChangeBatch, Exception};
 pub(crate) use changed_keys::{ChangedKeys, KeyLogPage};
-pub(crate) use export::{FeedPlan, FeedStep};
+pub(crate) use export::FeedPlan;
+pub use export::FeedStep;
 pub(crate) use fill::FillReport;
 pub use idempotency::IdempotencyId;
 pub use objection::Objection;
@@ -38,10 +39,9 @@ pub use response::Response;
 pub(crate) use response::{Leased, PendingResponse};
 pub use scripts::{FailoverLog, FailoverUpdate};
 pub use services::{
-    Action, ClientRequest, ClusterRequest, CommandRequest, DeltaRequest, PartState, Request,
-    StepRequest, StepResponse, SyncRequest, TermRequest,
+    Action, ClientRequest, ClusterRequest, CommandRequest, DeltaRequest, FetchRequest, PartState,
+    Request, StepRequest, StepResponse, SyncRequest, TermRequest,
 };
 pub(crate) use services::{
-    Attempt, CountUpdate, FetchRequest, Found, Gathered, LargeRequest, Query, ServerRequest,
-    StepOptions, Topic,
+    Attempt, CountUpdate, Found, Gathered, LargeRequest, Query, ServerRequest, StepOptions, Topic,
 };

@@ -1,4 +1,5 @@
-//! Starts the backups of `backup-schedule`. Each node follows its own clock, and all derive the same name from the time.
+//! Starts the backups of `backup-schedule`. Each node follows its own clock, and all derive the same name from the time. One
+//! node's backup includes the others, so they take turns: each starts the backup only if no earlier node has.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,15 +7,18 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::env::wall_ms;
+use crate::cluster::BACKUP_CUT;
+use crate::node::{BackupStage, Node, Occasion};
 use crate::server::Server;
-use crate::storage::backup::catalog::scheduled_name;
+use crate::storage::backup::catalog::{is_scheduled, scheduled_name};
 
 const TICK: Duration = Duration::from_millis(250);
 /// How long `DYNAMO.BACKUP` keeps showing the previous result before a scheduled backup starts, for clients that poll it.
 const STATUS_STAYS_MS: u64 = 1000;
 const RETRY_SECONDS: u64 = 60;
-/// How late a node may still start a scheduled backup. A restore merges all nodes' files, including their deletions, so one late
-/// file would remove keys that existed at the scheduled time but were deleted afterwards.
+/// How long a node leaves each live node before it to start a scheduled backup.
+const TURN_SECONDS: u64 = 1;
+/// How late a node may still start a scheduled backup, which would otherwise not show the time in its name.
 const LATEST_SECONDS: u64 = 300;
 
 /// Starts each scheduled backup when it is due.
@@ -22,29 +26,45 @@ pub(super) async fn run(server: Arc<Server>) {
     let mut attempts = Attempts::since(wall_ms() / 1000);
     loop {
         sleep(TICK).await;
-        let now = wall_ms() / 1000;
+        let (node, now) = (server.node(), wall_ms() / 1000);
         let Some(due) = server
             .settings()
             .config()
             .backup
             .schedule
             .as_ref()
-            .and_then(|times| times.before(now + 1))
+            .and_then(|times| times.before((now + 1).saturating_sub(delay_of(&node))))
         else {
             attempts = Attempts::since(now);
             continue;
         };
-        let node = server.node();
         let status = node.backups.backup_status();
         let busy = status.is_running() || wall_ms().abs_diff(status.ended_ms) < STATUS_STAYS_MS;
         if !busy && attempts.begin(due, now, node.backups.last_backup().failed) {
-            let name = scheduled_name(node.membership().cluster, due);
-            if let Err(error) = server.begin_backup(&name) {
+            let cluster = node.membership().cluster;
+            let name = scheduled_name(cluster, due);
+            let is_later = is_scheduled(cluster, &status.name)
+                && (due..=now).contains(&(status.began_ms / 1000));
+            let is_made = status.stage == BackupStage::Written && (status.name == name || is_later);
+            if !is_made && let Err(error) = node.backups.begin_backup(&name, Occasion::Schedule) {
                 tracing::warn!("The scheduled backup {name} did not begin: {error}");
                 node.backups.note_backup(None);
             }
         }
     }
+}
+
+/// Returns how many seconds after the scheduled time it is this node's turn.
+fn delay_of(node: &Node) -> u64 {
+    let view = node.coordinator.view().load();
+    if !view.all_can(BACKUP_CUT) {
+        return 0;
+    }
+    let earlier = view
+        .nodes
+        .keys()
+        .filter(|it| **it < view.me && view.counts(**it));
+    earlier.count() as u64 * TURN_SECONDS
 }
 
 /// Decides when to start or retry a scheduled backup. Times are Unix seconds.

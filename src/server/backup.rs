@@ -1,24 +1,42 @@
-//! Starts backups and reports their status.
+//! Supplies backups with the settings, and reports their status.
 
+use std::collections::BTreeMap;
+
+use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 
 use super::Server;
 use super::observe::system::now_ms;
 use super::operate::int;
-use crate::config::Config;
-use crate::node::{BackupError, BackupInventory, Listing, Node};
+use crate::commands::core::operator::RestoredNames;
+use crate::config::{BackupConfig, Config};
+use crate::node::{BackupHost, BackupInventory, Listing, Node};
 use crate::resp::Reply;
 
-impl Server {
-    /// Begins a backup with the present settings.
-    pub(crate) fn begin_backup(&self, name: &str) -> Result<(), BackupError> {
+impl BackupHost for Server {
+    fn destination(&self) -> (BackupConfig, u64) {
         // A backup requires 25 % more free disk space than client writes do, so that it fails first on a full disk.
         let least = self.disk.lock().least;
-        self.node().backups.begin_backup(
-            name,
-            self.settings.config().backup.clone(),
-            least.saturating_add(least / 4),
-        )
+        let config = self.settings.config().backup.clone();
+        (config, least.saturating_add(least / 4))
+    }
+
+    fn shared_settings(&self) -> BTreeMap<String, String> {
+        self.cluster_settings.to_back_up()
+    }
+
+    fn restore_settings(
+        &self,
+        settings: BTreeMap<String, String>,
+        replace: bool,
+    ) -> BoxFuture<'_, RestoredNames> {
+        Box::pin(async move {
+            let restored = self.cluster_settings.restore(settings, replace);
+            if restored.written > 0 {
+                self.cluster_settings.spread_settings().await;
+            }
+            restored
+        })
     }
 }
 
@@ -50,6 +68,12 @@ pub(super) fn backups(node: &Node, config: &Config) -> Reply {
                 Reply::Nil
             },
         ),
+        (
+            "snapshot",
+            status
+                .cut
+                .map_or(Reply::Nil, |id| Reply::bulk(format!("{id:016x}"))),
+        ),
         ("regions", int(status.regions)),
         ("rows", int(status.rows)),
         ("error", text(status.error.unwrap_or_default())),
@@ -72,6 +96,8 @@ pub(super) fn backups(node: &Node, config: &Config) -> Reply {
         ("users-skipped", texts(status.users.skipped)),
         ("libraries-written", int(status.libraries.written)),
         ("libraries-skipped", texts(status.libraries.skipped)),
+        ("settings-written", int(status.settings.written)),
+        ("settings-skipped", texts(status.settings.skipped)),
     ])
 }
 

@@ -3,6 +3,7 @@
 //! Settings are not replicated like data, because a node needs its quorum settings before it can read data, and an operator
 //! lowers them when there is no quorum. For the same reason, a change succeeds even if the store has failed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,8 +17,10 @@ use super::observe::spans::Spans;
 use super::observe::spikes::Spikes;
 use super::observe::system::now_ms;
 use super::spreading::{ask_peers, sync_store};
+use crate::base::id::Db;
 use crate::base::timeouts::server::SETTINGS_SYNC_TIMEOUT;
 use crate::base::wire::Wire;
+use crate::commands::core::operator::RestoredNames;
 use crate::commands::events::Classes;
 use crate::config::{ClusterValues, Config, Fsync, Reload, SettingRecord, SettingText, Settings};
 use crate::node::{CurrentNode, Node};
@@ -27,6 +30,8 @@ use crate::storage::{Change, Space, Store, StoreError, SyncPolicy};
 
 /// The storage key of the settings in [`Space::Node`].
 const KEY: &[u8] = b"cluster-settings";
+/// The name under which a backup lists the replication factor among its settings. A restore never changes it.
+const REPLICAS: &str = "replicas";
 
 /// Applies changed settings to the running node, and stores the settings that are shared by the whole cluster.
 pub(super) struct ClusterSettings {
@@ -73,6 +78,53 @@ impl ClusterSettings {
         }
         self.record_settings(&mut values, pairs);
         Ok(())
+    }
+
+    /// Returns what a backup records: the value of each cluster-wide setting, and the replication factor.
+    pub(super) fn to_back_up(&self) -> BTreeMap<String, String> {
+        let mut settings = self.settings.cluster_texts();
+        settings.insert(REPLICAS.to_owned(), self.replicas());
+        settings
+    }
+
+    fn replicas(&self) -> String {
+        let view = self.current.get().coordinator.view().load_full();
+        view.ring.layout().replicas().of(Db(0)).to_string()
+    }
+
+    /// Applies the settings of a backup as `CONFIG SET` would, except those that do not fit this node. Without `replace`, it also
+    /// skips those that an operator has set, and quorums that were chosen for another replication factor.
+    pub(super) fn restore(
+        &self,
+        mut settings: BTreeMap<String, String>,
+        replace: bool,
+    ) -> RestoredNames {
+        let has_same_replicas = settings.remove(REPLICAS) == Some(self.replicas());
+        let is_foreign = |(name, _): &SettingText| {
+            let directive = str::from_utf8(name).ok().and_then(crate::config::find);
+            !has_same_replicas && directive.is_some_and(|it| matches!(it.reload, Reload::Quorums))
+        };
+        let mut values = self.values.lock();
+        let differs = |it: &SettingText| self.settings.cluster_text(&it.0).as_ref() != Some(it);
+        let is_set = |(name, _): &SettingText| {
+            let recorded = values.records().iter().map(|it| &it.setting);
+            recorded
+                .chain(self.settings.declared())
+                .any(|it| it.0 == name)
+        };
+        let settings = settings.into_iter();
+        let settings = settings.map(|(name, text)| (Bytes::from(name), Bytes::from(text)));
+        let settings: Vec<SettingText> = settings.filter(&differs).collect();
+        let wanted = settings
+            .iter()
+            .filter(|it| replace || !is_set(it) && !is_foreign(it));
+        self.adopt_settings(&wanted.cloned().collect::<Vec<_>>());
+        let (skipped, written): (Vec<_>, Vec<_>) = settings.into_iter().partition(&differs);
+        self.record_settings(&mut values, &written);
+        RestoredNames {
+            written: written.len() as u64,
+            skipped: skipped.into_iter().map(|(name, _)| name).collect(),
+        }
     }
 
     /// `CONFIG REWRITE`. No setting changes while `write` writes the file.

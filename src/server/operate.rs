@@ -17,7 +17,7 @@ use crate::cluster::view::Standing;
 use crate::cluster::{ClusterView, Membership, Opinion, Placement};
 use crate::commands::dynamo::operate::{OperatorRequest, SyncScope};
 use crate::metrics::REPAIRED_ROWS;
-use crate::node::{BackupError, Node, Unverified};
+use crate::node::{BackupError, Node, Occasion, Unverified};
 use crate::replica::HintStats;
 use crate::replication::trace::shown;
 use crate::resp::Reply;
@@ -41,7 +41,9 @@ impl Server {
             OperatorRequest::SyncOf(partition) => sync_of(node, *partition),
             OperatorRequest::SyncNow(scope) => begin_sync(node, scope),
             OperatorRequest::Backups => Ok(backups(node, config)),
-            OperatorRequest::Backup(name) => begun(self.begin_backup(name)),
+            OperatorRequest::Backup(name) => {
+                begun(node.backups.begin_backup(name, Occasion::Command))
+            }
             OperatorRequest::BackupList { refresh } => Ok(backup_list(node, config, *refresh)),
             OperatorRequest::Restore(restore) => {
                 let config = config.backup.clone();

@@ -16,6 +16,7 @@
 mod addresses;
 mod ambush;
 pub mod assertions;
+pub mod backups;
 pub mod check;
 pub mod clients;
 pub(crate) mod collections;

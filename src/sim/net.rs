@@ -575,6 +575,7 @@ impl Net {
             }
             Request::Command(CommandRequest::Execute { .. })
             | Request::Large(LargeRequest::Lent { keys: None, .. })
+            | Request::Fetch(crate::peer::FetchRequest::Feed { .. })
             | Request::Command(
                 CommandRequest::Clear { .. } | CommandRequest::Await(_) | CommandRequest::Leave(_),
             ) => 0.0,

@@ -654,7 +654,7 @@ impl World {
         }
     }
 
-    fn founders(&self) -> Membership {
+    pub(super) fn founders(&self) -> Membership {
         let members = (0..self.config.nodes).map(|at| (self.id(at), self.member(at, 1)));
         let founders = Membership {
             cluster: ClusterId(7),

@@ -111,6 +111,19 @@ pub fn copy(from: &Path, to: &Path) {
     }
 }
 
+/// Copies a backup's files, with manifests like those of 0.3.0, whose nodes each wrote their file at a time of their own.
+fn copy_as_of_earlier_release(from: &Path, to: &Path) {
+    copy(from, to);
+    let files = fs::read_dir(to).unwrap().map(|file| file.unwrap().path());
+    for path in files.filter(|path| path.extension().unwrap() == "json") {
+        let mut manifest: serde_json::Value =
+            serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        let fields = manifest.as_object_mut().unwrap();
+        fields.retain(|name, _| name != "snapshot" && name != "settings");
+        fs::write(path, manifest.to_string()).unwrap();
+    }
+}
+
 #[test]
 fn a_restore_into_a_larger_cluster_preserves_siblings_and_deletions() {
     let dir = tempfile::tempdir().unwrap();
@@ -286,7 +299,7 @@ fn a_cluster_wide_backup_can_be_restored_into_a_smaller_cluster() {
     assert!(seen(&mut new.nodes[0].wire()) == before);
 }
 
-/// Nodes are backed up at different times, so one file can hold a key whose deletion another file records.
+/// Earlier releases backed up their nodes at different times, so one file can hold a key whose deletion another file records.
 #[test]
 fn restore_omits_keys_that_one_nodes_backup_holds_and_a_later_one_records_as_deleted() {
     let old = Cluster::of(3, &["--partitions", "16"]);
@@ -312,7 +325,7 @@ fn restore_omits_keys_that_one_nodes_backup_holds_and_a_later_one_records_as_del
                 (key + 10) % 20
             ));
         }
-        copy(
+        copy_as_of_earlier_release(
             &old.nodes[at].dir.join("backups/b"),
             &new.dir.join("backups/b"),
         );
@@ -367,7 +380,7 @@ fn a_backup_copied_in_before_the_first_start_can_be_restored() {
     );
 }
 
-/// A single node's backup may lack writes, so the restore must merge the files of all nodes.
+/// A single node's file of an earlier release may lack writes, so the restore must merge the files of all nodes.
 #[test]
 fn a_restore_as_new_writes_merges_the_backup_files_of_all_nodes() {
     let cluster = Cluster::of(3, &["--partitions", "16"]);
@@ -381,6 +394,8 @@ fn a_restore_as_new_writes_merges_the_backup_files_of_all_nodes() {
     for (at, wire) in wires.iter_mut().enumerate() {
         assert_eq!(wire.say("DYNAMO.BACKUP b"), Value::from("OK"));
         assert_eq!(wait_for_backup(wire).field("stage").text(), "written");
+        let dir = &cluster.nodes[at].dir;
+        copy_as_of_earlier_release(&dir.join("backups/b"), &dir.join("backups/earlier"));
         for key in 0..20 {
             wire.say(&format!("DYNAMO.WITH W 3 SADD set:{key} new:{at}"));
             wire.say(&format!("DYNAMO.WITH W 3 SREM set:{key} gone:{at}"));
@@ -393,7 +408,7 @@ fn a_restore_as_new_writes_merges_the_backup_files_of_all_nodes() {
     std::fs::remove_dir_all(cluster.nodes[2].dir.join("backups")).unwrap();
     let port = cluster.nodes[2].port.to_string();
     let run = program()
-        .args(["restore", "b", "anew", "--port", &port])
+        .args(["restore", "earlier", "anew", "--port", &port])
         .output()
         .unwrap();
     assert_eq!(run.status.code(), Some(0), "{run:?}");

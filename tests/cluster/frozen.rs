@@ -213,6 +213,7 @@ fn backups_of_earlier_releases_are_restored() {
             assert!(!wire.say(mistake).is_error());
         }
         fails(&node, "restore b users", "the backup holds no users");
+        fails(&node, "restore b settings", "the backup holds no settings");
     }
 }
 

@@ -68,7 +68,11 @@ fn a_restore_names_the_missing_files_and_finds_them_on_any_node() {
     for (from, to) in old.nodes[1..].iter().zip(&new.nodes) {
         copy(&directory(from), &directory(to));
     }
-    assert_eq!(text(&succeeds(node, "restore b").stderr), "");
+    // The quorums of a cluster with one replica are all that is left out.
+    assert_eq!(
+        text(&succeeds(node, "restore b").stderr),
+        "These settings differ from the backup: read-quorum, write-quorum. 'redynamo restore b settings' rolls them back\n"
+    );
     assert_eq!(keys(node), KEYS);
 }
 
@@ -78,7 +82,14 @@ fn missing_backup_files_are_detected_with_manifests_of_the_previous_release() {
     let node = &new.nodes[0];
     for from in old.nodes[..2].iter().map(directory) {
         let mut manifest = manifest_in(&from);
-        for field in ["names", "absent", "name-reused", "keep"] {
+        for field in [
+            "names",
+            "absent",
+            "name-reused",
+            "keep",
+            "snapshot",
+            "settings",
+        ] {
             manifest.as_object_mut().unwrap().remove(field);
         }
         fs::write(file_in(&from, "json"), manifest.to_string()).unwrap();

@@ -40,6 +40,7 @@ mod links;
 mod memory;
 mod mistakes;
 mod module_types;
+mod moment;
 mod moving;
 mod one_redis;
 mod one_step;

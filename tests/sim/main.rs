@@ -22,6 +22,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 mod addresses;
 mod anomalies;
 mod assertions;
+mod backups;
 mod caching;
 mod campaign;
 mod catch_up;

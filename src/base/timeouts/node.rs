@@ -55,9 +55,19 @@ pub(crate) fn progress_report(peer_timeout: Duration) -> Duration {
     peer_timeout / 4
 }
 
-/// How long an export may pause writes. It is shorter than the timeout of a forwarded write.
-pub(crate) fn export_write_hold(peer_timeout: Duration) -> Duration {
+/// How long the snapshot for an export or a backup may pause writes. It is shorter than the timeout of a forwarded write.
+pub(crate) fn cut_write_hold(peer_timeout: Duration) -> Duration {
     peer_timeout / 2
+}
+
+/// How long that pause waits for the snapshot of a node that coordinates nothing, before the backup goes on without the node.
+pub(crate) fn replica_snapshot(peer_timeout: Duration) -> Duration {
+    peer_timeout / 4
+}
+
+/// How long a node waits for the last steps before the pause, before it takes its snapshot for a backup without them.
+pub(crate) fn replica_lag(peer_timeout: Duration) -> Duration {
+    peer_timeout / 16
 }
 
 /// How long an owner waits for the outcome of an intent before it asks for it.

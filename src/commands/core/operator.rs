@@ -34,7 +34,7 @@ pub enum OperatorRequest {
     },
     /// Report the status of this node's backups.
     Backups,
-    /// Write this node's data to a backup of this name.
+    /// Write the cluster's data to a backup of this name.
     Backup(String),
     /// List the backups found by the last scan.
     BackupList {
@@ -84,12 +84,12 @@ pub struct Restore {
     pub(crate) pattern: Option<Bytes>,
 }
 
-/// The result of restoring users or function libraries.
+/// The result of restoring users, function libraries or settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoredNames {
-    /// The number of users or function libraries that the restore added or changed.
+    /// The number of them that the restore added or changed.
     pub written: u64,
-    /// The users or libraries that were not restored although they differ from the backup.
+    /// The names of those that were not restored although they differ from the backup.
     pub(crate) skipped: Vec<Bytes>,
 }
 
@@ -103,6 +103,8 @@ pub(crate) enum Return {
     Replace,
     /// Restore only ACL users, overwriting existing users and recreating deleted ones.
     Users,
+    /// Restore only the cluster-wide settings, overwriting those that an operator has set.
+    Settings,
 }
 
 /// The scope of a manual anti-entropy run.

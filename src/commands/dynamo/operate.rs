@@ -45,7 +45,7 @@ pub(in crate::commands) const TERMS: Spec = sub("TERMS", "[partition]", Handler:
 
 pub(in crate::commands) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
     .doc(
-        "Starts a verified backup of this node's data; without a name, reports progress.",
+        "Starts a verified backup of the cluster at one moment; without a name, reports progress.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
@@ -57,9 +57,9 @@ pub(in crate::commands) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handle
         "O(N), N the number of backups",
     )
     .flags(Flags::ADMIN);
-pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [MISSING | REPLACE | USERS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
+pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [MISSING | REPLACE | USERS | SETTINGS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
     .doc(
-        "Starts a restore; MISSING adds deleted keys, REPLACE rolls back keys, USERS ACL users; PARTIAL allows missing files.",
+        "Starts a restore; MISSING adds deleted keys, REPLACE, USERS and SETTINGS roll back; PARTIAL allows missing files.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
@@ -148,6 +148,7 @@ fn restore(call: &Call, session: &Session, host: &dyn Host) -> Answer {
             (b"MISSING" | b"ANEW", Return::AsItWas) => restore.how = Return::Missing,
             (b"REPLACE", Return::AsItWas) => restore.how = Return::Replace,
             (b"USERS", Return::AsItWas) => restore.how = Return::Users,
+            (b"SETTINGS", Return::AsItWas) => restore.how = Return::Settings,
             (b"MATCH", Return::Missing | Return::Replace) if restore.pattern.is_none() => {
                 restore.pattern = Some(rest.expect()?.clone());
             }
@@ -155,17 +156,21 @@ fn restore(call: &Call, session: &Session, host: &dyn Host) -> Answer {
             _ => return Err(SYNTAX.into()),
         }
     }
-    if restore.how == Return::Users && !may_set_users(session, host) {
+    let setuser = ["ACL".into(), "SETUSER".into(), session.user.clone()];
+    if restore.how == Return::Users && !may_run(session, host, b"acl|setuser", &setuser) {
         return Err("NOPERM restoring users also needs the right to run 'acl|setuser'".into());
+    }
+    let set = ["CONFIG", "SET", "timeout", "0"].map(Bytes::from);
+    if restore.how == Return::Settings && !may_run(session, host, b"config|set", &set) {
+        return Err("NOPERM restoring settings also needs the right to run 'config|set'".into());
     }
     answer(host, OperatorRequest::Restore(restore))
 }
 
-/// Returns whether the session may run `ACL SETUSER`. Without this check, a user could regain revoked rights by restoring a
-/// backup.
-fn may_set_users(session: &Session, host: &dyn Host) -> bool {
-    let args = &["ACL".into(), "SETUSER".into(), session.user.clone()];
-    host.find_command(b"acl|setuser")
+/// Returns whether the session may run a command. Without this check, a user could regain revoked rights or undo a change of
+/// settings by restoring a backup.
+fn may_run(session: &Session, host: &dyn Host, name: &[u8], args: &[Bytes]) -> bool {
+    host.find_command(name)
         .is_some_and(|spec| session.may(&Call { spec, args }, session.db).is_ok())
 }
 

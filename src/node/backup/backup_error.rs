@@ -9,6 +9,7 @@ use crate::commands::core::known_error::KnownError;
 use crate::env::CallError;
 use crate::model::Fault;
 use crate::peer::PeerRefusal;
+use crate::replication::export::ExportError;
 use crate::storage::StoreError;
 
 /// A backup or restore error. Operators see its text in a reply or in [`BackupStatus::error`](super::BackupStatus::error).
@@ -23,6 +24,12 @@ pub(crate) enum BackupError {
     NameTaken,
     #[error("the node is stopping")]
     Stopping,
+    #[error("the node is starting")]
+    Starting,
+    #[error("the snapshot of the cluster failed: {0}")]
+    Snapshot(#[from] ExportError),
+    #[error("a later backup of the same name has begun")]
+    Superseded,
 
     #[error("{}", KnownError::NoBackup.text(.0))]
     NotFound(String),
@@ -63,6 +70,8 @@ pub(crate) enum BackupError {
     MixedClusters,
     #[error("the backup holds no users: it was made while a node ran 0.2.0 or older")]
     NoUsers,
+    #[error("the backup holds no settings: it was made by 0.3.0 or older")]
+    NoSettings,
     #[error(
         "the backup's keys are restored, but not its functions: {0}; check FUNCTION LIST, and restore it again"
     )]

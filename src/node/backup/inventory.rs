@@ -1,4 +1,4 @@
-//! Where the files of a backup are, and whether together they hold every acknowledged write.
+//! Where the files of a backup are, and whether together they hold one whole moment of the cluster.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,10 +20,11 @@ use crate::storage::backup::{BackupDirectory, BackupReader, FramePosition};
 /// Whether a backup is complete, and which of its nodes have no file in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct BackupCoverage {
-    /// Whether the backup has every acknowledged write, that is, fewer than W of its files are missing. `None` if that is unknown
-    /// because nodes are unreachable, or files in their data directories have no manifest.
+    /// Whether the backup has every acknowledged write and only whole steps: fewer than W of its files are missing, and each
+    /// region is in a file that was up to date at the cut. `None` if that is unknown because nodes are unreachable, or files in
+    /// their data directories have no manifest.
     pub(crate) complete: Option<bool>,
-    /// The nodes whose file is missing from the backup.
+    /// The nodes whose file is missing from the backup, or shows another moment.
     pub(crate) missing: Vec<String>,
     /// The unreachable nodes, whose data directories may hold their file of the backup.
     pub(crate) unreachable: Vec<String>,
@@ -34,6 +35,9 @@ impl BackupCoverage {
     pub(crate) fn gaps(&self) -> String {
         let (missing, unreachable) = (self.missing.join(", "), self.unreachable.join(", "));
         match (missing.is_empty(), unreachable.is_empty()) {
+            (true, true) if self.complete == Some(false) => {
+                "no manifest shows that its files hold one whole moment".to_owned()
+            }
             (true, true) => "the backup has no manifest".to_owned(),
             (false, true) => format!("the backup lacks the files of {missing}"),
             (true, false) => format!("the files of {unreachable} cannot be reached"),
@@ -50,10 +54,35 @@ pub(crate) struct BackupInventory {
     /// All files of the backup, and the latest manifest of each node.
     pub(crate) entry: CatalogEntry,
     pub(crate) coverage: BackupCoverage,
-    /// The backup files that each member can read. [`FetchRequest::Backup`] identifies a file by its index in this list.
-    pub(super) held: BTreeMap<NodeId, Vec<String>>,
+    /// The manifest that describes the backup. Others may be from other attempts under the same name.
+    pub(super) leading: Option<Manifest>,
+    /// The files to restore that each member can read, with the index by which [`FetchRequest::Backup`] identifies them.
+    pub(super) held: BTreeMap<NodeId, Vec<(u32, String)>>,
     /// The members that were asked and did not answer.
     pub(super) away: Vec<NodeId>,
+}
+
+impl BackupInventory {
+    /// Returns whether `node` has a file of the same cut as `manifest`.
+    fn has_file_of_cut(&self, manifest: &Manifest, node: NodeId) -> bool {
+        let mut manifests = self.entry.manifests.iter();
+        manifests.any(|it| it.node == node && it.moment() == manifest.moment())
+    }
+
+    /// Returns whether the files that were found, and those that `others` may have, hold the whole cut of `manifest`. True if it
+    /// has no cut.
+    fn holds_cut(&self, manifest: &Manifest, others: &[NodeId]) -> bool {
+        let has = |node| self.has_file_of_cut(manifest, node) || others.contains(&node);
+        manifest.cut.as_ref().is_none_or(|cut| cut.is_held_by(has))
+    }
+
+    /// Returns the newest manifest whose cut may be whole, so that the file of a node that was cut off does not spoil the backup
+    /// of the others. It never goes back beyond a reuse of the name, since the operator then expects the later data.
+    fn choose_manifest(&self) -> Option<&Manifest> {
+        let manifests = self.entry.manifests.iter();
+        let fit = manifests.filter(|it| it.name_reused || self.holds_cut(it, &self.away));
+        fit.max_by_key(|it| it.began_ms).or(self.entry.newest())
+    }
 }
 
 impl Backups {
@@ -63,14 +92,14 @@ impl Backups {
             entry: self.catalog(site).await?,
             ..BackupInventory::default()
         };
-        found.held.insert(self.core.me, found.entry.files.clone());
+        let mut catalogs = vec![(self.core.me, found.entry.clone())];
         if !site.shared {
             for (peer, entry) in self.catalogs_of_peers(&site.name).await {
                 let Some(entry) = entry else {
                     found.away.push(peer);
                     continue;
                 };
-                found.held.insert(peer, entry.files.clone());
+                catalogs.push((peer, entry.clone()));
                 found.entry.files.extend(entry.files);
                 found.entry.manifests.extend(entry.manifests);
             }
@@ -78,7 +107,18 @@ impl Backups {
             manifests.sort_by_key(|manifest| (manifest.node, Reverse(manifest.began_ms)));
             manifests.dedup_by_key(|manifest| manifest.node);
         }
+        found.leading = found.choose_manifest().cloned();
         found.coverage = self.coverage(&found, site.shared);
+        // A file of another moment would add parts of steps to a whole cut, so it is restored only for lack of one.
+        let whole = found.leading.as_ref().filter(|it| found.holds_cut(it, &[]));
+        let moment = whole.and_then(Manifest::moment);
+        for (node, entry) in catalogs {
+            let is_wanted = |(_, file): &(u32, String)| {
+                moment.is_none() || entry.manifest_of(file).and_then(Manifest::moment) == moment
+            };
+            let files = (0..).zip(entry.files.iter().cloned()).filter(is_wanted);
+            found.held.insert(node, files.collect());
+        }
         Ok(found)
     }
 
@@ -95,17 +135,21 @@ impl Backups {
     fn coverage(&self, found: &BackupInventory, shared: bool) -> BackupCoverage {
         let mut coverage = BackupCoverage::default();
         let entry = &found.entry;
-        let Some(newest) = entry.newest() else {
+        let Some(newest) = &found.leading else {
             coverage.complete = shared.then_some(false);
             return coverage;
         };
+        let is_whole = found.holds_cut(newest, &[]);
         for owner in &newest.owners {
             // In a node's own data directory, a backup file counts as complete even without a manifest, because it gets its final
             // name only after verification.
             let is_its_file = |file: &String| file.starts_with(&owner.to_string());
             let has_file = entry.has(*owner) || !shared && entry.files.iter().any(is_its_file);
             let was_absent = newest.absent.contains(owner);
-            let is_outdated = was_absent && newest.name_reused;
+            let is_outdated = match newest.cut {
+                Some(_) => !found.has_file_of_cut(newest, *owner) && (was_absent || !is_whole),
+                None => was_absent && newest.name_reused,
+            };
             if has_file && !is_outdated {
                 continue;
             }
@@ -120,8 +164,8 @@ impl Backups {
         coverage.missing.sort();
         coverage.unreachable.sort();
         let tolerates = |nodes: usize| (nodes as u64) < newest.write_quorum;
-        let at_best = tolerates(coverage.missing.len());
-        let at_worst = tolerates(coverage.missing.len() + coverage.unreachable.len());
+        let at_best = tolerates(coverage.missing.len()) && found.holds_cut(newest, &found.away);
+        let at_worst = tolerates(coverage.missing.len() + coverage.unreachable.len()) && is_whole;
         coverage.complete = (at_best == at_worst).then_some(at_best);
         coverage
     }
@@ -173,7 +217,7 @@ impl Backups {
         }
     }
 
-    async fn ask(&self, peer: NodeId, request: FetchRequest) -> Option<Response> {
+    pub(super) async fn ask(&self, peer: NodeId, request: FetchRequest) -> Option<Response> {
         if !self.core.view().is_live(peer) {
             return None;
         }

@@ -1,8 +1,7 @@
 //! Restores the keys of a backup as new writes, so that keys deleted since the backup reappear.
 //!
-//! Nodes write their files at different times, and no single file need contain every acknowledged write. The files of all nodes
-//! are therefore merged. All are sorted by region and row, so the merge keeps few rows in memory. A version survives unless some
-//! file shows that it was superseded.
+//! No single file need contain every acknowledged write, so the files of all nodes are merged. All are sorted by region and row,
+//! so the merge keeps few rows in memory. A version survives unless some file shows that it was superseded.
 
 use std::collections::VecDeque;
 use std::io;
@@ -86,7 +85,7 @@ impl Backups {
         let verifies = restore.partial || restore.how == Return::Replace;
         let mut intact = Vec::new();
         for (node, files) in found.held {
-            for (number, file) in (0..).zip(files) {
+            for (number, file) in files {
                 let open = || {
                     FileOf::new(Source::Node {
                         node,

@@ -14,6 +14,7 @@ use crate::commands::dynamo::operate::{Restore, Return};
 use crate::config::BackupConfig;
 use crate::model::RowKey;
 use crate::storage::backup::BackupReader;
+use crate::storage::backup::catalog::Manifest;
 
 impl Backups {
     /// Starts a restore. With a shared location, it reads the files of all nodes there. Otherwise it reads this node's directory
@@ -45,9 +46,12 @@ impl Backups {
                 return Err(why(name));
             }
         }
-        self.begin(&name, BackupStage::Reading, |this| async move {
-            this.restore(restore, &config).await
-        })
+        self.note_begun(&name, BackupStage::Reading)?;
+        let this = self.clone();
+        self.core.spawn(async move {
+            this.note_ended(this.restore(restore, &config).await);
+        });
+        Ok(())
     }
 
     async fn restore(
@@ -80,12 +84,43 @@ impl Backups {
             refusal.await?.map_or(Ok(()), Err)?;
         }
         self.check_complete(&found, &restore)?;
+        let leading = found.leading.clone();
+        if restore.how == Return::Settings {
+            let manifest = leading.filter(|it| !it.settings.is_empty());
+            return self
+                .restore_settings(manifest.ok_or(BackupError::NoSettings)?, true)
+                .await;
+        }
+        self.restore_files(site, found, &restore).await?;
+        // In the cluster that made the backup, a setting that differs was changed on purpose. Another cluster gets the settings
+        // last, so that limits and quorums do not hinder the restore.
+        let is_whole = restore.how != Return::Users && restore.pattern.is_none();
+        match leading.filter(|it| is_whole && it.cluster != self.members.membership().cluster) {
+            Some(manifest) => self.restore_settings(manifest, false).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn restore_settings(&self, manifest: Manifest, replace: bool) -> Result<(), BackupError> {
+        let host = self.host()?;
+        let restored = host.restore_settings(manifest.settings, replace).await;
+        self.backup.lock().settings = restored;
+        Ok(())
+    }
+
+    /// Restores keys, functions and users from the data files.
+    async fn restore_files(
+        self: &Arc<Self>,
+        site: Site,
+        found: BackupInventory,
+        restore: &Restore,
+    ) -> Result<(), BackupError> {
         if !site.shared && restore.how != Return::AsItWas {
-            return self.write_keys_of(found, &restore).await;
+            return self.write_keys_of(found, restore).await;
         }
         let files = self.intact_files(&site, &found, restore.partial).await?;
         if restore.how != Return::AsItWas {
-            return self.write_keys_from(&site, &files, &restore).await;
+            return self.write_keys_from(&site, &files, restore).await;
         }
         let (mut regions, mut users) = (BTreeSet::new(), Vec::new());
         for file in files {
@@ -156,9 +191,10 @@ impl Backups {
         partial: bool,
     ) -> Result<Vec<String>, BackupError> {
         let mut intact = Vec::new();
-        for file in found.held.get(&self.core.me).into_iter().flatten() {
-            // Verify against the manifest only in a shared location. In a node's data directory, a backup file is replaced before
-            // its manifest, so their checksums may differ.
+        let own = found.held.get(&self.core.me).filter(|it| !it.is_empty());
+        for (_, file) in own.ok_or_else(|| BackupError::NotFound(site.name.clone()))? {
+            // Verify against the manifest only in a shared location. In a node's data directory, it may be the copy inside
+            // the file, which has no checksum of the file.
             let manifest = found.entry.manifest_of(file).filter(|_| site.shared);
             if site.shared && manifest.is_none() && !partial {
                 continue;

@@ -1,17 +1,15 @@
-//! Takes a backup: writes this node's file, verifies it by reading it back, publishes its manifest, and deletes old scheduled
-//! backups.
+//! Writes this node's file of a backup, verifies it by reading it back, publishes its manifest, and deletes old scheduled backups.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
 
 use futures_util::future::join;
 
 use super::frame::{Frame, frames_of};
+use super::job::Order;
 use super::{BackupError, Backups, Site};
-use crate::base::id::Db;
+use crate::base::id::{Db, Region};
 use crate::cluster::BACKUP_FORMAT_2;
-use crate::config::BackupConfig;
 use crate::replica::Copied;
 use crate::storage::backup::catalog::{self, DATA, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupFormat, BackupWriter, FileSummary};
@@ -19,12 +17,11 @@ use crate::storage::backup::{BackupDirectory, BackupFormat, BackupWriter, FileSu
 impl Backups {
     /// Writes, verifies and publishes this node's backup file. An earlier file of the same backup is kept until the new file is
     /// verified.
-    pub(super) async fn write_backup(
-        &self,
-        site: &Site,
-        config: &BackupConfig,
-    ) -> Result<(), BackupError> {
-        let me = self.core.me;
+    pub(super) async fn write_backup(&self, name: &str, order: Order) -> Result<(), BackupError> {
+        let (me, host) = (self.core.me, self.host()?);
+        let ((config, reserve), settings) = (host.destination(), host.shared_settings());
+        drop(host);
+        let site = &self.site(name, &config, reserve).await?;
         let began_ms = self.core.env.now_ms();
         let shared = site.shared;
         let cluster = self.members.membership().cluster;
@@ -44,21 +41,23 @@ impl Backups {
             format!("{me}.unverified")
         };
         let mut manifest = self.manifest(file.clone(), began_ms);
+        (manifest.cut, manifest.settings) = (order.cut, settings);
         if catalog::is_scheduled(cluster, &site.name) {
-            manifest.keep = Some(self.keep_in_force(site, config).await?);
+            manifest.keep = Some(self.keep_in_force(site, &config).await?);
         } else {
             manifest.name_reused = earlier.has(me);
         }
         // Fetch the peers' lists of backup files while this node's file is being written, so that an unresponsive peer does not
         // delay the writing.
         let (writer, peers) = join(
-            self.write_regions(site, file.clone()),
+            self.write_regions(site, file.clone(), order.copy.regions),
             self.catalogs_of_peers(&site.name),
         )
         .await;
         let mut writer = writer?;
         for (peer, answer) in peers {
-            if answer.is_none() && manifest.owners.contains(&peer) {
+            let is_left_out = order.nodes.as_ref().is_some_and(|it| !it.contains(&peer));
+            if (answer.is_none() || is_left_out) && manifest.owners.contains(&peer) {
                 manifest.absent.push(peer);
             }
         }
@@ -78,12 +77,21 @@ impl Backups {
         let publish = self.at(site, move |location, name| {
             if !shared {
                 manifest.file = format!("{me}{DATA}");
+                // If the node dies before the next manifest is written, the old one must not describe the new file.
+                manifest.remove_previous(location, name)?;
                 own.rename(name, &file, &manifest.file)?;
             }
             manifest.write(location, name)?;
             Ok(manifest)
         });
-        if let Err(error) = self.review(site, publish.await?).await {
+        let manifest = publish.await?;
+        tracing::info!(
+            "Backup {name} was written to {} and verified",
+            site.location
+        );
+        self.await_peers(name, order.nodes.unwrap_or_default())
+            .await;
+        if let Err(error) = self.review(site, manifest).await {
             tracing::warn!(
                 "The backups in {} could not be checked, or old backups could not be removed: {error}",
                 site.location
@@ -96,9 +104,13 @@ impl Backups {
     async fn review(&self, site: &Site, manifest: Manifest) -> Result<(), BackupError> {
         let coverage = self.inventory(site).await?.coverage;
         // A missing backup file may just mean that its node is still writing it. So report the backup as incomplete only if at
-        // least W owners were unreachable, enough to hold all copies of an acknowledged write.
+        // least W owners were unreachable, enough to hold all copies of an acknowledged write, or if no cut could be taken.
         let incomplete = coverage.complete == Some(false)
-            && manifest.absent.len() as u64 >= manifest.write_quorum;
+            && (manifest.absent.len() as u64 >= manifest.write_quorum
+                || manifest
+                    .cut
+                    .as_ref()
+                    .is_some_and(|it| !it.is_held_by(|_| true)));
         if incomplete {
             tracing::warn!(
                 "The backup {} is incomplete: {}",
@@ -150,6 +162,8 @@ impl Backups {
             name_reused: false,
             keep: None,
             began_ms,
+            cut: None,
+            settings: BTreeMap::new(),
             file,
             summary: FileSummary::default(),
         }
@@ -169,7 +183,12 @@ impl Backups {
 
     /// Writes all regions to a backup file. The writer is moved into each blocking task, because dropping it after an error
     /// blocks while the upload is aborted.
-    async fn write_regions(&self, site: &Site, file: String) -> Result<BackupWriter, BackupError> {
+    async fn write_regions(
+        &self,
+        site: &Site,
+        file: String,
+        regions: Vec<(Region, Copied)>,
+    ) -> Result<BackupWriter, BackupError> {
         let replica = self.core.replica();
         let origin = Frame::Origin {
             cluster: self.members.membership().cluster,
@@ -190,31 +209,17 @@ impl Backups {
             Ok(writer)
         });
         let mut writer = begin.await?;
-        // Keep handoff from dropping a region before it is in the backup file. The new owner may have started its backup before
-        // receiving the region, in which case neither file would contain it.
-        let regions: Vec<_> = replica
-            .regions()
-            .map(|region| (region, replica.pin(region)))
-            .collect();
-        for (region, _pinned) in regions {
-            let replica = Arc::clone(replica);
-            let begin = self.at(site, move |_, _| {
-                let Some(Copied { known, rows }) = replica
-                    .reader()
-                    .copy_region(region)
-                    .map_err(io::Error::other)?
-                else {
-                    return Ok((writer, None));
-                };
-                writer
-                    .put(&Frame::Region(region, known).encoded())
-                    .map(|()| (writer, Some(rows)))
-            });
-            let rows;
-            (writer, rows) = begin.await?;
-            let Some(rows) = rows else { continue };
-            let mut frames = frames_of(rows);
+        for (region, Copied { known, rows }) in regions {
+            let mut frames =
+                std::iter::once(Ok(Frame::Region(region, known))).chain(frames_of(rows));
             loop {
+                if let Err(error) = self.check_wanted() {
+                    let discard = self.at(site, move |_, _| {
+                        drop(writer);
+                        Ok(())
+                    });
+                    return discard.await.and(Err(error));
+                }
                 let step = self.at(site, move |_, _| {
                     let Some(frame) = frames.next().transpose().map_err(io::Error::other)? else {
                         return Ok((writer, frames, None));

@@ -14,6 +14,7 @@ use crate::node::backup::{read_catalog, read_frame};
 use crate::peer::response::{now, refuse, refused};
 use crate::peer::{FetchRequest, PeerRefusal, PendingResponse, Response};
 use crate::replication::export;
+use crate::storage::backup::catalog::BackupCut;
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> PendingResponse {
     match request {
@@ -37,6 +38,22 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> P
                 reply.map_or_else(refused, Response::from)
             }
             .boxed()
+        }
+        FetchRequest::WriteBackup { name, .. } if !names_backup(name.as_bytes()) => {
+            refuse(PeerRefusal::BadBackupName)
+        }
+        FetchRequest::WriteBackup {
+            name,
+            number,
+            nodes,
+            holders,
+        } => {
+            let cut = BackupCut { number, holders };
+            let begun = node.backups.write_cut(&name, cut, nodes);
+            now(begun.map_or_else(refused, |()| Response::Done))
+        }
+        FetchRequest::IsWritingBackup(name) => {
+            now(Response::Number(node.backups.is_writing(&name).into()))
         }
         FetchRequest::Backup {
             name,

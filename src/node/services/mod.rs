@@ -188,6 +188,7 @@ fn concerns_no_rows(request: &Request) -> bool {
             | Request::Fetch(
                 FetchRequest::Enough(_)
                     | FetchRequest::BackupCatalog(_)
+                    | FetchRequest::IsWritingBackup(_)
                     | FetchRequest::Backup { .. }
             )
             | Request::Large(LargeRequest::Progress(_))

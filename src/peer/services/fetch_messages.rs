@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use crate::base::id::NodeId;
 use crate::peer::FeedStep;
 use crate::peer::codec::{Codec, codec, messages};
 use crate::storage::backup::FramePosition;
@@ -21,6 +22,18 @@ messages! {
             number: u64,
             step: FeedStep,
         },
+        /// Has the receiver write its snapshot of a cut to the named backup.
+        80 => WriteBackup {
+            name: String,
+            /// The id of the cut.
+            number: u64,
+            /// The nodes that take part.
+            nodes: Vec<NodeId>,
+            /// The sets of nodes from each of which the backup needs a file.
+            holders: Vec<Vec<NodeId>>,
+        },
+        /// Asks whether the receiver is still working on its file of the named backup.
+        81 => IsWritingBackup(name: String),
         /// Lists the files of the named backup in the receiver's data directory.
         60 => BackupCatalog(name: String),
         /// Reads one frame of a backup file on the receiver.

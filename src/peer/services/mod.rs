@@ -32,7 +32,7 @@ pub use self::command_messages::CommandRequest;
 pub(super) use self::command_messages::put_execute;
 pub(super) use self::delta_messages::APPLY;
 pub use self::delta_messages::DeltaRequest;
-pub(crate) use self::fetch_messages::FetchRequest;
+pub use self::fetch_messages::FetchRequest;
 pub(crate) use self::large_messages::LargeRequest;
 pub(crate) use self::server_messages::{CountUpdate, ServerRequest, Topic};
 pub use self::step_messages::{Action, PartState, StepRequest, StepResponse};

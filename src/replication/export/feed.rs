@@ -1,27 +1,30 @@
-//! A coordinator's side of an export: a snapshot of its partitions, then their changes, read by the exporting node.
+//! A node's state for one cut. For an export, that is a snapshot of the partitions that it coordinates and then their changes,
+//! which the exporting node reads. For a backup, it is a [copy](super::copies) of its regions.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::gate::{Closed, Gate};
+use super::copies::{self, ReplicaCopy};
+use super::gate::Gate;
+use super::hold::{Hold, check_owners, regions_of};
 use super::records::{Records, decode_row};
 use super::{CHUNK_BYTES, ExportError};
-use crate::base::id::{Db, Region};
+use crate::base::id::{Partition, Region};
 use crate::base::timeouts;
+use crate::base::wire::Wire;
+use crate::causality::Clock;
 use crate::commands::dump::changes::Changes;
 use crate::env::blocking;
 use crate::model::{Fault, View};
 use crate::peer::{FeedPlan, FeedStep};
 use crate::rdb::write::RdbVersion;
-use crate::replica::Tap;
+use crate::replica::{Pinned, Tap};
 use crate::replication::fetch::SourceTable;
-use crate::replication::quorum::to_meet_all;
-use crate::replication::repair::sync::CatchUpError;
-use crate::replication::step::locks::{Guard, KeyIds, Mode};
-use crate::replication::step::{entry, takeover};
+use crate::replication::step::sloppy;
 use crate::replication::{Coordinator, CoordinatorCore};
 use crate::resp::Reply;
 
@@ -31,26 +34,49 @@ pub(super) const MAX_FEEDS: usize = 8;
 /// The memory limit for an export's unsent changes. It equals Redis' default output buffer limit for a replica.
 const TAP_BYTES: usize = 256 << 20;
 
-/// The exports to which this node is supplying a snapshot or changes (its feeds).
+type FeedTable = SourceTable<Arc<Feed>, MAX_FEEDS>;
+
+/// The exports and backups to which this node is supplying a snapshot or changes (its feeds).
 #[derive(Default)]
 pub(crate) struct Feeds {
     gate: Arc<Gate>,
-    open: SourceTable<Arc<Feed>, MAX_FEEDS>,
+    exports: FeedTable,
+    /// Backups have their own limit, so that Redis replicas cannot prevent them.
+    backups: FeedTable,
+    /// The number of times that this node has copied its regions for a backup.
+    pub(super) copies: AtomicU64,
 }
 
 impl Feeds {
-    /// The gate at which new writes wait while an export takes its snapshot.
+    /// The gate at which new writes wait during a cut.
     pub(crate) fn gate(&self) -> &Arc<Gate> {
         &self.gate
+    }
+
+    fn table_of(&self, number: u64) -> &FeedTable {
+        match self.backups.last_used(number) {
+            Some(_) => &self.backups,
+            None => &self.exports,
+        }
+    }
+
+    pub(super) fn take_copy(&self, number: u64) -> Option<ReplicaCopy> {
+        self.backups.touch(number)?.copy.lock().take()
     }
 }
 
 struct Feed {
-    plan: FeedPlan,
+    /// What an export has requested; `None` for a backup.
+    plan: Option<FeedPlan>,
+    /// The regions that this node coordinates in the cut.
     regions: Vec<Region>,
-    hold: Mutex<Option<(Closed, Guard)>>,
+    hold: Mutex<Option<Hold>>,
     /// The data that remains to be exported. Lock it only on threads that may block.
     output: Mutex<Output>,
+    copy: Mutex<Option<ReplicaCopy>>,
+    /// Keeps handoff from dropping a region before it is copied for a backup. The node that received the region may have copied
+    /// its own regions just before, in which case neither copy would contain it.
+    _pinned: Vec<Pinned>,
 }
 
 #[derive(Default)]
@@ -64,29 +90,38 @@ struct Output {
     unsent: BytesMut,
 }
 
-/// Runs one operation on the export feed with this id.
+/// Runs one operation on the feed with this id.
 pub(crate) async fn run_feed_step(
     coordinator: &Arc<Coordinator>,
     number: u64,
     step: FeedStep,
 ) -> Result<Reply, ExportError> {
-    let open = &coordinator.feeds.open;
+    let open = coordinator.feeds.table_of(number);
     let feed = open
         .with(number, |feed| feed.clone())
         .ok_or(ExportError::Lost);
     match step {
-        FeedStep::Open(plan) => open_feed(coordinator, number, plan).await?,
-        FeedStep::Hold => hold_writes(coordinator, &feed?).await?,
+        FeedStep::Open(plan) => {
+            open_feed(coordinator, number, plan.partitions.clone(), Some(plan)).await?;
+        }
+        FeedStep::OpenBackup(partitions) => {
+            open_feed(coordinator, number, partitions, None).await?;
+        }
+        FeedStep::Hold => return hold_writes(coordinator, &feed?).await,
         FeedStep::Cut => return work_on(coordinator, feed?, Feed::cut).await,
-        FeedStep::Release => drop(feed?.hold.lock().take().ok_or(ExportError::Slow)?),
+        FeedStep::CutBackup(clocks) => return copy_regions(coordinator, &feed?, &clocks).await,
+        FeedStep::Release => {
+            let hold = feed?.hold.lock().take();
+            hold.ok_or(ExportError::Slow)?.release(coordinator).await?;
+        }
         FeedStep::Measure => return work_on(coordinator, feed?, |feed, _| feed.measure()).await,
         FeedStep::Read => return work_on(coordinator, feed?, Feed::read).await,
         FeedStep::Keep => {
             let feed = open.touch(number).ok_or(ExportError::Lost)?;
             // End the export if the store has failed, since an open snapshot prevents reopening the store.
             coordinator.replica.intake().check_sound()?;
-            if feed.plan.changes {
-                check_exportable(coordinator, &feed.regions)?;
+            if feed.plan()?.changes {
+                check_owners(coordinator, &feed.regions)?;
             }
         }
         FeedStep::Close => open.remove(number),
@@ -97,27 +132,32 @@ pub(crate) async fn run_feed_step(
 async fn open_feed(
     coordinator: &Arc<Coordinator>,
     number: u64,
-    plan: FeedPlan,
+    partitions: Vec<Partition>,
+    plan: Option<FeedPlan>,
 ) -> Result<(), ExportError> {
-    let of_db = |db| {
-        plan.partitions.iter().map(move |partition| Region {
-            db: Db(db as u8),
-            partition: *partition,
-        })
-    };
-    let regions: Vec<Region> = (0..coordinator.databases).flat_map(of_db).collect();
-    check_exportable(coordinator, &regions)?;
-    if !takeover::await_settled(&coordinator.steps(), &regions).await {
-        return Err(CatchUpError::TooMuch.into());
+    let mut regions = Vec::new();
+    for partition in partitions {
+        regions.extend(regions_of(coordinator, partition));
     }
-    coordinator.syncs.catch_up(&regions).await?;
+    regions.sort_unstable();
+    Hold::prepare(coordinator, &regions).await?;
+    let (feeds, replica) = (&coordinator.feeds, &coordinator.replica);
+    let (table, _pinned) = match plan {
+        Some(_) => (&feeds.exports, Vec::new()),
+        None => (
+            &feeds.backups,
+            replica.regions().map(|it| replica.pin(it)).collect(),
+        ),
+    };
     let feed = Feed {
         plan,
         regions,
         hold: Mutex::default(),
         output: Mutex::default(),
+        copy: Mutex::default(),
+        _pinned,
     };
-    if !coordinator.feeds.open.insert(number, Arc::new(feed)) {
+    if !table.insert(number, Arc::new(feed)) {
         return Err(ExportError::TooMany);
     }
     coordinator.env.spawn(Box::pin(drop_when_abandoned(
@@ -127,48 +167,46 @@ async fn open_feed(
     Ok(())
 }
 
-/// Fails unless this node owns each region and enough of its owners are available, since the export could otherwise miss
-/// acknowledged writes. Stand-ins do not count, because they lack keys written before the outage.
-fn check_exportable(coordinator: &CoordinatorCore, regions: &[Region]) -> Result<(), ExportError> {
-    coordinator.replica.intake().check_sound()?;
-    let view = coordinator.view.load();
-    let speaks_for = |region: Region| {
-        let owners = view.ring.owners_of(region);
-        let needed = to_meet_all(owners.len(), coordinator.quorums.write_of(region.db).into())
-            .min(owners.len() / 2 + 1);
-        view.owns_region(region)
-            && owners.iter().filter(|owner| view.counts(**owner)).count() >= needed
-    };
-    let lacking = regions
-        .iter()
-        .find(|region| !coordinator.replica.knows(**region) || !speaks_for(**region));
-    lacking.map_or(Ok(()), |region| {
-        Err(ExportError::Owners(region.partition.0))
-    })
+/// Pauses writes for the snapshot. For a backup, returns the clocks that the other owners have to reach.
+async fn hold_writes(
+    coordinator: &Arc<Coordinator>,
+    feed: &Arc<Feed>,
+) -> Result<Reply, ExportError> {
+    let hold = Hold::begin(coordinator, &feed.regions).await?;
+    *feed.hold.lock() = Some(hold);
+    // Even if the cut stalls, resume before the nodes that forwarded writes time out. A single node has none to consider.
+    if !coordinator.view.load().is_alone() {
+        let feed = Arc::downgrade(feed);
+        let longest = timeouts::node::cut_write_hold(coordinator.timeout);
+        coordinator.env.spawn(Box::pin(async move {
+            sleep(longest).await;
+            if let Some(feed) = feed.upgrade() {
+                feed.hold.lock().take();
+            }
+        }));
+    }
+    if feed.plan.is_some() {
+        return Ok(Reply::ok());
+    }
+    let clocks = copies::clocks_of(coordinator, feed.regions.clone()).await?;
+    Ok(Reply::Bulk(clocks.to_bytes()))
 }
 
-/// Pauses writes for the snapshot. Even if the export stalls, writes resume before the nodes that forwarded them time out.
-async fn hold_writes(coordinator: &Arc<Coordinator>, feed: &Arc<Feed>) -> Result<(), ExportError> {
-    let guard = entry::lock(
-        &coordinator.steps(),
-        KeyIds::new(),
-        Mode::Everything,
-        Instant::now() + coordinator.timeout,
-    )
-    .await;
-    *feed.hold.lock() = Some((
-        coordinator.feeds.gate().close(),
-        guard.ok_or(ExportError::Slow)?,
-    ));
-    let feed = Arc::downgrade(feed);
-    let longest = timeouts::node::export_write_hold(coordinator.timeout);
-    coordinator.env.spawn(Box::pin(async move {
-        sleep(longest).await;
-        if let Some(feed) = feed.upgrade() {
-            feed.hold.lock().take();
-        }
-    }));
-    Ok(())
+/// Takes this node's snapshot for a backup, and returns the regions in which it has reached the coordinators' `clocks`.
+async fn copy_regions(
+    coordinator: &Arc<Coordinator>,
+    feed: &Arc<Feed>,
+    clocks: &[(Region, Clock)],
+) -> Result<Reply, ExportError> {
+    if sloppy::is_delivering(&coordinator.steps()) {
+        return Err(ExportError::Unsettled);
+    }
+    copies::await_clocks(coordinator, clocks).await;
+    let copy = ReplicaCopy::take(coordinator).await?;
+    check_owners(coordinator, &feed.regions)?;
+    let covered = copy.covering(clocks);
+    *feed.copy.lock() = Some(copy);
+    Ok(Reply::Bulk(covered.to_bytes()))
 }
 
 async fn work_on(
@@ -188,7 +226,7 @@ async fn drop_when_abandoned(coordinator: Weak<Coordinator>, number: u64) {
         let Some(coordinator) = coordinator.upgrade() else {
             return;
         };
-        let open = &coordinator.feeds.open;
+        let open = coordinator.feeds.table_of(number);
         let is_abandoned = |used: Instant| used.elapsed() >= timeouts::node::IDLE_FEED;
         if open.last_used(number).is_none_or(is_abandoned) {
             return open.remove(number);
@@ -197,15 +235,18 @@ async fn drop_when_abandoned(coordinator: Weak<Coordinator>, number: u64) {
 }
 
 impl Feed {
+    fn plan(&self) -> Result<&FeedPlan, ExportError> {
+        self.plan.as_ref().ok_or(ExportError::Lost)
+    }
+
     fn cut(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
-        let replica = &coordinator.replica;
-        let tap = self
-            .plan
+        let (replica, plan) = (&coordinator.replica, self.plan()?);
+        let tap = plan
             .changes
-            .then(|| replica.taps().open(&self.plan.partitions, TAP_BYTES));
+            .then(|| replica.taps().open(&plan.partitions, TAP_BYTES));
         let mut first = Vec::new();
         let mut second = Vec::new();
-        for region in self.regions.iter().filter(|_| self.plan.snapshot) {
+        for region in self.regions.iter().filter(|_| plan.snapshot) {
             if let Some([one, other]) = replica
                 .reader()
                 .copy_region_twice(*region, tap.as_deref())?
@@ -216,9 +257,9 @@ impl Feed {
         }
         // Check again that this node owns the regions: if one has moved since the export began, its snapshot could lack
         // acknowledged writes.
-        check_exportable(coordinator, &self.regions)?;
+        check_owners(coordinator, &self.regions)?;
         let now = coordinator.env.now_ms();
-        let records = |copies| Some(Records::new(copies, now, self.plan.version));
+        let records = |copies| Some(Records::new(copies, now, plan.version));
         *self.output.lock() = Output {
             to_measure: records(first),
             to_send: records(second),
@@ -246,7 +287,7 @@ impl Feed {
         let mut output = self.output.lock();
         let (bytes, ended) = match &mut output.to_send {
             Some(records) => records.read()?,
-            None => output.read_changes(coordinator, self.plan.version)?,
+            None => output.read_changes(coordinator, self.plan()?.version)?,
         };
         if ended {
             output.to_send = None;

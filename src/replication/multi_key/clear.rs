@@ -14,7 +14,8 @@ use crate::base::id::{Db, NodeId, Region, Term};
 use crate::base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
 use crate::causality::Dot;
 use crate::peer::{CommandRequest, Request, Response};
-use crate::replication::step::flush;
+use crate::replication::step::locks::{KeyIds, Mode};
+use crate::replication::step::{entry, flush};
 use crate::replication::write::fan_out::{FanOut, FanOutResult, Replicator, Under};
 use crate::replication::{Coordinator, CoordinatorCore, Finished, Task};
 use crate::resp::Reply;
@@ -212,6 +213,13 @@ impl Clearer<'_> {
         let mut clearing = Vec::new();
         let mut empty = Vec::new();
         let mut deposed = Vec::new();
+        // A single node clears its regions one by one. The lock keeps the snapshot for an export or backup from falling between.
+        let mut guard = None;
+        if self.core.view.load().is_sole_everywhere() {
+            let steps = self.coordinator.steps();
+            let locked = entry::lock(&steps, KeyIds::new(), Mode::Everything, deadline).await;
+            guard = Some(locked.ok_or(SweepError::StepFailed)?);
+        }
         for region in regions {
             let view = self.core.view.load();
             let strict = self.core.quorums.is_strict(region.db);
@@ -253,6 +261,7 @@ impl Clearer<'_> {
                 None => empty.extend(term.map(|term| (*region, term))),
             }
         }
+        drop(guard);
         // Confirm this node's term for the regions that are empty here. If it was deposed, the new coordinator may have written
         // keys that must be deleted too.
         deposed.extend(self.coordinator.leases.doubtful(&empty).await);

@@ -136,6 +136,12 @@ impl SloppyParts {
     }
 }
 
+/// Returns whether this node stores sloppy parts that may have reached only some of their regions.
+pub(crate) fn is_delivering(steps: &StepEngine) -> bool {
+    let intents = steps.replica.intents().all();
+    intents.iter().any(|intent| !intent.id.is_fenced())
+}
+
 /// Delivers a committed intent that the node running its step failed to deliver. Returns whether it may be removed.
 pub(crate) async fn finish(steps: &StepRouter<'_>, intent: &Intent) -> bool {
     let parts = SloppyParts::new(steps, intent.clone());

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use super::calls::{self, ask};
 use super::verdict::OutOfReach;
-use super::{StepEngine, acceptor, is_overdue, leftovers};
+use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
 use crate::cluster::{ClusterView, STEPS};
@@ -211,6 +211,29 @@ pub(crate) async fn await_settled(steps: &StepRouter<'_>, regions: &[Region]) ->
         }
     }
     true
+}
+
+/// Returns the terms under which this node has applied every committed step of `regions`, or `None` if it may lack one. The caller
+/// holds the lock on all keys. A region in which no step can commit needs no term.
+pub(crate) fn settled_terms(steps: &StepEngine, regions: &[Region]) -> Option<Vec<(Region, Term)>> {
+    let (view, intents) = (steps.core.view.load(), steps.replica.intents().all());
+    let is_still = |region: Region| {
+        let mut parts = intents.iter().flat_map(|it| it.parts());
+        !parts.any(|part| part.region == region)
+            && (!view.has_steps()
+                || view.ring.owner_count(region) == 2 && !view.has_majority(region)
+                || !steps.replica.intake().takes(Intake::Removals))
+    };
+    let mut terms = Vec::new();
+    for &region in regions {
+        // Read the term first: a takeover locks the keys of undecided steps before it publishes its term.
+        match steps.fences.term(region) {
+            Some(term) if !steps.locks.has_doubts_in(region) => terms.push((region, term)),
+            None if is_still(region) => {}
+            _ => return None,
+        }
+    }
+    (!sloppy::is_delivering(steps)).then_some(terms)
 }
 
 /// Returns the term under which this node has fenced `region`. If there is none, returns `None`, and starts a takeover if this

@@ -214,11 +214,12 @@ impl Describes for Server {
 }
 
 impl Server {
-    /// Lets `node` use this server to describe itself to peers, and to look up users.
+    /// Lets `node` use this server to describe itself to peers, and to look up users and settings.
     pub(in crate::server) fn register_with(self: &Arc<Self>, node: &Node) {
         let this: Arc<dyn Describes> = self.clone();
         node.set_description(Arc::downgrade(&this));
         node.coordinator.set_access(Arc::<Server>::downgrade(self));
+        node.backups.set_host(Arc::<Server>::downgrade(self));
     }
 
     /// Replies with the output of `redynamo status`, as an array of lines.

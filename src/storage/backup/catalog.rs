@@ -1,7 +1,7 @@
 //! The catalog of backups and their manifests.
 //!
-//! A node writes its manifest last, after it has verified its data file. Nodes need no other coordination: the manifests
-//! say which nodes should have taken part and which have.
+//! A node writes its manifest last, after it has verified its data file. The manifests say which nodes should have taken part,
+//! which have, and which files show the same moment.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
@@ -19,6 +19,23 @@ pub(crate) const DATA: &str = ".backup";
 const MANIFEST: &str = ".json";
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 const SCHEDULED: &str = "auto-";
+
+/// The moment of the cluster that a data file shows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct BackupCut {
+    /// The id that the files of this moment share.
+    pub(crate) number: u64,
+    /// The distinct sets of nodes whose files hold all steps of a region. A replica that lagged is not among them.
+    pub(crate) holders: Vec<Vec<NodeId>>,
+}
+
+impl BackupCut {
+    /// Returns whether the files of the nodes selected by `has` hold the whole moment.
+    pub(crate) fn is_held_by(&self, has: impl Fn(NodeId) -> bool) -> bool {
+        let is_held = |holders: &Vec<NodeId>| holders.iter().any(|node| has(*node));
+        self.holders.iter().all(is_held)
+    }
+}
 
 /// Describes one node's verified data file in a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,6 +56,10 @@ pub(crate) struct Manifest {
     pub(crate) write_quorum: u64,
     /// When the node started the backup, in milliseconds since the Unix epoch.
     pub(crate) began_ms: u64,
+    /// `None` if a member ran 0.3.0 or older. Each region was then copied at a time of its own.
+    pub(crate) cut: Option<BackupCut>,
+    /// The values of the cluster-wide settings. Manifests from 0.3.0 or older have none.
+    pub(crate) settings: BTreeMap<String, String>,
     /// The name of the node's data file.
     pub(crate) file: String,
     /// The size and checksum of the data file.
@@ -51,6 +72,16 @@ impl Manifest {
         let mut upload = location.create(backup, &format!("{}{MANIFEST}", self.node))?;
         upload.write_all(self.encode().as_bytes())?;
         upload.commit()
+    }
+
+    /// Removes the node's previous manifest for this backup, if any.
+    pub(crate) fn remove_previous(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
+        location.remove(backup, &format!("{}{MANIFEST}", self.node))
+    }
+
+    /// Returns the id of the moment that the data file shows.
+    pub(crate) fn moment(&self) -> Option<u64> {
+        self.cut.as_ref().map(|cut| cut.number)
     }
 
     /// Removes the node's older data files under the same backup name.
@@ -74,16 +105,23 @@ impl Manifest {
     pub(crate) fn encode(&self) -> String {
         let names = self.names.iter().map(|(id, name)| (id.to_string(), name));
         let names: BTreeMap<_, _> = names.collect();
+        let ids = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect::<Vec<_>>();
+        let cut = self.cut.as_ref().map(|cut| {
+            let holders: Vec<_> = cut.holders.iter().map(|nodes| ids(nodes)).collect();
+            json!({ "id": format!("{:016x}", cut.number), "holders": holders })
+        });
         let fields = json!({
             "cluster": self.cluster.to_string(),
             "node": self.node.to_string(),
-            "owners": self.owners.iter().map(NodeId::to_string).collect::<Vec<_>>(),
+            "owners": ids(&self.owners),
             "names": names,
-            "absent": self.absent.iter().map(NodeId::to_string).collect::<Vec<_>>(),
+            "absent": ids(&self.absent),
             "name-reused": self.name_reused,
             "keep": self.keep,
             "write-quorum": self.write_quorum,
             "began-ms": self.began_ms,
+            "snapshot": cut,
+            "settings": self.settings,
             "file": self.file,
             "bytes": self.summary.bytes,
             "checksum": format!("{:016x}", self.summary.checksum),
@@ -102,7 +140,18 @@ impl Manifest {
         };
         let owners = nodes(&fields["owners"])?;
         let named = |id: &NodeId| Some((*id, fields["names"][id.to_string()].as_str()?.to_owned()));
+        let cut = match &fields["snapshot"] {
+            Value::Null => None,
+            cut => Some(BackupCut {
+                number: hex(&cut["id"])?,
+                holders: Option::from_iter(cut["holders"].as_array()?.iter().map(nodes))?,
+            }),
+        };
+        let settings = fields["settings"].as_object().into_iter().flatten();
+        let settings = settings.map(|(name, text)| Some((name.clone(), text.as_str()?.to_owned())));
         Some(Manifest {
+            cut,
+            settings: settings.collect::<Option<_>>()?,
             cluster: ClusterId(hex(&fields["cluster"])?),
             node: NodeId(hex(&fields["node"])?),
             names: owners.iter().filter_map(named).collect(),
@@ -238,6 +287,11 @@ mod tests {
             keep: Some(7),
             write_quorum: 2,
             began_ms: 1,
+            cut: Some(BackupCut {
+                number: 9,
+                holders: vec![vec![NodeId(1)], vec![NodeId(0), NodeId(2)]],
+            }),
+            settings: [("timeout".to_owned(), "5".to_owned())].into(),
             file: format!("{node}{DATA}"),
             summary: FileSummary {
                 bytes: 5,

@@ -285,6 +285,35 @@ impl Workload {
         names
     }
 
+    /// Reads every key and account from a copy of the data that was made between the two times. The keys are recorded as one
+    /// transaction, and so is each bank.
+    #[allow(dead_code, reason = "only the simulator restores backups")]
+    pub async fn read_copy(&self, (began, ended): (u64, u64), copy: &mut impl Connection) {
+        let keys = self.plan.lock().all.clone();
+        let reads = keys.into_iter().map(|key| Op::Read(key, None));
+        let audit = |bank| accounts_of(bank).map(|it| Op::Balance(it, None)).collect();
+        let groups: Vec<Vec<Op>> = (0..BANKS).map(audit).chain([reads.collect()]).collect();
+        for mut ops in groups {
+            let mut outcome = Outcome::Done;
+            for op in &mut ops {
+                let reply = copy.send(Request::Command(self.keyspace.command(op))).await;
+                match reply.and_then(|reply| answered(op, &reply).ok_or_else(|| malformed(&reply)))
+                {
+                    Ok(read) => *op = read,
+                    Err(failed) => outcome = failed,
+                }
+            }
+            self.steps.lock().push(Step {
+                kind: Kind::Audit,
+                node: copy.node(),
+                began,
+                ended,
+                outcome,
+                ops,
+            });
+        }
+    }
+
     /// Sends and records a transaction. The reads in `watched` count as part of it, because `WATCH` validates them at commit.
     async fn send(
         &self,

@@ -1,0 +1,224 @@
+//! Runs a backup: the node that is asked takes a cut of the cluster, and has every node in it write its snapshot.
+//!
+//! Several nodes may be asked for the same backup, and each then takes a cut of its own, which has all that was acknowledged
+//! before the request. A node abandons its file for that of a later cut, so all end with files of the last one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::{BackupError, BackupStage, Backups};
+use crate::base::id::NodeId;
+use crate::cluster::BACKUP_CUT;
+use crate::peer::{FetchRequest, Response};
+use crate::replication::export::{ClusterCut, ExportError, ReplicaCopy};
+use crate::storage::backup::catalog::BackupCut;
+
+/// How often a node asks its peers whether they have finished their files.
+const POLL: Duration = Duration::from_millis(100);
+
+/// Why a node starts a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    /// A client has asked. The backup runs until all nodes have finished, so that this node's status tells the outcome.
+    Command,
+    /// The schedule is due. The node does not wait for its peers, so that one stuck node cannot hold up later backups.
+    Schedule,
+}
+
+/// A snapshot to write.
+pub(super) struct Order {
+    pub(super) copy: ReplicaCopy,
+    /// `None` while a member runs a version without cuts for backups.
+    pub(super) cut: Option<BackupCut>,
+    /// The nodes in the cut; `None` if this node copied its regions alone.
+    pub(super) nodes: Option<Vec<NodeId>>,
+}
+
+/// The state of the running or most recent backup.
+#[derive(Default)]
+pub(super) struct Job {
+    /// `None` if only a peer has asked for the backup.
+    occasion: Option<Occasion>,
+    next: Option<Next>,
+    /// Snapshots up to this serial number are too old to be written.
+    outdated: u64,
+    /// Whether this node's file is finished, and it waits only for its peers.
+    awaits_peers: bool,
+}
+
+enum Next {
+    Cut,
+    Write(Order),
+}
+
+impl Backups {
+    /// Starts a backup of the cluster.
+    pub(crate) fn begin_backup(
+        self: &Arc<Self>,
+        name: &str,
+        occasion: Occasion,
+    ) -> Result<(), BackupError> {
+        if self.core.replica().identity().is_amnesiac() {
+            return Err(BackupError::Amnesiac);
+        }
+        let mut job = self.job.lock();
+        if !self.is_backing_up(name) || job.occasion.is_some() {
+            self.start_job(&mut job, name)?;
+        }
+        job.occasion = Some(occasion);
+        job.next = Some(Next::Cut);
+        job.outdated = ReplicaCopy::latest_serial(&self.core.coordinator);
+        self.backup.lock().stage = BackupStage::Snapshotting;
+        Ok(())
+    }
+
+    /// Starts writing the snapshot that this node took for `cut`, in which `nodes` take part.
+    pub(crate) fn write_cut(
+        self: &Arc<Self>,
+        name: &str,
+        cut: BackupCut,
+        nodes: Vec<NodeId>,
+    ) -> Result<(), BackupError> {
+        let copy = ReplicaCopy::of_cut(&self.core.coordinator, cut.number);
+        let order = Order {
+            copy: copy.ok_or(ExportError::Lost)?,
+            cut: Some(cut),
+            nodes: Some(nodes),
+        };
+        self.accept(name, order)
+    }
+
+    /// Returns whether this node is still working on its file of the backup `name`.
+    pub(crate) fn is_writing(&self, name: &str) -> bool {
+        let job = self.job.lock();
+        self.is_backing_up(name) && (job.next.is_some() || !job.awaits_peers)
+    }
+
+    fn is_backing_up(&self, name: &str) -> bool {
+        let status = self.backup.lock();
+        status.is_running() && status.stage.is_backing_up() && status.name == name
+    }
+
+    fn accept(self: &Arc<Self>, name: &str, order: Order) -> Result<(), BackupError> {
+        let mut job = self.job.lock();
+        if order.copy.serial <= job.outdated && self.backup.lock().name == name {
+            return Err(BackupError::Superseded);
+        }
+        if !self.is_backing_up(name) {
+            self.start_job(&mut job, name)?;
+        }
+        self.backup.lock().cut = order.cut.as_ref().map(|cut| cut.number);
+        job.outdated = order.copy.serial;
+        job.next = Some(Next::Write(order));
+        Ok(())
+    }
+
+    /// Starts the task of a backup, unless a backup or restore is running. The task begins once `job` is unlocked.
+    fn start_job(self: &Arc<Self>, job: &mut Job, name: &str) -> Result<(), BackupError> {
+        self.note_begun(name, BackupStage::Writing)?;
+        *job = Job::default();
+        let (this, name) = (self.clone(), name.to_owned());
+        self.core.spawn(async move {
+            let mut done = Ok(());
+            while let Some(next) = this.next_or_end(done) {
+                done = match next {
+                    Next::Cut => this.take_cut(&name).await,
+                    Next::Write(order) => this.write_backup(&name, order).await,
+                };
+            }
+        });
+        Ok(())
+    }
+
+    /// Returns what the backup has to do next. If that is nothing, ends it with the result `done`.
+    fn next_or_end(&self, done: Result<(), BackupError>) -> Option<Next> {
+        let mut job = self.job.lock();
+        job.awaits_peers = false;
+        match job.next {
+            None => self.note_ended(done),
+            Some(Next::Cut) => {}
+            Some(Next::Write(_)) => {
+                let mut status = self.backup.lock();
+                (status.stage, status.regions, status.rows) = (BackupStage::Writing, 0, 0);
+            }
+        }
+        job.next.take()
+    }
+
+    /// Takes a cut, and has its nodes write it.
+    async fn take_cut(self: &Arc<Self>, name: &str) -> Result<(), BackupError> {
+        if !self.core.view().all_can(BACKUP_CUT) {
+            tracing::warn!(
+                "The backup {name} may hold parts of transactions, since a member runs 0.3.0 or older"
+            );
+            return self.copy_alone(name, None).await;
+        }
+        let is_wanted = || self.job.lock().next.is_none();
+        let taken = match ClusterCut::for_backup(&self.core.coordinator, is_wanted).await {
+            // With too few nodes for a complete backup, save what this one has. No set of files makes such a cut whole.
+            Err(ExportError::Owners(_)) if is_wanted() => {
+                let cut = BackupCut {
+                    number: self.core.env.random(),
+                    holders: vec![Vec::new()],
+                };
+                return self.copy_alone(name, Some(cut)).await;
+            }
+            taken => taken?,
+        };
+        let request = FetchRequest::WriteBackup {
+            name: name.to_owned(),
+            number: taken.number,
+            nodes: taken.nodes.clone(),
+            holders: taken.holders.clone(),
+        };
+        // A peer that refuses or does not answer shows later, as a missing file.
+        let peers = taken.nodes.iter().filter(|node| **node != self.core.me);
+        let asked: Vec<_> = peers.map(|peer| self.ask(*peer, request.clone())).collect();
+        join_all(asked).await;
+        let cut = BackupCut {
+            number: taken.number,
+            holders: taken.holders.clone(),
+        };
+        self.write_cut(name, cut, taken.nodes.clone())
+    }
+
+    async fn copy_alone(
+        self: &Arc<Self>,
+        name: &str,
+        cut: Option<BackupCut>,
+    ) -> Result<(), BackupError> {
+        let copy = ReplicaCopy::take(&self.core.coordinator).await?;
+        let nodes = None;
+        self.accept(name, Order { copy, cut, nodes })
+    }
+
+    /// Fails if the file that is being written has been superseded, or the store has failed: open snapshots prevent reopening it.
+    pub(super) fn check_wanted(&self) -> Result<(), BackupError> {
+        if self.job.lock().next.is_some() {
+            return Err(BackupError::Superseded);
+        }
+        Ok(self.core.replica().intake().check_sound()?)
+    }
+
+    /// If a client has asked for the backup, waits until each of `nodes` has finished its file or failed.
+    pub(super) async fn await_peers(&self, name: &str, nodes: Vec<NodeId>) {
+        {
+            let mut job = self.job.lock();
+            if job.occasion != Some(Occasion::Command) {
+                return;
+            }
+            job.awaits_peers = true;
+        }
+        for peer in nodes.into_iter().filter(|node| *node != self.core.me) {
+            let request = FetchRequest::IsWritingBackup(name.to_owned());
+            while self.check_wanted().is_ok()
+                && let Some(Response::Number(1)) = self.ask(peer, request.clone()).await
+            {
+                sleep(POLL).await;
+            }
+        }
+    }
+}
