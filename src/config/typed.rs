@@ -13,7 +13,7 @@ use super::types::{
 };
 use super::value::SettingKind;
 use crate::base::eviction::{EvictionPolicy, EvictionRules, MaxData};
-use crate::base::stream_settings::{BloomDefaults, IdempotencyWindow, StreamSettings};
+use crate::base::type_settings::{BloomDefaults, IdempotencyWindow, TypeSettings};
 use crate::model::compact::{CompactLimits, Listpack};
 
 /// The peer port of a node whose `port` is Redis' 6379.
@@ -161,7 +161,7 @@ pub struct Config {
     pub(crate) trace_one_in: u64,
     /// How many commands the slow log keeps.
     pub(crate) slowlog_max_len: usize,
-    pub(crate) stream_settings: StreamSettings,
+    pub(crate) type_settings: TypeSettings,
     /// The sizes up to which collections report a compact encoding, such as listpack.
     pub(crate) compact_limits: CompactLimits,
     /// When keys are evicted, and which.
@@ -301,7 +301,7 @@ impl Config {
             trace_collector: values.optional("trace-collector"),
             trace_one_in: values.number("trace-one-in")?,
             slowlog_max_len: values.number("slowlog-max-len")?,
-            stream_settings: StreamSettings {
+            type_settings: TypeSettings {
                 block: values.number("stream-node-max-entries")?,
                 window: IdempotencyWindow {
                     seconds: values.number("stream-idmp-duration")?,

@@ -36,7 +36,7 @@ use super::visible::Visible;
 use crate::base::id::{ActorId, Db, Region};
 use crate::base::invariant::{self, check};
 use crate::base::kind::Kind;
-use crate::base::stream_settings::StreamSettings;
+use crate::base::type_settings::TypeSettings;
 use crate::causality::context::{Context, ContextError, Sealer};
 use crate::causality::counter::{Seen, seen_by_replacing, seen_in, seen_over, share_of};
 use crate::causality::expiry::{self, Deadline};
@@ -235,8 +235,8 @@ impl<'a> Draft<'a> {
         self.scope.context().moment.now
     }
 
-    pub(crate) fn stream_settings(&self) -> StreamSettings {
-        self.row_source.stream_settings()
+    pub(crate) fn type_settings(&self) -> TypeSettings {
+        self.row_source.type_settings()
     }
 
     /// Sets a restored key's idle time or access frequency, as reported by `OBJECT IDLETIME` and `OBJECT FREQ`.

@@ -15,7 +15,7 @@ use super::text::{ReadText, TextSizes};
 use super::visible::Visible;
 use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
-use crate::base::stream_settings::StreamSettings;
+use crate::base::type_settings::TypeSettings;
 use crate::causality::context::{Context, Sealer};
 use crate::causality::expiry::Deadline;
 use crate::causality::text::Paged;
@@ -175,8 +175,8 @@ pub trait RowSource {
         SharedFeatures::default()
     }
 
-    fn stream_settings(&self) -> StreamSettings {
-        StreamSettings::default()
+    fn type_settings(&self) -> TypeSettings {
+        TypeSettings::default()
     }
 
     /// Returns the size limits of Redis' compact encodings.

@@ -31,7 +31,7 @@ pub use reader::SnapshotReader;
 pub(crate) use reader::{SnapshotKey, SnapshotRecord, is_snapshot};
 
 use crate::base::kind::Kind;
-use crate::base::stream_settings::IdempotencyWindow;
+use crate::base::type_settings::IdempotencyWindow;
 
 /// Why a snapshot or payload cannot be read.
 #[derive(Debug, thiserror::Error)]

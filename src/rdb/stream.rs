@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::input::Input;
 use super::packed::{Encoding, Packed};
 use super::{Item, RdbError, StreamId};
-use crate::base::stream_settings::IdempotencyWindow;
+use crate::base::type_settings::IdempotencyWindow;
 
 const DAMAGED: RdbError = RdbError::Damaged("stream");
 

@@ -343,7 +343,7 @@ pub(super) fn configure(node: &Node, config: &Config) {
     scripts.running().set_threshold(config.busy_reply_threshold);
     scripts.running().set_timeout(config.script_timeout_ms);
     node.evictor.configure(config.eviction);
-    cache.set_stream_settings(config.stream_settings);
+    cache.set_type_settings(config.type_settings);
     cache.set_compact_limits(config.compact_limits);
     node.coordinator
         .publisher()

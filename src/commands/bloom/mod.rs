@@ -121,7 +121,7 @@ struct Parameters {
 
 impl Parameters {
     fn defaults(draft: &Draft) -> Parameters {
-        let defaults = draft.stream_settings().bloom;
+        let defaults = draft.type_settings().bloom;
         Parameters {
             error: defaults.error,
             capacity: defaults.capacity,

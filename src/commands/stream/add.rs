@@ -218,7 +218,7 @@ impl Wanted {
 pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
     let (key, now) = (call.arg(1), draft.now());
     let options = Options::parse(call, true)?;
-    let trim = options.trim(draft.stream_settings().block)?;
+    let trim = options.trim(draft.type_settings().block)?;
     let (wanted, at) = options.id.ok_or_else(|| wrong_arity("xadd"))?;
     let fields = call.args.get(at..).unwrap_or_default();
     if fields.is_empty() || fields.len() % 2 == 1 {
@@ -270,7 +270,7 @@ pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 pub(super) fn xtrim(call: &Call, draft: &mut Draft) -> Answer {
-    let trim = Options::parse(call, false)?.trim(draft.stream_settings().block)?;
+    let trim = Options::parse(call, false)?.trim(draft.type_settings().block)?;
     let trim = trim.ok_or("ERR syntax error, XTRIM must be called with a trimming strategy")?;
     let Some(mut stream) = Opened::change(draft, call.arg(1))? else {
         return Ok(Reply::Int(0));
@@ -292,7 +292,7 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
     let (before, len, block) = (
         stream.log.added.saturating_sub(stream.len),
         stream.len,
-        draft.stream_settings().block,
+        draft.type_settings().block,
     );
     // Approximate trimming (`~`) removes only whole blocks of entries, unless it empties the stream.
     let allowed = |most: u64| {

@@ -8,7 +8,7 @@ use super::log::Log;
 use super::opened::{Opened, WriteOrder, field_texts, pending_of, sides_of, write_order};
 use super::producers::{Producers, Totals, is_recent, message_of, totals_of, window_of};
 use crate::base::kind::{Kind, Tag};
-use crate::base::stream_settings::IdempotencyWindow;
+use crate::base::type_settings::IdempotencyWindow;
 use crate::commands::CommandError;
 use crate::commands::core::errors::BAD_FORMAT;
 use crate::model::{Draft, Element, Fault, View};

@@ -14,7 +14,7 @@ use super::log::Log;
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ActorId;
 use crate::base::kind::{Kind, Tag};
-use crate::base::stream_settings::IdempotencyWindow;
+use crate::base::type_settings::IdempotencyWindow;
 use crate::commands::elements::break_if;
 use crate::model::key_reader::{HeldKind, PAGE, Span};
 use crate::model::{Draft, Element, Fault, KeyReader, View, Visible};
@@ -96,7 +96,7 @@ impl<'k> Opened<'k> {
             hidden_until: None,
         };
         let stream = Opened::new(key, held);
-        let window = draft.stream_settings().window;
+        let window = draft.type_settings().window;
         if window != IdempotencyWindow::default() {
             stream.put_window(draft, window)?;
         }

@@ -22,7 +22,7 @@ use super::id::Id;
 use super::opened::{Opened, sides_of};
 use crate::base::codec::{Reader, put_varint};
 use crate::base::kind::Tag;
-use crate::base::stream_settings::IdempotencyWindow;
+use crate::base::type_settings::IdempotencyWindow;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, NO_SUCH_KEY, SYNTAX};
 use crate::model::{Draft, Element, Fault, KeyReader, Span};

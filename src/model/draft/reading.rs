@@ -206,8 +206,8 @@ impl RowSource for Draft<'_> {
         self.row_source.shared_features()
     }
 
-    fn stream_settings(&self) -> StreamSettings {
-        self.row_source.stream_settings()
+    fn type_settings(&self) -> TypeSettings {
+        self.row_source.type_settings()
     }
 
     fn compact_limits(&self) -> CompactLimits {

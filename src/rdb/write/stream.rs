@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes};
 
 use super::listpack::Listpack;
 use super::{EncodedValue, RdbVersion, put_length, put_string};
-use crate::base::stream_settings::IdempotencyWindow;
+use crate::base::type_settings::IdempotencyWindow;
 
 /// The encoding of streams before Redis 7.
 pub(crate) const STREAM_WITHOUT_COUNTERS: u8 = 15;

@@ -14,7 +14,7 @@ use super::ranks::LARGE;
 use super::row_cache::{RowCache, read_stored, unpack, without_hidden};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
-use crate::base::stream_settings::StreamSettings;
+use crate::base::type_settings::TypeSettings;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, KeySummary, Text};
 use crate::memory::Budget;
@@ -210,8 +210,8 @@ impl RowSource for RegionRows<'_> {
         self.cache.shared_features()
     }
 
-    fn stream_settings(&self) -> StreamSettings {
-        self.cache.stream_settings()
+    fn type_settings(&self) -> TypeSettings {
+        self.cache.type_settings()
     }
 
     fn compact_limits(&self) -> CompactLimits {

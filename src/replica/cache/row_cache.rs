@@ -34,7 +34,7 @@ use super::row_table::{CachedKey, RowTable, Uncommitted};
 use crate::base::codec::Reader;
 use crate::base::lanes::Lanes;
 use crate::base::scratch;
-use crate::base::stream_settings::StreamSettings;
+use crate::base::type_settings::TypeSettings;
 use crate::causality::{Cell, Clock};
 use crate::metrics::COUNTS_ANYTHING;
 use crate::model::compact::CompactLimits;
@@ -61,7 +61,7 @@ pub(crate) struct RowCache {
     draws: AtomicU64,
     access_stats: AccessStats,
     shared_features: RwLock<SharedFeatures>,
-    stream_settings: RwLock<StreamSettings>,
+    type_settings: RwLock<TypeSettings>,
     compact_limits: RwLock<CompactLimits>,
 }
 
@@ -134,7 +134,7 @@ impl RowCache {
             draws: AtomicU64::new(0),
             access_stats: AccessStats::default(),
             shared_features: RwLock::default(),
-            stream_settings: RwLock::default(),
+            type_settings: RwLock::default(),
             compact_limits: RwLock::default(),
         }
     }
@@ -151,8 +151,8 @@ impl RowCache {
         *self.shared_features.read()
     }
 
-    pub(crate) fn set_stream_settings(&self, settings: StreamSettings) {
-        *self.stream_settings.write() = settings;
+    pub(crate) fn set_type_settings(&self, settings: TypeSettings) {
+        *self.type_settings.write() = settings;
     }
 
     /// Sets the size limits up to which collections count as compactly encoded.
@@ -160,8 +160,8 @@ impl RowCache {
         *self.compact_limits.write() = limits;
     }
 
-    pub(crate) fn stream_settings(&self) -> StreamSettings {
-        *self.stream_settings.read()
+    pub(crate) fn type_settings(&self) -> TypeSettings {
+        *self.type_settings.read()
     }
 
     pub(crate) fn compact_limits(&self) -> CompactLimits {

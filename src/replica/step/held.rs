@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{MOST_RESERVED, StepEvaluator};
 use crate::base::id::{Db, Region};
-use crate::base::stream_settings::StreamSettings;
+use crate::base::type_settings::TypeSettings;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Moment, Text};
 use crate::memory::Budget;
@@ -270,8 +270,8 @@ impl RowSource for HeldRegions<'_> {
         self.evaluator.row_cache.shared_features()
     }
 
-    fn stream_settings(&self) -> StreamSettings {
-        self.evaluator.row_cache.stream_settings()
+    fn type_settings(&self) -> TypeSettings {
+        self.evaluator.row_cache.type_settings()
     }
 
     fn compact_limits(&self) -> CompactLimits {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::base::id::{ActorId, Db, Region, Term};
 use crate::base::rng::Rng;
-use crate::base::stream_settings::StreamSettings;
+use crate::base::type_settings::TypeSettings;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Dot, Moment, Text};
 use crate::model::compact::CompactLimits;
@@ -410,8 +410,8 @@ impl RowSource for RemoteRows {
         self.replica.row_cache().shared_features()
     }
 
-    fn stream_settings(&self) -> StreamSettings {
-        self.replica.row_cache().stream_settings()
+    fn type_settings(&self) -> TypeSettings {
+        self.replica.row_cache().type_settings()
     }
 
     fn compact_limits(&self) -> CompactLimits {

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StreamSettings {
+pub struct TypeSettings {
     /// `stream-node-max-entries`: approximate trimming (`~`) removes entries in whole blocks of this size. 0 means that the block
     /// size is unlimited.
     pub(crate) block: u64,
@@ -47,9 +47,9 @@ impl Default for IdempotencyWindow {
     }
 }
 
-impl Default for StreamSettings {
+impl Default for TypeSettings {
     fn default() -> Self {
-        StreamSettings {
+        TypeSettings {
             block: 100,
             window: IdempotencyWindow::default(),
             bloom: BloomDefaults {
