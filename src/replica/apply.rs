@@ -115,7 +115,7 @@ pub(super) struct ApplyPath<'a> {
     hints: &'a Hints,
     stamps: &'a Stamps,
     taps: &'a Taps,
-    pub(super) watches: &'a Watches,
+    watches: &'a Watches,
     observer: &'a ObserverSlot,
     arrivals: &'a Arrivals,
     new_siblings: &'a NewSiblings,
@@ -388,6 +388,11 @@ impl ApplyPath<'_> {
             row_update.push(self.row_update(region, row.clone(), before, Arc::new(after))?);
         }
         self.pass(state, region, row_update, gained, None).map(Some)
+    }
+
+    /// Records that a region's clock gains dots whose rows this replica has not seen.
+    pub(super) fn note_unseen_writes(&self, region: Region) {
+        self.watches.forget_region(region);
     }
 
     fn note_arrival(&self, row: &Bytes, before: &Cell, after: &Cell) {

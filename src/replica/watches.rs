@@ -118,7 +118,7 @@ impl Watches {
             kind_of_head(before, it.at) != kind_of_head(after, it.at)
                 || hash_of(after, it.at, it.offset) != it.seen
         };
-        self.with(key, |watch| drop(watch.take_if(is_written)));
+        self.with(key, |watch| watch.take_if(is_written));
     }
 
     /// Ends the watch of a key if versions came and went without ever being in this row: within one step, or on other nodes.

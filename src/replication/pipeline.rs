@@ -76,26 +76,30 @@ impl Pipeline {
 
     /// Adds a command that the pipeline [takes](Pipeline::takes). If no command precedes it and it finishes at once, as a read
     /// under a lease does, returns its result instead.
+    #[inline]
     pub fn add(&mut self, coordinator: &Arc<Coordinator>, task: Task) -> Option<Finished> {
         let region_of = |key: &Bytes| coordinator.region_of(task.db, key);
         let regions: SmallVec<_> = match task.spec.keys.single(&task.args) {
             Some(key) => SmallVec::from_slice(&[region_of(key)]),
             None => task.call().keys().map(region_of).collect(),
         };
-        let command = Command {
-            position: self.len(),
-            task,
-            regions,
+        let is_local = || {
+            let view = coordinator.view.load();
+            coordinator_of(&view, &regions) == Some(view.me)
         };
-        let view = coordinator.view.load();
-        if self.len() > 0 || command.writes() || command.coordinator(&view) != Some(view.me) {
-            self.has_writes |= command.writes();
-            self.queued.push(command);
+        let (position, writes) = (self.len(), matches!(task.spec.run, Handler::Write(_)));
+        if position > 0 || writes || !is_local() {
+            self.has_writes |= writes;
+            self.queued.push(Command {
+                position,
+                task,
+                regions,
+            });
             return None;
         }
-        match coordinator.start(command.task) {
+        match coordinator.start(task) {
             Started::Done(finished) => return Some(finished),
-            started => self.started.push((0, started)),
+            started => self.started.push((position, started)),
         }
         None
     }
@@ -130,13 +134,6 @@ impl Command {
         matches!(self.task.spec.run, Handler::Write(_))
     }
 
-    /// Returns the node that coordinates all the command's keys, if there is one.
-    fn coordinator(&self, view: &ClusterView) -> Option<NodeId> {
-        let mut nodes = self.regions.iter().map(|it| view.coordinator(it.partition));
-        let first = nodes.next()?;
-        first.filter(|_| nodes.all(|node| node == first))
-    }
-
     fn bytes(&self) -> usize {
         let args = self.task.args.iter();
         args.map(|arg| ARGUMENT_BYTES + arg.len()).sum()
@@ -144,7 +141,11 @@ impl Command {
 
     /// Returns whether the command gives the same result as part of a step, and whether such a step can run now.
     fn fits_a_batch(&self, coordinator: &Coordinator, view: &ClusterView) -> bool {
-        let (task, spec, node) = (&self.task, self.task.spec, self.coordinator(view));
+        let (task, spec, node) = (
+            &self.task,
+            self.task.spec,
+            coordinator_of(view, &self.regions),
+        );
         let is_plain = spec.in_draft.is_none()
             && spec.group != Group::Dynamo
             && !(spec.has(Mark::UsesAccessTime) || spec.flags.has(Flags::NO_MULTI))
@@ -166,6 +167,14 @@ impl Command {
     }
 }
 
+/// Returns the node that coordinates all these regions, if there is one.
+#[inline]
+fn coordinator_of(view: &ClusterView, regions: &[Region]) -> Option<NodeId> {
+    let mut nodes = regions.iter().map(|it| view.coordinator(it.partition));
+    let first = nodes.next()?;
+    first.filter(|_| nodes.all(|node| node == first))
+}
+
 /// Removes from `rest` the leading commands that may run side by side, and groups them by coordinator. Commands that span
 /// coordinators share keys with any lane, so they run apart from the others.
 fn take_lanes<'c>(
@@ -174,7 +183,7 @@ fn take_lanes<'c>(
 ) -> BTreeMap<Option<NodeId>, Vec<&'c Command>> {
     let (mut lanes, mut spans) = (BTreeMap::<_, Vec<_>>::new(), None);
     while let Some((command, later)) = rest.split_first() {
-        let node = command.coordinator(view);
+        let node = coordinator_of(view, &command.regions);
         if *spans.get_or_insert(node.is_none()) != node.is_none() {
             break;
         }
@@ -187,14 +196,18 @@ fn take_lanes<'c>(
 /// Runs commands in order. The length of a batch halves when one is refused, and doubles when one has run.
 async fn run_lane(coordinator: &Arc<Coordinator>, mut lane: &[&Command]) -> Results {
     let (mut results, mut most) = (Results::with_capacity(lane.len()), usize::MAX);
+    let mut is_retry = false;
     while let Some(first) = lane.first() {
         let (batch, rest) = lane.split_at(batch_length(coordinator, lane, most).max(1));
         let finished = match batch {
-            _ if first.task.is_abandoned() => vec![Finished::abandoned(); batch.len()],
+            _ if first.task.is_abandoned() || is_retry && !first.task.allows_retry(false) => {
+                vec![Finished::abandoned(); batch.len()]
+            }
             [_] => vec![Box::pin(coordinator.finish(coordinator.start(first.task.clone()))).await],
             _ => run_batch(coordinator, batch).await,
         };
-        if finished.is_empty() {
+        is_retry = finished.is_empty();
+        if is_retry {
             most = batch.len() / 2;
             continue;
         }
@@ -227,7 +240,7 @@ async fn run_batch(coordinator: &Arc<Coordinator>, commands: &[&Command]) -> Vec
     batch.step_mut().options.any_keys = true;
     let (node, me) = {
         let view = coordinator.view.load();
-        (first.coordinator(&view), view.me)
+        (coordinator_of(&view, &first.regions), view.me)
     };
     let started = coordinator.start_in(first.regions[0], batch);
     let finished = coordinator.finish(started).await;

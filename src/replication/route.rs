@@ -239,7 +239,7 @@ impl Coordinator {
             Some(node) => tried.is_empty().then_some(node),
             None => self.next_to_try(region, task, &tried),
         } {
-            if refused.is_some() && !task.allows_retry(false) {
+            if !tried.is_empty() && !task.allows_retry(false) {
                 return Finished::abandoned();
             }
             let _unreported = self

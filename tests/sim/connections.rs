@@ -162,11 +162,11 @@ impl Run {
         }
         let (key, impatient) = (Bytes::from(key), &self.findings.impatient);
         impatient.lock().insert(key.clone(), (false, false));
-        let patience = self
+        let limit = self
             .world
             .below(self.world.config.options.peer_timeout.as_millis() as u64);
-        let patience = Duration::from_millis(20 + patience);
-        if timeout(patience, connection.start_pipeline(tasks))
+        let limit = Duration::from_millis(20 + limit);
+        if timeout(limit, connection.start_pipeline(tasks))
             .await
             .is_err()
         {

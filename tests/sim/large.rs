@@ -203,6 +203,10 @@ fn a_replica_catches_up_on_a_large_value_that_is_continuously_modified() {
             .coordinator
             .region_of(Db(0), key.as_bytes());
         let node = world.node(2).unwrap().0;
+        // An owner acknowledges a step's intent, and applies it when the outcome arrives, at most one network delay later.
+        if !node.replica().intents().all().is_empty() {
+            sleep(Duration::from_millis(25)).await;
+        }
         let held = node
             .replica()
             .view(region, 0, |view| view.text(key.as_bytes()));

@@ -158,7 +158,7 @@ impl AntiEntropy<'_> {
         }
         if !state.clock.covers(&peer.clock) {
             state.learn();
-            self.apply_path.watches.forget_region(region);
+            self.apply_path.note_unseen_writes(region);
             let news = peer.clock.without(&state.clock);
             // These dots enter the clock without their versions, which are superseded. Tell the region's other running syncs,
             // because the peers that they pull from may still hold those versions.

@@ -1,7 +1,6 @@
 //! A node's snapshot for a backup: a copy of every region that it stores, whether or not it coordinates the region.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -29,7 +28,7 @@ pub(crate) struct ReplicaCopy {
 impl ReplicaCopy {
     /// Copies the regions one after the other. Only during a cut do the copies show one moment.
     pub(crate) async fn take(coordinator: &Coordinator) -> Result<ReplicaCopy, ExportError> {
-        let serial = coordinator.feeds.copies.fetch_add(1, Ordering::SeqCst) + 1;
+        let serial = coordinator.feeds.begin_copy();
         let replica = coordinator.replica.clone();
         let copy = move || -> Result<ReplicaCopy, ExportError> {
             let mut regions = Vec::new();
@@ -45,7 +44,7 @@ impl ReplicaCopy {
 
     /// Returns the serial number of the latest copy that this node has begun.
     pub(crate) fn latest_serial(coordinator: &Coordinator) -> u64 {
-        coordinator.feeds.copies.load(Ordering::SeqCst)
+        coordinator.feeds.copies_begun()
     }
 
     /// Removes and returns the copy that this node took for the cut with this id.

@@ -1,7 +1,7 @@
 //! A node's state for one cut. For an export, that is a snapshot of the partitions that it coordinates and then their changes,
 //! which the exporting node reads. For a backup, it is a [copy](super::copies) of its regions.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::{Bytes, BytesMut};
@@ -44,10 +44,19 @@ pub(crate) struct Feeds {
     /// Backups have their own limit, so that Redis replicas cannot prevent them.
     backups: FeedTable,
     /// The number of times that this node has copied its regions for a backup.
-    pub(super) copies: AtomicU64,
+    copies: AtomicU64,
 }
 
 impl Feeds {
+    /// Counts a copy of this node's regions, and returns its serial number.
+    pub(super) fn begin_copy(&self) -> u64 {
+        self.copies.fetch_add(1, Ordering::SeqCst) + 1
+    }
+
+    pub(super) fn copies_begun(&self) -> u64 {
+        self.copies.load(Ordering::SeqCst)
+    }
+
     /// The gate at which new writes wait during a cut.
     pub(crate) fn gate(&self) -> &Arc<Gate> {
         &self.gate

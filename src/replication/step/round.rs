@@ -33,6 +33,7 @@ use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step, Trace};
 use crate::replication::{Finished, MANY_ARGUMENTS, Started, StepRouter, Task};
+use crate::resp::Reply;
 
 /// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
 const MOST: (usize, usize) = (128, 256 << 10);
@@ -539,12 +540,16 @@ impl Round {
                 .then_some(None)
                 .ok_or(Failure::Aborted)
         } else {
-            let mut replies = BytesMut::new();
+            let (mut replies, mut commands) = (BytesMut::new(), 0);
             for (job, answer) in self.jobs.iter().zip(&evaluated.answers) {
                 resend::put_reply(&job.task, answer, &mut replies);
+                commands += match answer {
+                    Ok(Reply::Array(all)) if transaction::is_batch(job.task.spec) => all.len(),
+                    _ => 1,
+                };
             }
             let contents = Contents {
-                commands: self.jobs.len(),
+                commands,
                 writer: self.jobs[0].task.quorum.writer,
                 is_divisible: self.is_divisible(steps, &parts),
             };
