@@ -413,6 +413,7 @@ impl Run {
         let serving = world.node(at).filter(|_| world.serves(at));
         let (node, env) = serving.ok_or_else(|| format!("node {at} takes no clients"))?;
         Ok(SimConnection {
+            world: world.clone(),
             at,
             node,
             env,
@@ -427,6 +428,7 @@ impl Run {
 
 /// A client connection to one incarnation of a simulated node.
 pub struct SimConnection {
+    world: Arc<World>,
     at: usize,
     pub node: Arc<Node>,
     pub env: Arc<SimEnv>,
@@ -436,12 +438,24 @@ pub struct SimConnection {
     watched: Vec<WatchedKey>,
 }
 
+impl SimConnection {
+    /// Whether the node that accepted this connection still runs. A crash ends only the tasks that a node has at that moment, so
+    /// it would still run a later request, on its old state.
+    fn is_open(&self) -> bool {
+        let running = self.world.node(self.at);
+        running.is_some_and(|(node, _)| Arc::ptr_eq(&node, &self.node))
+    }
+}
+
 impl Connection for SimConnection {
     fn node(&self) -> usize {
         self.at
     }
 
     async fn send(&mut self, request: Request) -> Result<Value, Outcome> {
+        if !self.is_open() {
+            return Err(Outcome::NotDone("the connection is closed".into()));
+        }
         let (coordinator, keys) = (self.node.coordinator.clone(), self.keys);
         let mut watched = std::mem::take(&mut self.watched);
         let (tell, told) = oneshot::channel();
