@@ -421,6 +421,7 @@ impl TestReplica {
             ClusterCall::Listening(asked) => asked.combine(Vec::new()),
             ClusterCall::Scripts(asked) => self.about_scripts(asked)?,
             ClusterCall::Migrate(_) => return Err("ERR there is no network here".into()),
+            ClusterCall::Save => return Err("ERR there is no disk here".into()),
             ClusterCall::Status => return Err("ERR there is no cluster here".into()),
             ClusterCall::Where(_) => return Err("ERR there is no ring here".into()),
         })

@@ -14,7 +14,7 @@ use redynamo::commands::core::facts::{
 };
 use redynamo::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use redynamo::commands::core::operator::HotkeysRequest;
-use redynamo::commands::core::session::{Session, Subscription};
+use redynamo::commands::core::session::{ClientMode, Session, Subscription};
 use redynamo::commands::core::spec::Handler;
 use redynamo::commands::dynamo::operate::OperatorRequest;
 use redynamo::commands::node::connection::WRONG_PASSWORD;
@@ -45,7 +45,7 @@ pub(crate) struct FakeHost {
     pub(crate) paused: Mutex<Option<Pause>>,
     pub(crate) stopping: AtomicBool,
     pub(crate) resets: AtomicUsize,
-    pub(crate) syncs: AtomicUsize,
+    pub(crate) saves: AtomicUsize,
     pub(crate) asked: Mutex<Option<OperatorRequest>>,
     pub(crate) refuses: AtomicBool,
     pub(crate) debug: &'static str,
@@ -226,8 +226,9 @@ impl Host for FakeHost {
         Ok(Reply::Nil)
     }
     fn purge_memory(&self) {}
-    fn sync(&self) {
-        self.syncs.fetch_add(1, Relaxed);
+    fn save_in_background(&self, _: ClientMode) -> Result<(), CommandError> {
+        self.saves.fetch_add(1, Relaxed);
+        Ok(())
     }
     fn shutdown(&self, _: bool) {
         self.stopping.store(true, Relaxed);

@@ -430,7 +430,7 @@ const DATA: &[Directive] = &[
               that is set, else 60 % of available memory."),
     ours("databases", int(1, INT), "16", Fixed).doc("Number of databases that SELECT can choose from."),
     ours("dbfilename", SettingKind::Text, "dump.rdb", Protected)
-        .doc("An RDB file in dir, which a new node loads if it founds a cluster. It is never written."),
+        .doc("An RDB file in dir, which SAVE and BGSAVE write, and a new node loads if it founds a cluster."),
     ours("appendonly", SettingKind::Bool, "no", Live)
         .doc("Whether a node that founds a cluster loads Redis' AOF instead of its RDB file. Has no effect on persistence: writes are always stored on disk."),
     ours("appendfilename", SettingKind::Text, "appendonly.aof", Fixed)

@@ -1,4 +1,4 @@
-//! Supplies backups with the settings, and reports their status.
+//! Supplies backups and saves with the settings, and reports their status.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +8,52 @@ use jiff::Timestamp;
 use super::Server;
 use super::observe::system::now_ms;
 use super::operate::int;
+use super::saves::SaveOrder;
+use crate::commands::CommandError;
 use crate::commands::core::operator::RestoredNames;
+use crate::commands::core::session::ClientMode;
 use crate::config::{BackupConfig, Config};
 use crate::node::{BackupHost, BackupInventory, Listing, Node};
+use crate::replication::Finished;
+use crate::replication::multi_key::scan::ScanScope;
 use crate::resp::Reply;
+
+impl Server {
+    /// Returns the disk space that a backup must leave free: 25 % more than client writes do, so that it fails first.
+    fn disk_reserve(&self) -> u64 {
+        let least = self.disk.lock().least;
+        least.saturating_add(least / 4)
+    }
+
+    /// Starts writing the RDB file, which goes on if the result is dropped. A client in cluster mode gets this node's slots.
+    pub(super) fn start_save(
+        &self,
+        mode: ClientMode,
+    ) -> Result<BoxFuture<'static, Finished>, CommandError> {
+        let (node, config) = (self.node(), self.settings.config());
+        let synced_s = self.sampler.samples().synced_s;
+        let saving = self.saves.begin(SaveOrder {
+            node: node.clone(),
+            scope: match mode {
+                ClientMode::Standalone => ScanScope::Everywhere,
+                ClientMode::Cluster => ScanScope::OwnSlots,
+            },
+            path: config.dir.join(&config.redis_files.rdb),
+            reserve: self.disk_reserve(),
+            last_sync_s: self.sampler.synced_s(synced_s),
+        })?;
+        Ok(node.coordinator.detached(async move {
+            match saving.await {
+                Ok(()) => Reply::ok().into(),
+                Err(why) => Reply::error(format!("ERR the file was not saved: {why}")).into(),
+            }
+        }))
+    }
+}
 
 impl BackupHost for Server {
     fn destination(&self) -> (BackupConfig, u64) {
-        // A backup requires 25 % more free disk space than client writes do, so that it fails first on a full disk.
-        let least = self.disk.lock().least;
-        let config = self.settings.config().backup.clone();
-        (config, least.saturating_add(least / 4))
+        (self.settings.config().backup.clone(), self.disk_reserve())
     }
 
     fn shared_settings(&self) -> BTreeMap<String, String> {

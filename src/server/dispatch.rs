@@ -136,6 +136,9 @@ impl Server {
                     node.chores.set_reaping(enabled);
                     done(Reply::ok())
                 }
+                Ok(ClusterCall::Save) => self
+                    .start_save(session.mode)
+                    .map_or_else(|error| done(error.into_reply()), Started::Later),
                 Ok(ClusterCall::Status) => self.start_status(node),
                 Ok(ClusterCall::Migrate(migration)) => self.start_migrate(
                     &node.coordinator,

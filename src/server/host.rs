@@ -6,14 +6,13 @@ use bytes::Bytes;
 
 use super::clients::Client;
 use super::observe::{facts, system};
-use super::spreading::sync_store;
 use super::{Server, file_limit, users};
 use crate::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
 };
 use crate::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use crate::commands::core::operator::HotkeysRequest;
-use crate::commands::core::session::Subscription;
+use crate::commands::core::session::{ClientMode, Subscription};
 use crate::commands::dynamo::operate::OperatorRequest;
 use crate::commands::node::pubsub::News;
 use crate::commands::{Answer, Call, CommandError, Session, Spec, acl, by_full_name, describe};
@@ -262,14 +261,8 @@ impl Host for Server {
         system::purge();
     }
 
-    fn sync(&self) {
-        let node = self.node();
-        let sync = sync_store(&node);
-        node.coordinator.env().spawn(Box::pin(async move {
-            if let Some(Err(error)) = sync.await {
-                tracing::warn!("the requested sync to disk failed: {error}");
-            }
-        }));
+    fn save_in_background(&self, mode: ClientMode) -> Result<(), CommandError> {
+        self.start_save(mode).map(drop)
     }
 
     fn hotkeys(&self, request: HotkeysRequest) -> Answer {
@@ -341,7 +334,6 @@ mod tests {
     use crate::replication::repair::throttle::ThrottleReason;
     use crate::server::testing::{run, server, server_and_store};
     use crate::storage::SyncPolicy;
-    use crate::storage::Ticket;
 
     fn set(server: &Server, name: &'static str, value: &'static str) -> Result<(), String> {
         server.config_set(&[(
@@ -491,18 +483,6 @@ mod tests {
             (0, 0, 0)
         );
         assert!(server.histograms().is_empty());
-    }
-
-    #[tokio::test]
-    async fn sync_flushes_all_writes_in_the_background() {
-        let (server, _store) = server_and_store("");
-        run(&server, "set k v");
-        let committer = server.node().replica().committer().clone();
-        assert_eq!(committer.synced(), Ticket(0));
-        server.sync();
-        committer.commit_pending();
-        committer.wait_synced(committer.last()).await.unwrap();
-        assert!(committer.synced() >= committer.last());
     }
 
     #[test]

@@ -7,7 +7,8 @@
 //! serves /metrics and /health over [`http`].
 //!
 //! [`users`] stores the ACL users, `logins` authenticates clients, and `access` enforces their permissions. `shared_state`
-//! replicates users, settings and subscriber counts to all nodes. [`follow`] and `migrate` send data to Redis servers.
+//! replicates users, settings and subscriber counts to all nodes. [`follow`] and `migrate` send data to Redis servers, and `saves`
+//! writes it to a file.
 //!
 //! [`Server`] consists of components with private state. Each receives only the components that it uses, never the server.
 //!
@@ -36,9 +37,11 @@ pub(crate) mod observe;
 mod operate;
 mod pause;
 pub mod pubsub;
+mod rdb_file;
 pub(crate) mod readiness;
 mod removal_loss;
 pub(crate) mod rename;
+mod saves;
 mod scripts;
 mod scrub;
 mod sentinel;
@@ -78,6 +81,7 @@ use self::observe::stats::Stats;
 use self::pause::PauseGate;
 use self::pubsub::PubSub;
 use self::rename::Renames;
+use self::saves::Saves;
 use self::scrub::Scrubs;
 use self::sentinel::Sentinel;
 use self::shared_state::SharedState;
@@ -123,6 +127,7 @@ pub struct Server {
     sampler: Sampler,
     /// The latest measurement of disk space.
     disk: Mutex<DiskSpace>,
+    saves: Arc<Saves>,
     scrubs: Arc<Scrubs>,
     sentinel: Arc<Sentinel>,
     slots: Arc<Slots>,
@@ -168,6 +173,7 @@ impl Server {
             shared: Arc::new(shared),
             logins: Arc::new(Logins::new(&settings, &clients, &accounts)),
             sampler: Sampler::new(&current),
+            saves: Saves::new(),
             scrubs: Arc::new(Scrubs::new(&current, &settings)),
             sentinel: Arc::new(Sentinel::new(&current, &settings, &pubsub)),
             slots: Arc::new(Slots::new(&current, &clients)),

@@ -61,6 +61,7 @@ mod replicas;
 mod reservations;
 mod restart;
 mod rollback;
+mod save;
 mod scripts;
 mod secrets;
 mod see;

@@ -246,6 +246,21 @@ pub(crate) struct PersistenceFacts {
     pub(crate) buffered_bytes: u64,
     /// Disk syncs that had to wait for the previous sync.
     pub(crate) delayed_syncs: u64,
+    pub(crate) save: SaveFacts,
+}
+
+/// The state of `SAVE` and `BGSAVE`. Times are seconds since the epoch.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SaveFacts {
+    /// When the RDB file was last written; before that, when the node started.
+    pub(crate) last_s: u64,
+    pub(crate) running_since_s: Option<u64>,
+    /// From the start of a save until one succeeds: the time of the last disk sync before it.
+    pub(crate) pending_after_s: Option<u64>,
+    /// The duration of the last save, in seconds.
+    pub(crate) took_s: Option<u64>,
+    pub(crate) has_failed: bool,
+    pub(crate) count: u64,
 }
 
 #[derive(Debug, Clone, Default)]

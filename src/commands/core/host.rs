@@ -10,7 +10,7 @@ use super::facts::{
 use super::handling::Mark;
 use super::operator::{HotkeysRequest, OperatorRequest};
 use super::requests::News;
-use super::session::{Session, Subscription};
+use super::session::{ClientMode, Session, Subscription};
 use super::spec::{Group, Spec};
 use crate::resp::Reply;
 
@@ -141,8 +141,8 @@ pub trait Host: Send + Sync {
     /// Asks the allocator to return unused memory to the operating system.
     fn purge_memory(&self);
 
-    /// Starts syncing all writes to disk, without waiting for completion.
-    fn sync(&self);
+    /// Starts writing the RDB file for a client in this mode, unless that is being done already.
+    fn save_in_background(&self, mode: ClientMode) -> Result<(), CommandError>;
 
     /// Runs an administrative request. The corresponding command documents the reply format.
     fn operate(&self, asked: &OperatorRequest) -> Result<Reply, String>;

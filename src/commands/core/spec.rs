@@ -240,6 +240,8 @@ pub enum ClusterCall {
     Listening(Listening),
     /// A `SCRIPT` or `FUNCTION` subcommand.
     Scripts(AboutScripts),
+    /// Writes the RDB file (`SAVE`).
+    Save,
     /// The status of all nodes.
     Status,
     /// Reports a key's preference list, and each replica's data for the key.

@@ -243,7 +243,7 @@ fn fragmentation(facts: &Facts, lines: &mut Lines) {
     pair("mem_fragmentation", memory.rss, memory.used);
 }
 
-/// Reports the write-ahead log as Redis' append-only file, and disk syncs as Redis' saves.
+/// Reports the write-ahead log as Redis' append-only file, and disk syncs as Redis' automatic saves.
 fn persistence(facts: &Facts, lines: &mut Lines) {
     let disk = &facts.persistence;
     let status = if disk.writable { "ok" } else { "err" };
@@ -257,13 +257,20 @@ fn persistence(facts: &Facts, lines: &mut Lines) {
     lines.add("current_fork_perc", "0.00");
     lines.zeros(&["current_save_keys_processed", "current_save_keys_total"]);
     lines.add("rdb_changes_since_last_save", disk.unsynced_changes);
-    lines.add("rdb_bgsave_in_progress", 0);
-    lines.add("rdb_last_save_time", disk.last_sync_s);
-    lines.add("rdb_last_bgsave_status", status);
-    lines.add("rdb_last_bgsave_time_sec", -1);
-    lines.add("rdb_current_bgsave_time_sec", -1);
+    let save = &disk.save;
+    let seconds = |it: Option<u64>| it.map_or(-1, u64::cast_signed);
+    let now_s = facts.server.now_us / 1_000_000;
+    let running_s = save.running_since_s.map(|it| now_s.saturating_sub(it));
+    lines.add("rdb_bgsave_in_progress", u8::from(running_s.is_some()));
+    // Jobs wait for this time to change after `BGSAVE`, so it stands still until the file is written.
+    let saved_s = save.pending_after_s.unwrap_or(disk.last_sync_s);
+    lines.add("rdb_last_save_time", saved_s);
+    let save_status = if save.has_failed { "err" } else { status };
+    lines.add("rdb_last_bgsave_status", save_status);
+    lines.add("rdb_last_bgsave_time_sec", seconds(save.took_s));
+    lines.add("rdb_current_bgsave_time_sec", seconds(running_s));
+    lines.add("rdb_saves", save.count);
     lines.zeros(&[
-        "rdb_saves",
         "rdb_last_cow_size",
         "rdb_last_load_keys_expired",
         "rdb_last_load_keys_loaded",

@@ -15,7 +15,7 @@ use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::modules::{MODULE_VERSION, MODULES};
 use crate::commands::core::session::{ReplyMode, Session};
-use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Reach, Spec};
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, NodeFn, Reach, Spec};
 use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
@@ -24,7 +24,7 @@ pub static TABLE: &[Spec] = &[
         .doc("Succeeds without effect: there is no append-only file to rewrite.", "1.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING)),
     node("BGSAVE", "[SCHEDULE]", background_save)
-        .doc("Syncs all data to disk in the background.", "1.0.0", "O(1)")
+        .doc("Writes all data to the RDB file, in the background.", "1.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING)),
     node("COMMAND", "", command::all)
         .arity(-1)
@@ -49,7 +49,7 @@ pub static TABLE: &[Spec] = &[
         .categories(&["dangerous"])
         .mark(Mark::WhileStarting),
     node("LASTSAVE", "", last_save)
-        .doc("Returns when all data was last known to be on disk.", "1.0.0", "O(1)")
+        .doc("Returns when the RDB file was last written, or else when the node started.", "1.0.0", "O(1)")
         .flags(ANYTIME.and(Flags::FAST))
         .tips(&["nondeterministic_output"])
         .categories(&["admin", "dangerous"]),
@@ -83,8 +83,8 @@ pub static TABLE: &[Spec] = &[
         )
         .flags(ANYTIME.and(Flags::NOSCRIPT).and(Flags::FAST))
         .categories(&["admin", "dangerous"]),
-    node("SAVE", "", save)
-        .doc("Syncs all data to disk.", "1.0.0", "O(N) where N is the total number of keys in all databases")
+    Spec::new("SAVE", "", Group::Server, Handler::Cluster(|_, _| Ok(ClusterCall::Save)))
+        .doc("Writes all data to the RDB file.", "1.0.0", "O(N) where N is the total number of keys in all databases")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::NO_MULTI)),
     Spec::new("SHUTDOWN", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]", Group::Server, Handler::Session(shutdown))
         .doc(
@@ -194,20 +194,19 @@ fn role(_: &Call, session: &Session, host: &dyn Host) -> Answer {
 }
 
 fn last_save(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    Ok(int_reply(host.facts().persistence.last_sync_s))
+    Ok(int_reply(host.facts().persistence.save.last_s))
 }
 
-fn save(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    host.sync();
-    Ok(Reply::ok())
-}
-
-fn background_save(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+fn background_save(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let mut options = call.cursor(1);
     options.take("SCHEDULE");
     options.finish()?;
-    host.sync();
-    Ok(Reply::status("Background saving started"))
+    host.save_in_background(session.mode)?;
+    Ok(Reply::status(if session.executes {
+        "Background saving scheduled"
+    } else {
+        "Background saving started"
+    }))
 }
 
 fn background_rewrite(_: &Call, _: &Session, _: &dyn Host) -> Answer {
@@ -296,16 +295,15 @@ mod tests {
         let mut bench = Bench::new();
         bench.check("TIME", "*2\r\n$10\r\n1700000000\r\n$6\r\n123456\r\n");
         bench.check("ROLE", "*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n");
-        bench.host.facts.persistence.last_sync_s = 1_699_999_999;
+        bench.host.facts.persistence.save.last_s = 1_699_999_999;
         bench.check("LASTSAVE", ":1699999999\r\n");
         assert!(bench.run("LOLWUT VERSION 5").contains("Redis ver. 8.8.0"));
         assert!(bench.run("MODULE LIST").contains("ReJSON"));
     }
 
     #[test]
-    fn save_and_bgsave_trigger_a_disk_sync() {
+    fn bgsave_starts_a_save_and_bgrewriteaof_does_not() {
         let mut bench = Bench::new();
-        bench.check("SAVE", "+OK\r\n");
         bench.check("BGSAVE", "+Background saving started\r\n");
         bench.check("BGSAVE SCHEDULE", "+Background saving started\r\n");
         bench.check("BGSAVE foo", "-ERR syntax error\r\n");
@@ -313,7 +311,7 @@ mod tests {
             "BGREWRITEAOF",
             "+Background append only file rewriting started\r\n",
         );
-        assert_eq!(bench.host.syncs.load(Relaxed), 3);
+        assert_eq!(bench.host.saves.load(Relaxed), 2);
     }
 
     #[test]

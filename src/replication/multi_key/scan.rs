@@ -117,10 +117,8 @@ impl Coordinator {
                     "this command connects to another server and requires a client connection",
                 );
             }
-            ClusterCall::Status => {
-                return Finished::not_done(
-                    "cluster status is available only on a client connection",
-                );
+            ClusterCall::Status | ClusterCall::Save => {
+                return Finished::not_done("this command is available only on a client connection");
             }
             ClusterCall::Listening(asked) if scope == ScanScope::OwnSlots => {
                 Ok(asked.combine(vec![self.publisher.listening_here(&asked)]))

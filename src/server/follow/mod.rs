@@ -15,16 +15,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::progress::FollowerProgress;
 use super::clients::Client;
+use super::rdb_file::RdbFile;
 use super::{Server, run_id};
-use crate::base::crc64;
 use crate::base::num::parse_u64;
 use crate::base::timeouts::server::FOLLOWER_TIMEOUT;
-use crate::base::version::redis_version;
 use crate::commands::core::session::ClientMode;
 use crate::commands::node::follow::Follower;
-use crate::commands::node::info::OWN_VERSION;
 use crate::commands::{Call, Session, find};
-use crate::rdb::write::{END, RdbVersion, functions_payload, put_aux, put_header, put_library};
+use crate::rdb::write::functions_payload;
 use crate::replication::Coordinator;
 use crate::replication::export::{Export, ExportError, ExportSummary};
 use crate::replication::multi_key::scan::ScanScope;
@@ -199,18 +197,11 @@ impl Sender<'_> {
     }
 
     async fn send_snapshot(&mut self, export: &Export) -> Result<(), FollowError> {
-        self.libraries = self
-            .coordinator
-            .libraries()
-            .library_codes(&self.coordinator)
-            .await
-            .ok_or(ExportError::NoFunctions)?;
-        let mut summary = self.while_waiting(export.measure()).await?;
-        let preamble = self.preamble(&mut summary);
-        summary.bytes += (preamble.len() + size_of_val(&END) + size_of::<u64>()) as u64;
-        summary
-            .warnings()
-            .for_each(|warning| tracing::warn!("In a snapshot: {warning}"));
+        let (coordinator, wants) = (self.coordinator.clone(), self.wants);
+        let mut file = self
+            .while_waiting(RdbFile::of(&coordinator, export, wants))
+            .await?;
+        self.libraries = std::mem::take(&mut file.libraries);
         self.has_begun = true;
         note(self.client, |progress| progress.state = "send_bulk");
         if self.wants.command == Some("PSYNC") {
@@ -219,16 +210,12 @@ impl Sender<'_> {
                 .await?;
         }
         if self.wants.exports {
-            self.send_reply(&summary.to_reply()).await?;
+            self.send_reply(&file.summary.to_reply()).await?;
         } else {
-            self.send(format!("${}\r\n", summary.bytes).as_bytes())
+            self.send(format!("${}\r\n", file.summary.bytes).as_bytes())
                 .await?;
         }
-        self.send(&preamble).await?;
-        let mut checksum = crc64::crc64(&preamble);
-        let mut records = export.round();
-        while let Some(bytes) = records.next().await? {
-            checksum = crc64::extend(checksum, &bytes);
+        while let Some(bytes) = file.next().await? {
             self.send(&bytes).await?;
         }
         let ExportSummary {
@@ -236,44 +223,11 @@ impl Sender<'_> {
             with_siblings,
             bytes,
             ..
-        } = summary;
+        } = file.summary;
         tracing::info!(
             "Sent a snapshot of {keys} keys, {with_siblings} of them with siblings, in {bytes} bytes"
         );
-        self.send(&[&[END][..], &crc64::extend(checksum, &[END]).to_le_bytes()].concat())
-            .await
-    }
-
-    /// Chooses the RDB version, and encodes the part of the snapshot before the keys.
-    fn preamble(&self, summary: &mut ExportSummary) -> Vec<u8> {
-        let libraries = if self.wants.without_functions {
-            &[]
-        } else {
-            &self.libraries[..]
-        };
-        let least = if libraries.is_empty() {
-            summary.version
-        } else {
-            summary.version.max(RdbVersion::Redis7)
-        };
-        summary.version = self.wants.version.unwrap_or(least);
-        let mut out = Vec::new();
-        put_header(&mut out, summary.version);
-        put_aux(&mut out, "redis-ver", redis_version());
-        put_aux(&mut out, "redynamo-ver", OWN_VERSION);
-        put_aux(
-            &mut out,
-            "ctime",
-            &(self.coordinator.env().now_ms() / 1000).to_string(),
-        );
-        if summary.version < RdbVersion::Redis7 {
-            summary.dropped_libraries = libraries.len() as u64;
-        } else {
-            libraries
-                .iter()
-                .for_each(|code| put_library(&mut out, code));
-        }
-        out
+        Ok(())
     }
 
     async fn send_changes(&mut self, export: &Export) -> Result<(), FollowError> {

@@ -193,6 +193,7 @@ fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
         disk_bytes: usage.disk_bytes,
         buffered_bytes: committer.bytes_pending() as u64,
         delayed_syncs: 0,
+        save: server.saves.facts(),
     }
 }
 

@@ -141,7 +141,7 @@ impl Sampler {
 
     /// Returns the latest Unix time, in seconds, at which all writes were seen to be synced: now if they are, otherwise the
     /// previous result `before`.
-    pub(super) fn synced_s(&self, before: u64) -> u64 {
+    pub(in crate::server) fn synced_s(&self, before: u64) -> u64 {
         let committer = self.current.get().replica().committer().clone();
         if committer.synced() >= committer.last() {
             system::wall().as_secs()

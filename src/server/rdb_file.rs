@@ -1,0 +1,94 @@
+//! Turns the snapshot of an export into the bytes of an RDB file.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::base::crc64;
+use crate::base::version::redis_version;
+use crate::commands::node::follow::Follower;
+use crate::commands::node::info::OWN_VERSION;
+use crate::rdb::write::{END, RdbVersion, put_aux, put_header, put_library};
+use crate::replication::Coordinator;
+use crate::replication::export::{Export, ExportError, ExportSummary, Round};
+
+/// An RDB file that is read in pieces.
+pub(super) struct RdbFile<'a> {
+    /// Describes the whole file, including its length.
+    pub(super) summary: ExportSummary,
+    /// The code of the function libraries when the file was begun.
+    pub(super) libraries: Vec<Bytes>,
+    preamble: Option<Bytes>,
+    /// `None` once the file has ended.
+    records: Option<Round<'a>>,
+    checksum: u64,
+}
+
+impl<'a> RdbFile<'a> {
+    /// Measures the snapshot, and chooses the RDB version.
+    pub(super) async fn of(
+        coordinator: &Arc<Coordinator>,
+        export: &'a Export,
+        wants: Follower,
+    ) -> Result<RdbFile<'a>, ExportError> {
+        let libraries = coordinator.libraries().library_codes(coordinator).await;
+        let libraries = libraries.ok_or(ExportError::NoFunctions)?;
+        let mut summary = export.measure().await?;
+        let wanted = if wants.without_functions {
+            &[]
+        } else {
+            &libraries[..]
+        };
+        let least = if wanted.is_empty() {
+            summary.version
+        } else {
+            summary.version.max(RdbVersion::Redis7)
+        };
+        summary.version = wants.version.unwrap_or(least);
+        let preamble = preamble(&mut summary, wanted, coordinator.env().now_ms());
+        summary.bytes += (preamble.len() + size_of_val(&END) + size_of::<u64>()) as u64;
+        summary
+            .warnings()
+            .for_each(|warning| tracing::warn!("In a snapshot: {warning}"));
+        Ok(RdbFile {
+            summary,
+            libraries,
+            preamble: Some(preamble.into()),
+            records: Some(export.round()),
+            checksum: 0,
+        })
+    }
+
+    /// Returns the next piece of the file, which may be empty.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {
+        let piece = match (self.preamble.take(), &mut self.records) {
+            (Some(preamble), _) => Some(preamble),
+            (None, Some(records)) => records.next().await?,
+            (None, None) => return Ok(None),
+        };
+        if let Some(piece) = piece {
+            self.checksum = crc64::extend(self.checksum, &piece);
+            return Ok(Some(piece));
+        }
+        self.records = None;
+        let checksum = crc64::extend(self.checksum, &[END]);
+        Ok(Some([&[END][..], &checksum.to_le_bytes()].concat().into()))
+    }
+}
+
+/// Encodes the part of the file before the keys. Counts the libraries that its version cannot hold.
+fn preamble(summary: &mut ExportSummary, libraries: &[Bytes], now_ms: u64) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_header(&mut out, summary.version);
+    put_aux(&mut out, "redis-ver", redis_version());
+    put_aux(&mut out, "redynamo-ver", OWN_VERSION);
+    put_aux(&mut out, "ctime", &(now_ms / 1000).to_string());
+    if summary.version < RdbVersion::Redis7 {
+        summary.dropped_libraries = libraries.len() as u64;
+    } else {
+        libraries
+            .iter()
+            .for_each(|code| put_library(&mut out, code));
+    }
+    out
+}
