@@ -77,6 +77,7 @@ pub struct SimEnv {
     tasks: Mutex<JoinSet<()>>,
     gate: Arc<Gate>,
     slow_disk: AtomicBool,
+    has_ended: AtomicBool,
 }
 
 /// Blocks the tasks of a paused node.
@@ -143,11 +144,13 @@ impl SimEnv {
             tasks: Mutex::default(),
             gate: Arc::default(),
             slow_disk: AtomicBool::new(false),
+            has_ended: AtomicBool::new(false),
         })
     }
 
-    /// Aborts all tasks of this incarnation.
+    /// Aborts all tasks of this incarnation. Later ones never start.
     pub fn end(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
         self.tasks.lock().abort_all();
     }
 
@@ -212,10 +215,12 @@ impl Env for SimEnv {
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         self.note_panics();
-        self.tasks.lock().spawn(Gated {
-            gate: self.gate.clone(),
-            task,
-        });
+        let gate = self.gate.clone();
+        let spawned = self.tasks.lock().spawn(Gated { gate, task });
+        // Dropping the task here instead could run its destructors under the caller's locks.
+        if self.has_ended.load(Ordering::Relaxed) {
+            spawned.abort();
+        }
     }
 
     fn block(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
