@@ -31,6 +31,7 @@
 //! | pages of a sync with one peer | 4 regions, 16 in a catch-up; one page each | the next waits |
 //! | blocking work | 32 threads | waits; each caller has one piece at a time |
 //! | expired keys; purged rows | 200; 1,000 per iteration and region | the next iteration, 0.1 s later |
+//! | published messages that a peer has not confirmed | 8 MiB | the oldest are dropped; the peer disconnects its subscribers |
 //! | lines of `MONITOR` of one script; in transit to peers | 8 MiB each | left out, and logged |
 //! | changed keys for polling peers; invalidations for one client | 8 MiB each | all keys are invalidated |
 //! | tracked keys | `tracking-table-max-keys`; 1/16 of `maxmemory` | some are invalidated |

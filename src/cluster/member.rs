@@ -40,6 +40,7 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | SHORT_CURSORS
     | SYNCED_STEPS
     | WATCHES
+    | NUMBERED_MESSAGES
     | SHARED_STATE;
 
 /// Feature bit: the node decodes the outcome (done, not done, unknown) of a forwarded command in
@@ -81,12 +82,15 @@ pub const STEPS: u64 = 1 << 18;
 /// lists the keys that a script reads.
 pub(crate) const TRACKING: u64 = 1 << 26;
 
-/// Feature bit: the node syncs the intents of a step over several sets of owners, unless they come as
-/// [`AcceptDivisible`](crate::peer::StepRequest::AcceptDivisible).
+/// Feature bit: the node syncs steps that a power cut could split, and knows
+/// [`AcceptNumbered`](crate::peer::StepRequest::AcceptNumbered) and [`Sync`](crate::peer::StepRequest::Sync).
 pub(crate) const SYNCED_STEPS: u64 = 1 << 28;
 
 /// Feature bit: the node notes changes to watched keys, also as a follower ([`Watch`](crate::peer::StepRequest::Watch)).
 pub const WATCHES: u64 = 1 << 29;
+
+/// Feature bit: the node receives [`Messages`](crate::peer::ClientRequest::Messages), and publishes within a transaction's step.
+pub(crate) const NUMBERED_MESSAGES: u64 = 1 << 32;
 
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub(crate) const SPREADS_COORDINATORS: u64 = 1 << 19;

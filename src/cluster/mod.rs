@@ -17,7 +17,7 @@ pub use detector::{Health, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
 pub(crate) use member::{
     BACKUP_CATALOG, BACKUP_CUT, BACKUP_FORMAT_2, CLEAR_DOTS, Digest, EVICTION, NEW_ROWS,
-    SHARED_STATE, SPREADS_COORDINATORS, SYNCED_STEPS, TRACKING, is_supported,
+    NUMBERED_MESSAGES, SHARED_STATE, SPREADS_COORDINATORS, SYNCED_STEPS, TRACKING, is_supported,
 };
 pub use member::{FEATURES, IDENTITY, Member, MemberState, Membership, OUTCOMES, STEPS, WATCHES};
 pub use outlook::Outlook;

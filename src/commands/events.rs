@@ -3,8 +3,6 @@
 //! Commands do not announce events. Events are derived from each key's change (its existence and
 //! expiry before and after) and from the command's declaration, so no command can forget one. If a
 //! write finds an expired key that was not yet deleted, `expired` is published first.
-//!
-//! `keymiss` is deliberately unsupported, because reads generate no events.
 
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
@@ -12,13 +10,13 @@ use smallvec::{SmallVec, smallvec};
 use super::core::call::Call;
 use super::core::handling::Mark;
 use super::core::notify::Events;
-use super::core::spec::{Group, Handler, Spec};
+use super::core::spec::{Flags, Group, Handler, Spec};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::causality::Cell;
 use crate::causality::expiry::{Deadline, of_whole};
 use crate::model::key_reader::kind_of_head;
-use crate::model::{Became, Draft, RowKey, Visible};
+use crate::model::{Became, Draft, RowKey, View, Visible};
 
 /// The flags of `notify-keyspace-events`: which events are published, and to which channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -59,8 +57,10 @@ impl Classes {
     pub(crate) const STREAM: Classes = Classes(1 << 9);
     /// `n`: newly created keys.
     const NEW: Classes = Classes(1 << 10);
+    /// `m`: reads of keys that do not exist.
+    const KEY_MISS: Classes = Classes(1 << 11);
 
-    /// Parses a value of `notify-keyspace-events`, ignoring the letters of unsupported events.
+    /// Parses a value of `notify-keyspace-events`.
     pub fn of(text: &str) -> Classes {
         const ALL: &str = "g$lshzxetd";
         let letters = text.chars().flat_map(|letter| match letter {
@@ -91,6 +91,7 @@ impl Classes {
             'e' => Classes::EVICTED,
             't' => Classes::STREAM,
             'n' => Classes::NEW,
+            'm' => Classes::KEY_MISS,
             _ => Classes::default(),
         }
     }
@@ -103,6 +104,11 @@ impl Classes {
     /// Returns whether any channel type is enabled. Without one, no event is published.
     pub const fn any(self) -> bool {
         self.0 & (Classes::KEYSPACE.0 | Classes::KEYEVENT.0) != 0 || self.has_subkeys()
+    }
+
+    /// Whether `keymiss` is published.
+    pub(crate) const fn has_misses(self) -> bool {
+        self.has(Classes::KEY_MISS) && self.any()
     }
 
     /// Whether subkey notifications are published.
@@ -141,7 +147,7 @@ impl Event {
 /// Returns the events for a call's changes since the draft's last savepoint, in Redis' order.
 pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     let mut events = Vec::new();
-    // Reads cause no events. In a script, the draft still lists the previous write's changes, which must not be reported a second
+    // Reads change nothing. In a script, the draft still lists the previous write's changes, which must not be reported a second
     // time.
     if matches!(call.spec.run, Handler::Read(_)) {
         return events;
@@ -156,6 +162,22 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
         events.sort_by_key(|event| [from, to].iter().position(|name| event.name == *name));
     }
     events
+}
+
+/// Returns `keymiss` for each key of a read-only command that does not exist. As in Redis, `OBJECT`, `MEMORY` and `DEBUG` send none.
+pub(crate) fn of_misses(call: &Call, view: &mut View) -> Vec<Event> {
+    let spec = call.spec;
+    let is_inspection = !spec.container.is_empty() && spec.group != Group::Stream;
+    if !spec.flags.has(Flags::READONLY) || is_inspection {
+        return Vec::new();
+    }
+    let (db, now) = (view.db(), view.now());
+    let is_absent = |key: &&Bytes| {
+        let head = view.cell(key);
+        head.is_ok_and(|head| kind_of_head(&head, now).is_none())
+    };
+    let miss = |key| Event::new(Classes::KEY_MISS, "keymiss".into(), db, key);
+    call.keys().filter(is_absent).map(miss).collect()
 }
 
 /// Returns whether a command may write rows without modifying the key in Redis' sense, such as `SADD` of an existing member. Such

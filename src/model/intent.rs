@@ -2,12 +2,12 @@
 //!
 //! Intents and fences use the same encoding on disk and on the wire.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 
 use super::draft::RegionChanges;
 use super::text::load_open;
 use super::{Changed, Delta, Fault, RowKey};
-use crate::base::codec::{DecodeError, Reader};
+use crate::base::codec::{DecodeError, Reader, put_bytes};
 use crate::base::id::{ActorId, Db, Partition, Region, Term};
 use crate::base::wire::wire;
 use crate::causality::cell::texts_of;
@@ -62,7 +62,8 @@ pub struct Intent {
     pub further: Vec<Part>,
     /// If the step has several intents, the parts that the others contain. The step's outcome depends on those parts too.
     pub elsewhere: Vec<Part>,
-    /// The replies to forwarded commands, each stored as an attempt id followed by the encoded reply.
+    /// The replies to forwarded commands, each stored as an attempt id followed by the encoded reply. The step's
+    /// [messages](put_messages) may precede them.
     pub replies: Bytes,
     /// The deltas' large values, followed by the encoded deltas, which refer to those values by index.
     pub pieces: Vec<Text>,
@@ -95,6 +96,19 @@ impl Intent {
     /// rule 23 (power cuts).
     pub(crate) fn needs_sync(&self) -> bool {
         !self.elsewhere.is_empty() || !self.id.is_fenced()
+    }
+
+    pub(crate) fn has_messages(&self) -> bool {
+        self.replies.starts_with(&MESSAGES.to_be_bytes())
+    }
+
+    /// Splits [`Intent::replies`] into the step's messages and the replies proper.
+    pub(crate) fn messages_and_replies(&self) -> (Option<Bytes>, Bytes) {
+        let mut reader = Reader::new(self.replies.clone());
+        match (reader.u64(), reader.bytes()) {
+            (Ok(MESSAGES), Ok(messages)) => (Some(messages), reader.rest()),
+            _ => (None, self.replies.clone()),
+        }
     }
 
     /// Returns whether any of the intent's data is in a local or remote blob.
@@ -147,6 +161,15 @@ impl Intent {
         };
         self.parts().map(read).collect()
     }
+}
+
+/// Stands in the place of an attempt's id before a step's messages, so that a node of 0.3.0 skips them.
+const MESSAGES: u64 = u64::MAX;
+
+/// Begins [`Intent::replies`] with the encoded messages that the step publishes.
+pub(crate) fn put_messages(replies: &mut BytesMut, messages: &[u8]) {
+    replies.put_u64(MESSAGES);
+    put_bytes(replies, messages);
 }
 
 /// Returns the reply that an intent stores for one attempt of a forwarded write.

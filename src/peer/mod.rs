@@ -39,8 +39,8 @@ pub use response::Response;
 pub(crate) use response::{Leased, PendingResponse};
 pub use scripts::{FailoverLog, FailoverUpdate};
 pub use services::{
-    Action, ClientRequest, ClusterRequest, CommandRequest, DeltaRequest, FetchRequest, PartState,
-    Request, StepRequest, StepResponse, SyncRequest, TermRequest,
+    Action, BatchPosition, ClientRequest, ClusterRequest, CommandRequest, DeltaRequest,
+    FetchRequest, PartState, Request, StepRequest, StepResponse, SyncRequest, TermRequest,
 };
 pub(crate) use services::{
     Attempt, CountUpdate, Found, Gathered, LargeRequest, Query, ServerRequest, StepOptions, Topic,

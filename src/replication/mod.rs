@@ -248,6 +248,7 @@ impl Coordinator {
             &transfers,
             &peer_latencies,
             &watched,
+            &publisher,
             &lost_copies,
         );
         let evaluator = Evaluator::new(&core, &scripts, &watched, &publisher, &credit, &access);

@@ -24,6 +24,7 @@ use super::large::{Transfers, Versions};
 use super::lease::HeldLeases;
 use super::lost_copies::LostCopies;
 use super::peer_latency::PeerLatencies;
+use super::pubsub::Publisher;
 use super::quorum::Need;
 use super::repair::sync::{SyncError, Syncs};
 use super::scripts::transaction;
@@ -142,6 +143,7 @@ pub(super) struct QuorumReader {
     transfers: Arc<Transfers>,
     peer_latencies: Arc<PeerLatencies>,
     watched: Arc<Watched>,
+    publisher: Arc<Publisher>,
     lost_copies: Arc<LostCopies>,
 }
 
@@ -156,6 +158,7 @@ impl QuorumReader {
         transfers: &Arc<Transfers>,
         peer_latencies: &Arc<PeerLatencies>,
         watched: &Arc<Watched>,
+        publisher: &Arc<Publisher>,
         lost_copies: &Arc<LostCopies>,
     ) -> Arc<Self> {
         Arc::new(QuorumReader {
@@ -167,6 +170,7 @@ impl QuorumReader {
             transfers: transfers.clone(),
             peer_latencies: peer_latencies.clone(),
             watched: watched.clone(),
+            publisher: publisher.clone(),
             lost_copies: lost_copies.clone(),
         })
     }
@@ -216,8 +220,8 @@ impl QuorumReader {
                 } else {
                     let waited = began.elapsed();
                     trace::note(Step::Enough(responders.len() + usize::from(here.is_some())));
-                    match this.read_here(region, &task, command, &vetted) {
-                        Some((finished, _)) => {
+                    match this.read_here(region, &task, command, &vetted, |_| true) {
+                        Some(finished) => {
                             metrics::read_waited(need.replicas, waited);
                             break (responders, finished);
                         }
@@ -251,14 +255,12 @@ impl QuorumReader {
         if !self.leases.cover_read(view, region, need.replicas) {
             return None;
         }
-        let (finished, has_met_expired) =
-            self.read_here(region, task, command, &Vetted::default())?;
-        if self.core.replica.intake().check_sound().is_err()
-            || !self.core.may_give_dots()
-            || has_met_expired && self.lost_copies.decides_expiry(&self.core, region)
-        {
-            return None;
-        }
+        let is_final = |has_met_expired: bool| {
+            self.core.replica.intake().check_sound().is_ok()
+                && self.core.may_give_dots()
+                && !(has_met_expired && self.lost_copies.decides_expiry(&self.core, region))
+        };
+        let finished = self.read_here(region, task, command, &Vetted::default(), is_final)?;
         metrics::LEASED_READS.increment();
         trace::note(Step::Leased);
         Some(if task.quorum.report {
@@ -279,8 +281,8 @@ impl QuorumReader {
     ) -> Started {
         let had_failed = self.core.replica.committer().has_failed();
         let finished = self
-            .read_here(region, task, command, &Vetted::default())
-            .map_or_else(|| Finished::not_done(KEEPS_CHANGING), |it| it.0);
+            .read_here(region, task, command, &Vetted::default(), |_| true)
+            .unwrap_or_else(|| Finished::not_done(KEEPS_CHANGING));
         trace::note(Step::Enough(1));
         let finished = if task.quorum.report {
             self.core.reported(finished, region, 1, [view.me])
@@ -318,15 +320,18 @@ impl QuorumReader {
         (here, asking)
     }
 
-    /// Evaluates a quorum read on the local rows, and also returns whether it [encountered expired data](View::has_met_expired).
-    /// Returns `None` if the rows have since gained a version that was not checked against the responding peers.
+    /// Evaluates a quorum read on the local rows. Returns `None` if they have since gained a version that was not checked against
+    /// the responding peers, or if `is_final` rejects the result. Its argument is [`View::has_met_expired`].
+    #[inline]
     fn read_here(
         &self,
         region: Region,
         task: &Task,
         command: ReadCommand,
         vetted: &Vetted,
-    ) -> Option<(Finished, bool)> {
+        is_final: impl FnOnce(bool) -> bool,
+    ) -> Option<Finished> {
+        let mut misses = Vec::new();
         let call = task.call();
         let demand = Demand {
             keys: &|| task.key_set(),
@@ -343,11 +348,15 @@ impl QuorumReader {
                     } else if transaction::sees(call.spec) {
                         Some((self.watched.see(&call, view), view.has_met_expired()))
                     } else {
+                        misses = self.publisher.misses_of(task, view);
                         Some((command(&call, view), view.has_met_expired()))
                     }
                 })?;
         trace::note(Step::Evaluated);
-        Some((answer.into(), has_met_expired))
+        is_final(has_met_expired).then(|| {
+            self.publisher.notify(misses);
+            answer.into()
+        })
     }
 
     /// Returns whether the peers' responses to a quorum read cover every local version of the command's keys. A version that

@@ -277,7 +277,7 @@ impl Link {
             Request::Delta(DeltaRequest::Changes(_)) | Request::Sync(SyncRequest::Rows(_))
         ) || matches!(
             step,
-            Some(StepRequest::Accept { .. } | StepRequest::AcceptDivisible { .. })
+            Some(StepRequest::Accept { .. } | StepRequest::AcceptNumbered { .. })
         );
         state.waiting.insert(id, sender);
         state.silent_since.get_or_insert_with(Instant::now);

@@ -70,6 +70,8 @@ pub(crate) struct Inbox {
     is_sentinel: bool,
     /// Whether `MONITOR` includes other nodes' commands. False on `cluster-port`, whose clients monitor each node separately.
     is_standalone: bool,
+    /// Whether the client has missed a message, and so must get no later one before its connection closes.
+    is_cut_off: AtomicBool,
     waiting: Mutex<Waiting>,
     /// Notified when a message arrives.
     bell: Notify,
@@ -283,6 +285,15 @@ impl Audience for PubSub {
         self.show_to(lines, |_| true);
     }
 
+    fn disconnect_all(&self) {
+        let register = self.register.read();
+        let listens = |it: &&Subscriber| !it.names.is_empty() && !it.inbox.is_sentinel;
+        for subscriber in register.clients.values().filter(listens) {
+            subscriber.inbox.is_cut_off.store(true, Ordering::Relaxed);
+            subscriber.inbox.client.kill.notify_one();
+        }
+    }
+
     fn count(&self, news: &News) -> usize {
         let register = self.register.read();
         register
@@ -405,12 +416,16 @@ impl Inbox {
             client,
             is_standalone,
             is_sentinel,
+            is_cut_off: AtomicBool::new(false),
             waiting: Mutex::default(),
             bell: Notify::new(),
         }
     }
 
     fn put(&self, message: Reply, limit: &OutputLimit) {
+        if self.is_cut_off.load(Ordering::Relaxed) {
+            return;
+        }
         let mut waiting = self.waiting.lock();
         waiting.bytes = waiting.bytes.saturating_add(weight(&message));
         waiting.messages.push_back(message);

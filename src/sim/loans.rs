@@ -26,7 +26,7 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
     }
     if let Request::Step(step) = request
         && let crate::peer::StepRequest::Accept { intent }
-        | crate::peer::StepRequest::AcceptDivisible { intent } = &**step
+        | crate::peer::StepRequest::AcceptNumbered { intent, .. } = &**step
         && let Some(stored) = node.replica().intents().get(&intent.id)
     {
         for mut delta in stored.deltas().unwrap_or_default() {

@@ -39,6 +39,7 @@ pub mod run;
 pub(crate) mod sequential;
 mod shortage;
 pub(crate) mod streams;
+pub mod subscribers;
 pub(crate) mod workload;
 pub mod world;
 pub(crate) mod zsets;

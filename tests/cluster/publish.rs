@@ -1,9 +1,11 @@
 //! Pub/sub across nodes.
 
-use std::time::Instant;
+use std::collections::BTreeMap;
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
 
 use super::cluster_mode::{cluster_of, modes};
-use super::process::{Cluster, TIMEOUT};
+use super::process::{Cluster, SPREAD, TIMEOUT, signal};
 use super::wire::{Value, Wire, request};
 
 fn words(value: &Value) -> Vec<String> {
@@ -181,4 +183,113 @@ fn subscribers_of_one_node_receive_concurrent_messages_in_the_same_order() {
     };
     let orders: Vec<_> = subscribers.iter_mut().map(received).collect();
     assert!(orders.iter().all(|order| *order == orders[0]));
+}
+
+/// Returns the payload of a subscriber's next message.
+fn next_text(subscriber: &mut Wire) -> String {
+    words(&subscriber.read().unwrap()).pop().unwrap()
+}
+
+#[test]
+fn messages_of_transactions_arrive_in_the_order_of_their_writes() {
+    for nodes in [1, 3] {
+        let cluster = Cluster::of(nodes, &["--io-threads", "4"]);
+        let mut all = listeners(cluster.ports(), "SUBSCRIBE news");
+        let client = |client: usize| {
+            let mut wire = cluster.nodes[client % nodes].wire();
+            let send = move |number| {
+                let text = format!("{client}:{number}");
+                let replies = wire.pipeline(&[
+                    request(&["MULTI"]),
+                    request(&["PUBLISH", "news", &text]),
+                    request(&["INCR", "version"]),
+                    request(&["EXEC"]),
+                ]);
+                assert_eq!(replies[3].items()[0], Value::Int(nodes as i64));
+                (replies[3].items()[1].int(), text)
+            };
+            Vec::from_iter((0..300).map(send))
+        };
+        let by_version: BTreeMap<i64, String> = scope(|scope| {
+            let clients = Vec::from_iter((0..6).map(|at| scope.spawn(move || client(at))));
+            let sent = clients.into_iter().map(|it| it.join().unwrap());
+            sent.flatten().collect()
+        });
+        assert_eq!(by_version.len(), 1_800);
+        for subscriber in &mut all {
+            let texts = by_version.values();
+            let misplaced = texts.filter(|it| next_text(subscriber) != **it).count();
+            assert_eq!(misplaced, 0, "on {nodes} nodes");
+        }
+    }
+}
+
+#[test]
+fn a_subscriber_whose_node_was_unreachable_receives_the_messages_of_that_time() {
+    let cluster = Cluster::of(
+        3,
+        &["--failure-timeout-ms", "500", "--peer-timeout-ms", "500"],
+    );
+    let mut subscriber = listeners(vec![cluster.nodes[2].port], "SUBSCRIBE news").remove(0);
+    let mut publisher = cluster.nodes[1].wire();
+    signal(cluster.nodes[2].pid(), "STOP");
+    // The links to a silent node are closed within this time.
+    for number in 0..80 {
+        publisher.say(&format!("PUBLISH news {number}"));
+        sleep(Duration::from_millis(100));
+    }
+    signal(cluster.nodes[2].pid(), "CONT");
+    cluster.wait_until_whole();
+    publisher.say("PUBLISH news end");
+    let texts = std::iter::repeat_with(|| next_text(&mut subscriber));
+    let received = Vec::from_iter(texts.take_while(|text| text != "end"));
+    assert_eq!(received, Vec::from_iter((0..80).map(|it| it.to_string())));
+}
+
+#[test]
+fn reads_of_absent_keys_send_keymiss_once_on_every_path() {
+    let script = "EVAL return(redis.call('GET',KEYS[1])) 1 scripted";
+    for (nodes, settings) in [
+        (1, &[][..]),
+        (3, &[]),
+        (3, &["--read-leases", "no"]),
+        (3, &SPREAD),
+    ] {
+        let cluster = Cluster::of(
+            nodes,
+            &[&["--notify-keyspace-events", "Em"], settings].concat(),
+        );
+        let mut subscriber =
+            listeners(cluster.ports(), "SUBSCRIBE __keyevent@0__:keymiss").remove(0);
+        let mut wire = cluster.nodes[nodes - 1].wire();
+        for (lines, missed) in [
+            (
+                &["SET there 1", "HSET hash f v", "GET there", "HGET hash g"][..],
+                &[][..],
+            ),
+            (&["OBJECT ENCODING absent", "DEL absent", "INCR new"], &[]),
+            (&["GET plain"], &["plain"]),
+            (&["MGET a there b"], &["a", "b"]),
+            (&["LLEN list", "GET there", "TTL list"], &["list", "list"]),
+            (
+                &["MULTI", "GET late", "SET late 1", "GET late", "EXEC"],
+                &["late"],
+            ),
+            (&[script], &["scripted"]),
+            (&["GET end"], &["end"]),
+        ] {
+            let requests = lines
+                .iter()
+                .map(|it| request(&Vec::from_iter(it.split(' '))));
+            let replies = wire.pipeline(&Vec::from_iter(requests));
+            assert!(!replies.iter().any(Value::is_error), "{replies:?}");
+            for key in missed {
+                assert_eq!(
+                    next_text(&mut subscriber),
+                    *key,
+                    "{lines:?} with {settings:?}"
+                );
+            }
+        }
+    }
 }

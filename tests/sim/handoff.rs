@@ -18,6 +18,9 @@ use super::ranked::{Cluster, SLOPPY};
 use super::scenarios::{config, coordinated_by, keys_of, send, started};
 use super::simulate;
 
+/// Hints are sent only after their write has committed and was synced, which may wait 50 ms. See rule 23 (power cuts).
+const UNTIL_HINTS: Duration = Duration::from_millis(200);
+
 fn node(world: &World, at: usize) -> Arc<Node> {
     world.node(at).unwrap().0
 }
@@ -95,8 +98,7 @@ fn hints_reach_their_owners_and_are_then_dropped_on_a_lossy_network() {
                     assert_eq!(told, Reply::ok(), "seed {seed}, {key}");
                 }
             }
-            // Hints are sent only after the write has committed.
-            sleep(Duration::from_millis(20)).await;
+            sleep(UNTIL_HINTS).await;
             assert!(
                 hints(&world) >= 90 && outside(&world) > 0,
                 "{} {}",
@@ -141,6 +143,7 @@ fn a_stand_in_that_crashes_completes_its_handoff_after_restarting() {
         for key in &keys {
             assert_eq!(send(&world, 1, &format!("INCR {key}")).await, Reply::Int(1));
         }
+        sleep(UNTIL_HINTS).await;
         let kept = hints(&world);
         assert!(kept >= 20);
         (1..5).for_each(|at| world.crash(at, Crash::Kill));

@@ -79,14 +79,18 @@ impl Bug {
                 step.attempt = None
             }
             (_, Request::Step(step)) => match (self, &mut **step) {
-                (Bug::IntentNotStored, StepRequest::Accept { .. })
+                (
+                    Bug::IntentNotStored,
+                    StepRequest::Accept { .. } | StepRequest::AcceptNumbered { .. },
+                )
                 | (Bug::FenceNotStored, StepRequest::Fence { .. })
                 | (Bug::AttemptNotSuperseded, StepRequest::Supersede { .. }) => {
                     return Some(Response::Step(Box::new(StepResponse::Done)));
                 }
-                (Bug::IntentNamesNoOtherParts, StepRequest::Accept { intent }) => {
-                    intent.elsewhere.clear()
-                }
+                (
+                    Bug::IntentNamesNoOtherParts,
+                    StepRequest::Accept { intent } | StepRequest::AcceptNumbered { intent, .. },
+                ) => intent.elsewhere.clear(),
                 (Bug::FenceOmitsIntents, StepRequest::Fence { intents, .. }) => intents.clear(),
                 (Bug::FenceKeepsNothing, StepRequest::Fence { fences, .. }) => {
                     fences
@@ -247,7 +251,10 @@ fn check(nodes: usize, bugs: &[Bug], history: impl AsyncFn(&Rig) -> bool) {
 }
 
 fn is_accept(request: &StepRequest) -> bool {
-    matches!(request, StepRequest::Accept { .. })
+    matches!(
+        request,
+        StepRequest::Accept { .. } | StepRequest::AcceptNumbered { .. }
+    )
 }
 
 fn is_conclude(request: &StepRequest) -> bool {

@@ -42,6 +42,7 @@ mod leases;
 mod linearizable;
 mod links;
 mod members;
+mod messages;
 mod outcomes;
 mod plants;
 mod power_cuts;

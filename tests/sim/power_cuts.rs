@@ -2,61 +2,152 @@
 //!
 //! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds.
 
+use std::collections::BTreeSet;
+use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select};
+use redynamo::base::id::Term;
+use redynamo::config::StrictDatabases;
 use redynamo::resp::Reply;
+use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
 use redynamo::sim::{SimConfig, World};
 use redynamo::storage::SyncPolicy;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::scenarios::{config, send, started};
 use super::sloppy_steps::exec;
 use super::{number, simulate};
 
-const ACCOUNTS: u64 = 24;
+const ACCOUNTS: usize = 24;
 const SEEDS: u64 = 12;
+
+/// What happens in the moments before the power cut.
+#[derive(Debug, Clone, Copy)]
+enum Prelude {
+    Nothing,
+    /// The nodes lose power one after the other, as on batteries that last for different times.
+    Staggered,
+    /// A node is cut off, and returns shortly before the end. It has then repaired some of what it missed.
+    Lagging,
+}
 
 #[test]
 fn transfers_survive_power_cuts_wholly_or_not_at_all() {
-    let first = number("REDYNAMO_FIRST").unwrap_or_default();
-    for seed in first..first + number("REDYNAMO_SEEDS").unwrap_or(SEEDS) {
-        assert_eq!(totals(seed, SyncPolicy::EverySec), [0, 0], "seed {seed}");
-    }
+    run_seeds(Prelude::Nothing);
+}
+
+#[test]
+fn transfers_stay_whole_if_the_nodes_lose_power_one_after_the_other() {
+    run_seeds(Prelude::Staggered);
+}
+
+#[test]
+fn transfers_stay_whole_if_power_fails_while_a_node_catches_up() {
+    run_seeds(Prelude::Lagging);
 }
 
 /// `appendfsync no` turns off the sync that the promise needs.
 #[test]
 fn the_checker_finds_split_transfers_if_intents_are_not_synced() {
-    assert!((0..100).any(|seed| totals(seed, SyncPolicy::No) != [0, 0]));
+    assert!((0..100).any(|seed| totals(seed, SyncPolicy::No, Prelude::Nothing) != [0, 0]));
+}
+
+fn run_seeds(prelude: Prelude) {
+    let first = number("REDYNAMO_FIRST").unwrap_or_default();
+    let seeds = first..first + number("REDYNAMO_SEEDS").unwrap_or(SEEDS);
+    let is_split = |seed: &u64| totals(*seed, SyncPolicy::EverySec, prelude) != [0, 0];
+    let split = Vec::from_iter(seeds.filter(is_split));
+    assert!(split.is_empty(), "{prelude:?}: seeds {split:?}");
 }
 
 /// Returns the sum of all balances after each of two power cuts.
-fn totals(seed: u64, sync: SyncPolicy) -> Vec<i64> {
+fn totals(seed: u64, sync: SyncPolicy, prelude: Prelude) -> Vec<i64> {
     simulate(async {
-        let config = SimConfig {
-            sync,
-            spread: seed % 8 >= 4,
-            ..config([5, 3, 4, 6][seed as usize % 4], 3, 16)
+        // Steps across coordinators are synced, which would protect their neighbours. The preludes need steps that are not.
+        let (nodes, spread) = match prelude {
+            Prelude::Nothing => ([5, 3, 4, 6][seed as usize % 4], seed % 8 >= 4),
+            Prelude::Staggered => (4 + seed as usize % 2, false),
+            Prelude::Lagging => (3, false),
         };
+        let mut config = SimConfig {
+            sync,
+            spread,
+            ..config(nodes, 3, 16)
+        };
+        if matches!(prelude, Prelude::Staggered) && seed % 4 >= 2 {
+            config.options.strict = StrictDatabases::All;
+        }
         let (world, mut totals) = (started(config, seed).await, Vec::new());
+        let accounts = accounts(&world, prelude);
         for _ in 0..2 {
-            let clients = join_all((0..world.len()).map(|at| transfer(&world, at)));
-            let _ = timeout(Duration::from_millis(300 + world.below(1_500)), clients).await;
-            (0..world.len()).for_each(|at| world.crash(at, Crash::PowerCut));
+            let clients = join_all((0..world.len()).map(|at| transfer(&world, at, &accounts)));
+            select(pin!(clients), pin!(cut_power(&world, prelude))).await;
+            world.calm();
             world.start_all();
             assert!(world.settled(Duration::from_secs(60)).await);
-            totals.push(total(&world).await);
+            if let Prelude::Staggered = prelude {
+                await_sloppy_steps(&world).await;
+            }
+            totals.push(total(&world, &accounts).await);
         }
         world.end();
         totals
     })
 }
 
-async fn transfer(world: &World, at: usize) {
+async fn cut_power(world: &World, prelude: Prelude) {
+    let pause = |most| sleep(Duration::from_millis(world.below(most)));
+    sleep(Duration::from_millis(300)).await;
+    pause(1_500).await;
+    let first = world.below(world.len() as u64) as usize;
+    if let Prelude::Lagging = prelude {
+        for (cut, most) in [(Some(Cut::Refuse), 600), (None, 400)] {
+            for other in (0..world.len()).filter(|at| *at != first) {
+                world.set_cut(first, other, cut);
+                world.set_cut(other, first, cut);
+            }
+            pause(most).await;
+        }
+    }
+    for at in (first..world.len()).chain(0..first) {
+        world.crash(at, Crash::PowerCut);
+        if let Prelude::Staggered = prelude {
+            pause(600).await;
+        }
+    }
+}
+
+/// Waits until the steps that ran on stand-ins, while most of their owners had no power, are delivered. Only then are they promised
+/// to be whole: see rule 20 (sloppy parts). A strict database has none.
+async fn await_sloppy_steps(world: &World) {
+    let nodes = Vec::from_iter((0..world.len()).filter_map(|at| world.node(at)));
+    let intents = || nodes.iter().flat_map(|it| it.0.replica().intents().all());
+    for _ in 0..600 {
+        if intents().all(|it| it.id.term != Term::NONE) {
+            return;
+        }
+        sleep(Duration::from_millis(50)).await;
+    }
+    panic!("a step on stand-ins is never delivered");
+}
+
+/// Returns the names of the accounts. With a prelude, they all have the same owners.
+fn accounts(world: &World, prelude: Prelude) -> Vec<String> {
+    let owners = |name: &String| {
+        BTreeSet::from_iter(world.owners(world.config.partitions.of_key(name.as_bytes())))
+    };
+    let first = owners(&0.to_string());
+    let suits = |name: &String| matches!(prelude, Prelude::Nothing) || owners(name) == first;
+    let names = (0..u32::MAX).map(|it| it.to_string());
+    names.filter(suits).take(ACCOUNTS).collect()
+}
+
+async fn transfer(world: &World, at: usize, accounts: &[String]) {
+    let any = || &accounts[world.below(ACCOUNTS as u64) as usize];
     loop {
-        let (from, to) = (world.below(ACCOUNTS), world.below(ACCOUNTS));
+        let (from, to) = (any(), any());
         let amount = 1 + world.below(1_000);
         let (debit, credit) = (
             format!("DECRBY {from} {amount}"),
@@ -67,8 +158,7 @@ async fn transfer(world: &World, at: usize) {
     }
 }
 
-async fn total(world: &World) -> i64 {
-    let accounts = Vec::from_iter((0..ACCOUNTS).map(|it| it.to_string()));
+async fn total(world: &World, accounts: &[String]) -> i64 {
     match send(world, 0, &format!("MGET {}", accounts.join(" "))).await {
         Reply::Array(balances) => balances.iter().map(balance_of).sum(),
         other => panic!("{other:?}"),

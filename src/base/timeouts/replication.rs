@@ -88,6 +88,10 @@ pub(crate) const FENCE_FOR_PEER: PeerTimeouts = HALF;
 pub(crate) const URGENT_AFTER: PeerTimeouts = QUARTER;
 /// A batch of pipelined commands that is refused only after this long is not tried again in parts.
 pub(crate) const SLOW_REFUSAL: PeerTimeouts = HALF;
+/// How long an owner that has missed an intent holds back later ones, while their coordinator syncs the missed step.
+pub(crate) const SYNC_AFTER_GAP: PeerTimeouts = QUARTER;
+/// How long the sync that precedes a step's hints may wait, so that many steps share it.
+pub(crate) const SYNC_BEFORE_HINTS: Duration = Duration::from_millis(50);
 
 /// The longest interval between liveness checks of a node that a distributed transaction is waiting for.
 pub(crate) const LIVENESS_CHECK: PeerTimeouts = EIGHTH;
@@ -133,8 +137,12 @@ pub(crate) const BLOCKED_TURN: Duration = Duration::from_millis(250);
 pub(crate) const REQUEUE_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(640));
 
-// Time limits of `MONITOR` and client-side caching
+// Time limits of pub/sub, `MONITOR` and client-side caching
 
+/// The pause before messages that a peer has not confirmed are sent again.
+pub(crate) const RESEND_MESSAGES: Duration = Duration::from_millis(100);
+/// The longest that a write on a single node waits for an earlier one to publish its messages.
+pub(crate) const PUBLISH_TURN: Duration = Duration::from_millis(100);
 /// The longest that a response to a peer is delayed so that earlier `MONITOR` lines reach that peer first.
 pub(crate) const MONITOR_LINES: PeerTimeouts = QUARTER;
 /// How long a client that enables tracking waits until this node has polled each peer for changed keys.

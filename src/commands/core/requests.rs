@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::call::Call;
+use super::handling::InScript;
+
 /// The parsed arguments of `MIGRATE`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Migration {
@@ -50,6 +53,27 @@ pub struct News {
     pub(crate) shard: bool,
     pub(crate) channel: Bytes,
     pub(crate) message: Bytes,
+}
+
+impl News {
+    /// Returns the message of a call of `PUBLISH` or `SPUBLISH`.
+    pub fn of(call: &Call) -> Option<News> {
+        let shard = match call.spec.in_script {
+            InScript::Publishes => false,
+            InScript::PublishesToShard => true,
+            _ => return None,
+        };
+        Some(News {
+            shard,
+            channel: call.arg(1).clone(),
+            message: call.arg(2).clone(),
+        })
+    }
+
+    /// Returns the bytes of the channel and the message.
+    pub(crate) fn weight(&self) -> usize {
+        self.channel.len() + self.message.len()
+    }
 }
 
 /// A `PUBSUB` query. Each node replies with an array of names, or of counts in the order of the requested channels.

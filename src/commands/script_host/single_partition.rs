@@ -37,7 +37,7 @@ pub struct Around<'a> {
     pub(crate) ran: &'a mut dyn FnMut(&Call, &Draft),
     /// Called after each successful data command and before the next one, so that the callback can inspect that command's changes
     /// in the draft.
-    pub(crate) note: &'a mut dyn FnMut(&Call, &Draft),
+    pub(crate) note: &'a mut dyn FnMut(&Call, &mut Draft),
     /// Publishes a message from the script, and returns the number of receivers.
     pub(crate) publish: &'a mut dyn FnMut(News) -> usize,
 }
@@ -161,12 +161,7 @@ impl SinglePartitionRun<'_, '_, '_> {
     fn plain(&mut self, call: &Call) -> Option<Reply> {
         match call.spec.in_script {
             InScript::Publishes | InScript::PublishesToShard => {
-                let news = News {
-                    shard: matches!(call.spec.in_script, InScript::PublishesToShard),
-                    channel: call.arg(1).clone(),
-                    message: call.arg(2).clone(),
-                };
-                Some(Reply::Int((self.around.publish)(news) as i64))
+                Some(Reply::Int((self.around.publish)(News::of(call)?) as i64))
             }
             InScript::DoesNotWait(reply) => Some(reply()),
             InScript::Echoes if call.args.len() == 1 => Some(Reply::status("PONG")),

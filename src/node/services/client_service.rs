@@ -16,6 +16,9 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> 
         ClientRequest::Publish(news) => now(Response::Number(
             node.coordinator.publisher().deliver(&news) as u64,
         )),
+        ClientRequest::Messages(position, batch) => now(Response::Number(
+            node.coordinator.publisher().receive(from, position, batch),
+        )),
         ClientRequest::Listening(asked) => {
             now(node.coordinator.publisher().listening_here(&asked).into())
         }

@@ -86,6 +86,11 @@ async fn settle(node: Arc<Node>, intent: Arc<Intent>) {
     if !node.coordinator.steps().is_proposing(&intent)
         && let Some(committed) = verdict::outcome(&node.coordinator.steps(), &intent.step()).await
     {
+        if committed {
+            node.coordinator
+                .steps()
+                .publish_for_former_coordinator(&intent);
+        }
         let source = node
             .coordinator
             .view()

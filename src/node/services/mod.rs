@@ -136,7 +136,9 @@ fn answer_removed(node: &Node, request: &Request) -> Option<Response> {
         ) => None,
         // Allow fetches from a removed node: it may still be reading the large reply to a command that it forwarded.
         Request::Fetch(FetchRequest::Read(..) | FetchRequest::Enough(_)) => None,
-        Request::Client(ClientRequest::Publish(_) | ClientRequest::Listening(_)) => None,
+        Request::Client(
+            ClientRequest::Publish(_) | ClientRequest::Messages(..) | ClientRequest::Listening(_),
+        ) => None,
         _ => Some(Response::Refused(PeerRefusal::Removed)),
     }
 }

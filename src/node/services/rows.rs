@@ -2,7 +2,10 @@
 //!
 //! A response waits until the reported versions are committed, since the requester may count this node as storing them.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use futures_util::future::FutureExt;
 
 use super::stored;
 use crate::base::id::{NodeId, Region};
@@ -18,7 +21,7 @@ const ANSWER_BYTES: usize = 64 << 10;
 
 /// Compares one row for a peer's quorum read, and responds with the differences.
 pub(super) fn answer_row(
-    node: &Node,
+    node: &Arc<Node>,
     from: NodeId,
     region: Region,
     row: &Bytes,
@@ -30,9 +33,14 @@ pub(super) fn answer_row(
     }
     match node.replica().anti_entropy().answer(region, row, dots) {
         Ok(answer) => {
-            let transfers = node.coordinator.transfers();
+            let (steps, transfers) = (node.coordinator.steps(), node.coordinator.transfers());
+            let syncing = (!answer.change.is_empty()).then(|| steps.sync_before_repair());
             let answer = transfers.to_answer(from, Some(region), Response::Row(answer));
-            stored(node, node.replica().submitted(region), answer)
+            let answer = stored(node, node.replica().submitted(region), answer);
+            match syncing {
+                Some(syncing) => syncing.then(|()| answer).boxed(),
+                None => answer,
+            }
         }
         Err(fault) => now(refused(fault)),
     }

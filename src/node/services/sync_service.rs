@@ -113,6 +113,7 @@ fn compare(
                 throttle
                     .take_rows_within(work, rows, bytes, node.options.peer_timeout)
                     .await;
+                node.coordinator.steps().sync_before_repair().await;
                 let transfers = node.coordinator.transfers();
                 transfers.to_answer(from, Some(region), Response::Compared(found))
             }

@@ -1,15 +1,34 @@
 //! Requests about state that the clients of all nodes share: channels, cached keys, scripts and users.
 
+use bytes::Bytes;
+
 use crate::commands::acl::UserRecord;
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::scripting::Notice;
-use crate::peer::codec::{Compact, messages};
+use crate::peer::codec::{Compact, codec, messages};
+
+/// The place of a batch of messages among all that one node sends to another.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BatchPosition {
+    /// A random id, which changes when the numbers begin at 0 again.
+    pub(crate) series: u64,
+    pub(crate) number: u64,
+    /// The receiver has confirmed all batches before this number.
+    pub(crate) confirmed: u64,
+    /// The sender cannot repeat the batches before this number.
+    pub(crate) oldest: u64,
+}
+
+codec!(struct BatchPosition { series, number as Compact, confirmed as Compact, oldest as Compact });
 
 messages! {
     #[derive(Debug, Clone)]
     pub enum ClientRequest: "request" {
-        /// Delivers a published message to the receiver's subscribers.
+        /// Delivers a published message to the receiver's subscribers. Only for nodes that do not know `Messages`.
         32 => Publish(news: News),
+        /// Delivers an encoded batch of messages to the receiver's subscribers. The response is the number of the batch that it
+        /// expects next.
+        73 => Messages(position: BatchPosition, batch: Bytes),
         /// Queries the receiver's subscriptions, for `PUBSUB`.
         33 => Listening(question: Listening),
         /// Reads the receiver's log of changed keys from a position. `None` requests the position of the log's end.

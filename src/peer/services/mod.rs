@@ -26,7 +26,7 @@ mod term_messages;
 
 use bytes::{Bytes, BytesMut};
 
-pub use self::client_messages::ClientRequest;
+pub use self::client_messages::{BatchPosition, ClientRequest};
 pub use self::cluster_messages::ClusterRequest;
 pub use self::command_messages::CommandRequest;
 pub(super) use self::command_messages::put_execute;

@@ -64,8 +64,11 @@ messages! {
         12 => Delivered { id: Part },
         /// To an owner: report whether `actor` is its current actor id, and it still has every write made under that id.
         13 => IsActor { actor: ActorId },
-        /// To an owner: store an intent without a sync, because each command of its step lies within one intent.
-        14 => AcceptDivisible { intent: Intent },
+        /// To an owner: store an intent. `number` counts the sender's intents for this owner, including those that it could not
+        /// send. An intent that `is_divisible` needs no sync, because each command of its step lies within one intent.
+        14 => AcceptNumbered { intent: Intent, number: u64, is_divisible: bool },
+        /// To an owner: sync to disk what it has stored so far, after `delay_ms` at the latest.
+        16 => Sync { delay_ms: u64 },
         /// To an owner: note changes to a watched key too. The sender has seen none among the writes in `clock`.
         15 => Watch { head: Bytes, offset: u128, clock: Clock },
         /// Pass an encoded request on to a node that the sender cannot reach.
@@ -209,7 +212,7 @@ impl StepRequest {
     pub(crate) fn intents_mut(&mut self) -> &mut [Intent] {
         match self {
             StepRequest::Accept { intent }
-            | StepRequest::AcceptDivisible { intent }
+            | StepRequest::AcceptNumbered { intent, .. }
             | StepRequest::Deliver { intent, .. } => std::slice::from_mut(intent),
             StepRequest::Fence { intents, .. }
             | StepRequest::Participate {

@@ -220,11 +220,12 @@ impl MultiKey<'_> {
         match task.spec.in_step() {
             Handler::Write(write) => self.write_step(task, write, scope),
             Handler::Read(read) => {
-                let reply = self
-                    .core
-                    .replica
-                    .evaluator()
-                    .view_step(scope, |view| read(&task.call(), view))?;
+                let (publisher, mut misses) = (&self.coordinator.publisher, Vec::new());
+                let reply = self.core.replica.evaluator().view_step(scope, |view| {
+                    misses = publisher.misses_of(task, view);
+                    read(&task.call(), view)
+                })?;
+                publisher.notify(misses);
                 trace::note(Step::Evaluated);
                 // Check that the reply fits under `maxmemory`. So far it shares its values with the cache, but encoding it will
                 // copy them.
@@ -243,10 +244,11 @@ impl MultiKey<'_> {
         command: WriteCommand,
         scope: StepScope,
     ) -> Result<Started, CommandError> {
-        let mut noted = Noted::default();
+        let (mut noted, mut turn) = (Noted::default(), None);
         let writer = task.quorum.writer.map(Attribution::to);
         let done = self.core.replica.evaluator().update_step(scope, |draft| {
             trace::note(Step::Locked);
+            drop(turn.take());
             let reply = self
                 .coordinator
                 .evaluator
@@ -256,6 +258,7 @@ impl MultiKey<'_> {
                 return Err(Fault::Stopped.into());
             }
             reply.map(|reply| {
+                turn = self.coordinator.publisher.take_turn(&noted);
                 (
                     reply,
                     draft
@@ -270,6 +273,7 @@ impl MultiKey<'_> {
         let ((reply, changed), commit) =
             done.inspect_err(|_| self.coordinator.evaluator.discard(&mut noted))?;
         self.coordinator.publisher.publish_noted(noted);
+        drop(turn);
         let Some(commit) = commit else {
             return Ok(Started::Done(Finished::done(reply, None)));
         };

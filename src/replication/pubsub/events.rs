@@ -6,15 +6,22 @@
 use std::sync::atomic::Ordering;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::MutexGuard;
 
 use super::Publisher;
 use super::monitors::ScriptLines;
+use super::publish::MessageBatch;
 use crate::base::id::{Db, Region};
+use crate::base::timeouts::replication::PUBLISH_TURN;
 use crate::commands::events::{self, Classes, Event};
 use crate::commands::node::pubsub::News;
 use crate::metrics;
-use crate::model::{Draft, Fault};
+use crate::model::{Draft, Fault, View};
 use crate::replication::Task;
+use crate::replication::scripts::transaction;
+
+/// The number of messages at which a series of events is sent on, which bounds the size of a request.
+const EVENTS_AT_ONCE: usize = 64;
 
 /// The events and messages to publish once a change is in memory.
 #[derive(Default)]
@@ -63,18 +70,49 @@ impl Publisher {
             .for_each(|news| _ = self.publish(news));
     }
 
+    /// Returns the right to publish next, if `noted` has something to publish. A write on a single node takes it under its locks,
+    /// and keeps it until it has published, so that another thread's later write cannot overtake it. The wait is limited, because
+    /// a long command may need the caller's locks while it has the turn.
+    #[inline]
+    pub(in crate::replication) fn take_turn(&self, noted: &Noted) -> Option<MutexGuard<'_, ()>> {
+        let is_needed = !noted.events.is_empty() || !noted.news.is_empty();
+        is_needed.then(|| self.turn.try_lock_for(PUBLISH_TURN))?
+    }
+
+    /// Returns the `keymiss` events of a read, or of a batch of reads, if they are enabled.
+    #[inline]
+    pub(in crate::replication) fn misses_of(&self, task: &Task, view: &mut View) -> Vec<Event> {
+        if !self.classes().has_misses() {
+            return Vec::new();
+        }
+        let calls = transaction::calls_of(task);
+        let misses = calls.iter().map(|(_, call)| events::of_misses(call, view));
+        misses.flatten().collect()
+    }
+
+    #[inline]
     pub(crate) fn notify(&self, noted: impl IntoIterator<Item = Event>) {
-        let classes = self.classes();
-        for event in noted.into_iter().filter(|it| classes.has(it.class)) {
-            self.publish_event(classes, event);
+        let mut batch = MessageBatch::default();
+        for event in noted {
+            self.add_messages_of(event, &mut batch.news);
+            if batch.news.len() >= EVENTS_AT_ONCE {
+                self.publish_batch(&std::mem::take(&mut batch));
+            }
+        }
+        if !batch.news.is_empty() {
+            self.publish_batch(&batch);
         }
     }
 
-    /// Publishes an event on the channels that `classes` enables.
-    fn publish_event(&self, classes: Classes, event: Event) {
+    /// Appends an event's message for each channel that is enabled.
+    pub(super) fn add_messages_of(&self, event: Event, messages: &mut Vec<News>) {
+        let classes = self.classes();
+        if !classes.has(event.class) {
+            return;
+        }
         let (db, name, key, fields) = (event.db, &event.name, &event.key, &event.fields);
-        let send = |kind: &str, of: &[u8], message| {
-            self.publish(News {
+        let mut send = |kind: &str, of: &[u8], message| {
+            messages.push(News {
                 shard: false,
                 channel: channel(kind, db, of),
                 message,
@@ -89,7 +127,7 @@ impl Publisher {
         if !classes.has_subkeys() || fields.is_empty() {
             return;
         }
-        let publish = |class, kind: &str, of: &[&[u8]], message: &[&[u8]]| {
+        let mut publish = |class, kind: &str, of: &[&[u8]], message: &[&[u8]]| {
             if classes.has(class) {
                 send(kind, &of.concat(), message.concat().into());
             }

@@ -1,15 +1,23 @@
 //! Delivers published messages and keyspace events to the subscribers of all nodes.
 
+mod delivery;
 pub mod events;
 pub(crate) mod monitors;
+mod of_steps;
 pub(crate) mod publish;
 pub(crate) mod subscriber_counts;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
+
+use self::delivery::{Outboxes, Received};
+use self::of_steps::StepsWithMessages;
 use self::publish::Audience;
 use super::CoordinatorCore;
+use crate::base::id::NodeId;
 use crate::memory::Budget;
 
 /// Sends messages, keyspace events and `MONITOR` lines to the subscribers of all nodes.
@@ -21,6 +29,11 @@ pub(crate) struct Publisher {
     classes: AtomicU32,
     /// The bytes of `MONITOR` lines that peers have not yet acknowledged.
     unconfirmed_lines: Arc<Budget>,
+    outboxes: Arc<Outboxes>,
+    received: Mutex<BTreeMap<NodeId, Received>>,
+    steps: Mutex<StepsWithMessages>,
+    /// Orders the messages of writes on a single node: see [`Publisher::take_turn`].
+    turn: Mutex<()>,
 }
 
 impl Publisher {
@@ -30,6 +43,10 @@ impl Publisher {
             audience: OnceLock::new(),
             classes: AtomicU32::default(),
             unconfirmed_lines: Arc::default(),
+            outboxes: Outboxes::new(core),
+            received: Mutex::default(),
+            steps: Mutex::default(),
+            turn: Mutex::default(),
         })
     }
 }

@@ -1,28 +1,44 @@
-//! Publishes messages: directly to local subscribers, and with one request to each other node.
-//!
-//! Peer connections preserve order, so a publisher's messages arrive in order and at most once. As in Redis, messages are neither
-//! stored nor resent. They are also sent to members considered down, which may still be connected.
+//! Publishes messages: directly to local subscribers, and with one request to each other node, which [delivers](super::delivery)
+//! them to its own. They are also sent to members considered down, which may still be connected.
 //!
 //! Messages also go to nodes without subscribers, so delivery does not depend on the replicated [subscriber
 //! counts](super::subscriber_counts). `PUBSUB` queries all nodes.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::Publisher;
 use super::subscriber_counts::SubscriberCounts;
-use crate::base::id::Db;
+use crate::base::id::{Db, NodeId};
+use crate::base::wire::{Wire, wire};
+use crate::cluster::NUMBERED_MESSAGES;
 use crate::commands::Call;
 use crate::commands::node::pubsub::{Listening, News};
 use crate::metrics;
-use crate::peer::{ClientRequest, Request, Response};
+use crate::peer::{BatchPosition, ClientRequest, Request, Response};
 use crate::resp::Reply;
+
+/// Messages that are published together.
+#[derive(Default)]
+pub(in crate::replication) struct MessageBatch {
+    /// The id of the step that publishes them, if [another node may repeat them](super::of_steps).
+    pub(super) step: Option<u64>,
+    pub(super) is_repeat: bool,
+    pub(super) news: Vec<News>,
+}
+
+wire!(struct MessageBatch { step, is_repeat, news });
+wire!(struct News { shard, channel, message });
 
 /// The subscribers of this node.
 pub(crate) trait Audience: Send + Sync {
     /// Delivers a message, and returns the number of receivers.
     fn deliver(&self, news: &News) -> usize;
+
+    /// Disconnects all subscribers, because they may have missed messages.
+    fn disconnect_all(&self);
 
     /// Returns how many subscribers a message would reach.
     fn count(&self, news: &News) -> usize;
@@ -48,15 +64,65 @@ impl Publisher {
 
     /// Sends a message to the subscribers of all nodes without waiting. Returns the number of local receivers.
     pub(crate) fn publish(&self, news: News) -> usize {
-        metrics::PUBLISHED.increment();
-        let here = self.deliver(&news);
+        self.publish_batch(&MessageBatch {
+            news: vec![news],
+            ..MessageBatch::default()
+        })
+    }
+
+    /// Like [`Publisher::publish`], for several messages.
+    pub(in crate::replication) fn publish_batch(&self, batch: &MessageBatch) -> usize {
+        if batch.news.is_empty() {
+            return 0;
+        }
+        metrics::PUBLISHED.add(batch.news.len() as u64);
         let view = self.core.view.load();
-        if !view.is_alone() {
-            let request = Request::Client(ClientRequest::Publish(news));
-            let others = view.nodes.keys().filter(|node| **node != view.me);
-            others.for_each(|node| drop(self.core.env.call(*node, &request)));
+        let here = self.deliver_batch(view.me, batch);
+        let encoded = LazyCell::new(|| batch.to_bytes());
+        for (&peer, standing) in view.nodes.iter().filter(|(id, _)| **id != view.me) {
+            if view.can(peer, NUMBERED_MESSAGES) {
+                let counts = self.audience.get().map(|it| it.subscribers());
+                let is_wanted = |news| counts.is_none_or(|it| it.receivers_on(peer, news) > 0);
+                let run = (peer, standing.member.incarnation);
+                let has_subscribers = || batch.news.iter().any(is_wanted);
+                self.outboxes.send(run, &encoded, has_subscribers);
+                continue;
+            }
+            for news in &batch.news {
+                let request = Request::Client(ClientRequest::Publish(news.clone()));
+                drop(self.core.env.call(peer, &request));
+            }
         }
         here
+    }
+
+    /// Delivers a peer's batch of messages if it is due. Returns the number of the batch that is due afterwards.
+    pub(crate) fn receive(&self, from: NodeId, position: BatchPosition, batch: Bytes) -> u64 {
+        // Deliver under the lock, since requests on an old and a new connection may be handled at the same time.
+        let mut all = self.received.lock();
+        let received = all.entry(from).or_default();
+        let arrival = received.note(position);
+        if let Some(audience) = self.audience.get().filter(|_| arrival.follows_loss) {
+            tracing::warn!(
+                "Disconnecting all subscribers: node {from} could not keep its messages until this node received them"
+            );
+            audience.disconnect_all();
+        }
+        if arrival.is_due
+            && let Ok(batch) = MessageBatch::from_bytes(batch)
+        {
+            self.deliver_batch(from, &batch);
+        }
+        received.next
+    }
+
+    fn deliver_batch(&self, from: NodeId, batch: &MessageBatch) -> usize {
+        let from = (!batch.is_repeat).then_some(from);
+        let is_new = |id| self.steps.lock().note_arrival(from, id);
+        if !batch.step.is_none_or(is_new) {
+            return 0;
+        }
+        batch.news.iter().map(|news| self.deliver(news)).sum()
     }
 
     /// Returns how many subscribers of other nodes a message would reach.

@@ -149,20 +149,15 @@ impl SubscriberCounts {
 
     /// Returns how many subscriptions on live peers match a message.
     pub(crate) fn receivers(&self, view: &ClusterView, news: &News) -> usize {
-        let named = channel(news.shard, &news.channel);
-        let fits = |topic: &Topic| {
-            !news.shard
-                && matches!(topic, Topic::Pattern { glob } if glob::matches(glob, &news.channel))
-        };
         let peers = self.peers.read();
         let live = peers.iter().filter(|(peer, _)| view.is_live(**peer));
-        live.flat_map(|(_, it)| {
-            let patterns = it.counts.range(Topic::Pattern { glob: Bytes::new() }..);
-            patterns
-                .filter(|(topic, _)| fits(topic))
-                .chain(it.counts.get_key_value(&named))
-        })
-        .fold(0, |sum, (_, count)| count.saturating_add(sum))
+        live.fold(0, |sum, (_, it)| it.receivers(news).saturating_add(sum))
+    }
+
+    /// Returns how many subscriptions matched a message when a peer last reported them.
+    pub(super) fn receivers_on(&self, peer: NodeId, news: &News) -> usize {
+        let peers = self.peers.read();
+        peers.get(&peer).map_or(0, |it| it.receivers(news))
     }
 
     #[inline]
@@ -173,6 +168,21 @@ impl SubscriberCounts {
     pub(crate) fn is_monitored_by(&self, peer: NodeId) -> bool {
         let has_monitors = |it: &Received| it.counts.contains_key(&Topic::Commands);
         self.is_monitored() && self.peers.read().get(&peer).is_some_and(has_monitors)
+    }
+}
+
+impl Received {
+    fn receivers(&self, news: &News) -> usize {
+        let named = channel(news.shard, &news.channel);
+        let fits = |topic: &Topic| {
+            !news.shard
+                && matches!(topic, Topic::Pattern { glob } if glob::matches(glob, &news.channel))
+        };
+        let patterns = self.counts.range(Topic::Pattern { glob: Bytes::new() }..);
+        patterns
+            .filter(|(topic, _)| fits(topic))
+            .chain(self.counts.get_key_value(&named))
+            .fold(0, |sum, (_, count)| count.saturating_add(sum))
     }
 }
 

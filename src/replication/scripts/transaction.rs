@@ -3,7 +3,7 @@
 //!
 //! If the cluster supports steps, the transaction runs as [one step](crate::replication::multi_key::one_step) over any regions.
 //! Only then can it contain the pseudo-commands `.SELECT db` and `.WATCH key seen`, which have no replies and are never sent to
-//! 0.2.0 nodes.
+//! 0.2.0 nodes. Likewise it contains `.PUBLISH`, whose message is published when the step commits.
 //!
 //! `EXEC` checks the [watched](super::watched) keys inside the same draft, by comparing their fingerprints with those taken by
 //! `WATCH`. A new TTL or the key's expiry also counts as a change.
@@ -25,6 +25,7 @@ use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Group, Handler, KeySearch, Keys, Spec};
+use crate::commands::node::pubsub::News;
 use crate::commands::transactions::WatchedKey;
 use crate::commands::{Answer, Call, CommandError, resolve};
 use crate::memory::HEADROOM;
@@ -65,6 +66,31 @@ pub(in crate::replication) static INTERNAL: [Spec; 4] = [
     .arity(-2)
     .keys(Keys::Found(keys, &[KeySearch::Unknown])),
 ];
+
+/// Stands for `PUBLISH` or `SPUBLISH` within `.EXEC`. The evaluator handles it: see [`message_of`].
+static PUBLISH: Spec = Spec::new(
+    ".PUBLISH",
+    "shard channel message",
+    Group::PubSub,
+    Handler::Write(|_, _| Err(SYNTAX.into())),
+)
+.events(Events::Inner);
+
+/// Returns the arguments with which a transaction publishes a message as part of its step.
+pub fn publishing(news: News) -> Arguments {
+    let shard = number(news.shard.into());
+    arguments([PUBLISH.name.into(), shard, news.channel, news.message])
+}
+
+/// Returns the message of a call that [`publishing`] has made.
+#[inline]
+pub(in crate::replication) fn message_of(call: &Call) -> Option<News> {
+    std::ptr::eq(call.spec, &PUBLISH).then(|| News {
+        shard: call.arg(1) == "1",
+        channel: call.arg(2).clone(),
+        message: call.arg(3).clone(),
+    })
+}
 
 pub(in crate::replication) fn is(spec: &Spec) -> bool {
     std::ptr::eq(spec, &INTERNAL[0]) || is_batch(spec)
@@ -219,8 +245,11 @@ fn keys(args: &[Bytes]) -> Vec<usize> {
     keys
 }
 
-/// Resolves a command inside a transaction: a client command or `.EVAL`.
+/// Resolves a command inside a transaction: a client command, `.EVAL` or `.PUBLISH`.
 fn inner(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
+    if args.len() == 4 && args[0] == PUBLISH.name {
+        return Ok(&PUBLISH);
+    }
     script::named(args).map_or_else(|| resolve(args), Ok)
 }
 
@@ -243,7 +272,7 @@ fn exec(call: &Call, draft: &mut Draft) -> Answer {
     })
 }
 
-/// Runs a transaction, calling `change` for each write command. As in Redis, a failed command changes nothing and the others
+/// Runs a transaction, calling `change` for each command. As in Redis, a failed command changes nothing and the others
 /// still run. A script that needs keys or commands beyond this draft aborts the whole transaction. `digest_offset` returns
 /// a watched key's [offset](crate::replica::Watches).
 pub(in crate::replication) fn perform(
@@ -284,9 +313,8 @@ pub(in crate::replication) fn perform(
         let answer = inner(args).and_then(|spec| {
             let call = Call { spec, args };
             match spec.in_step() {
-                Handler::Read(read) => draft.read(|view| read(&call, view)),
                 Handler::Write(write) => change(&call, write, draft),
-                _ => Err(SYNTAX.into()),
+                _ => change(&call, read_in_draft, draft),
             }
         });
         replies.push(match answer {
@@ -303,6 +331,13 @@ pub(in crate::replication) fn perform(
         });
     }
     Ok(Reply::Array(replies))
+}
+
+fn read_in_draft(call: &Call, draft: &mut Draft) -> Answer {
+    match call.spec.in_step() {
+        Handler::Read(read) => draft.read(|view| read(call, view)),
+        _ => Err(SYNTAX.into()),
+    }
 }
 
 /// `.READS`: runs a batch of read commands.

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::future::ready;
 use std::sync::Arc;
 
-use futures_util::future::FutureExt;
-use tokio::time::Instant;
+use futures_util::future::{FutureExt, OptionFuture};
+use tokio::time::{Duration, Instant, sleep};
 
 pub(crate) use super::calls::deltas_of;
 use super::calls::{self, Pending};
-use super::{StepEngine, resend, sloppy, takeover, verdict};
+use super::{StepEngine, gaps, resend, sloppy, takeover, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::wire::Wire;
 use crate::commands::core::caching::WriterId;
@@ -23,25 +23,32 @@ use crate::replication::{MANY_ARGUMENTS, StepRouter};
 use crate::storage::Ticket;
 
 /// Handles a step request from a peer or this node. The request takes effect before this returns, unless large intent data must
-/// be fetched first.
+/// be fetched first, or an intent follows a [gap](gaps).
 pub(crate) fn answer(steps: &StepRouter<'_>, from: NodeId, mut request: StepRequest) -> Pending {
     let intents = request.intents_mut();
     if !intents.iter().all(|intent| is_valid(steps, intent)) {
         return now(StepResponse::Declined);
     }
-    if intents
-        .iter()
-        .flat_map(|it| &it.pieces)
-        .all(|piece| piece.is_at_hand())
-    {
+    let mut pieces = intents.iter().flat_map(|it| &it.pieces);
+    let is_whole = pieces.all(|piece| piece.is_at_hand());
+    let waiting = match request {
+        StepRequest::AcceptNumbered { number, .. } => {
+            gaps::wait_if_after_gap(steps, from, number, !is_whole)
+        }
+        _ => None,
+    };
+    if is_whole && waiting.is_none() {
         return answer_whole(steps, from, request);
     }
     let steps = steps.owned();
     Box::pin(async move {
-        if !calls::fetch(&steps, from, request.intents_mut()).await {
+        let turn = OptionFuture::from(waiting).await.filter(|_| is_whole);
+        if !is_whole && !calls::fetch(&steps, from, request.intents_mut()).await {
             return StepResponse::Declined;
         }
-        answer_whole(&steps, from, request).await
+        let answer = answer_whole(&steps, from, request);
+        drop(turn);
+        answer.await
     })
 }
 
@@ -55,11 +62,15 @@ pub(super) fn is_valid(steps: &StepEngine, intent: &Intent) -> bool {
 
 fn answer_whole(steps: &StepRouter<'_>, from: NodeId, request: StepRequest) -> Pending {
     let (replica, this) = (&steps.replica, steps.owned());
-    let is_divisible = matches!(request, StepRequest::AcceptDivisible { .. });
+    let is_divisible =
+        matches!(request, StepRequest::AcceptNumbered { is_divisible, .. } if is_divisible);
     match request {
-        StepRequest::Accept { intent } | StepRequest::AcceptDivisible { intent } => {
+        StepRequest::Accept { intent } | StepRequest::AcceptNumbered { intent, .. } => {
             let (began, intent) = (Instant::now(), Arc::new(intent));
             let accepted = replica.intents().accept(intent.clone());
+            if accepted.is_ok() {
+                steps.publisher.note_intent(&intent, true);
+            }
             acknowledge(
                 steps,
                 accepted,
@@ -95,6 +106,15 @@ fn answer_whole(steps: &StepRouter<'_>, from: NodeId, request: StepRequest) -> P
         }
         StepRequest::Supersede { region, term } if replica.knows(region) => {
             Box::pin(async move { done_if(takeover::supersede(&this, region, term).await) })
+        }
+        StepRequest::Sync { delay_ms } => {
+            let ticket = replica.committer().last();
+            Box::pin(async move {
+                if delay_ms > 0 {
+                    sleep(Duration::from_millis(delay_ms).min(this.core.timeout)).await;
+                }
+                done_if(calls::synced(&this, ticket).await)
+            })
         }
         StepRequest::Recall { attempt } => now(resend::recall_here(steps, attempt)),
         StepRequest::Participate {

@@ -400,7 +400,10 @@ impl Run<'_> {
         let answer = performed.and_then(|answer| answer);
         // A forwarded write needs a part in its first key's region (`home`), even if it changes nothing there. If the reply is
         // lost, the forwarding node looks in that region to learn whether the step committed.
-        let needs_home = task.step_options().attempt.is_some() && !changes.is_empty();
+        // That part's intent also carries the step's messages.
+        let has_messages = !self.noted.news.is_empty() || !self.noted.events.is_empty();
+        let needs_home =
+            (task.step_options().attempt.is_some() || has_messages) && !changes.is_empty();
         for (region, (_, dots)) in &self.runner.rows.regions {
             if changes.contains_key(region) || needs_home && *region == self.home {
                 mark(
@@ -458,6 +461,10 @@ impl Run<'_> {
                 delta_of(region, dot(dots.last.counter + 1), &changed),
             ));
         }
+        let noted = std::slice::from_mut(&mut self.noted);
+        let messages = steps
+            .publisher
+            .take_for_step(noted, &mut replies, || steps.next_number());
         resend::put_reply(task, &answer, &mut replies);
         let mut packed = self
             .runner
@@ -465,6 +472,7 @@ impl Run<'_> {
         drop(in_progress);
 
         self.runner.prepare(&mut packed).await?;
+        steps.publisher.publish_batch(&messages);
         steps
             .publisher
             .publish_noted(std::mem::take(&mut self.noted));

@@ -13,12 +13,12 @@ use futures_util::future::{BoxFuture, FutureExt, join_all};
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use super::calls::{self, call};
-use super::{StepEngine, acceptor, forget, verdict};
+use super::{StepEngine, acceptor, forget, gaps, verdict};
 use crate::base::id::{NodeId, Region};
-use crate::base::timeouts::replication::{OUTCOME, STAND_IN_AFTER};
+use crate::base::timeouts::replication::{OUTCOME, STAND_IN_AFTER, SYNC_BEFORE_HINTS};
 use crate::cluster::{ClusterView, SYNCED_STEPS};
 use crate::commands::core::caching::WriterId;
 use crate::commands::core::session::Quorum;
@@ -28,6 +28,7 @@ use crate::model::intent::{Intent, Part};
 use crate::model::{Delta, Fault};
 use crate::peer::{DeltaRequest, Request, StepRequest, StepResponse};
 use crate::replica::Rejection;
+use crate::replication::pubsub::publish::MessageBatch;
 use crate::replication::trace::{self, Step};
 use crate::replication::write::WriteError;
 use crate::replication::write::fan_out::Nodes;
@@ -156,11 +157,12 @@ pub(super) fn pack(
     groups.into_values().map(intent).collect()
 }
 
-/// Commits and applies a step that only this node coordinates. `deltas` must be sorted by part.
+/// Commits and applies a step that only this node coordinates. `deltas` must be sorted by part. `messages` are
+/// published before any owner learns of the commit, and so could take them for sent.
 pub(super) async fn commit(
     steps: &StepRouter<'_>,
     deltas: Vec<(Part, Delta)>,
-    replies: Bytes,
+    (replies, messages): (Bytes, MessageBatch),
     contents: Contents,
 ) -> Result<Ballot, Failure> {
     let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
@@ -173,6 +175,9 @@ pub(super) async fn commit(
             .ok_or(Failure::Unknown(why))?,
         proposed => proposed.map(|()| true)?,
     };
+    if committed {
+        steps.publisher.publish_batch(&messages);
+    }
     ballot.conclude(committed).await;
     committed.then_some(ballot).ok_or(Failure::Aborted)
 }
@@ -249,6 +254,13 @@ impl Ballot {
             Instant::now() + OUTCOME.of(self.steps.core.timeout),
         )
         .await
+    }
+
+    /// Publishes the messages of a committed step whose runner has left it.
+    pub(crate) fn publish_for_runner(&self) {
+        for proposal in &self.proposals {
+            self.steps.publisher.repeat_messages(&proposal.intent);
+        }
     }
 
     /// Applies the intents if their step has `committed`, and sends the outcome to the owners.
@@ -330,6 +342,7 @@ impl Proposal {
     ) -> Result<Proposal, Rejection> {
         let (view, intent) = (steps.core.view.load_full(), Arc::new(intent));
         let ticket = steps.replica.intents().accept(intent.clone())?;
+        steps.publisher.note_intent(&intent, true);
         let mut regions = SmallVec::<[Region; 1]>::new();
         for part in intent.parts() {
             if regions
@@ -339,24 +352,32 @@ impl Proposal {
                 regions.push(part.region);
             }
         }
-        let mut asked: Nodes = regions
-            .iter()
-            .flat_map(|region| view.live_holders(*region))
-            .collect();
-        asked.sort_unstable();
-        asked.dedup();
-        let (answers, me) = (FuturesUnordered::new(), view.me);
-        for peer in asked.iter().copied() {
+        let mut holders: Nodes = regions.iter().flat_map(|it| view.holders(*it)).collect();
+        holders.sort_unstable();
+        holders.dedup();
+        let (answers, me, mut asked) = (FuturesUnordered::new(), view.me, Nodes::new());
+        let mut numbers = steps.intent_numbers.for_sending();
+        for peer in holders.into_iter().filter(|it| *it != me) {
+            let next = numbers.entry(peer).or_default();
+            let number = std::mem::replace(next, *next + 1);
+            if !view.is_live(peer) {
+                continue;
+            }
             let intent = Intent::clone(&intent);
-            let is_understood = || view.can(peer, SYNCED_STEPS) && view.way_to(peer) == peer;
-            let request = if is_divisible && is_understood() {
-                StepRequest::AcceptDivisible { intent }
+            let request = if view.can(peer, SYNCED_STEPS) && view.way_to(peer) == peer {
+                StepRequest::AcceptNumbered {
+                    intent,
+                    number,
+                    is_divisible,
+                }
             } else {
                 StepRequest::Accept { intent }
             };
             let answer = call(steps, peer, request);
             answers.push(answer.map(move |answer| (peer, answer)).boxed());
+            asked.push(peer);
         }
+        drop(numbers);
         answers.push(
             calls::stored(steps, ticket, intent.needs_sync() && !is_divisible)
                 .map(move |answer| (me, answer))
@@ -455,6 +476,7 @@ impl Proposal {
         if self.collect(steps, deadline, is_met).await {
             return Ok(None);
         }
+        gaps::sync_nodes(steps, &self.stored, Duration::ZERO).await;
         let copies = join_all(
             self.deltas
                 .iter()
@@ -519,8 +541,8 @@ impl Proposal {
         }));
     }
 
-    async fn leave_hints(self, steps: &StepEngine) {
-        let (view, mut kept) = (steps.core.view.load_full(), Vec::new());
+    async fn leave_hints(self, steps: &StepRouter<'_>) {
+        let (view, mut hints) = (steps.core.view.load_full(), Vec::new());
         for delta in self.deltas {
             let holders = self.view.holders(delta.region);
             let stand_ins = view.ring.stand_ins_of(delta.region).iter();
@@ -529,15 +551,21 @@ impl Proposal {
                 .iter()
                 .filter(|node| **node != view.me && !self.stored.contains(node));
             for (&owner, stand_in) in missing.zip(stand_ins) {
-                metrics::HINTS_SENT.increment();
                 let request = Request::Delta(DeltaRequest::Keep {
                     owner,
                     delta: delta.clone(),
                     conditional: false,
                 });
-                kept.push(steps.transfers.call(*stand_in, &request));
+                hints.push((*stand_in, request));
             }
         }
+        if hints.is_empty() || !gaps::sync_nodes(steps, &self.stored, SYNC_BEFORE_HINTS).await {
+            return;
+        }
+        metrics::HINTS_SENT.add(hints.len() as u64);
+        let send =
+            |(stand_in, request): (NodeId, Request)| steps.transfers.call(stand_in, &request);
+        let kept = Vec::from_iter(hints.into_iter().map(send));
         let _ = steps
             .core
             .within(None, steps.core.timeout, join_all(kept))

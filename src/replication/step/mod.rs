@@ -33,6 +33,7 @@ mod ballot;
 mod calls;
 pub(super) mod entry;
 pub(super) mod flush;
+mod gaps;
 pub(super) mod leftovers;
 pub(super) mod locks;
 mod participant;
@@ -67,7 +68,7 @@ use crate::base::timeouts::replication::{REPLIES_KEPT, REPLY_MARGIN, STEP};
 use crate::cluster::ClusterView;
 use crate::memory::Budget;
 use crate::model::Fault;
-use crate::model::intent::Intent;
+use crate::model::intent::{Intent, Part};
 use crate::peer::StepOptions;
 use crate::replica::Replica;
 
@@ -94,6 +95,7 @@ pub(crate) struct StepEngine {
     locks: Arc<locks::Locks>,
     fences: takeover::Fences,
     ballots: ballot::Ballots,
+    intent_numbers: gaps::IntentNumbers,
     replies: resend::RecentReplies,
     participants: participant::Participants,
     running: runner::Running,
@@ -149,6 +151,7 @@ impl StepEngine {
             locks: locks::Locks::new(core.replica.partitions()),
             fences: takeover::Fences::new(core),
             ballots: Default::default(),
+            intent_numbers: Default::default(),
             replies: resend::RecentReplies::new(REPLIES_KEPT.of(core.timeout)),
             participants: Default::default(),
             running: Default::default(),
@@ -190,6 +193,14 @@ impl StepEngine {
         self.locks.has_doubt(&intent.id)
     }
 
+    /// Publishes the messages of a committed step, if its coordinator was replaced without having reported the commit.
+    pub(crate) fn publish_for_former_coordinator(&self, intent: &Intent) {
+        let Part { region, term, .. } = intent.id;
+        if self.replica.terms().latest(region.partition) > term {
+            self.publisher.repeat_messages(intent);
+        }
+    }
+
     /// Returns whether this node is still replicating `intent` as its coordinator. If so, this node will apply or abort the
     /// intent itself.
     pub(crate) fn is_proposing(&self, intent: &Intent) -> bool {
@@ -216,6 +227,7 @@ pub(crate) fn forget(steps: &StepEngine, intent: &Intent, committed: bool) -> Re
         steps.replies.keep(intent);
     }
     steps.replica.intents().remove(&intent.id)?;
+    steps.publisher.note_intent(intent, false);
     steps.locks.end_doubt(&intent.id);
     Ok(())
 }

@@ -128,6 +128,9 @@ impl Participant {
         if let Some(ballot) = &mut self.ballot
             && let Some(committed) = Box::pin(ballot.await_outcome()).await
         {
+            if committed {
+                ballot.publish_for_runner();
+            }
             ballot.conclude(committed).await;
         }
         self.unlock();

@@ -87,11 +87,12 @@ impl RecentReplies {
     }
 
     pub(crate) fn keep(&self, intent: &Intent) {
-        if intent.replies.is_empty() {
+        let (_, replies) = intent.messages_and_replies();
+        if replies.is_empty() {
             return;
         }
         // Copy the replies, so that they do not keep the whole message buffer alive.
-        let (replies, mut kept) = (Bytes::copy_from_slice(&intent.replies), self.state.lock());
+        let (replies, mut kept) = (Bytes::copy_from_slice(&replies), self.state.lock());
         let (now, dots) = (
             Instant::now(),
             dots_of(intent.parts().chain(&intent.elsewhere)),

@@ -253,13 +253,21 @@ pub(super) fn read_at_once(
     };
     // While holding the region locks, check that no step has locked the keys. A step keeps its key locks until all its deltas are
     // applied, so this read cannot see half of a step.
+    let mut misses = Vec::new();
     let answer = steps.replica.evaluator().view_step(scope, |rows| {
         (regions.iter().all(is_leased) && !is_busy())
-            .then(|| read(&task.call(), rows))
+            .then(|| {
+                misses = steps.publisher.misses_of(task, rows);
+                read(&task.call(), rows)
+            })
             .filter(|_| !rows.has_met_expired())
             .transpose()
     });
     let answer = answer.transpose()?;
+    // A batch that fails is run again in parts.
+    if answer.is_ok() {
+        steps.publisher.notify(misses);
+    }
     metrics::LEASED_READS.increment();
     trace::note(Step::Leased);
     Some(finished_with(task, answer))
@@ -280,7 +288,10 @@ pub(super) fn perform(
         Handler::Read(_) if transaction::sees(task.spec) => {
             draft.read(|view| steps.watched.see(&call, view))
         }
-        Handler::Read(read) => draft.read(|view| read(&call, view)),
+        Handler::Read(read) => draft.read(|view| {
+            noted.events.extend(steps.publisher.misses_of(task, view));
+            read(&call, view)
+        }),
         Handler::Write(write) => steps.evaluator.unless_damaged(task.spec, || {
             draft.in_database(task.db, |draft| {
                 steps
@@ -541,6 +552,9 @@ impl Round {
                 .ok_or(Failure::Aborted)
         } else {
             let (mut replies, mut commands) = (BytesMut::new(), 0);
+            let messages = steps
+                .publisher
+                .take_for_step(&mut noted, &mut replies, || steps.next_number());
             for (job, answer) in self.jobs.iter().zip(&evaluated.answers) {
                 resend::put_reply(&job.task, answer, &mut replies);
                 commands += match answer {
@@ -553,7 +567,7 @@ impl Round {
                 writer: self.jobs[0].task.quorum.writer,
                 is_divisible: self.is_divisible(steps, &parts),
             };
-            ballot::commit(steps, deltas, replies.freeze(), contents)
+            ballot::commit(steps, deltas, (replies.freeze(), messages), contents)
                 .await
                 .map(Some)
         };

@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use crate::base::id::Region;
 use crate::commands::acl::{CallSite, Denial};
+use crate::commands::core::call::int_reply;
 use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::spec::{Flags, Spec};
+use crate::commands::core::spec::{Flags, Handler, Spec};
 use crate::commands::node::pubsub::News;
 use crate::commands::script_host::single_partition::Around;
 use crate::commands::script_host::verify::Caller;
@@ -167,10 +168,19 @@ impl Evaluator {
             ..
         }: &mut Noted,
     ) -> Answer {
-        let has_events = self.publisher.classes().any();
-        let mut note = |call: &Call, draft: &Draft| {
+        if let Some(message) = transaction::message_of(call) {
+            let receivers = self.publisher.receivers(&message);
+            news.push(message);
+            return Ok(int_reply(receivers));
+        }
+        let classes = self.publisher.classes();
+        let has_events = classes.any();
+        let mut note = |call: &Call, draft: &mut Draft| {
             if has_events {
                 events.extend(events::of(call, draft));
+            }
+            if classes.has_misses() && matches!(call.spec.run, Handler::Read(_)) {
+                events.extend(draft.read(|view| events::of_misses(call, view)));
             }
             if self.watched.may_be_no_op(call, draft) {
                 self.watched.note_no_op(call, draft, offsets);
@@ -196,7 +206,7 @@ impl Evaluator {
         &self,
         call: &Call,
         draft: &mut Draft,
-        note: &mut dyn FnMut(&Call, &Draft),
+        note: &mut dyn FnMut(&Call, &mut Draft),
         news: &mut Vec<News>,
         monitored: &mut ScriptLines,
     ) -> Answer {
@@ -222,7 +232,7 @@ impl Evaluator {
                 self.core.note_use(draft.db(), call, draft.now());
             }
         };
-        let mut note = |call: &Call, draft: &Draft| {
+        let mut note = |call: &Call, draft: &mut Draft| {
             if call.spec.flags.has(Flags::WRITE) {
                 run.0.note_write();
             }

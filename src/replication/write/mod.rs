@@ -230,9 +230,12 @@ impl UnfencedWriter {
                 finished
             }
         };
-        let mut noted = Noted::default();
+        let (mut noted, mut turn) = (Noted::default(), None);
         let change = |call: &Call, draft: &mut Draft| {
-            self.evaluator.change(call, command, draft, &mut noted)
+            drop(turn.take());
+            let answer = self.evaluator.change(call, command, draft, &mut noted);
+            turn = self.publisher.take_turn(&noted);
+            answer
         };
         let had_failed = self.core.replica.committer().has_failed();
         match self.evaluator.update(region, task, change, nobody) {

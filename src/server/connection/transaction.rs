@@ -1,7 +1,7 @@
 //! Transactions: queues commands after `MULTI`, and runs them at `EXEC`.
 //!
-//! If the cluster supports atomic steps, or all keys are in one region, the commands on keys run as one atomic command. Commands
-//! without keys (`PING`, `SELECT`, `PUBLISH`, `WAIT`) run afterwards on this node, so that a notified subscriber sees the change.
+//! If the cluster supports atomic steps, or all keys are in one region, the commands on keys run as one atomic command. That command
+//! also publishes the transaction's messages. Other commands without keys (`PING`, `SELECT`, `WAIT`) run afterwards on this node.
 //! Otherwise all commands run in order, like a pipeline.
 
 use std::sync::Arc;
@@ -11,13 +11,14 @@ use super::{Called, Connection, Running, credit};
 use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
-use crate::cluster::OUTCOMES;
+use crate::cluster::{NUMBERED_MESSAGES, OUTCOMES};
 use crate::commands::core::caching::TrackingMode;
 use crate::commands::core::errors::miscounted;
 use crate::commands::core::handling::{InMulti, InScript, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Group, Handler};
+use crate::commands::node::pubsub::News;
 use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
 use crate::commands::{Call, CommandError, Session, Spec};
 use crate::memory::HEADROOM;
@@ -44,7 +45,7 @@ pub(super) struct Queued {
     args: Arguments,
     /// The database in which the queued command will run.
     db: Db,
-    /// For a script: the internal command that runs it within the transaction, or the error if it is refused or unknown.
+    /// For a script or a message: the internal command that stands for it, or the error if the script is refused or unknown.
     held: Option<Result<Arguments, Reply>>,
     /// Whether the user lost permission for the command after it was queued. Only this command then fails.
     denied: bool,
@@ -101,6 +102,10 @@ impl Queued {
                 .any(|arg| arg.eq_ignore_ascii_case(b"AUTH"))
         };
         self.spec.has(Mark::ChangesUsers) || self.spec.flags.has(Flags::NO_AUTH) && says_auth()
+    }
+
+    fn calls_script(&self) -> bool {
+        self.held.is_some() && matches!(self.spec.run, Handler::Script(_))
     }
 
     /// Whether the command is a subcommand of `SCRIPT` or `FUNCTION`.
@@ -275,6 +280,10 @@ impl Connection {
             .coordinator
             .multi_key()
             .takes_steps(self.session.quorum);
+        let publishes = queue.iter().any(|it| it.spec.group == Group::PubSub);
+        if publishes && is_step && node.coordinator.view().load().all_can(NUMBERED_MESSAGES) {
+            hold_messages(&mut queue);
+        }
         let mut at_once = self.run_at_once(node, &queue, &watched, is_step).await;
         // If a 0.2.0 node has joined meanwhile, retry as a single-region transaction, which is still atomic.
         if is_step && !self.is_alone && at_once.as_ref().is_some_and(|(data, _)| wants_more(data)) {
@@ -403,7 +412,7 @@ impl Connection {
         if lists_reads(&self.session, self.session.quorum) {
             for (_, reply) in data_of(&queue)
                 .zip(&mut replies)
-                .filter(|(it, _)| it.held.is_some())
+                .filter(|(it, _)| it.calls_script())
             {
                 let result = std::mem::replace(reply, Reply::Nil);
                 *reply = read_keys::detach(result, &self.server.tracking, self.session.id);
@@ -518,6 +527,22 @@ fn data_of(queue: &[Queued]) -> impl Iterator<Item = &Queued> {
     queue.iter().filter(|queued| queued.is_data())
 }
 
+/// Makes the transaction's messages part of its step, so that subscribers receive them in the order of the writes. They stay apart
+/// if there is no step, or if they must keep their place among subscriptions or logins.
+fn hold_messages(queue: &mut [Queued]) {
+    let is_in_the_way = |it: &Queued| {
+        it.changes_rights() || it.spec.group == Group::PubSub && News::of(&it.call()).is_none()
+    };
+    if data_of(queue).next().is_none() || queue.iter().any(is_in_the_way) {
+        return;
+    }
+    for queued in queue.iter_mut().filter(|it| !it.denied) {
+        if let Some(news) = News::of(&queued.call()) {
+            queued.held = Some(Ok(transaction::publishing(news)));
+        }
+    }
+}
+
 /// Returns whether the transaction can run atomically: each command is a data command, or can be deferred until those have run.
 fn fits_a_draft(queue: &[Queued]) -> bool {
     let fits = |queued: &Queued| {
@@ -528,8 +553,8 @@ fn fits_a_draft(queue: &[Queued]) -> bool {
     // a data command after a login or ACL change, or a script call after a command that manages scripts.
     queue.iter().all(|queued| queued.can_wait() || fits(queued))
         && !from_first(Queued::changes_rights)
-            .any(|queued| queued.is_data() || queued.held.is_some())
-        && !from_first(Queued::manages_scripts).any(|queued| queued.held.is_some())
+            .any(|queued| queued.is_data() || queued.calls_script())
+        && !from_first(Queued::manages_scripts).any(Queued::calls_script)
 }
 
 /// Returns the region that contains all keys, if its coordinator can run the commands atomically.

@@ -1,0 +1,102 @@
+//! Keeps a power cut from preserving half of a step on an owner that missed its intent. See rule 23 (power cuts).
+//!
+//! Such an owner learns of the step in pieces: from hints, from repairs, and from later steps that built on it. It may keep a piece
+//! while the other owners lose the whole step with their last second. So the step is synced to disk before a piece is passed on.
+//! An owner notices that it has missed an intent because its coordinator numbers them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, FutureExt, join_all};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, timeout_at};
+
+use super::{StepEngine, calls};
+use crate::base::id::NodeId;
+use crate::base::timeouts::replication::SYNC_AFTER_GAP;
+use crate::cluster::SYNCED_STEPS;
+use crate::peer::{StepRequest, StepResponse};
+use crate::replication::StepRouter;
+
+/// The numbers of the intents that this node sends and receives, by peer.
+#[derive(Default)]
+pub(super) struct IntentNumbers {
+    sent: Mutex<BTreeMap<NodeId, u64>>,
+    received: Mutex<BTreeMap<NodeId, Received>>,
+}
+
+#[derive(Default)]
+struct Received {
+    next: u64,
+    /// Keeps the intents that wait behind a gap in order. Each of them holds a clone.
+    queue: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl IntentNumbers {
+    /// Returns the number of the next intent for each peer. Send under this lock, so that intents leave in order.
+    pub(super) fn for_sending(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
+        self.sent.lock()
+    }
+}
+
+/// Notes that an intent has arrived. If it follows a gap, returns a future that resolves once its coordinator has synced the missed
+/// steps, or has failed to. An intent that `is_incomplete` is stored only after a transfer, and so leaves a gap itself.
+pub(super) fn wait_if_after_gap(
+    steps: &StepRouter<'_>,
+    from: NodeId,
+    number: u64,
+    is_incomplete: bool,
+) -> Option<BoxFuture<'static, OwnedMutexGuard<()>>> {
+    let mut all = steps.intent_numbers.received.lock();
+    let received = all.entry(from).or_default();
+    // A coordinator that has restarted begins at 0, and its takeover has synced all earlier steps.
+    let has_gap = number != 0 && number != received.next;
+    received.next = if is_incomplete {
+        0
+    } else {
+        number.wrapping_add(1)
+    };
+    if !has_gap && Arc::strong_count(&received.queue) == 1 {
+        return None;
+    }
+    let queue = received.queue.clone();
+    drop(all);
+    let syncing = has_gap.then(|| calls::call(steps, from, StepRequest::Sync { delay_ms: 0 }));
+    let deadline = Instant::now() + SYNC_AFTER_GAP.of(steps.core.timeout);
+    let waiting = async move {
+        let turn = queue.lock_owned().await;
+        if let Some(syncing) = syncing {
+            let _ = timeout_at(deadline, syncing).await;
+        }
+        turn
+    };
+    Some(waiting.boxed())
+}
+
+/// Has `nodes` sync what they have stored so far, and returns whether all did. They may `delay` that, to share one sync among many
+/// steps. Nodes of 0.3.0 are not asked.
+pub(super) async fn sync_nodes(steps: &StepRouter<'_>, nodes: &[NodeId], delay: Duration) -> bool {
+    let (view, deadline) = (steps.core.view.load_full(), steps.core.call_deadline());
+    let delay_ms = delay.as_millis() as u64;
+    let able = nodes.iter().filter(|node| view.can(**node, SYNCED_STEPS));
+    let asked = able.map(|node| calls::ask(steps, *node, StepRequest::Sync { delay_ms }, deadline));
+    let answers = join_all(asked.collect::<Vec<_>>()).await;
+    answers.iter().all(|it| matches!(it, StepResponse::Done))
+}
+
+impl StepEngine {
+    /// Syncs all that this node has stored so far. Call it before passing rows of steps to a replica that lacks them. A failure is
+    /// not reported, because the rows are then better sent than lost.
+    pub(crate) fn sync_before_repair(&self) -> impl Future<Output = ()> + use<> {
+        let last = self.replica.committer().last();
+        let is_due = self.core.view.load().has_steps() && self.replica.committer().synced() < last;
+        let syncing = is_due.then(|| calls::synced(self, last));
+        async move {
+            if let Some(syncing) = syncing {
+                syncing.await;
+            }
+        }
+    }
+}
