@@ -1,7 +1,8 @@
 //! The simulated network. It carries real frames over links that can delay, drop, duplicate or block them.
 //!
 //! Like TCP, a link preserves order unless reordering is injected, and a lost call eventually fails. Non-idempotent requests
-//! (forwarded commands, flushes) are never duplicated: real connections never duplicate them, and nodes rely on that.
+//! (forwarded commands, flushes, the next part of a reply) are never duplicated: real connections never duplicate them, and nodes
+//! rely on that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::cluster::FEATURES;
 use crate::env::{CallError, Env};
 use crate::node::Node;
 use crate::peer::frame::{put_frame, take_frame};
-use crate::peer::{CommandRequest, LargeRequest, Request, Response};
+use crate::peer::{CommandRequest, FetchRequest, LargeRequest, Request, Response};
 
 /// The initial buffer capacity for a frame. Growing each buffer from zero noticeably slows a run.
 const USUAL_FRAME_BYTES: usize = 512;
@@ -575,7 +576,7 @@ impl Net {
             }
             Request::Command(CommandRequest::Execute { .. })
             | Request::Large(LargeRequest::Lent { keys: None, .. })
-            | Request::Fetch(crate::peer::FetchRequest::Feed { .. })
+            | Request::Fetch(FetchRequest::Feed { .. } | FetchRequest::Part(_))
             | Request::Command(
                 CommandRequest::Clear { .. } | CommandRequest::Await(_) | CommandRequest::Leave(_),
             ) => 0.0,
