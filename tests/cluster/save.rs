@@ -55,6 +55,8 @@ fn a_save_that_fails_keeps_the_former_file_and_says_so() {
     let (file, saved_at) = (fs::read(&path).unwrap(), wire.say("LASTSAVE"));
     wire.say("SET key later");
     (cluster.nodes[1..].iter()).for_each(|it| signal(it.pid(), "STOP"));
+    // While its read leases last, the coordinator can save without the others.
+    std::thread::sleep(Duration::from_millis(500));
     assert_eq!(wire.say("BGSAVE").text(), "Background saving started");
     let shown = persistence(&mut wire, "rdb_last_save_time");
     assert_eq!(persistence(&mut wire, "rdb_bgsave_in_progress"), "1");
