@@ -40,15 +40,27 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> Pe
             .boxed();
     };
     let done = || Response::Step(Box::new(StepResponse::Done));
-    let Some(intent) = node.replica().intents().get(&id) else {
+    let Some(waiting) = node.coordinator.steps().wait_for_held_intents(from) else {
+        start_concluding(node, from, id, committed);
         return now(done());
+    };
+    let node = node.clone();
+    Box::pin(async move {
+        let _turn = waiting.await;
+        start_concluding(&node, from, id, committed);
+        done()
+    })
+}
+
+fn start_concluding(node: &Arc<Node>, from: NodeId, id: Part, committed: bool) {
+    let Some(intent) = node.replica().intents().get(&id) else {
+        return;
     };
     // Poll the future once before spawning it, so that a small intent is applied before the peer's next request is handled.
     let mut concluding = conclude(node.clone(), from, intent, committed).boxed();
     if (&mut concluding).now_or_never().is_none() {
         node.env.spawn(concluding);
     }
-    now(done())
 }
 
 /// Periodically determines whether stored intents have committed or aborted, if their coordinator has not reported that.

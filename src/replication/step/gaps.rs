@@ -30,7 +30,7 @@ pub(super) struct IntentNumbers {
 #[derive(Default)]
 struct Received {
     next: u64,
-    /// Keeps the intents that wait behind a gap in order. Each of them holds a clone.
+    /// Keeps the intents and outcomes that wait behind a gap in order. Each of them holds a clone.
     queue: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -87,6 +87,17 @@ pub(super) async fn sync_nodes(steps: &StepRouter<'_>, nodes: &[NodeId], delay: 
 }
 
 impl StepEngine {
+    /// If intents of `from` wait behind a gap, returns a future that resolves after they are stored. A step's outcome must not
+    /// overtake its intent: it would be ignored, and later patches would then lack their base.
+    pub(crate) fn wait_for_held_intents(
+        &self,
+        from: NodeId,
+    ) -> Option<impl Future<Output = OwnedMutexGuard<()>> + use<>> {
+        let all = self.intent_numbers.received.lock();
+        let queue = &all.get(&from)?.queue;
+        (Arc::strong_count(queue) > 1).then(|| queue.clone().lock_owned())
+    }
+
     /// Syncs all that this node has stored so far. Call it before passing rows of steps to a replica that lacks them. A failure is
     /// not reported, because the rows are then better sent than lost.
     pub(crate) fn sync_before_repair(&self) -> impl Future<Output = ()> + use<> {
