@@ -4,12 +4,15 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, select};
-use redynamo::base::id::Term;
+use futures_util::future::{FutureExt, join_all, select};
+use redynamo::base::id::{Db, Term};
 use redynamo::config::StrictDatabases;
+use redynamo::peer::{Request, StepRequest};
 use redynamo::resp::Reply;
+use redynamo::sim::clients::ask;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
 use redynamo::sim::{SimConfig, World};
@@ -46,6 +49,35 @@ fn transfers_stay_whole_if_the_nodes_lose_power_one_after_the_other() {
 #[test]
 fn transfers_stay_whole_if_power_fails_while_a_node_catches_up() {
     run_seeds(Prelude::Lagging);
+}
+
+#[test]
+fn an_owner_holds_a_step_back_after_a_gap_and_applies_it_once_the_coordinator_has_synced() {
+    simulate(async {
+        let mut config = config(3, 3, 16);
+        (config.spread, config.options.sync_interval) = (false, Duration::from_secs(3_600));
+        let world = started(config, 0).await;
+        assert_eq!(send(&world, 0, "SET first 1").await, Reply::ok());
+        world.set_cut(0, 2, Some(Cut::Refuse));
+        assert_eq!(send(&world, 0, "SET missed 1").await, Reply::ok());
+        world.set_cut(0, 2, None);
+        *world.net.interceptor.lock() = Some(Arc::new(|_, request, send| {
+            let syncs =
+                matches!(&request, Request::Step(it) if matches!(**it, StepRequest::Sync { .. }));
+            let delay = sleep(Duration::from_millis(if syncs { 200 } else { 0 }));
+            let answer = send(&request);
+            delay.then(|()| answer).boxed()
+        }));
+        let written = ask(&world, 0, Db(0), &[b"SET", b"later", b"1"]).await;
+        let (region, dot) = written.wrote.unwrap();
+        let replica = world.node(2).unwrap().0.replica().clone();
+        sleep(Duration::from_millis(50)).await;
+        assert!(replica.intents().all().is_empty() && !replica.has(region, dot));
+        // The outcome has arrived meanwhile. If it was ignored, the owner asks for it only after a timeout.
+        sleep(Duration::from_millis(250)).await;
+        assert!(replica.has(region, dot));
+        world.end();
+    });
 }
 
 /// `appendfsync no` turns off the sync that the promise needs.
