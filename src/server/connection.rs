@@ -308,8 +308,13 @@ impl Connection {
     /// Returns whether no further request may start: the node is stopping, or the client has left during a failover.
     #[inline]
     fn must_end(&self) -> bool {
+        self.server.clients.is_stopping() || self.is_abandoned()
+    }
+
+    #[inline]
+    fn is_abandoned(&self) -> bool {
         let requester = self.session.requester.as_ref();
-        self.server.clients.is_stopping() || requester.is_some_and(Requester::is_abandoned)
+        requester.is_some_and(Requester::is_abandoned)
     }
 
     /// Starts every complete buffered request, and writes the replies.
@@ -351,6 +356,9 @@ impl Connection {
                     }
                     if self.ends_turn() {
                         self.finish_batch(node, stream).await?;
+                        if self.is_abandoned() {
+                            return Err(End::AfterReply);
+                        }
                         yield_now().await;
                         began = Instant::now();
                     }
@@ -556,6 +564,11 @@ impl Connection {
     }
 
     fn complete(&mut self, finished: Finished, running: Running, now: Instant) {
+        // A client that has closed only its own direction still reads. ioredis does so when a node leaves the slot map: it repeats
+        // an unanswered command at another node, but would pass an error on to the application.
+        if finished.lacked_replicas() && self.is_abandoned() {
+            self.replies.end_here();
+        }
         let Finished { reply, wrote, .. } = finished;
         self.wrote.note(&wrote, self.is_alone);
         let took = now.saturating_duration_since(running.began);

@@ -44,6 +44,40 @@ fn commands_of_a_client_that_timed_out_do_not_overwrite_its_later_writes() {
     assert_eq!(wire.say(&format!("EXISTS {keys}")), Value::Int(0));
 }
 
+#[test]
+fn a_client_that_gives_up_but_still_reads_gets_no_error_for_commands_that_were_dropped() {
+    let cluster = Cluster::of(3, &[]);
+    let coordinator = coordinator_of(&cluster, "k");
+    let node = &cluster.nodes[(coordinator + 1) % 3];
+    node.wire().say("SET k v");
+    let cases: [(&[&str], &str); 4] = [
+        (&["SET alone x"], ""),
+        (&["PING", "SET a x", "SET b x", "PING"], "+PONG\r\n"),
+        (&["MULTI", "SET queued x", "EXEC"], "+OK\r\n+QUEUED\r\n"),
+        (&["EVAL redis.call('SET',KEYS[1],'x') 1 script"], ""),
+    ];
+    signal(cluster.nodes[coordinator].pid(), "STOP");
+    let forwards = node.figure("redynamo_forwards_total");
+    let sockets = cases.map(|(lines, _)| {
+        let encode = |line: &&str| request(&Vec::from_iter(line.split(' ')));
+        let (mut wire, bytes) = (node.wire(), Vec::from_iter(lines.iter().flat_map(encode)));
+        wire.send(&bytes).unwrap();
+        wire.writer()
+    });
+    eventually("the commands are forwarded", || {
+        node.figure("redynamo_forwards_total") >= forwards + 4
+    });
+    std::thread::sleep(Duration::from_millis(100));
+    for socket in &sockets {
+        socket.shutdown(Shutdown::Write).unwrap();
+    }
+    for (mut socket, (lines, expected)) in sockets.into_iter().zip(cases) {
+        let mut replies = String::new();
+        socket.read_to_string(&mut replies).unwrap();
+        assert_eq!(replies, expected, "{lines:?}");
+    }
+}
+
 /// The first write needs a takeover, and so a second attempt.
 #[test]
 fn a_client_that_closes_right_behind_its_requests_is_served_by_a_new_cluster() {

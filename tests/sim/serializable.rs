@@ -439,8 +439,7 @@ pub struct SimConnection {
 }
 
 impl SimConnection {
-    /// Whether the node that accepted this connection still runs. A crash ends only the tasks that a node has at that moment, so
-    /// it would still run a later request, on its old state.
+    /// Whether the node that accepted this connection still runs. If not, a request is certain to have no effect.
     fn is_open(&self) -> bool {
         let running = self.world.node(self.at);
         running.is_some_and(|(node, _)| Arc::ptr_eq(&node, &self.node))

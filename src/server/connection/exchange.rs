@@ -316,6 +316,7 @@ impl Connection {
 
     /// Writes as much output as the socket accepts. While too much is unread, new requests are buffered but not run.
     pub(super) async fn write(&mut self, stream: &mut Stream) -> Result<(), End> {
+        self.replies.discard_after_end();
         self.server.stats.here().writes.add(1);
         let size = self.replies.encoded_bytes();
         self.server.stats.here().output_bytes.add(size as u64);

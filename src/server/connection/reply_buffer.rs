@@ -20,6 +20,8 @@ pub(super) struct ReplyBuffer {
     long: Vec<(usize, Protocol, Long)>,
     /// The commit that replies in the buffer wait for, and where in the buffer the first of them begins.
     commit: Option<(Ticket, usize)>,
+    /// Where in the buffer the replies begin that are never sent.
+    end: Option<usize>,
 }
 
 impl ReplyBuffer {
@@ -60,6 +62,19 @@ impl ReplyBuffer {
     #[inline]
     pub(super) fn take_commit(&mut self) -> Option<(Ticket, usize)> {
         self.commit.take()
+    }
+
+    /// Marks all replies that are buffered from now on as never to be sent.
+    pub(super) fn end_here(&mut self) {
+        self.end.get_or_insert(self.output.len());
+    }
+
+    /// Discards the replies after [`ReplyBuffer::end_here`]. Call it before the buffer is sent.
+    #[inline]
+    pub(super) fn discard_after_end(&mut self) {
+        if let Some(end) = self.end.as_mut().map(std::mem::take) {
+            self.truncate(end);
+        }
     }
 
     /// Discards the replies from this offset on.
