@@ -38,7 +38,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::campaign::{cpu_time, watchdog};
 use super::connections::{Findings, Flaw};
-use super::list_append::history::Outcome;
+use super::list_append::history::{Kind, Outcome};
 use super::list_append::requests::{Command, Connection, Keyspace, Request, SCRIPT};
 use super::list_append::workload::{KINDS, Tally, Workload, too_few};
 use super::single_keys::plan::NOT_LINEARIZABLE;
@@ -377,7 +377,12 @@ impl Run {
         let client = |number: usize| async move {
             while Instant::now() < end {
                 if let Ok(mut connection) = self.connect(number % world.len()) {
-                    self.workload.any_step(&mut connection).await;
+                    // The pipelines write the watched keys so often that few such transactions commit, so send twice as many.
+                    if world.below(KINDS.len() as u64) == 0 {
+                        self.workload.step(Kind::Watched, &mut connection).await;
+                    } else {
+                        self.workload.any_step(&mut connection).await;
+                    }
                 }
                 let think = world.below(world.config.think.as_millis() as u64);
                 sleep(Duration::from_millis(1 + think)).await;
