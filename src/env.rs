@@ -7,6 +7,7 @@
 //! parameter on all other types.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -32,6 +33,11 @@ pub trait Env: Send + Sync + 'static {
 
     /// Returns milliseconds on a monotonic clock that keeps running while the machine is suspended.
     fn uptime_ms(&self) -> u64;
+
+    /// Returns the CPU time that the process has used, or zero where computation takes no time.
+    fn cpu_time(&self) -> Duration {
+        Duration::ZERO
+    }
 
     fn random(&self) -> u64;
 

@@ -83,6 +83,16 @@ groups:
           description: The forecast is based on disk usage growth in the last hour.
           runbook_url: http://localhost:9090/user/RedynamoDiskNearlyFull.md
 
+      - alert: RedynamoNodeSick
+        expr: >-
+          redynamo_sick{job="redynamo", reason!="wrong-clock"} * on (job, instance) group_left (node) redynamo_node_info{job="redynamo"} == 1
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} is sick: {{ $labels.reason }}"
+          description: The node runs, but other nodes coordinate in its place. Its own clients may be slow or get errors, and the cluster has less reserve for a failure.
+          runbook_url: http://localhost:9090/user/RedynamoNodeSick.md
+
       - alert: RedynamoClockSkew
         expr: >-
           redynamo_node_info{job="redynamo"} * on (job, node) group_left ()

@@ -21,6 +21,19 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS)', eval_time: 30m, exp_samples: []}
 
+  - name: a slow node, and a wrong clock, which has an alert of its own
+    interval: 5s
+    input_series:
+      - {series: 'redynamo_node_info{job="redynamo", instance="a:1", node="a"}', values: "1x40"}
+      - {series: 'redynamo_node_info{job="redynamo", instance="b:1", node="b"}', values: "1x40"}
+      - {series: 'redynamo_sick{job="redynamo", instance="a:1", reason="slow"}', values: "0x5 1x15 0x20"}
+      - {series: 'redynamo_sick{job="redynamo", instance="b:1", reason="wrong-clock"}', values: "1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, node, reason) (ALERTS{alertstate="firing"})
+        eval_time: 1m10s
+        exp_samples: [{labels: '{alertname="RedynamoNodeSick", node="a", reason="slow"}', value: 1}]
+      - {expr: 'count(ALERTS)', eval_time: 2m10s, exp_samples: []}
+
   - name: a disk that fills up
     interval: 1m
     input_series:

@@ -83,6 +83,7 @@ pages!(
     "RedynamoLayoutDisagreement",
     "RedynamoNetworkCut",
     "RedynamoNodeDown",
+    "RedynamoNodeSick",
     "RedynamoNodeSilent",
     "RedynamoQuorumAtRisk",
     "RedynamoSlow",

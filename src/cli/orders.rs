@@ -73,6 +73,11 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
         "[show | plan | stage CHANGE | commit | revert]",
         "Show how data is distributed, and stage layout changes",
     ),
+    (
+        "failover",
+        "from NODE | to NODE | reset",
+        "Move coordination away from a node or to it, for example before maintenance",
+    ),
     ("transfers", "", "Show the progress of a layout change"),
     (
         "where",
@@ -250,7 +255,10 @@ impl Order {
                 self.show(&ask(client, &words)?);
                 until_compared(client).await.map(|()| true)
             }
-            ["layout" | "transfers" | "where" | "sync" | "backup", ..] => {
+            [
+                "layout" | "transfers" | "where" | "sync" | "backup" | "failover",
+                ..,
+            ] => {
                 let reply = ask(client, &words)?;
                 self.show(&reply);
                 Ok(true)

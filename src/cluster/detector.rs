@@ -220,14 +220,23 @@ impl Detector {
         peer.testimony.clear();
     }
 
-    /// Resets the health of `node` after it has restarted.
+    /// Resets the health and the clock offset of `node` after it has restarted.
     pub(crate) fn began(&mut self, node: NodeId) {
-        self.peer(node).health = Health::default();
+        let peer = self.peer(node);
+        (peer.health, peer.ahead_ms) = (Health::default(), None);
     }
 
     /// Records which members `node` reported as unreachable. `misses` is `None` if its member list differs from this node's.
     pub(crate) fn note_misses(&mut self, node: NodeId, now: Duration, misses: Option<Vec<NodeId>>) {
         self.peer(node).misses = misses.map(|misses| (now, misses));
+    }
+
+    /// Returns whether `witness` recently reported `node` as unreachable or not ready.
+    pub(crate) fn misses(&self, witness: NodeId, node: NodeId, now: Duration) -> bool {
+        let reported = self.peers.get(&witness).and_then(|it| it.misses.as_ref());
+        reported.is_some_and(|(at, misses)| {
+            now.saturating_sub(*at) <= self.timeout && misses.contains(&node)
+        })
     }
 
     /// Returns a live node among `others` that can relay messages to `node`, because it recently reported reaching `node`.

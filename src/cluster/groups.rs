@@ -12,7 +12,7 @@ use crate::ring::Ring;
 
 type Owners = SmallVec<[NodeId; 4]>;
 
-/// Decides in which order the owners of a partition become its coordinator.
+/// Decides in which order the owners of a partition become its coordinator, if none is [demoted](super::demotions).
 pub(super) struct Succession {
     /// Each member's position when sorted by name. Empty if owners become coordinator in preference list order instead.
     ranks: BTreeMap<NodeId, usize>,

@@ -41,6 +41,7 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | SYNCED_STEPS
     | WATCHES
     | NUMBERED_MESSAGES
+    | DEMOTIONS
     | SHARED_STATE;
 
 /// Feature bit: the node decodes the outcome (done, not done, unknown) of a forwarded command in
@@ -91,6 +92,10 @@ pub const WATCHES: u64 = 1 << 29;
 
 /// Feature bit: the node receives [`Messages`](crate::peer::ClientRequest::Messages), and publishes within a transaction's step.
 pub(crate) const NUMBERED_MESSAGES: u64 = 1 << 32;
+
+/// Feature bit: the node exchanges [demotions](super::demotions) with its pings, and answers
+/// [`PreVote`](crate::peer::TermRequest::PreVote).
+pub const DEMOTIONS: u64 = 1 << 33;
 
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub(crate) const SPREADS_COORDINATORS: u64 = 1 << 19;

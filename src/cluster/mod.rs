@@ -4,14 +4,17 @@
 //! layout changes in phases ([`change`]), without an election or a leader.
 
 pub(crate) mod change;
+pub(crate) mod demotions;
 pub(crate) mod detector;
 mod groups;
 pub mod layouts;
 pub(crate) mod member;
 pub(crate) mod outlook;
 pub(crate) mod slots;
+pub(crate) mod symptoms;
 pub(crate) mod view;
 
+pub use demotions::{Assessment, Demotion, DemotionPhase, Demotions, Reason};
 pub(crate) use detector::{Detector, Doubt, FreeSpaceLevel, Opinion};
 pub use detector::{Health, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
@@ -19,7 +22,9 @@ pub(crate) use member::{
     BACKUP_CATALOG, BACKUP_CUT, BACKUP_FORMAT_2, CLEAR_DOTS, Digest, EVICTION, NEW_ROWS,
     NUMBERED_MESSAGES, SHARED_STATE, SPREADS_COORDINATORS, SYNCED_STEPS, TRACKING, is_supported,
 };
-pub use member::{FEATURES, IDENTITY, Member, MemberState, Membership, OUTCOMES, STEPS, WATCHES};
+pub use member::{
+    DEMOTIONS, FEATURES, IDENTITY, Member, MemberState, Membership, OUTCOMES, STEPS, WATCHES,
+};
 pub use outlook::Outlook;
 pub(crate) use outlook::Uptimes;
 pub(crate) use view::ClusterView;

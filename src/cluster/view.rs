@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use super::demotions::{Demotion, Reason};
 use super::detector::Health;
 use super::groups::{Succession, groups};
 use super::layouts::InForce;
-use super::member::Member;
+use super::member::{DEMOTIONS, Member, STEPS};
 use super::slots::SlotMap;
-use crate::base::id::{NodeId, Partition, Region};
+use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::ring::Ring;
 
 /// A member's status as this node sees it.
@@ -22,6 +23,21 @@ pub struct Standing {
     pub(crate) health: Health,
     /// If this node cannot reach the member: a relay node that reaches it and reports it ready.
     pub(crate) via: Option<NodeId>,
+    pub(crate) demotion: Option<Demotion>,
+}
+
+impl Standing {
+    /// Returns whether the member can coordinate: it has caught up, and has found no fault in itself that would stop commands or
+    /// make them wrong. A member that only a third node reaches can too. If this node chose another, the two coordinators would
+    /// keep deposing each other.
+    fn is_fit(&self) -> bool {
+        let sickness = self.demotion.and_then(Demotion::sickness);
+        (self.live && self.health.ready || self.via.is_some())
+            && !matches!(
+                sickness,
+                Some(Reason::CutOff | Reason::StalledDisk | Reason::WrongClock)
+            )
+    }
 }
 
 /// One of the N replica positions in a quorum, filled by an owner or a stand-in.
@@ -189,6 +205,7 @@ pub struct ClusterView {
     sole: Vec<u8>,
     is_sole_everywhere: bool,
     has_steps: bool,
+    has_demotions: bool,
     /// Whether all members of the layout count in quorums.
     is_whole: bool,
 }
@@ -199,32 +216,21 @@ impl ClusterView {
         let ring = epoch.ring.clone();
         let succession = Succession::new(&ring, &nodes);
         let coordinators = ring.partitions().iter().map(|partition| {
-            let live = |id: NodeId| {
-                nodes
-                    .get(&id)
-                    .filter(|standing| standing.live)
-                    .map(|standing| standing.health)
+            let first = |list: &[NodeId], fits: fn(&Standing) -> bool| {
+                let mut list = list.iter().copied();
+                list.find(|id| nodes.get(id).is_some_and(fits))
             };
-            // Treat a node that is reachable only through a third node as ready, so that it remains coordinator. If this node
-            // chose another, the two coordinators would keep deposing each other.
-            let is_reported_ready = |id: NodeId| {
-                nodes
-                    .get(&id)
-                    .is_some_and(|standing| standing.via.is_some())
-            };
-            let ready =
-                |id: NodeId| live(id).is_some_and(|health| health.ready) || is_reported_ready(id);
-            let votes = |id: NodeId| live(id).is_some_and(|health| health.votes);
-            let owners = &succession.of(ring.owners(partition));
-            let stand_ins = ring.stand_ins(partition);
-            let first = |list: &[NodeId], fits: &dyn Fn(NodeId) -> bool| {
-                list.iter().copied().find(|id| fits(*id))
-            };
-            // An owner that has not caught up coordinates only if no owner is ready.
-            first(owners, &ready)
-                .or_else(|| first(owners, &votes))
-                .or_else(|| first(stand_ins, &votes))
-                .or_else(|| first(owners, &|id| live(id).is_some()))
+            let votes = |it: &Standing| it.live && it.health.votes;
+            let owners = &ranked(
+                succession.of(ring.owners(partition)),
+                (&ring, partition),
+                &nodes,
+            );
+            // An owner that has not caught up coordinates only if no owner is fit. See rule 25 (leadership).
+            first(owners, Standing::is_fit)
+                .or_else(|| first(owners, votes))
+                .or_else(|| first(ring.stand_ins(partition), votes))
+                .or_else(|| first(owners, |it| it.live))
         });
         let coordinators: Vec<Option<NodeId>> = coordinators.collect();
         let of = |partition: Partition| *coordinators.get(usize::from(partition.0))?;
@@ -238,6 +244,7 @@ impl ClusterView {
             sole: Vec::new(),
             is_sole_everywhere: false,
             has_steps: false,
+            has_demotions: false,
             is_whole: false,
             slots,
         };
@@ -247,7 +254,8 @@ impl ClusterView {
         let counts = |node: &NodeId| view.counts(*node);
         ClusterView {
             is_sole_everywhere,
-            has_steps: !is_sole_everywhere && view.all_can(super::STEPS),
+            has_steps: !is_sole_everywhere && view.all_can(STEPS),
+            has_demotions: !view.is_alone() && view.all_can(STEPS) && view.all_can(DEMOTIONS),
             is_whole: !view.epoch.is_changing()
                 && view.ring.preference(Partition(0)).iter().all(counts),
             sole,
@@ -511,10 +519,45 @@ impl ClusterView {
 
     /// Returns the owners of a region, in the order in which they become its coordinator.
     pub(crate) fn succession(&self, region: Region) -> SmallVec<[NodeId; 4]> {
-        Succession::new(&self.ring, &self.nodes).of(self.ring.owners_of(region))
+        let usual = Succession::new(&self.ring, &self.nodes).of(self.ring.owners_of(region));
+        ranked(usual, (&self.ring, region.partition), &self.nodes)
     }
 
-    /// Returns how many partitions a node coordinates when all nodes are ready.
+    /// Returns whether all members take part in [demotions](super::demotions) and pre-votes.
+    pub(crate) fn has_demotions(&self) -> bool {
+        self.has_demotions
+    }
+
+    pub fn demotion(&self, node: NodeId) -> Option<Demotion> {
+        self.nodes.get(&node)?.demotion
+    }
+
+    /// Returns why `node` is sick, if it is.
+    pub fn sickness(&self, node: NodeId) -> Option<Reason> {
+        self.demotion(node)?.sickness()
+    }
+
+    /// Returns whether `node` is reachable, has caught up, and has no fault that keeps it from coordinating.
+    pub(crate) fn is_fit(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(Standing::is_fit)
+    }
+
+    /// Returns whether a fit node other than `candidate` coordinates `partition`.
+    pub(crate) fn prefers_other(&self, partition: Partition, candidate: NodeId) -> bool {
+        let coordinator = self.coordinator(partition);
+        coordinator.is_some_and(|node| node != candidate && self.is_fit(node))
+    }
+
+    pub(crate) fn reaches_most_members(&self) -> bool {
+        self.nodes.values().filter(|it| it.live).count() > self.nodes.len() / 2
+    }
+
+    /// Returns whether `node` usually coordinates some partitions and other nodes the rest, so that its role spreads the load.
+    pub(crate) fn shares_coordination(&self, node: NodeId) -> bool {
+        (1..usize::from(self.ring.partitions().count())).contains(&self.led_by(node))
+    }
+
+    /// Returns how many partitions a node coordinates when all nodes are ready and none is demoted.
     pub(crate) fn led_by(&self, node: NodeId) -> usize {
         let succession = Succession::new(&self.ring, &self.nodes);
         let leads = |at: &Partition| succession.of(self.ring.owners(*at)).first() == Some(&node);
@@ -581,6 +624,23 @@ impl ClusterView {
     }
 }
 
+/// Moves the demoted nodes to the end of `owners`. An owner that stores more databases of the partition stays ahead of one that
+/// stores fewer, which could not run steps in the others.
+fn ranked(
+    mut owners: SmallVec<[NodeId; 4]>,
+    (ring, partition): (&Ring, Partition),
+    nodes: &BTreeMap<NodeId, Standing>,
+) -> SmallVec<[NodeId; 4]> {
+    let databases_lacked = |id: &NodeId| {
+        let kinds = ring.dbs_with_own_n().iter().copied().chain([Db::OWN]);
+        let lacks = |db: &Db| !ring.owners_of(Region { db: *db, partition }).contains(id);
+        kinds.filter(lacks).count()
+    };
+    let demotion = |id: &NodeId| nodes.get(id).and_then(|it| it.demotion);
+    owners.sort_by_key(|id| (databases_lacked(id), Demotion::rank(demotion(id))));
+    owners
+}
+
 /// Returns `owners`, followed by the nodes of `pending` that are not among them.
 fn union(owners: &[NodeId], pending: &[NodeId]) -> SmallVec<[NodeId; 4]> {
     let others = pending.iter().filter(|id| !owners.contains(id));
@@ -590,7 +650,6 @@ fn union(owners: &[NodeId], pending: &[NodeId]) -> SmallVec<[NodeId; 4]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::Db;
     use crate::cluster::member::MemberState;
     use crate::ring::partition::Partitions;
     use crate::ring::{LayoutMember, plan};
@@ -621,6 +680,7 @@ mod tests {
                     ..Health::default()
                 },
                 via: None,
+                demotion: None,
             },
         )
     }

@@ -8,7 +8,6 @@ const REASONS: &[(&str, &str)] = &[
     ("pfselftest", "a test of Redis' own code"),
     ("sentinel|config", NO_ELECTIONS),
     ("sentinel|debug", NO_ELECTIONS),
-    ("sentinel|failover", NO_ELECTIONS),
     ("sentinel|flushconfig", NO_ELECTIONS),
     ("sentinel|info-cache", NO_ELECTIONS),
     ("sentinel|is-master-down-by-addr", NO_ELECTIONS),
@@ -27,10 +26,6 @@ const REFUSED: &[(&str, &str)] = &[
     ("cluster|bumpepoch", NO_EPOCHS),
     ("cluster|delslots", DRAIN),
     ("cluster|delslotsrange", DRAIN),
-    (
-        "cluster|failover",
-        "failover is automatic; before maintenance, DYNAMO DRAIN moves a node's data to other nodes",
-    ),
     ("cluster|flushslots", DRAIN),
     (
         "cluster|forget",

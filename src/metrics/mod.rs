@@ -256,6 +256,7 @@ counts! {
     STEP_WAITS = "redynamo_step_waits_total", "Times that a transaction across coordinators, or a command with its own quorum, waited for locks here.";
     STEP_RESTARTS = "redynamo_step_restarts_total", "Commands, transactions and scripts restarted because a key was locked or a coordinator changed.";
     TAKEOVERS = "redynamo_takeovers_total", "Coordinator takeovers started by this node, one per database and group of partitions with the same owners.";
+    COORDINATOR_CHANGES = "redynamo_coordinator_changes_total", "Times that this node saw partitions pass from one coordinator to another.";
     RESENT_COMMANDS = "redynamo_resent_commands_total", "Forwarded writes that were sent again because their coordinator failed before they committed.";
     HEDGED_READS = "redynamo_hedged_reads_total", "Hedged reads: extra requests sent because a replica was slow.";
     HEDGES_WON = "redynamo_hedges_won_total", "Hedged reads that returned before the slow replica did.";
@@ -310,7 +311,8 @@ times! {
 families! {
     BUILD_INFO: Gauge = "redynamo_build_info" ["version"], "Version of the program, in a label; always 1.";
     NODE_INFO: Gauge = "redynamo_node_info" ["node_id", "node", "zone", "cluster"], "Identity of this node, in labels; always 1.";
-    READY: Gauge = "redynamo_ready" [], "1 if the node has caught up and coordinates its partitions.";
+    READY: Gauge = "redynamo_ready" [], "1 if the node has caught up and may coordinate its partitions.";
+    SICK: Gauge = "redynamo_sick" ["reason"], "1 if the node runs but has given up coordinating, by reason: slow, cut-off, stalled-disk or wrong-clock.";
     WRITABLE: Gauge = "redynamo_writable" [], "1 if the node's store takes writes.";
 
     COMMANDS: Counter = "redynamo_commands_total" ["cmd", "outcome"], "Commands by name and by outcome: ok, error, or rejected before they ran.";

@@ -174,9 +174,13 @@ pub(crate) fn put_messages(replies: &mut BytesMut, messages: &[u8]) {
 
 /// Returns the reply that an intent stores for one attempt of a forwarded write.
 pub(crate) fn reply_to(replies: &Bytes, attempt: u64) -> Option<Bytes> {
+    replies_in(replies).find_map(|(number, reply)| (number == attempt).then_some(reply))
+}
+
+/// Returns the replies that an intent stores, each with the number of its attempt.
+pub(crate) fn replies_in(replies: &Bytes) -> impl Iterator<Item = (u64, Bytes)> + use<> {
     let mut reader = Reader::new(replies.clone());
-    std::iter::from_fn(|| Some((reader.u64().ok()?, reader.bytes().ok()?)))
-        .find_map(|(number, reply)| (number == attempt).then_some(reply))
+    std::iter::from_fn(move || Some((reader.u64().ok()?, reader.bytes().ok()?)))
 }
 
 /// Creates a placeholder for a large value of `len` bytes that is kept outside the delta under the id `number`.

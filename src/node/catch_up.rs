@@ -4,8 +4,8 @@
 //!
 //! This node and any N − W other owners intersect every write quorum, so together they have every acknowledged write. A
 //! coordinator claims a term from those owners before it pulls (see rule 7 (terms)). Until it is authoritative, it claims the
-//! term and fetches each key before it evaluates a command. A node that has just started lets others coordinate if possible: it
-//! catches up without claiming terms, and then takes over.
+//! term and fetches each key before it evaluates a command. A node that has just started or returned lets others coordinate if
+//! possible, and catches up without claiming terms.
 //!
 //! A write that this node acknowledged and lost is on W − 1 other owners, so any N − W + 1 others include one that has it. Only
 //! voting owners count for this. Pulling from all other owners, voting or not, also suffices, since there is nothing more to
@@ -123,18 +123,10 @@ impl CatchUp {
         tracing::warn!(
             "This node takes a new actor id and is excluded from quorums until it has caught up with the other nodes"
         );
-        self.mark_behind();
+        self.core.mark_behind();
         let taken = self.take_actor(true).await;
         self.members.refresh(false);
         taken
-    }
-
-    /// Marks this node as not ready, and all partitions as not caught up.
-    fn mark_behind(&self) {
-        self.core.set_ready(false);
-        for partition in self.core.replica().partitions().iter() {
-            self.core.terms().set_caught_up(partition, false);
-        }
     }
 
     async fn take_actor(&self, amnesiac: bool) -> bool {
@@ -174,7 +166,8 @@ impl CatchUp {
             // behind again.
             return self.replace_unproven_actor(recollection).await;
         }
-        let holds = self.core.terms().claim(&coordinated).await;
+        let supported = self.core.terms().worth_claiming(&coordinated).await;
+        let holds = self.core.terms().claim(&supported).await;
         self.pull_all(&coordinated, &holds, Work::CatchUp, recollection)
             .await;
         let left: BTreeSet<Partition> = if trusts_itself {
@@ -478,9 +471,8 @@ impl CatchUp {
             && self.partitions_to_catch_up().0.is_empty()
             && !self.core.coordinator.given_leases().may_have_forgotten();
         if is_whole && !self.core.set_ready(true) {
-            tracing::info!("This node has caught up and coordinates its partitions");
-            // Ping all peers, so that the previous coordinator learns that this node is ready and steps down. If both acted as
-            // coordinator, they would keep deposing each other.
+            tracing::info!("This node has caught up and may coordinate its partitions");
+            // Ping all peers, so that they agree at once on who coordinates.
             let this = self.clone();
             self.core.spawn(async move { this.gossip.ping_all().await });
         }
@@ -525,14 +517,5 @@ impl CatchUp {
             }
         }
         peers
-    }
-
-    /// Marks this node as not ready after it has missed writes, so that it catches up before it coordinates again.
-    pub(crate) fn catch_up_again(&self) {
-        if self.core.view().is_alone() {
-            return;
-        }
-        self.mark_behind();
-        self.core.catch_up_due.notify_one();
     }
 }

@@ -11,8 +11,9 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::leadership::{Failover, FailoverError, Leadership};
 use super::membership::Members;
 use super::shared::NodeCore;
 use super::watch::Liveness;
@@ -26,6 +27,7 @@ pub struct Gossip {
     core: Arc<NodeCore>,
     liveness: Arc<Liveness>,
     members: Arc<Members>,
+    leadership: Arc<Leadership>,
     /// Peers that agree on the membership but have a different layout.
     disputed: Mutex<BTreeSet<NodeId>>,
 }
@@ -35,11 +37,13 @@ impl Gossip {
         core: &Arc<NodeCore>,
         liveness: &Arc<Liveness>,
         members: &Arc<Members>,
+        leadership: &Arc<Leadership>,
     ) -> Arc<Gossip> {
         Arc::new(Gossip {
             core: core.clone(),
             liveness: liveness.clone(),
             members: members.clone(),
+            leadership: leadership.clone(),
             disputed: Mutex::default(),
         })
     }
@@ -102,19 +106,27 @@ impl Gossip {
         .await;
     }
 
+    /// Moves coordination as an operator asks, and tells the peers at once.
+    pub fn fail_over(&self, failover: Failover) -> Result<(), FailoverError> {
+        self.leadership.move_role(failover)?;
+        self.members.refresh(false);
+        Ok(())
+    }
+
     /// Pings a member to exchange health states and request read leases.
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
         let leases = self.core.coordinator.leases().request(peer);
         let digest = self.members.digest();
-        let outlook = Some(self.outlook());
+        let (outlook, assessment) = (Some(self.outlook()), self.leadership.assessment_for(peer));
         let request = Request::Cluster(ClusterRequest::Ping {
             digest,
             health: self.core.health(),
             sees_you: self.liveness.is_live(peer),
             outlook,
-            leases: leases.terms.clone(),
+            leases: Some(leases.terms.clone()).filter(|it| !it.is_empty() || assessment.is_some()),
+            assessment,
         });
-        let asked_ms = self.core.env.now_ms();
+        let (asked, asked_ms) = (Instant::now(), self.core.env.now_ms());
         match timeout(
             self.core.options.failure_timeout,
             self.core.env.call(peer, &request),
@@ -127,7 +139,12 @@ impl Gossip {
                 now_ms,
                 outlook,
                 leased,
+                assessment,
             })) => {
+                if let Some(assessment) = assessment {
+                    let round_trip = Some(asked.elapsed());
+                    self.leadership.note(peer, assessment, round_trip);
+                }
                 leased.inspect(|leased| self.core.coordinator.leases().take(&leases, leased));
                 self.liveness
                     .detector()

@@ -14,12 +14,13 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::former_addresses::FormerAddresses;
+use super::leadership::Leadership;
 use super::shared::NodeCore;
 use super::watch::Liveness;
 use crate::base::id::{NodeId, Partition};
 use crate::base::timeouts;
 use crate::cluster::view::{OwnershipEpoch, Standing};
-use crate::cluster::{ClusterView, Digest, Health, Member, Membership};
+use crate::cluster::{ClusterView, Demotions, Digest, Health, Member, Membership};
 use crate::metrics;
 use crate::peer::{ClusterRequest, Objection, Request, Response};
 use crate::storage::{Change, Space};
@@ -42,6 +43,7 @@ enum Departure {
 pub struct Members {
     core: Arc<NodeCore>,
     liveness: Arc<Liveness>,
+    leadership: Arc<Leadership>,
     membership: Mutex<Membership>,
     former_addresses: Mutex<FormerAddresses>,
     /// Digest of the membership, for pings.
@@ -64,6 +66,7 @@ impl Members {
     pub(super) fn new(
         core: &Arc<NodeCore>,
         liveness: &Arc<Liveness>,
+        leadership: &Arc<Leadership>,
         membership: Membership,
         digest: Digest,
     ) -> Arc<Members> {
@@ -71,6 +74,7 @@ impl Members {
         Arc::new(Members {
             core: core.clone(),
             liveness: liveness.clone(),
+            leadership: leadership.clone(),
             membership: Mutex::new(membership),
             former_addresses: Mutex::new(former),
             digest: Mutex::new(digest),
@@ -394,6 +398,9 @@ impl Members {
     pub(super) fn refresh(&self, members_changed: bool) {
         let membership = self.membership.lock();
         let old = self.core.coordinator.view().load_full();
+        let demotions = self
+            .leadership
+            .review(&self.liveness.detector(), self.liveness.now());
         let own = self.core.health();
         let opinion = {
             let detector = self.liveness.detector();
@@ -420,10 +427,14 @@ impl Members {
             } = *standing;
             opinion.get(&standing.member.id) == Some(&PeerStatus { live, health, via })
         };
-        if !members_changed && old.nodes.values().all(same) {
+        let is_reranked = old
+            .nodes
+            .iter()
+            .any(|(id, it)| it.demotion != demotions.of(*id));
+        if !members_changed && !is_reranked && old.nodes.values().all(same) {
             return;
         }
-        let nodes = standings(&membership, self.core.me, own, |id| {
+        let nodes = standings(&membership, (self.core.me, own), &demotions, |id| {
             opinion.get(&id).copied().unwrap_or_default()
         });
         let epoch = if members_changed {
@@ -437,6 +448,7 @@ impl Members {
         let view = ClusterView::new(self.core.me, epoch, nodes);
         *self.digest.lock() = membership.digest(view.ring.layout());
         self.log_changes(&old, &view);
+        self.leadership.note_views(&old, &view);
         let serves = |view: &ClusterView, id| {
             view.nodes
                 .get(id)
@@ -450,9 +462,9 @@ impl Members {
         self.core.coordinator.steps().follow(&old, &view);
         self.core.coordinator.leases().follow(&old, &view);
         self.core.coordinator.swap(view);
-        if is_missed {
-            // Ping at once, to tell peers which members this node cannot reach. Otherwise they may keep sending it commands to
-            // relay to those members.
+        if is_missed || is_reranked {
+            // Ping at once, to tell peers which members are demoted, and which this node cannot reach. Otherwise they may keep
+            // sending it commands to relay to those members.
             self.liveness.hurry();
         }
         self.core.coordinator.waiters().queues().note_move();
@@ -653,8 +665,8 @@ impl PeerStatus {
 /// Returns the status of every member, using `own` for this node and `others` for its peers.
 pub(crate) fn standings(
     membership: &Membership,
-    me: NodeId,
-    own: Health,
+    (me, own): (NodeId, Health),
+    demotions: &Demotions,
     others: impl Fn(NodeId) -> PeerStatus,
 ) -> BTreeMap<NodeId, Standing> {
     let standing = |member: &Member| {
@@ -671,6 +683,7 @@ pub(crate) fn standings(
                 live,
                 health,
                 via,
+                demotion: demotions.of(member.id),
             },
         )
     };

@@ -12,6 +12,7 @@ mod former_addresses;
 mod gossip;
 mod handoff;
 mod layout;
+mod leadership;
 mod loops;
 mod membership;
 mod missed_updates;
@@ -39,6 +40,8 @@ pub(crate) use self::gossip::Gossip;
 pub(crate) use self::handoff::Handoff;
 pub use self::layout::LayoutRequest;
 pub(crate) use self::layout::{LayoutChanges, LayoutError};
+pub(crate) use self::leadership::Leadership;
+pub use self::leadership::{Failover, FailoverError};
 pub(crate) use self::loops::Chores;
 pub(crate) use self::membership::Members;
 pub use self::membership::{MEMBERSHIP_KEY, Reception};
@@ -53,7 +56,7 @@ pub(crate) use self::verify::{SyncSchedule, Unverified};
 use self::watch::{Watch, Watched};
 use crate::base::id::NodeId;
 use crate::cluster::view::OwnershipEpoch;
-use crate::cluster::{ClusterView, Health, Member, Membership};
+use crate::cluster::{ClusterView, Demotions, Health, Member, Membership};
 use crate::config::StrictDatabases;
 use crate::env::Env;
 use crate::replica::Replica;
@@ -109,6 +112,7 @@ pub struct Node {
     core: Arc<NodeCore>,
     pub liveness: Arc<Liveness>,
     pub members: Arc<Members>,
+    pub leadership: Arc<Leadership>,
     pub gossip: Arc<Gossip>,
     pub layout: Arc<LayoutChanges>,
     pub sync_schedule: Arc<SyncSchedule>,
@@ -154,7 +158,9 @@ impl Node {
         let view = ClusterView::new(
             me,
             epoch,
-            membership::standings(&membership, me, own, |_| membership::PeerStatus::default()),
+            membership::standings(&membership, (me, own), &Demotions::default(), |_| {
+                membership::PeerStatus::default()
+            }),
         );
         let quorums = Quorums::new(options.databases, options.read_quorum, options.write_quorum);
         quorums.set(
@@ -186,13 +192,19 @@ impl Node {
         }
         let core = NodeCore::new(me, coordinator, env, options, alone);
         let liveness = Liveness::new(&core, &watch);
-        let members = Members::new(&core, &liveness, membership, digest);
-        Node::assemble(core, liveness, members)
+        let leadership = Leadership::new(&core, &liveness);
+        let members = Members::new(&core, &liveness, &leadership, membership, digest);
+        Node::assemble(core, liveness, leadership, members)
     }
 
     /// Creates the remaining components, passing each only the components that it depends on.
-    fn assemble(core: Arc<NodeCore>, liveness: Arc<Liveness>, members: Arc<Members>) -> Arc<Node> {
-        let gossip = Gossip::new(&core, &liveness, &members);
+    fn assemble(
+        core: Arc<NodeCore>,
+        liveness: Arc<Liveness>,
+        leadership: Arc<Leadership>,
+        members: Arc<Members>,
+    ) -> Arc<Node> {
+        let gossip = Gossip::new(&core, &liveness, &members, &leadership);
         let sync_schedule = SyncSchedule::new(&core);
         let handoff = Handoff::new(&core);
         Arc::new(Node {
@@ -208,6 +220,7 @@ impl Node {
             core,
             liveness,
             members,
+            leadership,
             gossip,
             sync_schedule,
             handoff,

@@ -69,6 +69,22 @@ impl NodeCore {
         self.ready.swap(ready, Ordering::Relaxed)
     }
 
+    /// Marks this node as not ready, and all partitions as not caught up.
+    pub(super) fn mark_behind(&self) {
+        self.set_ready(false);
+        for partition in self.replica().partitions().iter() {
+            self.terms().set_caught_up(partition, false);
+        }
+    }
+
+    /// Marks this node as not ready after it has missed writes, so that it catches up before it coordinates again.
+    pub(crate) fn catch_up_again(&self) {
+        if !self.view().is_alone() {
+            self.mark_behind();
+            self.catch_up_due.notify_one();
+        }
+    }
+
     /// Stops the background loops at their next iteration.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::shared::NodeCore;
 use crate::base::id::NodeId;
@@ -18,10 +18,13 @@ use crate::peer::{ClusterRequest, Request, Response};
 /// The number of peers that are asked whether they can reach a member that does not respond to this node.
 const WITNESSES: usize = 3;
 
-/// The failure detector, with the instant from which its times are measured.
+/// The failure detector and its clock.
 pub(super) struct Watch {
     detector: Mutex<Detector>,
-    started: Instant,
+    /// When the clock was last read, and what it showed.
+    clock: Mutex<(Instant, Duration)>,
+    /// The most that the clock advances between two readings.
+    longest_step: Duration,
     /// Notified when the ping loop should run early, for example after a failed call.
     wakeup: Notify,
     /// Notified when a ping arrives.
@@ -32,15 +35,20 @@ impl Watch {
     pub(crate) fn new(timeout: Duration) -> Arc<Watch> {
         Arc::new(Watch {
             detector: Mutex::new(Detector::new(timeout)),
-            started: Instant::now(),
+            clock: Mutex::new((Instant::now(), Duration::ZERO)),
+            longest_step: timeouts::node::own_pause(timeout),
             wakeup: Notify::new(),
             pinged: Notify::new(),
         })
     }
 
-    /// Returns the time since the node was created.
+    /// Returns for how long this node has been running. A pause of the process does not count, or it would wake to find all its
+    /// peers dead, and use the first one that responds as a stand-in for the others.
     fn now(&self) -> Duration {
-        self.started.elapsed()
+        let (read, shown) = &mut *self.clock.lock();
+        let now = Instant::now();
+        *shown += (now - std::mem::replace(read, now)).min(self.longest_step);
+        *shown
     }
 
     /// Marks a peer as suspect, and wakes the ping loop to check it.
@@ -197,7 +205,7 @@ impl Liveness {
             if self.detector().has_asked_since(about, began) {
                 return true;
             }
-            let _ = timeout_at(self.watch.started + expiry, pinged).await;
+            let _ = timeout(expiry.saturating_sub(self.now()), pinged).await;
         }
     }
 
@@ -270,7 +278,7 @@ impl Liveness {
         self.watch.detector.lock()
     }
 
-    /// Returns the time since the node was created.
+    /// Returns for how long this node has been running, without pauses of the process.
     pub(super) fn now(&self) -> Duration {
         self.watch.now()
     }

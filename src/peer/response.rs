@@ -10,10 +10,11 @@ use super::key_ranges::{put_found, read_found};
 use super::{Acknowledgement, FillReport, KeyLogPage, PeerRefusal, StepResponse};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition, Region, Term};
+use crate::base::wire::Wire;
 use crate::causality::Dot;
 use crate::causality::cell::RowAnswer;
 use crate::causality::text::Loan;
-use crate::cluster::{Digest, Health, Membership, Outlook};
+use crate::cluster::{Assessment, Digest, Health, Membership, Outlook};
 use crate::commands::acl::UserRecord;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::config::SettingRecord;
@@ -23,7 +24,7 @@ use crate::storage::backup::FramePosition;
 use crate::storage::backup::catalog::CatalogEntry;
 
 /// Read leases that an owner has given.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leased {
     /// The duration of the leases, measured from the grant.
     pub(crate) ms: u64,
@@ -31,6 +32,9 @@ pub struct Leased {
 }
 
 codec!(struct Leased { ms, partitions });
+codec!(Assessment, |it, out| it.encode(out), |reader| Wire::decode(
+    reader
+)?);
 
 messages! {
     /// The response to a peer request.
@@ -55,6 +59,8 @@ messages! {
             outlook: Outlook,
             /// The read leases granted, if any were requested.
             leased: Option<Leased> as Trailing,
+            /// Sent only together with `leased`.
+            assessment: Option<Assessment> as Trailing,
         },
         /// The responder's membership after the merge.
         2 => Members(members: Membership),

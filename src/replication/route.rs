@@ -16,10 +16,10 @@ use super::{Coordinator, Finished, MANY_ARGUMENTS, MAX_HOPS, Started, Task};
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::timeouts::replication::LIVENESS_CHECK;
-use crate::cluster::ClusterView;
+use crate::cluster::{ClusterView, Reason};
 use crate::commands::Call;
 use crate::commands::core::modules::OLD_MEMBER;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
+use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::env::CallError;
@@ -27,10 +27,6 @@ use crate::metrics;
 use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::load::Entered;
 use crate::resp::Reply;
-
-/// The outcome of a forwarded write that got no response from its coordinator, directly or through a relay. The write may have
-/// taken effect.
-const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
 
 impl Coordinator {
     /// Starts a command that reads or writes keys. The caller has checked its arity.
@@ -319,7 +315,7 @@ impl Coordinator {
 
     /// Sends a command and waits for `time_limit`. The limit restarts whenever the peer fetches a part of the command, and is
     /// extended while a large operation in the region makes progress. If the command can safely be `resent`, the wait ends as
-    /// soon as the peer is considered down, because its successor serves other clients from then on.
+    /// soon as the peer is down or is replaced for a stalled disk, because its successor serves other clients from then on.
     async fn ask_coordinator(
         &self,
         node: NodeId,
@@ -328,6 +324,11 @@ impl Coordinator {
         (time_limit, resent): (Duration, bool),
     ) -> Result<Response, CallError> {
         let (mut call, lent) = self.transfers.forward(node, region, &request);
+        let is_gone = move || {
+            let view = self.view.load();
+            let is_stalled = view.sickness(node) == Some(Reason::StalledDisk);
+            !view.is_live(node) || is_stalled && view.prefers_other(region.partition, node)
+        };
         // The timeout is extended while a large operation makes progress in the command's region. If the command may use any
         // keys, progress in any region (`None`) counts.
         let region =
@@ -339,7 +340,7 @@ impl Coordinator {
             if let Ok(answer) = self.progress.timeout_at(region, check, &mut call).await {
                 break answer?;
             }
-            if resent && !self.view.load().is_live(node) {
+            if resent && is_gone() {
                 return Err(CallError::NoAnswer);
             }
             if Instant::now() < deadline {

@@ -38,6 +38,10 @@ impl Env for TokioEnv {
         uptime_ms()
     }
 
+    fn cpu_time(&self) -> Duration {
+        Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
+    }
+
     fn random(&self) -> u64 {
         random()
     }

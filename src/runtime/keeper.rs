@@ -212,7 +212,7 @@ impl Keeper {
         }
         (self.intake, self.intake_since) = (next, Instant::now());
         if next == Intake::All {
-            node.catch_up.catch_up_again();
+            node.catch_up_again();
         }
         notify_peers(node);
     }

@@ -15,9 +15,9 @@ use super::observe::system::now_ms;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::cluster::view::Standing;
 use crate::cluster::{ClusterView, Membership, Opinion, Placement};
-use crate::commands::dynamo::operate::{OperatorRequest, SyncScope};
+use crate::commands::dynamo::operate::{FailoverRequest, OperatorRequest, SyncScope};
 use crate::metrics::REPAIRED_ROWS;
-use crate::node::{BackupError, Node, Occasion, Unverified};
+use crate::node::{BackupError, Failover, FailoverError, Node, Occasion, Unverified};
 use crate::replica::HintStats;
 use crate::replication::trace::shown;
 use crate::resp::Reply;
@@ -50,8 +50,41 @@ impl Server {
                 begun(node.backups.begin_restore(restore.clone(), config))
             }
             OperatorRequest::Layout(asked) => answer_of_layout(node, asked),
+            OperatorRequest::Failover(asked) => self.fail_over(node, asked),
         }
     }
+
+    fn fail_over(&self, node: &Node, asked: &FailoverRequest) -> Result<Reply, String> {
+        let view = node.coordinator.view().load_full();
+        let moved = match asked {
+            FailoverRequest::From(called) => Ok(Failover::From(member_called(&view, called)?)),
+            FailoverRequest::To(called) => Ok(Failover::To(member_called(&view, called)?)),
+            FailoverRequest::FromMaster { tls } => {
+                let master = self.sentinel.master(&view, *tls);
+                master
+                    .map(|it| Failover::From(it.id))
+                    .ok_or(FailoverError::NoMajority)
+            }
+            FailoverRequest::ToThisNode => Ok(Failover::To(view.me)),
+            FailoverRequest::Reset => Ok(Failover::Reset),
+        };
+        match (moved.and_then(|it| node.gossip.fail_over(it)), asked) {
+            (Ok(()), _) => Ok(Reply::ok()),
+            (Err(_), FailoverRequest::FromMaster { .. }) => {
+                Err("NOGOODSLAVE No suitable replica to promote".to_owned())
+            }
+            (Err(why), _) => Err(format!("ERR {why}")),
+        }
+    }
+}
+
+/// Returns the member with this name or id.
+fn member_called(view: &ClusterView, called: &str) -> Result<NodeId, String> {
+    let mut members = view.nodes.values().map(|standing| &standing.member);
+    let found = members.find(|it| it.name == called || it.id.to_string() == called);
+    found
+        .map(|it| it.id)
+        .ok_or_else(|| format!("ERR there is no node {called}"))
 }
 
 pub(super) fn nodes(node: &Node) -> Reply {
@@ -201,20 +234,9 @@ fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
         SyncScope::Partition(partition) => {
             return Err(format!("ERR this node owns no partition {}", partition.0));
         }
-        SyncScope::Node(called) => {
-            let is = |standing: &&Standing| {
-                standing.member.name == *called || standing.member.id.to_string() == *called
-            };
-            let found = view
-                .nodes
-                .values()
-                .find(is)
-                .map(|standing| standing.member.id);
-            node.sync_schedule.sync_now(
-                None,
-                Some(found.ok_or_else(|| format!("ERR there is no node {called}"))?),
-            )
-        }
+        SyncScope::Node(called) => node
+            .sync_schedule
+            .sync_now(None, Some(member_called(&view, called)?)),
     };
     Ok(int(pairs as u64))
 }

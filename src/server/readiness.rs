@@ -8,7 +8,7 @@ use super::Server;
 use super::observe::facts::flag;
 use crate::base::id::NodeId;
 use crate::cluster::view::Standing;
-use crate::cluster::{FreeSpaceLevel, Subject};
+use crate::cluster::{FreeSpaceLevel, MemberState, Subject};
 use crate::node::Node;
 use crate::replication::availability::Availability;
 
@@ -106,7 +106,10 @@ impl Server {
         let (members, view) = (node.membership(), node.coordinator.view().load());
         let is_about_to_join = !node.options().joins_staged
             && members.place_of(node.me).is_none()
-            && members.staged().contains(&Subject::Member(node.me));
+            && (members.staged().contains(&Subject::Member(node.me))
+                || node
+                    .member()
+                    .is_some_and(|own| own.state == MemberState::Up));
         let can_change = view.nodes.values().all(|standing| standing.live);
         if can_change && (is_about_to_join || view.epoch.is_changing()) {
             return Err(Unready::LayoutChange);

@@ -1,7 +1,8 @@
 //! Chooses the node that Sentinel clients use as master, and notifies them when it changes.
 //!
-//! Any node can act as master, so there is no election. Each node reports the live node that coordinates the most partitions,
-//! which minimizes forwarding. Nodes with the same view agree, and the failure of a third node does not change the choice.
+//! Any node can act as master, so there is no election. Each node reports the live node that ranks first as coordinator and usually
+//! coordinates the most partitions, which minimizes forwarding. Nodes with the same view agree, and the failure of a third node does
+//! not change the choice.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::pubsub::PubSub;
-use crate::cluster::{ClusterView, Member};
+use crate::cluster::{ClusterView, Demotion, Member};
 use crate::commands::Session;
 use crate::commands::core::facts::{SentinelFacts, SentinelNode};
 use crate::config::Settings;
@@ -80,14 +81,15 @@ impl Sentinel {
 
     /// Chooses the master. A node without a write quorum returns `None`, so that it does not draw clients away from working
     /// nodes.
-    fn master(&self, view: &ClusterView, tls: bool) -> Option<Member> {
+    pub(super) fn master(&self, view: &ClusterView, tls: bool) -> Option<Member> {
         let live = view.nodes.values().filter(|standing| standing.live);
         let (member, _) = live
             .filter_map(|standing| Some((standing.member.for_client(tls)?, standing.health)))
             .max_by_key(|(member, health)| {
                 (
-                    health.ready,
+                    view.is_fit(member.id),
                     health.votes,
+                    Reverse(Demotion::rank(view.demotion(member.id))),
                     view.led_by(member.id),
                     // Break ties by lowest name. When one node coordinates all partitions, its successor is chosen in the same
                     // order.

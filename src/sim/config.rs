@@ -112,6 +112,8 @@ pub struct Faults {
     pub(crate) slow_disks: bool,
     /// Disks occasionally fill up or fail writes for a while.
     pub(crate) sick_disks: bool,
+    /// Nodes become [sick](super::sickness) now and then.
+    pub(crate) sicknesses: bool,
     /// The probability that a memory reservation fails; 0 disables `maxmemory`.
     pub shortage: f64,
 }
@@ -211,6 +213,14 @@ impl SimConfig {
         .with_drift(rng)
         .with_shortage(rng)
         .with_moves(rng)
+        .with_sicknesses(rng)
+    }
+
+    /// Makes nodes sick in half of the runs that have network partitions and pauses, which sickness resembles.
+    fn with_sicknesses(mut self, rng: &Rng) -> SimConfig {
+        let mut rng = Rng::new(rng.clone().next_u64() ^ 0x51c4);
+        self.faults.sicknesses = self.faults.cuts > 0 && self.faults.pauses > 0 && rng.chance(0.5);
+        self
     }
 
     /// Gives database 1 its own replication factor in some runs, without advancing `rng`. Its quorums overlap exactly when those
@@ -564,6 +574,7 @@ impl Faults {
             sick_disks: rng.chance(0.4),
             shortage: 0.0,
             moves: false,
+            sicknesses: false,
         }
     }
 }

@@ -15,7 +15,6 @@ use super::plant::{Plant, end_of, forget_counting};
 use crate::base::codec::Reader;
 use crate::base::rng::Rng;
 use crate::causality::Cell;
-use crate::env::Env;
 use crate::storage::memory::DiskImage;
 use crate::storage::{
     Batch, Blobs, Change, Committer, Durability, Fingerprint, MemoryStore, RangeResult, Space,
@@ -283,14 +282,14 @@ impl Store for SimDisk {
 /// Spawns tasks in place of the production threads: one commits queued writes, and one syncs about once a second.
 pub(crate) fn drive(env: &Arc<SimEnv>, committer: Committer) {
     let (commits, pace) = (committer.clone(), env.clone());
-    env.spawn(Box::pin(async move {
+    env.spawn_on_disk(Box::pin(async move {
         loop {
             commits.pending().await;
             sleep(pace.commit_delay()).await;
             commits.commit_pending();
         }
     }));
-    env.spawn(Box::pin(async move {
+    env.spawn_on_disk(Box::pin(async move {
         loop {
             sleep(Duration::from_secs(1)).await;
             if committer.policy() == SyncPolicy::EverySec {

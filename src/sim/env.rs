@@ -77,10 +77,12 @@ pub struct SimEnv {
     tasks: Mutex<JoinSet<()>>,
     gate: Arc<Gate>,
     slow_disk: AtomicBool,
+    /// Closed while the disk hangs.
+    disk_gate: Arc<Gate>,
     has_ended: AtomicBool,
 }
 
-/// Blocks the tasks of a paused node.
+/// Blocks the tasks of a paused node, or of a hung disk.
 #[derive(Default)]
 struct Gate {
     closed: AtomicBool,
@@ -88,7 +90,7 @@ struct Gate {
     waiting: Mutex<Vec<Waker>>,
 }
 
-/// A task that is not polled while its node is paused.
+/// A task that is not polled while its gate is closed.
 struct Gated {
     gate: Arc<Gate>,
     task: BoxFuture<'static, ()>,
@@ -144,6 +146,7 @@ impl SimEnv {
             tasks: Mutex::default(),
             gate: Arc::default(),
             slow_disk: AtomicBool::new(false),
+            disk_gate: Arc::default(),
             has_ended: AtomicBool::new(false),
         })
     }
@@ -164,6 +167,16 @@ impl SimEnv {
 
     pub fn set_slow_disk(&self, slow: bool) {
         self.slow_disk.store(slow, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_hung_disk(&self, hung: bool) {
+        self.disk_gate.set_closed(hung);
+    }
+
+    /// Spawns a task that stands still while the disk hangs.
+    pub(super) fn spawn_on_disk(&self, task: BoxFuture<'static, ()>) {
+        let gate = self.disk_gate.clone();
+        self.spawn(Box::pin(Gated { gate, task }));
     }
 
     /// How long the next batch takes to reach the disk.

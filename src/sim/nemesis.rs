@@ -77,6 +77,9 @@ pub fn unleash(world: &Arc<World>) -> JoinSet<()> {
     if world.config.faults.moves {
         sources.spawn(source().moves());
     }
+    if world.config.faults.sicknesses {
+        sources.spawn(source().sicknesses());
+    }
     sources
 }
 

@@ -41,6 +41,8 @@ pub enum Cut {
     Swallow,
     /// Messages are delayed until the link heals.
     Stall,
+    /// The sender cannot open a connection, but responds on those of the receiver.
+    HalfOpen,
 }
 
 /// A node id and its incarnation.
@@ -649,9 +651,11 @@ impl State {
             return held.push(event);
         }
         let link = self.links.entry((from, to)).or_default();
-        match link.cuts.values().next_back().copied() {
+        let is_request = matches!(event, Event::Request { .. });
+        let mut cuts = link.cuts.values().rev().copied();
+        match cuts.find(|cut| is_request || *cut != Cut::HalfOpen) {
             Some(Cut::Stall) => link.stalled.push(event),
-            Some(Cut::Refuse) if matches!(event, Event::Request { .. }) && !copy => {
+            Some(Cut::Refuse | Cut::HalfOpen) if is_request && !copy => {
                 self.fail_with(call, CallError::NotSent, 1, 50);
             }
             Some(_) if !copy => self.fail(call, 20, 1_000),

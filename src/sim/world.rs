@@ -24,9 +24,9 @@ use crate::base::id::{ActorId, ClusterId, Db, NodeId, Partition, Region};
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::causality::context::{ContextKey, Sealer};
-use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
+use crate::cluster::{DemotionPhase, FEATURES, Layouts, Member, MemberState, Membership};
 use crate::env::Env;
-use crate::node::{MEMBERSHIP_KEY, Node};
+use crate::node::{Failover, MEMBERSHIP_KEY, Node};
 use crate::replica::{Options, Replica};
 use crate::replication::repair::throttle::Rules;
 use crate::ring::{Replicas, plan};
@@ -494,12 +494,32 @@ impl World {
         for at in 0..self.len() {
             self.set_paused(at, false);
             self.set_slow_disk(at, false);
+            self.node(at).inspect(|(_, env)| env.set_hung_disk(false));
             self.repair_disk(at);
             if self.config.faults.skew_ms > 0 {
                 self.set_clock(at, 2 * self.config.faults.skew_ms as i64);
             }
         }
         self.start_all();
+    }
+
+    /// Waits until all nodes are well, and gives each its usual share of coordination back, as an operator would.
+    pub async fn restore_roles(&self) {
+        let nodes = || self.members().into_iter().filter_map(|at| self.node(at));
+        let is_demoted = |(node, _): (Arc<Node>, Arc<SimEnv>)| {
+            let view = node.coordinator.view().load();
+            let mut demotions = view.nodes.values().filter_map(|it| it.demotion);
+            demotions.any(|it| it.phase != DemotionPhase::Lifted)
+        };
+        for _ in 0..1_000 {
+            if !nodes().any(is_demoted) {
+                return;
+            }
+            nodes().for_each(|(node, _)| drop(node.gossip.fail_over(Failover::Reset)));
+            sleep(Duration::from_millis(50)).await;
+        }
+        let why = format!("a node stays demoted:{}", self.unready());
+        self.oracle.lock().violate(why);
     }
 
     /// Waits until every node sees all members as ready. Returns false after `timeout`.

@@ -288,7 +288,7 @@ fn a_missing_page_of_a_large_value_is_repaired_instead_of_read_as_zeros() {
         .unwrap();
     drop(store);
     node.serve();
-    cluster.wait_until_whole();
+    cluster.fail_over_to(at);
     let node = &cluster.nodes[at];
     check(node, "key:0", PAGED);
     await_health(node);
@@ -361,7 +361,7 @@ fn a_node_postpones_rebuilding_its_damaged_store_while_another_owner_is_down() {
     // Restart the node to empty its block cache.
     stop(&mut cluster.nodes[at]);
     await_health(cluster.nodes[at].serve());
-    cluster.wait_until_whole();
+    cluster.fail_over_to(at);
     cluster.nodes[(at + 1) % 3].terminate();
     let node = &cluster.nodes[at];
     eventually("it misses the other", || says(node, &["nodes_live:2"]));

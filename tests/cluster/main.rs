@@ -66,6 +66,7 @@ mod scripts;
 mod secrets;
 mod see;
 mod sentinel;
+mod sick;
 mod spanning;
 mod startup;
 mod states;

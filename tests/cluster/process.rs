@@ -346,6 +346,15 @@ impl Cluster {
         self.wait_until_whole_within(TIMEOUT);
     }
 
+    /// Makes node `at` the coordinator of all that it owns, once it is well.
+    pub fn fail_over_to(&self, at: usize) {
+        let line = format!("DYNAMO.FAILOVER TO {}", self.nodes[at].name);
+        eventually("the node is well", || {
+            !self.nodes[at].wire().say(&line).is_error()
+        });
+        self.wait_until_whole();
+    }
+
     pub fn wait_until_whole_within(&self, limit: Duration) {
         let began = Instant::now();
         let mut seen = Err("nothing yet".to_owned());

@@ -227,6 +227,7 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
                     now_ms: 0,
                     outlook: Outlook::default(),
                     leased: None,
+                    assessment: None,
                 },
                 Request::Cluster(ClusterRequest::Describe) => description(OTHER),
                 Request::Cluster(ClusterRequest::Members(members)) => Response::Members(members),

@@ -265,6 +265,8 @@ fn a_time_to_live_does_not_depend_on_a_clock_that_was_once_ahead() {
         simulate(async {
             let world = started(config(nodes, 3, 8), 1).await;
             let cases = || SHORT_LIVES.iter().enumerate();
+            // No two clocks agree, so that node 0 cannot know that its own is wrong, and keeps coordinating.
+            world.set_clock(nodes - 1, -2_000);
             world.set_clock(0, HOURS_AHEAD);
             let mut keys = Vec::new();
             for (n, (make, end)) in cases() {
@@ -272,7 +274,7 @@ fn a_time_to_live_does_not_depend_on_a_clock_that_was_once_ahead() {
                 run(&world, 0, &key, make).await;
                 keys.push((key, end));
             }
-            world.set_clock(0, 0);
+            (0..nodes).for_each(|at| world.set_clock(at, 0));
             for at in (0..nodes).filter(|_| restarts) {
                 world.crash(at, Crash::Kill);
                 world.start(at);

@@ -60,6 +60,8 @@ enum Transit {
     Failed,
     /// The request is delivered, but the connection breaks before the response.
     Unanswered,
+    /// The request is delivered, but the response does not say which nodes are demoted.
+    WithoutDemotions,
 }
 
 /// A simulated cluster whose message delivery the test controls.
@@ -159,6 +161,12 @@ impl Rig {
                 (Transit::Unanswered, _) => {
                     send(&request).map(|_| Err(CallError::NoAnswer)).boxed()
                 }
+                (Transit::WithoutDemotions, _) => Box::pin(send(&request).map(|mut answer| {
+                    if let Ok(Response::Pong { assessment, .. }) = &mut answer {
+                        *assessment = None;
+                    }
+                    answer
+                })),
                 (Transit::Delivered, Some(faked)) => ready(Ok(faked)).boxed(),
                 (Transit::Delivered, None) => Box::pin(send(&request).map(move |mut answer| {
                     if let (Some(bug), Ok(Response::Step(response))) = (bug, &mut answer) {
@@ -331,6 +339,7 @@ fn a_write_discarded_by_failover_does_not_reappear_with_the_old_coordinator() {
             _ => Transit::Delivered,
         });
         rig.world.start(0);
+        rig.world.restore_roles().await;
         sleep(LONG).await;
         rig.both_are(0, ("a", "b"), "old").await
     });
@@ -366,12 +375,10 @@ fn a_wiped_owner_causes_no_stale_read_even_if_w_equals_n() {
 
 /// Fails all requests to node 0, so that the others replace it as coordinator without its knowledge.
 async fn depose_unnoticed(rig: &Rig) {
-    rig.network(|to, _| {
-        if to == 0 {
-            Transit::Failed
-        } else {
-            Transit::Delivered
-        }
+    rig.network(|to, request| match request {
+        _ if to == 0 => Transit::Failed,
+        Request::Cluster(_) => Transit::WithoutDemotions,
+        _ => Transit::Delivered,
     });
     sleep(LONG).await;
     assert_eq!(rig.say(1, "MSET a new b new").await, Reply::ok());

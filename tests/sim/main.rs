@@ -53,6 +53,7 @@ mod returning;
 mod scenarios;
 mod serializable;
 mod shortage;
+mod sick;
 mod sloppy_steps;
 mod slow;
 mod streams;

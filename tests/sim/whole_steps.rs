@@ -324,6 +324,8 @@ fn an_expired_key_does_not_reappear_on_a_node_whose_clock_is_behind() {
                 assert_eq!(send(&world, 0, &fill(0, "EXISTS @")).await, Reply::Int(1));
                 sleep(Duration::from_millis(50)).await;
             }
+            // No two clocks agree, so that node 0 cannot know that its own is wrong, and keeps coordinating.
+            (1..nodes).for_each(|at| world.set_clock(at, -1_000 * at as i64));
             world.set_clock(0, 30_000);
             for (way, (_, find)) in WAYS_TO_EXPIRE.iter().enumerate() {
                 send(&world, 0, &fill(way, find)).await;

@@ -107,3 +107,43 @@ pub(crate) fn probe_retry(failure_timeout: Duration) -> Duration {
 pub(crate) fn probe_result(failure_timeout: Duration) -> Duration {
     failure_timeout * 4
 }
+
+/// The longest step that the failure detector's clock takes. The ping loop reads it twice as often, so a longer gap means that
+/// this node was not running, and says nothing about its peers.
+pub(crate) fn own_pause(failure_timeout: Duration) -> Duration {
+    failure_timeout / 4
+}
+
+/// A peer whose last ping is younger than this is still pinging this node.
+pub(crate) fn recent_ping(failure_timeout: Duration) -> Duration {
+    failure_timeout / 4
+}
+
+/// How long a node must be cut off from running owners before it gives up coordinating.
+pub(crate) fn cut_off(failure_timeout: Duration) -> Duration {
+    failure_timeout / 16
+}
+
+/// How long writes may wait for a disk that stores nothing, before the node gives up coordinating.
+pub(crate) fn stalled_disk(failure_timeout: Duration) -> Duration {
+    failure_timeout * 3 / 4
+}
+
+/// The least time between two pings whose round trips are used to find slow peers.
+pub(crate) fn ping_sample(failure_timeout: Duration) -> Duration {
+    failure_timeout / 10
+}
+
+/// A peer is slow only if most pings take this much longer than its fastest one.
+pub(crate) fn slow_ping(failure_timeout: Duration) -> Duration {
+    failure_timeout / 80
+}
+
+/// How long a node must be well before it coordinates its usual share again. Doubles with each recent failure (`strikes`): from
+/// 30 seconds to about an hour with the default settings.
+pub(crate) fn probation(failure_timeout: Duration, strikes: u64) -> Duration {
+    match strikes {
+        0 => Duration::ZERO,
+        _ => failure_timeout * (15 << (strikes - 1).min(7)),
+    }
+}

@@ -44,6 +44,23 @@ pub enum OperatorRequest {
     Restore(Restore),
     /// Show or change the cluster layout.
     Layout(OfLayout),
+    /// Move coordination to other nodes.
+    Failover(FailoverRequest),
+}
+
+/// Where coordination is to move. Nodes are given by name or id.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FailoverRequest {
+    From(String),
+    To(String),
+    /// Away from the node that Sentinel clients use as master.
+    FromMaster {
+        /// Whether the client uses TLS, for which there may be another master.
+        tls: bool,
+    },
+    ToThisNode,
+    /// Back to the nodes that usually coordinate.
+    Reset,
 }
 
 #[derive(Debug)]

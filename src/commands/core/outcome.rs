@@ -57,6 +57,10 @@ pub enum Uncertainty {
     Silent,
 }
 
+/// The outcome of a forwarded write that got no response from its coordinator, directly or through a relay. The write may have
+/// taken effect.
+pub(crate) const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
+
 use CommandOutcome::{Done, NotDone, Unknown};
 
 impl CommandOutcome {

@@ -9,7 +9,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
 pub use crate::commands::core::operator::OperatorRequest;
-pub(crate) use crate::commands::core::operator::{Restore, Return, SyncScope};
+pub(crate) use crate::commands::core::operator::{FailoverRequest, Restore, Return, SyncScope};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Handler, Spec};
 
@@ -42,6 +42,13 @@ pub(in crate::commands) const TERMS: Spec = sub("TERMS", "[partition]", Handler:
     SINCE,
     "O(N), N the number of partitions",
 );
+pub(in crate::commands) const FAILOVER: Spec = sub("FAILOVER", "<FROM node | TO node | RESET>", Handler::Node(failover))
+    .doc(
+        "Moves coordination away from a node or to it, without moving data; RESET gives all healthy nodes their usual share.",
+        SINCE,
+        "O(N), N the number of partitions",
+    )
+    .flags(Flags::ADMIN);
 
 pub(in crate::commands) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
     .doc(
@@ -115,6 +122,22 @@ fn terms(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let which = rest.next_arg().map(partition).transpose()?;
     rest.finish()?;
     answer(host, OperatorRequest::Terms(which))
+}
+
+fn failover(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let name = |arg: &Bytes| String::from_utf8_lossy(arg).into_owned();
+    let asked = if rest.take("FROM") {
+        FailoverRequest::From(name(rest.expect()?))
+    } else if rest.take("TO") {
+        FailoverRequest::To(name(rest.expect()?))
+    } else if rest.take("RESET") {
+        FailoverRequest::Reset
+    } else {
+        return Err(SYNTAX.into());
+    };
+    rest.finish()?;
+    answer(host, OperatorRequest::Failover(asked))
 }
 
 fn backup(call: &Call, _: &Session, host: &dyn Host) -> Answer {

@@ -13,6 +13,7 @@ use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::facts::{ClusterFacts, ClusterNode};
 use crate::commands::core::host::Host;
+use crate::commands::core::operator::{FailoverRequest, OperatorRequest};
 use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::{ClusterCall, ClusterFn, Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
@@ -87,8 +88,8 @@ static SUBCOMMANDS: &[Spec] = &[
         "7.0.0",
         "O(N) where N is the total number of the slots between the start slot and end slot arguments.",
     ),
-    sub("FAILOVER", "[FORCE | TAKEOVER]", manage).flags(CHANGES).doc(
-        "Makes a replica a master; refused: the cluster manages this itself.",
+    sub("FAILOVER", "[FORCE | TAKEOVER]", failover).flags(CHANGES).doc(
+        "Makes this node the master of all slots that it stores.",
         "3.0.0",
         "O(1)",
     ),
@@ -254,6 +255,15 @@ fn manage(call: &Call, session: &Session, _: &dyn Host) -> Answer {
         instead_of(&call.spec.full_name())
     )
     .into())
+}
+
+/// `FORCE` and `TAKEOVER` change nothing: a failover never needs the old master, and always needs a majority.
+fn failover(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+    in_cluster_mode(session)?;
+    let mut rest = call.cursor(2);
+    let _ = rest.take("FORCE") || rest.take("TAKEOVER");
+    rest.finish()?;
+    Ok(host.operate(&OperatorRequest::Failover(FailoverRequest::ToThisNode))?)
 }
 
 fn key_slot(call: &Call, _: &Session, _: &dyn Host) -> Answer {
@@ -633,7 +643,6 @@ mod tests {
             ("DELSLOTSRANGE 1 2", "DRAIN"),
             ("FLUSHSLOTS", "DRAIN"),
             ("SETSLOT 1 STABLE", "WEIGHT"),
-            ("FAILOVER", "DRAIN"),
             ("REPLICATE x", "REPLICAS"),
             ("BUMPEPOCH", "LAYOUT"),
             ("SET-CONFIG-EPOCH 1", "LAYOUT"),

@@ -9,6 +9,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, unknown_command};
 use crate::commands::core::facts::{SentinelFacts, SentinelNode};
 use crate::commands::core::host::Host;
+use crate::commands::core::operator::{FailoverRequest, OperatorRequest};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
@@ -20,6 +21,14 @@ pub static TABLE: &[Spec] = &[
         "2.8.4",
         "O(1)",
     ),
+    sub("FAILOVER", "master-name", failover)
+        .doc(
+            "Makes another node the coordinator and the advertised master.",
+            "2.8.4",
+            "O(1)",
+        )
+        .flags(Flags::ADMIN)
+        .categories(&[]),
     sub("GET-MASTER-ADDR-BY-NAME", "master-name", address).doc(
         "Returns the address of the node advertised as master.",
         "2.8.4",
@@ -58,7 +67,7 @@ pub static TABLE: &[Spec] = &[
 const NO_MASTER: &str =
     "LOADING this node reaches too few others to name a master: ask another node";
 
-/// Declares a `SENTINEL` subcommand. Unlike in Redis Sentinel, it needs no admin rights, because applications call it as their
+/// Declares a `SENTINEL` subcommand. Unlike in Redis Sentinel, a query needs no admin rights, because applications send it as their
 /// normal user.
 const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Node(run))
@@ -95,6 +104,11 @@ fn check_quorum(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     let text =
         format!("OK {usable} usable Sentinels. Quorum and failover authorization can be reached");
     Ok(Reply::Simple(text.into()))
+}
+
+fn failover(_: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let asked = FailoverRequest::FromMaster { tls: session.tls };
+    Ok(host.operate(&OperatorRequest::Failover(asked))?)
 }
 
 fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {

@@ -6,7 +6,7 @@ use crate::commands::dynamo::layout::{
     DRAIN, JOIN, LAYOUT, LEAVE, REMOVE, REPLACE, REPLICAS, TRANSFERS, WEIGHT, ZONE,
 };
 use crate::commands::dynamo::operate::{
-    BACKUP, BACKUPS, HINTS, HOT, NODES, RESTORE, SCRUB, SLOW, SYNC, TERMS,
+    BACKUP, BACKUPS, FAILOVER, HINTS, HOT, NODES, RESTORE, SCRUB, SLOW, SYNC, TERMS,
 };
 use crate::commands::dynamo::{DEL, GET, HELP, PUT, QUORUM, SINCE, STATUS, WHERE};
 
@@ -20,8 +20,8 @@ pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Con
 
 const SUBCOMMANDS: &[Spec] = &[
     GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, NODES, HINTS, SYNC, TERMS, HOT, SLOW,
-    LAYOUT, TRANSFERS, JOIN, LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, BACKUP,
-    BACKUPS, RESTORE, SCRUB, HELP,
+    LAYOUT, TRANSFERS, JOIN, LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, FAILOVER,
+    BACKUP, BACKUPS, RESTORE, SCRUB, HELP,
 ];
 
 /// The dotted aliases of the `DYNAMO` subcommands, such as `DYNAMO.GET`.
@@ -54,6 +54,7 @@ pub(crate) const DOTTED: &[Spec] = &[
     dotted(WEIGHT, "DYNAMO.WEIGHT"),
     dotted(ZONE, "DYNAMO.ZONE"),
     dotted(REPLICAS, "DYNAMO.REPLICAS"),
+    dotted(FAILOVER, "DYNAMO.FAILOVER"),
 ];
 
 const fn dotted(mut spec: Spec, name: &'static str) -> Spec {

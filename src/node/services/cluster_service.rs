@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::Digest;
+use crate::cluster::{Assessment, Digest};
 use crate::node::Node;
 use crate::peer::response::now;
 use crate::peer::{ClusterRequest, Leased, PendingResponse, Response};
@@ -16,7 +16,11 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
             sees_you,
             outlook,
             leases,
+            assessment,
         } => {
+            if let Some(assessment) = assessment {
+                node.leadership.note(from, assessment, None);
+            }
             node.liveness.note_ping(from, health, sees_you);
             if let Some(outlook) = outlook {
                 node.gossip.note_outlook(from, outlook, &digest);
@@ -34,7 +38,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
                 node.env.spawn(Box::pin(node.gossip.clone().ping(from)));
             }
             node.members.refresh(false);
-            now(pong(node, give_leases(node, from, &digest, &leases)))
+            let leased = give_leases(node, from, &digest, &leases.unwrap_or_default());
+            now(pong(node, leased, node.leadership.assessment_for(from)))
         }
         ClusterRequest::Members(theirs) => {
             node.members.learn(&theirs);
@@ -59,13 +64,18 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
 }
 
 /// Builds the response to a ping.
-pub(super) fn pong(node: &Node, leased: Option<Leased>) -> Response {
+pub(super) fn pong(
+    node: &Node,
+    leased: Option<Leased>,
+    assessment: Option<Assessment>,
+) -> Response {
     Response::Pong {
         digest: node.members.digest(),
         health: node.health(),
         now_ms: node.env.now_ms(),
         outlook: node.gossip.outlook(),
-        leased,
+        leased: leased.or_else(|| assessment.as_ref().map(|_| Leased::default())),
+        assessment,
     }
 }
 

@@ -9,14 +9,15 @@ use tokio::time::Instant;
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::kind::Kind;
 use crate::cluster::CLEAR_DOTS;
-use crate::commands::Spec;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::{CommandError, Spec};
 use crate::node::Node;
 use crate::peer::response::{now, refuse, refused};
 use crate::peer::{CommandRequest, IdempotencyId, PeerRefusal, PendingResponse, Response};
 use crate::replication::key_by_key::element_export;
 use crate::replication::step::StepState;
 use crate::replication::trace::{Trace, fold};
-use crate::replication::{Finished, Started, Task, former_scripts};
+use crate::replication::{Coordinator, Finished, Started, Task, former_scripts};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) -> PendingResponse {
     match request {
@@ -129,7 +130,7 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
         .boxed();
     }
     match coordinator.start(task) {
-        Started::Done(finished) => now(coordinator.long_replies().answer(from, finished)),
+        Started::Done(finished) => now(respond(&coordinator, from, finished)),
         Started::Committed(finished, ticket) => async move {
             coordinator
                 .long_replies()
@@ -141,11 +142,23 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
             async move {
                 let finished = later.await;
                 coordinator.note(began.elapsed(), &finished.reply);
-                coordinator.long_replies().answer(from, finished)
+                respond(&coordinator, from, finished)
             }
             .boxed()
         }
     }
+}
+
+/// Builds the response to a forwarded command. If this node lacks replicas and cannot even call the sender, its own links are at
+/// fault. It is about to be replaced as coordinator, so it lets the sender try again.
+fn respond(coordinator: &Coordinator, from: NodeId, mut finished: Finished) -> Response {
+    if finished.lacked_replicas() {
+        let view = coordinator.view().load();
+        if view.has_demotions() && view.is_member(from) && !view.is_live(from) {
+            finished = CommandError::from(Obstacle::TooLate).into();
+        }
+    }
+    coordinator.long_replies().answer(from, finished)
 }
 
 fn scan(

@@ -97,7 +97,7 @@ impl RequestHandler for Node {
             Request::Cluster(request) => cluster_service::answer(self, from, request),
             Request::Command(request) => command_service::answer(self, from, request),
             Request::Delta(request) => delta_service::answer(self, from, request),
-            Request::Term(request) => term_service::answer(self, request),
+            Request::Term(request) => term_service::answer(self, from, request),
             Request::Sync(request) => sync_service::answer(self, from, request),
             Request::Fetch(request) => fetch_service::answer(self, from, request),
             Request::Large(request) => large_service::answer(self, from, request),
@@ -124,7 +124,9 @@ impl RequestHandler for Node {
 /// requests made on behalf of its clients, which are handled normally.
 fn answer_removed(node: &Node, request: &Request) -> Option<Response> {
     match request {
-        Request::Cluster(ClusterRequest::Ping { .. }) => Some(cluster_service::pong(node, None)),
+        Request::Cluster(ClusterRequest::Ping { .. }) => {
+            Some(cluster_service::pong(node, None, None))
+        }
         Request::Cluster(ClusterRequest::Members(_)) => {
             Some(Response::Members(node.members.membership()))
         }

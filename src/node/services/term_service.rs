@@ -5,14 +5,17 @@ use std::sync::Arc;
 use futures_util::future::FutureExt;
 
 use super::stored;
-use crate::base::id::{Partition, Term};
+use crate::base::id::{NodeId, Partition, Term};
 use crate::node::Node;
 use crate::peer::response::{now, refused};
 use crate::peer::{PeerRefusal, PendingResponse, Response, TermRequest};
 
-pub(super) fn answer(node: &Arc<Node>, request: TermRequest) -> PendingResponse {
+pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: TermRequest) -> PendingResponse {
     match request {
         TermRequest::Claim(claims) => grant(node, &claims),
+        TermRequest::PreVote(partitions) => now(Response::Terms(
+            node.coordinator.terms().support(from, &partitions),
+        )),
         TermRequest::Written { region, dots } => {
             let terms = node.coordinator.writer().written_under(region, &dots);
             now(terms.map_or_else(

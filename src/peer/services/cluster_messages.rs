@@ -1,8 +1,8 @@
 //! Requests about the members of the cluster and their state.
 
 use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::{Digest, Health, Membership, Outlook};
-use crate::peer::codec::{Codec, Trailing, codec, messages, read_if};
+use crate::cluster::{Assessment, Digest, Health, Membership, Outlook};
+use crate::peer::codec::{Trailing, messages};
 
 messages! {
     #[derive(Debug, Clone)]
@@ -18,7 +18,9 @@ messages! {
             /// receiver.
             outlook: Option<Outlook> as Trailing,
             /// The partitions and terms for which the sender requests read leases.
-            leases: Vec<(Partition, Term)> as TrailingLeases,
+            leases: Option<Vec<(Partition, Term)>> as Trailing,
+            /// Sent only together with all earlier fields.
+            assessment: Option<Assessment> as Trailing,
         },
         /// Sends the sender's membership for the receiver to merge.
         2 => Members(members: Membership),
@@ -40,11 +42,3 @@ messages! {
         93 => Coordinated,
     }
 }
-
-// Encodes a ping's `leases`, omitting them if empty. They follow `outlook`, which is also an optional trailing field, so a ping
-// with `leases` must include `outlook`.
-codec!(
-    TrailingLeases for Vec<(Partition, Term)>,
-    |leases, out| if !leases.is_empty() { leases.put(out) },
-    |reader| read_if(reader.remaining() > 0, reader)?.unwrap_or_default()
-);

@@ -13,5 +13,7 @@ messages! {
         46 => Written { region: Region, dots: Vec<Dot> },
         /// Asks in which of these partitions, and under which terms, the receiver has unacknowledged large writes.
         53 => Writing(partitions: Vec<Partition>),
+        /// Asks for which of these partitions the receiver would welcome the sender as coordinator. Changes no term.
+        94 => PreVote(partitions: Vec<Partition>),
     }
 }

@@ -359,13 +359,29 @@ fn after_takeover(
         let may_go_on =
             may_go_unfenced(&steps, region, task.quorum, mode_of(&task) == Mode::Shared);
         let deadline = task.deadline(&steps.core, began);
-        let is_here = || matches!(steps.core.onwards(region, &task), Onwards::Here);
-        let waited = takeover::await_fence(&steps, region, (deadline, !may_go_on), is_here).await;
+        let may_go_further = || !matches!(steps.core.onwards(region, &task), Onwards::Here);
+        // A coordinator whose copy of a value is damaged asks another owner to run the command.
+        let is_invited = task.hops > MAX_HOPS;
+        // While views differ, a command can use up its hops at a node that the owners would refuse as coordinator. Its sender
+        // routes it anew.
+        let is_stranded = || {
+            let view = steps.core.view.load();
+            task.until_ms.is_some()
+                && !is_invited
+                && view.has_demotions()
+                && view.prefers_other(region.partition, view.me)
+                && !may_go_further()
+        };
+        let is_here = || !may_go_further() && !is_stranded();
+        let waited =
+            takeover::await_fence(&steps, region, (deadline, !may_go_on), is_invited, is_here)
+                .await;
         let mut entered = task.step_options().any_keys.then_some(entered);
         let is_read =
             matches!(task.spec.in_step(), Handler::Read(_)) && !task.step_options().any_keys;
         let started = match waited {
             _ if !task.allows_retry(false) => return Finished::abandoned(),
+            Err(Unfenced::Moved) if is_stranded() => return timed_out(&task, NO_TAKEOVER),
             Ok(_) | Err(Unfenced::Moved) => reroute(&steps, task, began),
             Err(Unfenced::Late) if !may_go_on || task.until_ms.is_some() => {
                 return timed_out(&task, NO_TAKEOVER);

@@ -21,12 +21,12 @@ use crate::base::id::{Region, Term};
 use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP_POLL};
 use crate::base::wire::Wire;
 use crate::causality::Dot;
-use crate::cluster::ClusterView;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
+use crate::cluster::{ClusterView, Health};
+use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use crate::commands::core::spec::{Flags, Handler};
 use crate::commands::{Answer, CommandError};
 use crate::metrics;
-use crate::model::intent::{Intent, Part, reply_to};
+use crate::model::intent::{Intent, Part, replies_in, reply_to};
 use crate::peer::{Attempt, StepRequest, StepResponse};
 use crate::replication::scripts::transaction;
 use crate::replication::write::fan_out::Nodes;
@@ -43,6 +43,10 @@ const REPLY_BYTES: usize = 256 << 10;
 /// The size limit for all stored replies on a node.
 const KEPT_BYTES: usize = 8 << 20;
 
+/// A reply up to this size is kept as long as its step is. Longer ones are dropped first when space runs out, so that long
+/// replies to some clients do not leave the writes of all others in doubt.
+const SHORT_REPLY_BYTES: usize = 64;
+
 /// The memory overhead of one step's stored replies.
 const STEP_BYTES: usize = 128;
 
@@ -58,6 +62,8 @@ type StepDots = Vec<(Region, Dot)>;
 struct Kept {
     steps: VecDeque<(Instant, StepDots, Bytes)>,
     bytes: usize,
+    /// The number of steps at the front of `steps` whose long replies were dropped.
+    shortened: usize,
     /// `steps` still holds the replies of all steps that committed after this time. Older replies may have been evicted.
     complete_since: Instant,
 }
@@ -67,6 +73,7 @@ impl RecentReplies {
         let state = Kept {
             steps: VecDeque::new(),
             bytes: 0,
+            shortened: 0,
             complete_since: Instant::now(),
         };
         RecentReplies {
@@ -99,6 +106,7 @@ impl RecentReplies {
         );
         kept.bytes += STEP_BYTES + size_of_val(&dots[..]) + replies.len();
         kept.steps.push_back((now, dots, replies));
+        kept.shorten();
         while (kept.bytes > KEPT_BYTES
             || kept
                 .steps
@@ -107,7 +115,29 @@ impl RecentReplies {
             && let Some((concluded, dots, replies)) = kept.steps.pop_front()
         {
             kept.bytes -= STEP_BYTES + size_of_val(&dots[..]) + replies.len();
+            kept.shortened = kept.shortened.saturating_sub(1);
             kept.complete_since = concluded;
+        }
+    }
+}
+
+impl Kept {
+    /// Drops long replies, oldest first, while there are too many bytes. Their attempts stay known as committed.
+    fn shorten(&mut self) {
+        while self.bytes > KEPT_BYTES
+            && let Some((_, _, replies)) = self.steps.get_mut(self.shortened)
+        {
+            self.shortened += 1;
+            if replies.len() > SHORT_REPLY_BYTES {
+                let mut short = Vec::new();
+                for (attempt, reply) in replies_in(replies) {
+                    let fits = reply.len() <= SHORT_REPLY_BYTES;
+                    short.put_u64(attempt);
+                    put_bytes(&mut short, if fits { &reply } else { &[] });
+                }
+                self.bytes -= replies.len().saturating_sub(short.len());
+                *replies = short.into_boxed_slice().into();
+            }
         }
     }
 }
@@ -180,10 +210,15 @@ pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut T
         let finished = steps.send(region, task).await;
         has_failed |= matches!(
             finished.outcome,
-            CommandOutcome::Unknown(Uncertainty::Silent)
-                | CommandOutcome::NotDone(Obstacle::TooLate)
+            SILENT | CommandOutcome::NotDone(Obstacle::TooLate)
         );
-        match (finished.outcome, attempt) {
+        // A coordinator that has lost its majority cannot learn the outcome, but its successor can.
+        let is_failover_due = || has_majority_without_coordinator(steps, &view, region, task);
+        let outcome = match finished.outcome {
+            CommandOutcome::Unknown(_) if attempt.is_some() && is_failover_due() => SILENT,
+            outcome => outcome,
+        };
+        match (outcome, attempt) {
             (CommandOutcome::NotDone(Obstacle::OtherTerm), Some(attempt)) => match finished.reply {
                 Reply::Bulk(term) => {
                     learned = Box::pin(agree_on_term(steps, region, attempt, term)).await
@@ -191,7 +226,7 @@ pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut T
                 _ => is_fenced = false,
             },
             (CommandOutcome::NotDone(Obstacle::TooLate), _) => was_late = true,
-            (CommandOutcome::Unknown(Uncertainty::Silent), Some(attempt)) => {
+            (SILENT, Some(attempt)) => {
                 match Box::pin(recall(steps, &view, region, attempt, sent)).await {
                     Some(Some((dots, reply)))
                         if promises_only_its_commit(steps, &view, region, task) =>
@@ -213,7 +248,7 @@ pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut T
                     }
                 }
             }
-            (CommandOutcome::Unknown(Uncertainty::Silent), None) if is_fenced => {
+            (SILENT, None) if is_fenced => {
                 Box::pin(outlast(steps, task, sent)).await;
                 return finished;
             }
@@ -229,6 +264,28 @@ pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut T
         }
     }
     Finished::not_done("the coordinator of these keys could not run the command in time")
+}
+
+/// Returns whether owners that this node reaches could serve a task without the node that coordinated it in the view `then`.
+fn has_majority_without_coordinator(
+    steps: &StepEngine,
+    then: &ClusterView,
+    region: Region,
+    task: &Task,
+) -> bool {
+    let (view, former) = (steps.core.view.load(), then.coordinator(region.partition));
+    let is_well = |node| {
+        let standing = view.nodes.get(&node);
+        Some(node) != former && standing.is_some_and(|it| it.live && it.health == Health::WELL)
+    };
+    let partitions = steps.replica.partitions();
+    let mut regions = entry::key_ids(task)
+        .into_iter()
+        .map(|it| it.region(partitions));
+    view.has_demotions()
+        && promises_only_its_commit(steps, &view, region, task)
+        && view.is_majority(region, is_well)
+        && regions.all(|it| view.has_majority(it))
 }
 
 /// Returns whether this node should run a step although another node coordinates its first key. It does if it coordinates any of
@@ -398,4 +455,55 @@ async fn ask_owners(
 
 fn dots_of<'a>(parts: impl IntoIterator<Item = &'a Part>) -> StepDots {
     parts.into_iter().map(|it| (it.region, it.dot)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::{ActorId, Db, Partition};
+
+    fn committed(attempt: u64, reply: &[u8]) -> Intent {
+        let mut replies = BytesMut::new();
+        replies.put_u64(attempt);
+        put_bytes(&mut replies, reply);
+        let region = Region {
+            db: Db(0),
+            partition: Partition(0),
+        };
+        let dot = Dot {
+            actor: ActorId(1),
+            counter: attempt,
+        };
+        Intent {
+            id: Part {
+                region,
+                term: Term::NONE,
+                dot,
+            },
+            further: Vec::new(),
+            elsewhere: Vec::new(),
+            replies: replies.freeze(),
+            pieces: Vec::new(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_replies_displace_neither_short_ones_nor_the_record_of_any_commit() {
+        let replies = RecentReplies::new(Duration::from_secs(10));
+        replies.keep(&committed(1, b"short"));
+        sleep(Duration::from_secs(1)).await;
+        let long = vec![b'x'; 200_000];
+        (2..200).for_each(|attempt| replies.keep(&committed(attempt, &long)));
+        let kept = |attempt| replies.find(attempt).0.map(|(_, reply)| reply.len());
+        assert_eq!(
+            [1, 2, 199, 200].map(kept),
+            [Some(5), Some(0), Some(long.len()), None]
+        );
+        assert_eq!(
+            replies.find(200).1,
+            1_000,
+            "an absent attempt did not commit"
+        );
+        assert!(replies.state.lock().bytes <= KEPT_BYTES);
+    }
 }

@@ -1,7 +1,7 @@
 //! Takeovers: before a node runs a step in a region, it decides all parts of earlier terms. See rule 18 (fences).
 //!
 //! ```text
-//! claim a term ─▶ gather fences, intents and rows from a majority ─▶ store the fence on a majority ─▶ serve
+//! pre-vote, claim a term ─▶ gather fences, intents and rows from a majority ─▶ store the fence on a majority ─▶ serve
 //! ```
 //!
 //! The fence accepts every part gathered from that majority, unless an earlier fence has rejected it. The keys of the intents
@@ -142,11 +142,12 @@ fn is_possible(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
 
 /// Waits until this node has taken over a region as coordinator, retrying until `deadline` while `is_wanted` is true. Fails at
 /// once if no majority of the owners is available, except that with `insists` it keeps waiting for a short time after the cluster
-/// view has changed.
+/// view has changed. A node that `is_invited` by the coordinator needs no pre-vote.
 pub(super) async fn await_fence(
     steps: &StepRouter<'_>,
     region: Region,
     (deadline, insists): (Instant, bool),
+    is_invited: bool,
     is_wanted: impl Fn() -> bool,
 ) -> Result<Term, Unfenced> {
     let (fences, mut has_begun) = (&steps.fences, false);
@@ -159,7 +160,7 @@ pub(super) async fn await_fence(
                 Some(term) if view.has_majority(region) => return Ok(term),
                 _ if !is_wanted() => return Err(Unfenced::Moved),
                 _ if is_overdue(&steps.core, deadline) => return Err(Unfenced::Late),
-                _ if is_possible(steps, &view, region) => begin(steps, &view, region),
+                _ if is_possible(steps, &view, region) => begin(steps, &view, region, is_invited),
                 _ if insists && steps.core.is_view_fresh() => {}
                 // This node does not own the region, and coordinates it only until one of its owners is ready. A majority of the
                 // owners is reachable, so keep waiting instead of failing.
@@ -181,7 +182,7 @@ pub(super) async fn await_own_fence(
     deadline: Instant,
 ) -> Result<Term, Unfenced> {
     let is_own = || steps.core.view.load().coordinator(region.partition) == Some(steps.fences.me);
-    await_fence(steps, region, (deadline, false), is_own).await
+    await_fence(steps, region, (deadline, false), false, is_own).await
 }
 
 /// Waits until all committed steps of earlier terms are applied, in those regions that this node can fence. Returns false on
@@ -244,7 +245,7 @@ pub(crate) fn term_or_begin(steps: &StepRouter<'_>, region: Region) -> Option<Te
         && view.coordinator(region.partition) == Some(view.me)
         && is_possible(steps, &view, region)
     {
-        begin(steps, &view, region);
+        begin(steps, &view, region, false);
     }
     term
 }
@@ -309,7 +310,7 @@ pub(super) async fn await_region(steps: &StepEngine, region: Region) {
     steps.transfers.await_keys(region, KeySet::all).await;
 }
 
-fn begin(steps: &StepRouter<'_>, view: &ClusterView, region: Region) {
+fn begin(steps: &StepRouter<'_>, view: &ClusterView, region: Region, is_invited: bool) {
     let group = (region.db, view.group(region.partition));
     if !steps.core.may_give_dots()
         || steps.given_leases.may_have_forgotten()
@@ -320,7 +321,7 @@ fn begin(steps: &StepRouter<'_>, view: &ClusterView, region: Region) {
     let steps = steps.owned();
     steps.core.env.clone().spawn(Box::pin(async move {
         let fences = &steps.fences;
-        if take_over(&steps, region).await.is_none() {
+        if take_over(&steps, region, is_invited).await.is_none() {
             // Back off, so that a competing takeover can finish.
             fences.ended.notify_waiters();
             steps.terms.step_back(4).await;
@@ -332,7 +333,7 @@ fn begin(steps: &StepRouter<'_>, view: &ClusterView, region: Region) {
 
 /// Claims a term for the region `wanted` and fences it. Also does so for the other regions of that database that this node
 /// coordinates, that have the same owners, and that still need a fence.
-async fn take_over(steps: &StepRouter<'_>, wanted: Region) -> Option<()> {
+async fn take_over(steps: &StepRouter<'_>, wanted: Region, is_invited: bool) -> Option<()> {
     let (view, actor) = (steps.core.view.load_full(), steps.replica.actor());
     let (fences, log) = (&steps.fences, steps.replica.intents());
     let region = |partition| Region {
@@ -361,7 +362,10 @@ async fn take_over(steps: &StepRouter<'_>, wanted: Region) -> Option<()> {
         .filter(is_due)
         .map(spent)
         .collect();
-    let claims = steps.terms.claim_after(&spent).await;
+    let is_supported = |at, others: &[NodeId]| {
+        is_invited || view.is_majority(region(at), |node| node == view.me || others.contains(&node))
+    };
+    let claims = steps.terms.claim_after(&spent, is_supported).await;
     claims.first()?;
     metrics::TAKEOVERS.increment();
     // The takeover may follow a network partition that this node did not notice, so assume that stand-ins hold writes that the

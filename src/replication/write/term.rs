@@ -9,8 +9,8 @@
 //! those owners, it is *authoritative*, and evaluates commands without first reading from peers. Replies still need a
 //! [lease](crate::replication::lease) or a quorum.
 //!
-//! Only a node that considers itself the coordinator may claim a term, because every claim deposes the current holder. Other
-//! owners catch up without a claim.
+//! Only a node that considers itself the coordinator may claim a term, because every claim deposes the current holder. Where
+//! it can, it first asks in a [`pre_vote`] whether the owners agree. Other owners catch up without a claim.
 //!
 //! Owners and the coordinator check a delta's term after applying the delta. If they checked first, a new coordinator could
 //! obtain a later term and read between the check and the write, and would miss a write that is then acknowledged.
@@ -19,6 +19,7 @@
 //! end. How grants outlast a lost disk and a change of owners is in [`succession`].
 
 mod handover;
+mod pre_vote;
 mod succession;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -276,21 +277,23 @@ impl HeldTerms {
     }
 
     /// For each partition in `spent`, returns a term that this node holds and that is later than the given one. Claims a new term
-    /// where necessary.
+    /// where necessary, if the owners that support this node are `enough`.
     pub(in crate::replication) async fn claim_after(
         &self,
         spent: &[(Partition, Term)],
+        enough: impl Fn(Partition, &[NodeId]) -> bool,
     ) -> Vec<(Partition, Term)> {
         let me = self.core.view.load().me;
         let usable = |&(partition, spent): &(Partition, Term)| {
             let term = self.held(partition)?.term;
             (term > spent && term.node == me).then_some((partition, term))
         };
-        let mut wanting = Vec::new();
-        for &(partition, spent) in spent.iter().filter(|it| usable(it).is_none()) {
+        let wanting = spent.iter().filter(|it| usable(it).is_none());
+        let wanting: Vec<Partition> = wanting.map(|it| it.0).collect();
+        let wanting = self.pre_vote(&wanting, enough).await;
+        for &(partition, spent) in spent.iter().filter(|it| wanting.contains(&it.0)) {
             self.adopt(partition, spent);
             self.with(partition, |place| place.claimed.take_if(|it| *it <= spent));
-            wanting.push(partition);
         }
         self.claim_once(&wanting, |_, by| !by.is_empty(), Duration::ZERO)
             .await;

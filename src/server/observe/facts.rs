@@ -3,6 +3,7 @@
 use super::stats::{CommandStats, Stats, Sum};
 use super::system::{self, Process};
 use crate::base::id::{Db, NodeId, Region};
+use crate::cluster::Reason;
 use crate::cluster::view::Standing;
 use crate::commands::core::facts::{
     ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, EvictionFacts, Facts, Histogram,
@@ -367,6 +368,9 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let census = Census::of(node);
     let layout = node.coordinator.view().load().ring.clone();
     let (left, eta) = to_take_over(node);
+    let sickness = node.coordinator.view().load().sickness(node.me);
+    let sickness = sickness.filter(|it| Reason::AILMENTS.contains(it));
+    let change = node.leadership.last_change();
     vec![
         ("transfer_partitions_left", left.to_string()),
         (
@@ -390,6 +394,17 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
                 .check_healthy()
                 .err()
                 .map_or(String::new(), |why| why.to_string()),
+        ),
+        ("sick", sickness.map_or("", Reason::word).to_owned()),
+        (
+            "coordinator_changed_seconds_ago",
+            change.as_ref().map_or_else(String::new, |it| {
+                (node.coordinator.env().now_ms().saturating_sub(it.at_ms) / 1_000).to_string()
+            }),
+        ),
+        (
+            "coordinator_changed",
+            change.map(|it| it.text).unwrap_or_default(),
         ),
         ("nodes", census.nodes.to_string()),
         ("nodes_live", census.live.to_string()),

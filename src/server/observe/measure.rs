@@ -10,6 +10,7 @@ use super::slow::SlowLog;
 use super::stats::{Stats, Sum, ThreadCounts};
 use super::system::{self, Process, now_ms};
 use crate::base::id::Db;
+use crate::cluster::Reason;
 use crate::commands::Spec;
 use crate::commands::core::spec::Flags;
 use crate::commands::node::info::OWN_VERSION;
@@ -140,6 +141,14 @@ fn identity(node: &Node, config: &Config, page: &mut MetricsPage) {
     page.whole(&m::BUILD_INFO, &[OWN_VERSION], 1);
     page.whole(&m::NODE_INFO, &[&id, &name, &zone, &config.cluster_name], 1);
     page.set(&m::READY, node.is_ready());
+    let sickness = node.coordinator.view().load().sickness(node.me);
+    for reason in Reason::AILMENTS {
+        page.whole(
+            &m::SICK,
+            &[reason.word()],
+            (sickness == Some(reason)).into(),
+        );
+    }
     page.set(
         &m::WRITABLE,
         node.replica().intake().check_healthy().is_ok(),

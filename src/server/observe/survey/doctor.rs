@@ -341,6 +341,11 @@ fn of_health(name: &str, own: &Own) -> Option<Finding> {
             format!("{name} may have lost acknowledged writes, and does not count in quorums"),
             advice,
         ))
+    } else if !own.text("sick").is_empty() {
+        Some(doubtful(
+            format!("{name} has given up coordinating: {}", own.text("sick")),
+            "check its CPU, disk, clock and network; redynamo help RedynamoNodeSick",
+        ))
     } else if !own.has_caught_up() && own.text("damage").is_empty() {
         Some(doubtful(
             format!("{name} is catching up with the other nodes and coordinates no partitions yet"),

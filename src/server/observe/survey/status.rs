@@ -49,6 +49,8 @@ fn state(own: &Own) -> &'static str {
         "damaged"
     } else if own.is("amnesiac") {
         "recovering"
+    } else if !own.text("sick").is_empty() {
+        "sick"
     } else if !own.has_caught_up() {
         "catching up"
     } else {
@@ -110,6 +112,31 @@ pub(crate) fn contents(survey: &Survey) -> String {
     )
 }
 
+/// Names the coordinators, and the latest change of one. Empty for a single node.
+fn coordinators(survey: &Survey) -> String {
+    if survey.nodes.len() < 2 {
+        return String::new();
+    }
+    let coordinating = survey.answered().filter_map(|(node, own)| {
+        let partitions = own.number("partitions_coordinated");
+        (partitions > 0.0).then(|| format!("{} ({partitions} partitions)", node.name))
+    });
+    let mut out = format!(
+        "coordinated by {}\n",
+        Vec::from_iter(coordinating).join(", ")
+    );
+    let changes = survey.answered().filter_map(|(_, own)| {
+        let ago: u64 = own.text("coordinator_changed_seconds_ago").parse().ok()?;
+        Some((ago, own.text("coordinator_changed")))
+    });
+    if let Some((ago, change)) = changes.min() {
+        let ago = duration(ago.max(1) as f64);
+        // Writing to a string cannot fail.
+        let _ = writeln!(out, "last moved {ago} ago {change}");
+    }
+    out
+}
+
 /// Returns the number of keys in all databases.
 pub(super) fn keys(own: &Own) -> u64 {
     let databases = own.info.iter().filter(|(name, _)| {
@@ -141,10 +168,11 @@ pub(crate) fn text(survey: &Survey) -> String {
             .map(|node| [vec![node.name.clone()], line(node)].concat()),
     );
     let mut out = format!(
-        "{}\n\n{}\n{}\n\n",
+        "{}\n\n{}\n{}\n{}\n",
         survey.verdict(),
         table(&rows),
-        contents(survey)
+        contents(survey),
+        coordinators(survey)
     );
     let wrong: Vec<_> = findings(survey)
         .into_iter()

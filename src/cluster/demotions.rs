@@ -1,0 +1,308 @@
+//! Demotions: which nodes have moved to the end of the order in which owners become coordinator. See rule 25 (leadership).
+//!
+//! ```text
+//! no demotion ─▶ Sick ─▶ Recovered ─▶ Lifted ─▶ Sick ─▶ …
+//!                 └─ any node, on the word of a majority; the node itself, for a fault that it notices
+//!                         └───────────┴─ the node itself
+//! ```
+//!
+//! Every ping carries all demotions, and the later state of each wins, so nodes that reach each other agree. They are not stored:
+//! after a restart of all nodes the order starts anew.
+
+use std::collections::BTreeMap;
+
+use crate::base::id::NodeId;
+use crate::base::wire::wire;
+
+/// Failures count as repeated if they follow each other within this time.
+const FAILURES_KEPT_MS: u64 = 2 * 3_600_000;
+
+/// Why a node was demoted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reason {
+    /// It had restarted, or its store was full or damaged.
+    NotReady,
+    /// A majority of the members could not reach it.
+    Unreachable,
+    /// A majority of the members found it slow to respond, although it had little to do.
+    Slow,
+    /// It could not reach owners that were running.
+    CutOff,
+    /// Its disk stored nothing although writes were waiting.
+    StalledDisk,
+    /// Its clock disagreed with those of a majority.
+    WrongClock,
+    /// It was shutting down.
+    Stopping,
+    /// An operator moved its role.
+    Request,
+}
+
+wire!(enum Reason {
+    0 => NotReady {},
+    1 => Unreachable {},
+    2 => Slow {},
+    3 => CutOff {},
+    4 => StalledDisk {},
+    5 => WrongClock {},
+    6 => Stopping {},
+    7 => Request {},
+});
+
+impl Reason {
+    /// The reasons for which a node can be sick while it runs and serves clients.
+    pub(crate) const AILMENTS: [Reason; 4] = [
+        Reason::Slow,
+        Reason::CutOff,
+        Reason::StalledDisk,
+        Reason::WrongClock,
+    ];
+
+    /// Returns the name used in `INFO` and in metrics.
+    pub(crate) fn word(self) -> &'static str {
+        self.wording().0
+    }
+
+    /// Returns what happened to the node, to follow its name.
+    pub(crate) fn phrase(self) -> &'static str {
+        self.wording().1
+    }
+
+    fn wording(self) -> (&'static str, &'static str) {
+        match self {
+            Reason::NotReady => ("not-ready", "was not ready"),
+            Reason::Unreachable => ("unreachable", "was unreachable"),
+            Reason::Slow => ("slow", "was much slower than the other nodes"),
+            Reason::CutOff => ("cut-off", "could not reach enough other nodes"),
+            Reason::StalledDisk => ("stalled-disk", "had a stalled disk"),
+            Reason::WrongClock => ("wrong-clock", "had a wrong clock"),
+            Reason::Stopping => ("stopping", "was stopping"),
+            Reason::Request => ("request", "gave up its role on request"),
+        }
+    }
+
+    fn is_failure(self) -> bool {
+        !matches!(self, Reason::Stopping | Reason::Request)
+    }
+}
+
+/// The stages of a demotion, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DemotionPhase {
+    /// The fault lasts, or the node has yet to catch up.
+    Sick,
+    /// The node is well, but stays behind the nodes that have not failed since.
+    Recovered,
+    /// The node has its usual place again.
+    Lifted,
+}
+
+wire!(enum DemotionPhase {
+    0 => Sick {},
+    1 => Recovered {},
+    2 => Lifted {},
+});
+
+/// A node's latest demotion. Of two states, the greater is the later one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Demotion {
+    /// Greater than the number of every demotion that was known when this one was made.
+    pub(crate) number: u64,
+    pub phase: DemotionPhase,
+    pub reason: Reason,
+    /// How often the node has failed recently, including this time.
+    pub(crate) failures: u64,
+    /// The wall time of the demotion.
+    pub(crate) at_ms: u64,
+}
+
+wire!(struct Demotion { number, phase, reason, failures, at_ms });
+
+impl Demotion {
+    /// Returns the key by which owners are ordered: first those without a demotion, and last those that are sick.
+    pub(crate) fn rank(demotion: Option<Demotion>) -> (bool, u64) {
+        match demotion {
+            Some(it) if it.phase != DemotionPhase::Lifted => {
+                (it.phase == DemotionPhase::Sick, it.number)
+            }
+            _ => (false, 0),
+        }
+    }
+
+    /// Returns the reason if the node is still sick.
+    pub fn sickness(self) -> Option<Reason> {
+        (self.phase == DemotionPhase::Sick).then_some(self.reason)
+    }
+}
+
+/// The latest demotion of each member that has had one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Demotions(BTreeMap<NodeId, Demotion>);
+
+wire!(
+    Demotions,
+    |it, out| Vec::from_iter(it.0.clone()).encode(out),
+    |reader| Demotions(Vec::decode(reader)?.into_iter().collect())
+);
+
+impl Demotions {
+    pub(crate) fn of(&self, node: NodeId) -> Option<Demotion> {
+        self.0.get(&node).copied()
+    }
+
+    /// Returns why `node` is sick, if it is.
+    pub(crate) fn sickness(&self, node: NodeId) -> Option<Reason> {
+        self.of(node)?.sickness()
+    }
+
+    /// Keeps the later state of each demotion.
+    pub(crate) fn merge(&mut self, other: &Demotions) {
+        for (node, theirs) in &other.0 {
+            let own = self.0.entry(*node).or_insert(*theirs);
+            *own = (*own).max(*theirs);
+        }
+    }
+
+    /// Drops the demotions of nodes that are not members.
+    pub(crate) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.0.retain(|node, _| is_member(*node));
+    }
+
+    /// Moves `nodes` behind all others, and keeps their order among themselves equal to the usual one.
+    pub(crate) fn demote(&mut self, nodes: &[NodeId], reason: Reason, now_ms: u64) {
+        let latest = self.0.values().map(|it| it.number).max().unwrap_or(0);
+        for node in nodes {
+            let former = self.of(*node);
+            let recent = former.filter(|it| now_ms.abs_diff(it.at_ms) < FAILURES_KEPT_MS);
+            let is_new_failure = reason.is_failure() && self.sickness(*node).is_none();
+            let demotion = Demotion {
+                number: latest.saturating_add(1),
+                phase: match reason {
+                    Reason::Request => DemotionPhase::Recovered,
+                    _ => DemotionPhase::Sick,
+                },
+                reason,
+                failures: recent
+                    .map_or(0, |it| it.failures)
+                    .saturating_add(is_new_failure.into()),
+                at_ms: now_ms,
+            };
+            self.0.insert(*node, demotion);
+        }
+    }
+
+    /// Moves the demotion of `node` on to `phase`, unless it is already further.
+    pub(crate) fn advance(&mut self, node: NodeId, phase: DemotionPhase) {
+        if let Some(demotion) = self.0.get_mut(&node) {
+            demotion.phase = demotion.phase.max(phase);
+        }
+    }
+}
+
+/// What a node adds to its pings and their responses so that all nodes choose the same coordinators.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Assessment {
+    /// Whether the sender uses much CPU time, which explains slow responses.
+    pub is_busy: bool,
+    /// The members that respond much more slowly to the sender than another member does.
+    pub(crate) slow: Vec<NodeId>,
+    pub demotions: Demotions,
+}
+
+wire!(struct Assessment { is_busy, slow, demotions });
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::base::wire::Wire;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+    const C: NodeId = NodeId(3);
+
+    fn order(demotions: &Demotions) -> [NodeId; 3] {
+        let mut nodes = [A, B, C];
+        nodes.sort_by_key(|node| Demotion::rank(demotions.of(*node)));
+        nodes
+    }
+
+    #[test]
+    fn a_recovered_node_stays_behind_until_its_demotion_is_lifted() {
+        let mut demotions = Demotions::default();
+        demotions.demote(&[A], Reason::Unreachable, 0);
+        demotions.advance(A, DemotionPhase::Recovered);
+        assert_eq!(order(&demotions), [B, C, A]);
+        demotions.demote(&[B], Reason::Request, 0);
+        assert_eq!(order(&demotions), [C, A, B]);
+        demotions.advance(A, DemotionPhase::Lifted);
+        assert_eq!(order(&demotions), [A, C, B]);
+    }
+
+    #[test]
+    fn a_sick_node_ranks_behind_one_that_was_demoted_later_and_has_recovered() {
+        let mut demotions = Demotions::default();
+        demotions.demote(&[A], Reason::Slow, 0);
+        demotions.demote(&[B], Reason::Stopping, 0);
+        demotions.advance(B, DemotionPhase::Recovered);
+        assert_eq!(order(&demotions), [C, B, A]);
+    }
+
+    #[test]
+    fn failures_count_once_each_and_are_forgotten_after_hours() {
+        let mut demotions = Demotions::default();
+        let mut fail = |reason, now_ms, recovers| {
+            demotions.demote(&[A], reason, now_ms);
+            if recovers {
+                demotions.advance(A, DemotionPhase::Recovered);
+            }
+            demotions.of(A).unwrap().failures
+        };
+        assert_eq!(fail(Reason::Unreachable, 0, false), 1);
+        assert_eq!(fail(Reason::CutOff, 1, true), 1, "the same fault");
+        assert_eq!(fail(Reason::Stopping, 2, true), 1, "no fault");
+        assert_eq!(fail(Reason::Slow, 3, true), 2);
+        assert_eq!(fail(Reason::Slow, 3 + FAILURES_KEPT_MS, true), 1);
+    }
+
+    fn any_demotions() -> impl Strategy<Value = Demotions> {
+        let change = (1u64..4, 0usize..4, 0usize..3, 0u64..3);
+        prop::collection::vec(change, 0..6).prop_map(|changes| {
+            let mut demotions = Demotions::default();
+            for (node, reason, phase, now_ms) in changes {
+                demotions.demote(&[NodeId(node)], Reason::AILMENTS[reason], now_ms);
+                let phase = [
+                    DemotionPhase::Sick,
+                    DemotionPhase::Recovered,
+                    DemotionPhase::Lifted,
+                ][phase];
+                demotions.advance(NodeId(node), phase);
+            }
+            demotions
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn nodes_agree_in_whatever_order_they_merge(a in any_demotions(), b in any_demotions(), c in any_demotions()) {
+            let merged = |all: &[&Demotions]| {
+                let mut sum = Demotions::default();
+                all.iter().for_each(|it| sum.merge(it));
+                sum
+            };
+            prop_assert_eq!(merged(&[&a, &b, &c]), merged(&[&c, &merged(&[&b, &a]), &a]));
+        }
+
+        #[test]
+        fn assessment_encoding_round_trips(demotions in any_demotions(), is_busy: bool) {
+            let sent = Assessment { is_busy, slow: vec![B], demotions };
+            prop_assert_eq!(Assessment::from_bytes(sent.to_bytes()), Ok(sent));
+        }
+
+        #[test]
+        fn decoding_arbitrary_bytes_as_an_assessment_does_not_panic(raw: Vec<u8>) {
+            drop(Assessment::from_bytes(raw.into()));
+        }
+    }
+}

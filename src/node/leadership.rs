@@ -1,0 +1,436 @@
+//! Decides when a node is [demoted](crate::cluster::demotions), and when this node has recovered. See rule 25 (leadership).
+//!
+//! A node judges its own links, disk and clock. Whether it is unreachable or slow, a majority of the members judges.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::shared::NodeCore;
+use super::watch::Liveness;
+use crate::base::id::{NodeId, Partition};
+use crate::base::timeouts;
+use crate::cluster::symptoms::{CpuUse, Lasting, PingDelays, is_clock_wrong};
+use crate::cluster::{
+    Assessment, ClusterView, DEMOTIONS, Demotion, DemotionPhase, Demotions, Detector, Reason,
+};
+use crate::metrics;
+use crate::storage::Ticket;
+
+/// This node's part in choosing the coordinators.
+pub struct Leadership {
+    core: Arc<NodeCore>,
+    liveness: Arc<Liveness>,
+    /// Locked after the failure detector.
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    demotions: Demotions,
+    /// The incarnation in which each member was last ready. Only these members are demoted for being away, so that the order in
+    /// which the nodes of a cluster start does not matter.
+    seen_ready: BTreeMap<NodeId, u64>,
+    /// Whether this node has been ready since it started.
+    was_ready: bool,
+    delays: PingDelays,
+    /// For each member, including this node: the members that it finds slow.
+    slow: BTreeMap<NodeId, Vec<NodeId>>,
+    cpu: CpuUse,
+    /// The last committed ticket, while later ones wait.
+    stall: Lasting<Ticket>,
+    cut_off: Lasting<()>,
+    /// The number of this node's demotion, while it is recovered.
+    recovery: Lasting<u64>,
+    /// The number of the last demotion after which this node began to catch up.
+    caught_up_for: u64,
+    /// The number of the last demotion of an earlier run of this node.
+    restarted_after: u64,
+    last_change: Option<CoordinatorChange>,
+}
+
+/// The latest change of a coordinator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CoordinatorChange {
+    /// The wall time of the change.
+    pub(crate) at_ms: u64,
+    /// The old and the new coordinator, and the cause.
+    pub(crate) text: String,
+}
+
+/// An operator's request to move coordination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Failover {
+    /// This node is to coordinate only where no other owner can.
+    From(NodeId),
+    /// This node is to coordinate all partitions that it owns.
+    To(NodeId),
+    /// All nodes that are well get their usual place back.
+    Reset,
+}
+
+/// Why coordination was not moved.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "each text says what its variant means")]
+pub enum FailoverError {
+    #[error("a failover needs several nodes, all of version 0.4.0 or later")]
+    Unsupported,
+    #[error("this node reaches too few other nodes")]
+    NoMajority,
+    #[error("no other owner of its partitions is well and has caught up")]
+    NoSuccessor,
+    #[error("that node is not well, has not caught up, or owns no partition")]
+    Unfit,
+}
+
+impl Leadership {
+    pub(super) fn new(core: &Arc<NodeCore>, liveness: &Arc<Liveness>) -> Arc<Leadership> {
+        Arc::new(Leadership {
+            core: core.clone(),
+            liveness: liveness.clone(),
+            state: Mutex::default(),
+        })
+    }
+
+    /// Returns what to add to a ping to `peer`, or to the response to its ping; `None` if it could not decode that.
+    pub(super) fn assessment_for(&self, peer: NodeId) -> Option<Assessment> {
+        if !self.core.view().can(peer, DEMOTIONS) {
+            return None;
+        }
+        let (now, used) = (self.liveness.now(), self.core.env.cpu_time());
+        let mut state = self.state.lock();
+        Some(Assessment {
+            is_busy: state.cpu.note(now, used),
+            slow: state.slow.get(&self.core.me).cloned().unwrap_or_default(),
+            demotions: state.demotions.clone(),
+        })
+    }
+
+    /// Records a peer's assessment. `round_trip` is given if it came in response to a ping.
+    pub(super) fn note(&self, peer: NodeId, theirs: Assessment, round_trip: Option<Duration>) {
+        let (now, timeout) = (self.liveness.now(), self.core.options.failure_timeout);
+        // Pings may wait behind the data of a large command.
+        let is_busy = theirs.is_busy || self.has_large_work();
+        let mut state = self.state.lock();
+        state.demotions.merge(&theirs.demotions);
+        state.slow.insert(peer, theirs.slow);
+        if let Some(took) = round_trip {
+            state.delays.note(peer, (took, is_busy), now, timeout);
+        }
+    }
+
+    fn has_large_work(&self) -> bool {
+        self.core.coordinator.progress().later(None).is_some()
+    }
+
+    /// Demotes the members that have become sick, and advances this node's own demotion. Returns all demotions.
+    pub(super) fn review(&self, detector: &Detector, now: Duration) -> Demotions {
+        let (view, mut state) = (self.core.view(), self.state.lock());
+        state.demotions.retain(|node| view.is_member(node));
+        // A member that knows no demotions would choose other coordinators.
+        if !view.has_demotions() {
+            return Demotions::default();
+        }
+        let mut review = Review {
+            core: &self.core,
+            view: &view,
+            detector,
+            now,
+            live: Vec::new(),
+            state: &mut state,
+        };
+        review.observe();
+        review.judge_peers();
+        review.judge_itself(self.has_large_work());
+        state.demotions.clone()
+    }
+
+    /// Changes the demotions as an operator asks. The caller must then update the view and ping the peers.
+    pub(super) fn move_role(&self, failover: Failover) -> Result<(), FailoverError> {
+        let view = self.core.view();
+        if !view.has_demotions() {
+            return Err(FailoverError::Unsupported);
+        }
+        if !view.reaches_most_members() {
+            return Err(FailoverError::NoMajority);
+        }
+        let is_well = |node: &NodeId| view.is_fit(*node) && view.sickness(*node).is_none();
+        let well: Vec<NodeId> = view.nodes.keys().copied().filter(is_well).collect();
+        let co_owners = |node: NodeId| {
+            let owners = view.ring.partitions().iter().map(|at| view.ring.owners(at));
+            let mut shared: BTreeSet<NodeId> = owners
+                .filter(|owners| owners.contains(&node))
+                .flat_map(|owners| owners.iter().copied())
+                .collect();
+            shared.retain(|other| *other != node && well.contains(other));
+            Vec::from_iter(shared)
+        };
+        let (now_ms, demotions) = (self.core.env.now_ms(), &mut self.state.lock().demotions);
+        match failover {
+            Failover::From(node) if co_owners(node).is_empty() => {
+                return Err(FailoverError::NoSuccessor);
+            }
+            // A sick node is already last, and must stay marked as sick.
+            Failover::From(node) if view.sickness(node).is_some() => {}
+            Failover::From(node) => demotions.demote(&[node], Reason::Request, now_ms),
+            Failover::To(node)
+                if !well.contains(&node) || view.ring.layout().share(node).owned == 0 =>
+            {
+                return Err(FailoverError::Unfit);
+            }
+            Failover::To(node) => {
+                demotions.advance(node, DemotionPhase::Lifted);
+                demotions.demote(&co_owners(node), Reason::Request, now_ms);
+            }
+            Failover::Reset => well
+                .iter()
+                .for_each(|node| demotions.advance(*node, DemotionPhase::Lifted)),
+        }
+        Ok(())
+    }
+
+    /// Records and logs that a partition has another coordinator in the `new` view, if one has.
+    pub(super) fn note_views(&self, old: &ClusterView, new: &ClusterView) {
+        let moved = |at: Partition| Some((old.coordinator(at)?, new.coordinator(at)?));
+        let mut moves = new.ring.partitions().iter().filter_map(moved);
+        let Some((from, to)) = moves.find(|(from, to)| from != to) else {
+            return;
+        };
+        // The views of a starting or isolated node say nothing about the cluster.
+        if !old.is_fit(from) || !new.is_fit(to) || !new.reaches_most_members() {
+            return;
+        }
+        let name = |node| self.core.name_of(node);
+        let demotion = new
+            .demotion(from)
+            .filter(|it| it.phase != DemotionPhase::Lifted);
+        let cause = match demotion {
+            _ if !Arc::ptr_eq(&old.epoch, &new.epoch) => "the layout changed".to_owned(),
+            Some(it) if demotion != old.demotion(from) => {
+                format!("{} {}", name(from), it.reason.phrase())
+            }
+            _ if !new.is_live(from) => format!("{} {}", name(from), Reason::Unreachable.phrase()),
+            _ if !new.is_fit(from) => format!("{} {}", name(from), Reason::NotReady.phrase()),
+            _ => format!("{} took its usual share", name(to)),
+        };
+        let text = format!("from {} to {}, because {cause}", name(from), name(to));
+        tracing::info!("Coordination moved {text}");
+        metrics::COORDINATOR_CHANGES.increment();
+        let at_ms = self.core.env.now_ms();
+        self.state.lock().last_change = Some(CoordinatorChange { at_ms, text });
+    }
+
+    pub(crate) fn last_change(&self) -> Option<CoordinatorChange> {
+        self.state.lock().last_change.clone()
+    }
+}
+
+/// One pass over the evidence.
+struct Review<'a> {
+    core: &'a NodeCore,
+    /// The members and the layout. Liveness comes from `detector`, which is more recent.
+    view: &'a ClusterView,
+    detector: &'a Detector,
+    now: Duration,
+    /// The peers that respond.
+    live: Vec<NodeId>,
+    state: &'a mut State,
+}
+
+impl Review<'_> {
+    fn observe(&mut self) {
+        let (me, state) = (self.core.me, &mut *self.state);
+        let is_live = |node: &NodeId| *node != me && self.detector.is_live(*node, self.now);
+        self.live = self.view.nodes.keys().copied().filter(is_live).collect();
+        for (node, standing) in &self.view.nodes {
+            if self.live.contains(node) && self.detector.health(*node).ready {
+                state.seen_ready.insert(*node, standing.member.incarnation);
+            }
+        }
+        state.delays.retain(|peer| self.live.contains(&peer));
+        state.slow.retain(|peer, _| self.live.contains(peer));
+        let timeout = self.core.options.failure_timeout;
+        let slow = state.delays.slow_among(&self.live, timeout);
+        state.slow.insert(me, slow);
+    }
+
+    /// Demotes each peer that a majority of the members, including this node, misses or finds slow.
+    fn judge_peers(&mut self) {
+        for peer in self.core.others() {
+            if self.state.demotions.sickness(peer).is_some() {
+                continue;
+            }
+            if let Some(reason) = self.absence_of(peer)
+                && self.is_majority(1 + self.peers_that_miss(peer))
+            {
+                self.demote(peer, reason);
+            } else if self.finds_slow(self.core.me, peer)
+                && self.is_majority(1 + self.peers_that_find_slow(peer))
+            {
+                self.demote(peer, Reason::Slow);
+            }
+        }
+    }
+
+    /// Returns why a peer that was ready is away. One that has not restarted says so itself if it is no longer ready: its reports
+    /// may overtake each other, so an old one proves nothing.
+    fn absence_of(&self, peer: NodeId) -> Option<Reason> {
+        let was_ready_in = *self.state.seen_ready.get(&peer)?;
+        let has_restarted = self.view.nodes.get(&peer)?.member.incarnation > was_ready_in;
+        if self.live.contains(&peer) {
+            (has_restarted && !self.detector.health(peer).ready).then_some(Reason::NotReady)
+        } else {
+            Some(Reason::Unreachable)
+        }
+    }
+
+    fn judge_itself(&mut self, has_large_work: bool) {
+        let (me, is_ready) = (self.core.me, self.core.is_ready());
+        let (ailment, own) = (
+            self.own_ailment(has_large_work),
+            self.state.demotions.of(me),
+        );
+        match (ailment, own) {
+            (Some(reason), _) if own.and_then(Demotion::sickness) != ailment => {
+                self.demote(me, reason)
+            }
+            (Some(_), _) => {}
+            (None, Some(own)) if own.phase == DemotionPhase::Sick => self.recover(own),
+            (None, _) if !is_ready && self.state.was_ready => self.demote(me, Reason::NotReady),
+            (None, Some(own)) if own.phase == DemotionPhase::Recovered => {
+                self.return_after_probation(own)
+            }
+            (None, _) => {}
+        }
+        self.state.was_ready |= is_ready;
+    }
+
+    /// Returns the fault that this node notices in itself, if any.
+    fn own_ailment(&mut self, has_large_work: bool) -> Option<Reason> {
+        let (options, committer) = (&self.core.options, self.core.replica().committer());
+        let committed = committer.committed();
+        let waits = committer.last() > committed && !committer.has_failed() && !has_large_work;
+        let stalled = self.state.stall.note(waits.then_some(committed), self.now);
+        let is_cut_off = self.is_cut_off();
+        let cut_off = self.state.cut_off.note(is_cut_off.then_some(()), self.now);
+        let peers = self.view.nodes.keys();
+        let ahead_ms: Vec<i64> = peers.filter_map(|it| self.detector.ahead_ms(*it)).collect();
+        let skew_ms = options.max_skew.as_millis() as u64;
+        if self.core.has_resigned() {
+            Some(Reason::Stopping)
+        } else if is_clock_wrong(&ahead_ms, self.view.nodes.len(), skew_ms) {
+            Some(Reason::WrongClock)
+        } else if stalled >= Some(timeouts::node::stalled_disk(options.failure_timeout)) {
+            Some(Reason::StalledDisk)
+        } else if cut_off >= Some(timeouts::node::cut_off(options.failure_timeout)) {
+            Some(Reason::CutOff)
+        } else {
+            None
+        }
+    }
+
+    /// Returns whether this node lacks a majority of some partition's owners only because of its own links: enough of them ping
+    /// it, or respond to a third node.
+    fn is_cut_off(&self) -> bool {
+        let (view, me) = (self.view, self.core.me);
+        if self.live.len() + 1 == view.nodes.len() || !self.state.was_ready {
+            return false;
+        }
+        let recent = timeouts::node::recent_ping(self.core.options.failure_timeout);
+        let is_reached = |node: &NodeId| *node == me || self.live.contains(node);
+        let is_running = |node: &NodeId| {
+            is_reached(node)
+                || view.way_to(*node) != *node
+                || self
+                    .detector
+                    .has_asked_since(*node, self.now.saturating_sub(recent))
+        };
+        let owners = view.ring.partitions().iter().map(|at| view.ring.owners(at));
+        owners.filter(|it| it.contains(&me)).any(|owners| {
+            let (reached, running) = (
+                owners.iter().filter(|it| is_reached(it)).count(),
+                owners.iter().filter(|it| is_running(it)).count(),
+            );
+            reached <= owners.len() / 2 && running > owners.len() / 2
+        })
+    }
+
+    /// Catches up on what this node missed while it was sick, and ends the sickness once no peer sees a fault.
+    fn recover(&mut self, Demotion { number, reason, .. }: Demotion) {
+        let me = self.core.me;
+        if !self.state.was_ready {
+            (self.state.restarted_after, self.state.caught_up_for) = (number, number);
+        }
+        let missed_writes = matches!(
+            reason,
+            Reason::Unreachable | Reason::CutOff | Reason::StalledDisk
+        );
+        if std::mem::replace(&mut self.state.caught_up_for, number) != number && missed_writes {
+            self.core.catch_up_again();
+        }
+        // A single broken link does not keep a node sick, but it does keep it from getting its role back.
+        let complaints = self.peers_that_miss(me).max(self.peers_that_find_slow(me));
+        if self.core.is_ready() && self.is_majority(1 + self.live.len() - complaints) {
+            tracing::info!("This node is well again");
+            self.state.demotions.advance(me, DemotionPhase::Recovered);
+        }
+    }
+
+    /// Gives this node its usual place back once it has been well for long enough, if that spreads the load.
+    fn return_after_probation(&mut self, own: Demotion) {
+        let (me, number) = (self.core.me, own.number);
+        let is_well = self.core.is_ready()
+            && self.peers_that_miss(me) + self.peers_that_find_slow(me) == 0
+            && self.is_majority(1 + self.live.len());
+        let well_for = self
+            .state
+            .recovery
+            .note(is_well.then_some(number), self.now);
+        // A restart mends most faults, so the first one needs no probation.
+        let strikes = match own.reason {
+            Reason::Request => return,
+            Reason::Stopping => 0,
+            _ => own
+                .failures
+                .saturating_sub((self.state.restarted_after == number).into()),
+        };
+        let probation = timeouts::node::probation(self.core.options.failure_timeout, strikes);
+        if well_for >= Some(probation) && self.view.shares_coordination(me) {
+            self.state.demotions.advance(me, DemotionPhase::Lifted);
+        }
+    }
+
+    fn demote(&mut self, node: NodeId, reason: Reason) {
+        let (name, phrase) = (self.core.name_of(node), reason.phrase());
+        if reason != Reason::Stopping {
+            tracing::warn!(
+                "Node {name} ({node}) {phrase}: it coordinates only where no other node can"
+            );
+        }
+        let now_ms = self.core.env.now_ms();
+        self.state.demotions.demote(&[node], reason, now_ms);
+    }
+
+    fn is_majority(&self, members: usize) -> bool {
+        members > self.view.nodes.len() / 2
+    }
+
+    /// Counts the live peers, other than `node`, that report `node` as unreachable or not ready.
+    fn peers_that_miss(&self, node: NodeId) -> usize {
+        let misses =
+            |peer: &&NodeId| **peer != node && self.detector.misses(**peer, node, self.now);
+        self.live.iter().filter(misses).count()
+    }
+
+    fn peers_that_find_slow(&self, node: NodeId) -> usize {
+        let peers = self.live.iter();
+        peers.filter(|peer| self.finds_slow(**peer, node)).count()
+    }
+
+    fn finds_slow(&self, member: NodeId, node: NodeId) -> bool {
+        let slow = self.state.slow.get(&member);
+        slow.is_some_and(|slow| slow.contains(&node))
+    }
+}

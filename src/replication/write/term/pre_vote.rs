@@ -1,0 +1,81 @@
+//! Pre-vote: a node asks whether the owners want it as coordinator before it claims a term. See rule 25 (leadership).
+//!
+//! A claim deposes the current coordinator even if it fails, because every owner that sees the later term refuses the earlier
+//! one. A pre-vote changes nothing. Correctness does not depend on it.
+
+use std::collections::BTreeMap;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, timeout_at};
+
+use super::{HeldTerms, Nodes};
+use crate::base::id::{NodeId, Partition, Term};
+use crate::base::timeouts::replication::CLAIM;
+use crate::peer::{Request, Response, TermRequest};
+
+impl HeldTerms {
+    /// Returns those of `partitions` whose term this node holds, or could obtain from enough owners to become authoritative.
+    pub(crate) async fn worth_claiming(&self, partitions: &[Partition]) -> Vec<Partition> {
+        let has_term = |at: &Partition| self.held(*at).is_some();
+        let (mut held, wanting): (Vec<_>, Vec<_>) = partitions.iter().copied().partition(has_term);
+        held.extend(
+            self.pre_vote(&wanting, |at, by| self.is_enough(at, by))
+                .await,
+        );
+        held
+    }
+
+    /// Asks the other owners of `partitions` for their support. Returns the partitions whose supporters are `enough`.
+    pub(super) async fn pre_vote(
+        &self,
+        partitions: &[Partition],
+        enough: impl Fn(Partition, &[NodeId]) -> bool,
+    ) -> Vec<Partition> {
+        let view = self.core.view.load_full();
+        if !view.has_demotions() {
+            return partitions.to_vec();
+        }
+        let mut by_peer = BTreeMap::<NodeId, Vec<Partition>>::new();
+        for at in partitions {
+            let is_asked = |id: &NodeId| *id != view.me && view.is_live(*id);
+            for peer in view.sharers(*at).into_iter().filter(is_asked) {
+                by_peer.entry(peer).or_default().push(*at);
+            }
+        }
+        drop(view);
+        let ask = |(peer, partitions)| {
+            let request = Request::Term(TermRequest::PreVote(partitions));
+            let call = self.core.env.call(peer, &request);
+            async move { (peer, call.await) }
+        };
+        let mut answers: FuturesUnordered<_> = by_peer.into_iter().map(ask).collect();
+        let mut supporters: BTreeMap<Partition, Nodes> =
+            partitions.iter().map(|at| (*at, Nodes::new())).collect();
+        let deadline = Instant::now() + CLAIM.of(self.core.timeout);
+        while !supporters.iter().all(|(at, by)| enough(*at, by))
+            && let Ok(Some((peer, answer))) = timeout_at(deadline, answers.next()).await
+        {
+            if let Ok(Response::Terms(supported)) = answer {
+                for (at, _) in supported {
+                    supporters.entry(at).and_modify(|by| by.push(peer));
+                }
+            }
+        }
+        supporters.retain(|at, by| enough(*at, by));
+        supporters.into_keys().collect()
+    }
+
+    /// Answers the pre-vote of `candidate`: returns those of `partitions` that have no other fit coordinator, with their terms.
+    pub(crate) fn support(
+        &self,
+        candidate: NodeId,
+        partitions: &[Partition],
+    ) -> Vec<(Partition, Term)> {
+        let (view, terms) = (self.core.view.load(), self.core.replica.terms());
+        let supported = partitions
+            .iter()
+            .filter(|at| !view.prefers_other(**at, candidate));
+        supported.map(|at| (*at, terms.latest(*at))).collect()
+    }
+}

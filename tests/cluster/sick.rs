@@ -1,0 +1,317 @@
+//! Sick, slow and returning nodes as real processes, and failovers on request. See rule 25 (leadership).
+//!
+//! These tests judge who coordinates and what clients are told. `tests/sim/sick.rs` judges how long clients wait.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread::{scope, sleep};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::damage::tool;
+use super::disk_faults::{HANGS, Injection};
+use super::process::{Cluster, Node, eventually, free_ports, signal};
+use super::wire::{Value, Wire, request};
+
+const SMALL: [&str; 2] = ["--partitions", "16"];
+
+fn info(node: &Node, name: &str) -> String {
+    let (info, prefix) = (node.wire().say("INFO redynamo").text(), format!("{name}:"));
+    let value = info.lines().find_map(|line| line.strip_prefix(&prefix));
+    value.unwrap().to_owned()
+}
+
+/// Returns the names of the nodes that coordinate, as `asked` sees it.
+fn coordinators(asked: &Node) -> Vec<String> {
+    let members = asked.wire().say("DYNAMO.NODES");
+    let members = members.items().iter();
+    let coordinating = members.filter(|it| it.field("coordinated").int() > 0);
+    let mut names = Vec::from_iter(coordinating.map(|it| it.field("name").text()));
+    names.sort();
+    names
+}
+
+fn await_coordinator(asked: &Node, name: &str) {
+    eventually(&format!("{name} coordinates"), || {
+        coordinators(asked) == [name]
+    });
+}
+
+fn master(asked: &Node) -> u16 {
+    let reply = asked.wire().say("SENTINEL get-master-addr-by-name any");
+    reply.items()[1].text().parse().unwrap()
+}
+
+/// Starts three nodes, of which the first coordinates.
+fn three(words: &[&str]) -> Cluster {
+    let cluster = Cluster::of(3, &[&SMALL[..], words].concat());
+    assert_eq!(cluster.nodes[0].wire().say("SET visits 0"), "OK".into());
+    assert!(cluster.nodes.iter().all(|node| tool(node, &["wait"]).0));
+    cluster
+        .nodes
+        .iter()
+        .for_each(|it| await_coordinator(it, "node-1"));
+    cluster
+}
+
+/// Sets a flag when dropped, so that a failing test ends its threads.
+struct Raise<'a>(&'a AtomicBool);
+
+impl Drop for Raise<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+/// Runs `background` again and again until `work` returns.
+fn beside(mut background: impl FnMut() + Send, work: impl FnOnce()) {
+    let is_done = AtomicBool::new(false);
+    scope(|threads| {
+        threads.spawn(|| {
+            while !is_done.load(Relaxed) {
+                background();
+            }
+        });
+        let _ends = Raise(&is_done);
+        work();
+    });
+}
+
+/// Runs `work` while a client of `node` counts. The client must get every number once, and no error.
+fn while_counting(node: &Node, work: impl FnOnce()) {
+    let (mut wire, mut count) = (node.wire(), 0);
+    let increment = || {
+        count += 1;
+        assert_eq!(wire.say("INCR visits"), Value::Int(count));
+        sleep(Duration::from_millis(5));
+    };
+    beside(increment, work);
+}
+
+#[test]
+fn a_coordinator_that_hangs_again_and_again_is_replaced_once_and_catches_up() {
+    let cluster = three(&[]);
+    let [first, second, third] = &cluster.nodes[..] else {
+        panic!()
+    };
+    let changes = || third.figure("redynamo_coordinator_changes_total");
+    let before = changes();
+    while_counting(third, || {
+        for hang in 0..3 {
+            signal(first.pid(), "STOP");
+            eventually("it is missed", || info(third, "nodes_live") == "2");
+            await_coordinator(third, "node-2");
+            let sets = (0..5_000).map(|key| request(&["SET", &format!("{hang}:{key}"), "x"]));
+            let replies = second.wire().pipeline(&Vec::from_iter(sets));
+            assert!(replies.iter().all(|reply| *reply == "OK".into()));
+            signal(first.pid(), "CONT");
+            eventually("it is well", || {
+                first.log().matches("is well again").count() > hang
+            });
+            assert_eq!(coordinators(first), ["node-2"]);
+            assert_eq!(master(third), second.port);
+        }
+    });
+    assert_eq!(changes() - before, 1);
+    let (_, status) = tool(third, &["status"]);
+    let why = "ago from node-1 to node-2, because node-1 was unreachable";
+    assert!(
+        status.contains("coordinated by node-2 (16 partitions)\n") && status.contains(why),
+        "{status}"
+    );
+}
+
+#[test]
+fn a_coordinator_that_gets_little_cpu_time_is_replaced() {
+    let cluster = three(&[]);
+    let [first, _, third] = &cluster.nodes[..] else {
+        panic!()
+    };
+    let pid = Pid::from_raw(first.pid() as i32).unwrap();
+    let starve = || {
+        kill_process(pid, Signal::STOP).unwrap();
+        sleep(Duration::from_millis(400));
+        kill_process(pid, Signal::CONT).unwrap();
+        sleep(Duration::from_millis(20));
+    };
+    while_counting(third, || {
+        beside(starve, || {
+            await_coordinator(third, "node-2");
+            eventually("it knows", || info(first, "sick") == "slow");
+            assert!(
+                first
+                    .page("/metrics")
+                    .contains("redynamo_sick{reason=\"slow\"} 1")
+            );
+        });
+        eventually("it is well", || info(first, "sick").is_empty());
+    });
+    assert_eq!(coordinators(first), ["node-2"]);
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_coordinator_whose_disk_hangs_is_replaced() {
+    let cluster = three(&[]);
+    let [first, _, third] = &cluster.nodes[..] else {
+        panic!()
+    };
+    let wal = fs::read_dir(first.dir.join("journal")).unwrap();
+    let wal: Vec<PathBuf> = wal.map(|entry| entry.unwrap().path()).collect();
+    while_counting(third, || {
+        let hanging = Injection::into(first.pid(), "write,writev,pwrite64,pwritev", HANGS, &wal);
+        await_coordinator(third, "node-2");
+        assert_eq!(third.wire().say("SET during x"), "OK".into());
+        drop(hanging);
+        first.wait_until_it_says("is well again");
+    });
+    assert_eq!(first.wire().say("GET during"), "x".into());
+}
+
+#[test]
+#[ignore = "needs libfaketime"]
+fn a_node_that_restarts_with_a_fast_clock_expires_nothing() {
+    let library = format!(
+        "/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
+        std::env::consts::ARCH
+    );
+    assert!(Path::new(&library).exists(), "no {library}");
+    // With spread coordinators a node gets its share back right after a restart.
+    let mut cluster = Cluster::of(3, &["--partitions", "16", "--spread-coordinators", "yes"]);
+    let [first, second, _] = &mut cluster.nodes[..] else {
+        panic!()
+    };
+    first.terminate();
+    let keys = Vec::from_iter((0..100).map(|at| format!("session:{at}")));
+    for key in &keys {
+        assert_eq!(
+            second.wire().call(&["SET", key, "anna", "EX", "1800"]),
+            "OK".into()
+        );
+    }
+    let fake = [
+        ("LD_PRELOAD", &library[..]),
+        ("FAKETIME", "+1h"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+    ];
+    first
+        .variables
+        .extend(fake.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    first.serve();
+    eventually("it has caught up", || info(first, "ready") == "1");
+    assert_eq!(info(first, "sick"), "wrong-clock");
+    let (_, doctor) = tool(second, &["doctor"]);
+    assert!(
+        doctor.contains("node-1 has given up coordinating: wrong-clock"),
+        "{doctor}"
+    );
+    for key in &keys {
+        assert_eq!(first.wire().call(&["SET", key, "ben", "NX"]), Value::Nil);
+    }
+    assert_eq!(coordinators(second), ["node-2", "node-3"]);
+}
+
+#[test]
+fn a_node_that_wakes_from_a_pause_grants_no_lock_that_is_held() {
+    let cluster = Cluster::of(5, &SMALL);
+    let (paused, other) = (&cluster.nodes[0], &cluster.nodes[1]);
+    assert_eq!(other.wire().say("SET first x"), "OK".into());
+    assert!(cluster.nodes.iter().all(|node| tool(node, &["wait"]).0));
+    let mut clients: Vec<Wire> = (0..32).map(|_| paused.wire()).collect();
+    let take = |at: usize, by: &str| request(&["SET", &format!("lock:{at}"), by, "NX"]);
+    signal(paused.pid(), "STOP");
+    eventually("it is missed", || info(other, "nodes_live") == "4");
+    for (at, client) in clients.iter_mut().enumerate() {
+        assert_eq!(other.wire().pipeline(&[take(at, "anna")]), ["OK".into()]);
+        client.send(&take(at, "ben")).unwrap();
+    }
+    // Its own failure detector must have reason to find all peers silent.
+    sleep(Duration::from_secs(1));
+    signal(paused.pid(), "CONT");
+    for client in &mut clients {
+        assert_eq!(client.read().unwrap(), Value::Nil);
+    }
+}
+
+#[test]
+fn failovers_on_request_move_the_role_and_fail_no_command() {
+    let cluster = three(&[]);
+    let [first, second, third] = &cluster.nodes[..] else {
+        panic!()
+    };
+    while_counting(second, || {
+        assert_eq!(third.wire().say("SENTINEL FAILOVER mymaster"), "OK".into());
+        await_coordinator(first, "node-2");
+        assert_eq!(master(first), second.port);
+        for (words, coordinator) in [
+            (&["failover", "from", "node-2"][..], third),
+            (&["failover", "to", "node-2"], second),
+            (&["failover", "reset"], first),
+        ] {
+            assert!(tool(first, words).0, "{words:?}");
+            cluster
+                .nodes
+                .iter()
+                .for_each(|it| await_coordinator(it, &coordinator.name));
+            assert_eq!(master(third), coordinator.port);
+        }
+    });
+    let refusal = first.wire().say("DYNAMO.FAILOVER TO nobody");
+    assert_eq!(refusal.error(), "ERR there is no node nobody");
+}
+
+#[test]
+fn cluster_failover_makes_a_node_the_master_of_its_slots() {
+    let ports: [u16; 3] = free_ports();
+    let cluster = Cluster::placed(3, &SMALL, |node| {
+        let at: usize = node.name["node-".len()..].parse().unwrap();
+        node.words
+            .extend(["--cluster-port".to_owned(), ports[at - 1].to_string()]);
+    });
+    assert!(cluster.nodes.iter().all(|node| tool(node, &["wait"]).0));
+    eventually("all coordinate", || {
+        coordinators(&cluster.nodes[0]).len() == 3
+    });
+    assert_eq!(Wire::to(ports[2]).say("CLUSTER FAILOVER"), "OK".into());
+    await_coordinator(&cluster.nodes[0], "node-3");
+    let slots = Wire::to(ports[0]).say("CLUSTER SLOTS");
+    let [range] = slots.items() else {
+        panic!("{slots:?}")
+    };
+    assert_eq!(range.items()[2].items()[1], Value::Int(ports[2].into()));
+}
+
+#[test]
+fn a_failover_is_refused_without_a_healthy_successor() {
+    let mut cluster = three(&[]);
+    let [first, second, third] = &mut cluster.nodes[..] else {
+        panic!()
+    };
+    third.kill();
+    eventually("it is missed", || info(first, "nodes_live") == "2");
+    assert!(
+        first
+            .wire()
+            .say("DYNAMO.FAILOVER TO node-3")
+            .error()
+            .contains("not well")
+    );
+    second.kill();
+    eventually("it is missed", || info(first, "nodes_live") == "1");
+    assert!(
+        first
+            .wire()
+            .say("DYNAMO.FAILOVER FROM node-1")
+            .error()
+            .contains("too few")
+    );
+    assert!(
+        first
+            .wire()
+            .say("SENTINEL FAILOVER mymaster")
+            .error()
+            .starts_with("NOGOODSLAVE")
+    );
+}

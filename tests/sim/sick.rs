@@ -1,0 +1,441 @@
+//! While a majority of a key's owners is healthy, their clients are served. See rule 25 (leadership).
+//!
+//! Clients of every node increment counters while one node is sick, and after it has returned. [`Service`] judges what they got.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all, join3};
+use redynamo::base::id::{NodeId, Term};
+use redynamo::cluster::{DEMOTIONS, DemotionPhase, Reason};
+use redynamo::config::StrictDatabases;
+use redynamo::node::Failover;
+use redynamo::resp::Reply;
+use redynamo::sim::sickness::Sickness;
+use redynamo::sim::world::Crash;
+use redynamo::sim::{SimConfig, World};
+use tokio::time::{Instant, sleep};
+
+use super::scenarios::{config, send, started};
+use super::{log_if_asked, number, simulate};
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+/// The longest pause when a fault begins, and when the node returns.
+const PAUSES: (Duration, Duration) = (seconds(3), Duration::from_millis(250));
+/// A slow coordinator is left within this time.
+const LEFT_WITHIN: Duration = seconds(10);
+const KEYS: usize = 4;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    /// One node coordinates all keys.
+    Three,
+    FiveSloppy,
+    FiveStrict,
+}
+
+impl Shape {
+    const ALL: [Shape; 3] = [Shape::Three, Shape::FiveSloppy, Shape::FiveStrict];
+
+    fn config(self) -> SimConfig {
+        let mut config = config(if self == Shape::Three { 3 } else { 5 }, 3, 16);
+        config.spread = false;
+        config.options.sync_interval = seconds(10);
+        if self == Shape::FiveStrict {
+            config.options.strict = StrictDatabases::All;
+        }
+        config
+    }
+}
+
+/// One `INCR` as its client saw it. Times count from the start of the clients.
+#[derive(Debug)]
+struct Call {
+    node: usize,
+    key: usize,
+    began: Duration,
+    ended: Duration,
+    reply: Reply,
+}
+
+/// What the clients of a cluster got.
+struct Service {
+    calls: Vec<Call>,
+    /// How often the coordinator of one partition changed, at most, as the observing node saw it.
+    changes: usize,
+}
+
+impl Service {
+    /// Runs clients on all nodes, and watches the coordinators from node `observer`, for `time`.
+    async fn during(world: &World, observer: usize, time: Duration) -> Service {
+        let start = Instant::now();
+        let client = |node: usize| async move {
+            let mut calls = Vec::new();
+            while start.elapsed() < time {
+                let (key, began) = (world.below(KEYS as u64) as usize, start.elapsed());
+                let reply = send(world, node, &format!("INCR counter:{key}")).await;
+                let ended = start.elapsed();
+                calls.push(Call {
+                    node,
+                    key,
+                    began,
+                    ended,
+                    reply,
+                });
+                sleep(Duration::from_millis(50 + world.below(200))).await;
+            }
+            calls
+        };
+        let watching = async {
+            let mut last = coordinators(world, observer);
+            let mut changes = vec![0; last.len()];
+            while start.elapsed() < time {
+                sleep(Duration::from_millis(50)).await;
+                for (at, now) in coordinators(world, observer).into_iter().enumerate() {
+                    changes[at] += usize::from(std::mem::replace(&mut last[at], now) != now);
+                }
+            }
+            changes.into_iter().max().unwrap()
+        };
+        let (calls, changes) = join(join_all((0..world.len()).map(client)), watching).await;
+        let calls = calls.into_iter().flatten().collect();
+        Service { calls, changes }
+    }
+
+    /// Describes the calls of nodes other than `sick` that failed, or that took longer than `limit` allows at their start.
+    fn outages(&self, sick: usize, limit: impl Fn(Duration) -> Duration) -> Vec<String> {
+        let is_bad = |it: &&Call| it.reply.is_error() || it.ended - it.began > limit(it.began);
+        let healthy = self.calls.iter().filter(|it| it.node != sick);
+        healthy.filter(is_bad).map(|it| format!("{it:?}")).collect()
+    }
+
+    /// Describes each increment, through any node, that returned no more than one that had ended before it began, or the same as
+    /// another.
+    fn wrong_counts(&self) -> Vec<String> {
+        let count = |it: &Call| match it.reply {
+            Reply::Int(count) => Some((it.key, count)),
+            _ => None,
+        };
+        let mut seen = BTreeSet::new();
+        let is_wrong = |call: &&Call| {
+            let Some(own) = count(call) else { return false };
+            let earlier = self
+                .calls
+                .iter()
+                .filter(|it| it.key == call.key && it.ended < call.began);
+            !seen.insert(own) || earlier.filter_map(count).any(|it| it >= own)
+        };
+        self.calls
+            .iter()
+            .filter(is_wrong)
+            .map(|it| format!("{it:?}"))
+            .collect()
+    }
+
+    /// Returns the median time of the calls that nodes other than `sick` began within `period`, for the slowest key.
+    fn median(&self, sick: usize, period: std::ops::Range<Duration>) -> Duration {
+        let of_key = |key| {
+            let counts =
+                |it: &&Call| it.node != sick && it.key == key && period.contains(&it.began);
+            let mut times = Vec::from_iter(
+                self.calls
+                    .iter()
+                    .filter(counts)
+                    .map(|it| it.ended - it.began),
+            );
+            times.sort();
+            times.get(times.len() / 2).copied().unwrap_or(Duration::MAX)
+        };
+        (0..KEYS).map(of_key).max().unwrap()
+    }
+}
+
+fn coordinators(world: &World, observer: usize) -> Vec<Option<NodeId>> {
+    let view = world
+        .node(observer)
+        .unwrap()
+        .0
+        .coordinator
+        .view()
+        .load_full();
+    let partitions = view.ring.partitions().iter();
+    partitions.map(|at| view.coordinator(at)).collect()
+}
+
+fn terms(world: &World, observer: usize) -> Vec<Term> {
+    let node = world.node(observer).unwrap().0;
+    let partitions = world.config.partitions.iter();
+    partitions
+        .map(|at| node.replica().terms().latest(at))
+        .collect()
+}
+
+/// Starts a cluster, and uses every counter once.
+async fn in_use(config: SimConfig, seed: u64) -> Arc<World> {
+    let world = started(config, seed).await;
+    for key in 0..KEYS {
+        assert_eq!(
+            send(&world, 0, &format!("SET counter:{key} 0")).await,
+            Reply::ok()
+        );
+    }
+    sleep(seconds(1)).await;
+    world
+}
+
+/// Makes one node sick and lets it return. Returns the violations of safety and liveness.
+fn violations(config: SimConfig, sickness: Sickness, sick: usize, seed: u64) -> Vec<String> {
+    let time = match sickness {
+        Sickness::Flapping => seconds(20),
+        Sickness::Starved => LEFT_WITHIN + seconds(4),
+        _ => seconds(6),
+    };
+    simulate(async {
+        let world = in_use(config, seed).await;
+        let (begins, ends) = (seconds(1), seconds(1) + time);
+        let observer = (sick + 1) % world.len();
+        let fault = async {
+            sleep(begins).await;
+            sickness.befall(&world, sick, time, 1).await;
+            coordinators(&world, observer).contains(&Some(world.id(sick)))
+        };
+        let serving = Service::during(&world, observer, ends + seconds(4));
+        let (service, kept_its_role) = join(serving, fault).await;
+        let is_left = begins + PAUSES.0 + seconds(1);
+        let mut found = service.outages(sick, |began| match sickness {
+            Sickness::Starved | Sickness::Flapping if began < ends => PAUSES.0,
+            _ if began < is_left => PAUSES.0,
+            _ => PAUSES.1,
+        });
+        found.extend(service.wrong_counts());
+        let late = service.median(sick, begins + LEFT_WITHIN..ends);
+        if sickness == Sickness::Starved && late > PAUSES.1 / 5 {
+            found.push(format!("commands still take {late:?}"));
+        }
+        if kept_its_role {
+            found.push("the sick node still coordinates".to_owned());
+        }
+        if service.changes > 1 {
+            found.push(format!("a coordinator changed {} times", service.changes));
+        }
+        if !world.settled(seconds(30)).await {
+            found.push(world.unready());
+        }
+        world.end();
+        found.extend(redynamo::sim::assertions::take());
+        found.extend_from_slice(world.oracle.lock().violations());
+        found
+    })
+}
+
+/// Each node is sick in turn. `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose further runs, and `REDYNAMO_SEED` replays one.
+fn check(sickness: Sickness) {
+    let cases = Shape::ALL.map(|shape| (0..shape.config().nodes).map(move |sick| (shape, sick)));
+    let cases: Vec<_> = cases.into_iter().flatten().collect();
+    let first = number("REDYNAMO_FIRST").unwrap_or_default();
+    let seeds = first..first + number("REDYNAMO_SEEDS").unwrap_or(cases.len() as u64);
+    let seeds = number("REDYNAMO_SEED").map_or(seeds, |seed| {
+        log_if_asked();
+        seed..seed + 1
+    });
+    let failure = |seed: u64| {
+        let (shape, sick) = cases[seed as usize % cases.len()];
+        let found = violations(shape.config(), sickness, sick, seed);
+        let shown = found
+            .iter()
+            .take(4)
+            .cloned()
+            .collect::<Vec<_>>()
+            .join("\n  ");
+        (!found.is_empty())
+            .then(|| format!("REDYNAMO_SEED={seed}: {shape:?}, node {sick}\n  {shown}"))
+    };
+    let failures: Vec<String> = seeds.filter_map(failure).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn clients_are_served_while_a_node_is_paused_and_when_it_wakes() {
+    check(Sickness::Paused);
+}
+
+#[test]
+fn clients_are_served_while_a_node_is_isolated_and_when_it_returns() {
+    check(Sickness::Isolated);
+}
+
+#[test]
+fn clients_are_served_while_a_node_responds_but_cannot_connect() {
+    check(Sickness::CannotConnect);
+}
+
+#[test]
+fn clients_are_served_while_a_node_connects_but_cannot_be_reached() {
+    check(Sickness::CannotBeReached);
+}
+
+#[test]
+fn clients_are_served_while_a_disk_hangs() {
+    check(Sickness::HungDisk);
+}
+
+#[test]
+fn clients_are_served_at_full_speed_soon_after_a_node_becomes_slow() {
+    check(Sickness::Starved);
+}
+
+#[test]
+fn clients_are_served_while_a_node_hangs_again_and_again() {
+    check(Sickness::Flapping);
+}
+
+#[test]
+fn the_liveness_checker_finds_each_sickness_in_a_cluster_without_demotions() {
+    for sickness in Sickness::ALL {
+        let config = SimConfig {
+            hidden_features: DEMOTIONS,
+            ..Shape::Three.config()
+        };
+        let found = violations(config, sickness, 0, 0);
+        assert!(!found.is_empty(), "{sickness:?}");
+    }
+}
+
+#[test]
+fn a_node_that_was_isolated_claims_no_term_and_deposes_nobody() {
+    for seed in 0..5 {
+        simulate(async {
+            let world = in_use(Shape::Three.config(), seed).await;
+            let serving = Service::during(&world, 1, seconds(12));
+            let while_away = async {
+                sleep(seconds(5)).await;
+                terms(&world, 1)
+            };
+            let fault = Sickness::Isolated.befall(&world, 0, seconds(6), 1);
+            let (_, (), while_away) = join3(serving, fault, while_away).await;
+            assert!(while_away.iter().all(|term| term.node == world.id(1)));
+            assert_eq!(terms(&world, 1), while_away, "seed {seed}");
+            world.end();
+        });
+    }
+}
+
+#[test]
+fn a_node_that_restarts_with_a_fast_clock_expires_nothing() {
+    for shape in Shape::ALL {
+        simulate(async {
+            let world = in_use(shape.config(), 1).await;
+            world.crash(0, Crash::Stop);
+            sleep(seconds(3)).await;
+            let keys: Vec<String> = (0..40).map(|at| format!("session:{at}")).collect();
+            for key in &keys {
+                assert_eq!(
+                    send(&world, 1, &format!("SET {key} anna EX 1800")).await,
+                    Reply::ok()
+                );
+            }
+            world.set_clock(0, 3_600_000);
+            world.start(0);
+            let exists = format!("EXISTS {}", keys.join(" "));
+            for (round, key) in keys.iter().enumerate().take(30) {
+                sleep(Duration::from_millis(500)).await;
+                let second_lock = send(&world, round % 3, &format!("SET {key} ben NX")).await;
+                assert_eq!(second_lock, Reply::Nil, "{shape:?}");
+            }
+            assert_eq!(send(&world, 1, &exists).await, Reply::Int(40), "{shape:?}");
+            let view = world.node(1).unwrap().0.coordinator.view().load_full();
+            assert_eq!(view.sickness(world.id(0)), Some(Reason::WrongClock));
+            world.end();
+        });
+    }
+}
+
+/// Pauses node 0, and returns how long after its return it coordinates again; `None` if not within five minutes.
+async fn time_to_return(world: &World) -> Option<Duration> {
+    Sickness::Paused.befall(world, 0, seconds(4), 1).await;
+    let woke = Instant::now();
+    while woke.elapsed() < seconds(300) {
+        if coordinators(world, 1).contains(&Some(world.id(0))) {
+            return Some(woke.elapsed());
+        }
+        sleep(seconds(1)).await;
+    }
+    None
+}
+
+#[test]
+fn a_node_gets_its_share_back_later_after_each_failure() {
+    simulate(async {
+        let world = in_use(Shape::FiveStrict.config(), 1).await;
+        let usual = coordinators(&world, 1);
+        for probation in [30, 60, 120] {
+            let took = time_to_return(&world).await.unwrap().as_secs();
+            assert!((probation..probation + 5).contains(&took), "{took} s");
+            assert_eq!(coordinators(&world, 1), usual);
+        }
+        world.end();
+    });
+}
+
+#[test]
+fn a_node_never_takes_its_role_back_where_one_node_coordinates_all_keys() {
+    simulate(async {
+        let world = in_use(Shape::Three.config(), 1).await;
+        assert_eq!(time_to_return(&world).await, None);
+        let view = world.node(2).unwrap().0.coordinator.view().load_full();
+        assert_eq!(
+            view.demotion(world.id(0)).unwrap().phase,
+            DemotionPhase::Recovered
+        );
+        world.end();
+    });
+}
+
+#[test]
+fn a_requested_failover_moves_the_role_and_fails_no_command() {
+    for (seed, shape) in (0..).zip(Shape::ALL) {
+        simulate(async {
+            let world = in_use(shape.config(), seed).await;
+            let usual = coordinators(&world, 1);
+            let request = async |at: usize, failover| {
+                world
+                    .node(at)
+                    .unwrap()
+                    .0
+                    .gossip
+                    .fail_over(failover)
+                    .unwrap();
+                sleep(seconds(2)).await;
+                let seen = coordinators(&world, 0);
+                assert!((1..world.len()).all(|at| coordinators(&world, at) == seen));
+                seen
+            };
+            let operator = async {
+                let [first, third] = [0, 2].map(|at| world.id(at));
+                assert!(
+                    !request(1, Failover::From(first))
+                        .await
+                        .contains(&Some(first))
+                );
+                let moved = request(0, Failover::To(third)).await;
+                for (at, coordinator) in world.config.partitions.iter().zip(moved) {
+                    assert_eq!(coordinator == Some(third), world.owners(at).contains(&2));
+                }
+                assert_eq!(request(2, Failover::Reset).await, usual);
+            };
+            let (service, ()) = join(Service::during(&world, 1, seconds(7)), operator).await;
+            let nobody = world.len();
+            assert_eq!(
+                service.outages(nobody, |_| seconds(1) / 2),
+                [""; 0],
+                "{shape:?}"
+            );
+            assert_eq!(service.wrong_counts(), [""; 0], "{shape:?}");
+            world.end();
+        });
+    }
+}
