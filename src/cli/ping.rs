@@ -8,7 +8,7 @@ use super::client::{Connection, hung_up, silent_for};
 use super::error_code::ErrorCode;
 use super::mistakes::with_cure;
 use super::output::eprint_line;
-use super::survey::{Entrance, Own, connect};
+use super::survey::{Entrance, Own, connect, probed_info};
 use crate::resp::Reply;
 use crate::resp::client_side::not_a_reply;
 
@@ -27,30 +27,30 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
     let began = Instant::now();
     loop {
-        let lacks = match connect(entrance).and_then(|mut client| client.ask(&["INFO", "redynamo"]))
-        {
-            Ok(info) => match Own::of(&info, &Reply::Nil, &Reply::Nil) {
-                own if !own.text("restart_pending").is_empty() => {
-                    own.text("restart_pending").to_owned()
+        let lacks =
+            match connect(entrance).and_then(|mut client| probed_info(&mut client, "redynamo")) {
+                Ok(info) => match Own::of(&info, &Reply::Nil, &Reply::Nil) {
+                    own if !own.text("restart_pending").is_empty() => {
+                        own.text("restart_pending").to_owned()
+                    }
+                    // Version 0.2.0 does not report `restart_pending`, so also check for refused writes and catch-up.
+                    own if !own.text("writes_refused").is_empty() => {
+                        format!("the node takes no writes: {}", own.text("writes_refused"))
+                    }
+                    own if !own.has_caught_up() => {
+                        "the node has not yet caught up with the other nodes".to_owned()
+                    }
+                    own => {
+                        warn_of_missing_nodes(&own);
+                        return Ok(());
+                    }
+                },
+                // Retrying cannot fix a permission error.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    return Err(error.to_string());
                 }
-                // Version 0.2.0 does not report `restart_pending`, so also check for refused writes and catch-up.
-                own if !own.text("writes_refused").is_empty() => {
-                    format!("the node takes no writes: {}", own.text("writes_refused"))
-                }
-                own if !own.has_caught_up() => {
-                    "the node has not yet caught up with the other nodes".to_owned()
-                }
-                own => {
-                    warn_of_missing_nodes(&own);
-                    return Ok(());
-                }
-            },
-            // Retrying cannot fix a permission error.
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                return Err(error.to_string());
-            }
-            Err(error) => error.to_string(),
-        };
+                Err(error) => error.to_string(),
+            };
         if began.elapsed() >= timeout {
             return Err(format!(
                 "The node at {} is not ready: {lacks}",

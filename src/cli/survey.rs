@@ -160,10 +160,24 @@ fn ask(entrance: &Entrance, member: &SurveyedNode) -> io::Result<Own> {
     check_identity(&members, member).map(|()| own)
 }
 
+/// Has a node probe its coordinators, and fetches a section of its `INFO`, which then shows the result.
+pub(super) fn probed_info(client: &mut NodeClient, section: &str) -> io::Result<Reply> {
+    // An older node does not know the command, and a monitoring user may lack permission.
+    if let Err(error) = client.ask(&["DYNAMO.READY"])
+        && !matches!(
+            error.kind(),
+            io::ErrorKind::PermissionDenied | io::ErrorKind::Other | STARTING
+        )
+    {
+        return Err(error);
+    }
+    client.ask(&["INFO", section])
+}
+
 /// Fetches a node's member list and its own status.
 fn report(client: &mut NodeClient) -> io::Result<(Reply, Own)> {
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let info = client.ask(&["INFO", "everything"])?;
+    let info = probed_info(client, "everything")?;
     // CONFIG GET and DYNAMO.HOT are optional: a monitoring user may lack permission, and CONFIG may be renamed.
     let mut optional = |words: &[&str]| {
         client.ask(words).or_else(|error| match error.kind() {

@@ -42,6 +42,7 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | WATCHES
     | NUMBERED_MESSAGES
     | DEMOTIONS
+    | LISTINGS
     | SHARED_STATE;
 
 /// Feature bit: the node decodes the outcome (done, not done, unknown) of a forwarded command in
@@ -96,6 +97,9 @@ pub(crate) const NUMBERED_MESSAGES: u64 = 1 << 32;
 /// Feature bit: the node exchanges [demotions](super::demotions) with its pings, and answers
 /// [`PreVote`](crate::peer::TermRequest::PreVote).
 pub const DEMOTIONS: u64 = 1 << 33;
+
+/// Feature bit: the node evaluates a forwarded step that lists or counts the keys of a database.
+pub(crate) const LISTINGS: u64 = 1 << 34;
 
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub(crate) const SPREADS_COORDINATORS: u64 = 1 << 19;

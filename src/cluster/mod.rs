@@ -19,7 +19,7 @@ pub(crate) use detector::{Detector, Doubt, FreeSpaceLevel, Opinion};
 pub use detector::{Health, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
 pub(crate) use member::{
-    BACKUP_CATALOG, BACKUP_CUT, BACKUP_FORMAT_2, CLEAR_DOTS, Digest, EVICTION, NEW_ROWS,
+    BACKUP_CATALOG, BACKUP_CUT, BACKUP_FORMAT_2, CLEAR_DOTS, Digest, EVICTION, LISTINGS, NEW_ROWS,
     NUMBERED_MESSAGES, SHARED_STATE, SPREADS_COORDINATORS, SYNCED_STEPS, TRACKING, is_supported,
 };
 pub use member::{

@@ -7,6 +7,7 @@
 mod collections;
 mod expired;
 mod key_changes;
+mod key_list;
 mod reading;
 mod regions;
 mod row_edit;

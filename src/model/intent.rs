@@ -20,6 +20,13 @@ use crate::ring::partition::Partitions;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub Db, pub Token);
 
+wire!(KeyId, |it, out| (it.0, it.1.raw()).encode(out), |reader| {
+    KeyId(
+        Db::decode(reader)?,
+        Token::from_raw(u64::decode(reader)?).ok_or(DecodeError::Invalid("token"))?,
+    )
+});
+
 impl KeyId {
     /// Returns the lock id of the key that `row` belongs to.
     pub fn of_row(row: &[u8]) -> Option<KeyId> {

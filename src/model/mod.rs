@@ -9,6 +9,7 @@ pub(crate) mod dirty;
 pub(crate) mod draft;
 pub(crate) mod image;
 pub mod intent;
+pub mod key_list;
 pub mod key_reader;
 pub(crate) mod key_set;
 pub(crate) mod long_member;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::compact::CompactLimits;
 use super::draft::DraftContext;
 use super::image::Image;
+use super::key_list::{KeyPage, PageRequest};
 use super::key_reader::{KeyReader, PAGE, RowPage, has_expired_part};
 use super::rank;
 use super::row::RowKey;
@@ -155,9 +156,14 @@ pub trait RowSource {
         ))
     }
 
-    /// Lists the keys of a database, for `SWAPDB`. May stop once it has more than `most`. Returns `None` if this row source
-    /// cannot lock the whole database, so that keys could be added meanwhile.
-    fn keys_of(&mut self, _db: Db, _most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
+    /// Lists keys that exist at `now`. Returns `None` if this row source cannot lock the whole database, so that keys could be
+    /// added meanwhile.
+    fn list_keys(&mut self, _request: &PageRequest, _now: u64) -> Result<Option<KeyPage>, Fault> {
+        Ok(None)
+    }
+
+    /// Counts the keys of a database, including expired ones that are not deleted yet. `None` as for [`Self::list_keys`].
+    fn count_keys(&mut self, _db: Db) -> Result<Option<u64>, Fault> {
         Ok(None)
     }
 

@@ -102,6 +102,7 @@ pub use self::sync::region_snapshot::Snapshot;
 pub(crate) use self::sync::weight::{ROW_COST, weigh};
 pub(crate) use self::tap::{Tap, TapError, Taps};
 pub(crate) use self::terms::{TERM_KEYS, TermTable};
+pub use self::watches::{RegionWatches, SentWatch};
 pub(crate) use self::watches::{Watches, fingerprint};
 
 /// This node's rows, and the components that guard and observe their changes.

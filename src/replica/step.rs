@@ -33,7 +33,7 @@ use crate::replica::region_table::RegionTable;
 use crate::replica::stamps::Stamps;
 use crate::replica::{Identity, IntakeGate, LongWork, Pages, RowReader, view_of};
 use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Store, Ticket};
+use crate::storage::{Committer, Ticket};
 
 /// The maximum number of regions in which a long-running step exchanges its region locks for key reservations. With more regions
 /// it keeps the locks, because making the reservations would take too long.
@@ -69,7 +69,6 @@ pub(crate) struct StepCommit {
 pub(crate) struct StepEvaluator<'a> {
     reader: RowReader<'a>,
     apply_path: ApplyPath<'a>,
-    store: &'a dyn Store,
     committer: &'a Committer,
     partitions: Partitions,
     sealer: &'a Sealer,
@@ -87,7 +86,6 @@ impl Replica {
         StepEvaluator {
             reader: self.reader(),
             apply_path: self.apply_path(),
-            store: &*self.store,
             committer: &self.committer,
             partitions: self.partitions,
             sealer: &self.sealer,
@@ -188,6 +186,9 @@ impl StepEvaluator<'_> {
                 Some(Stop::NoMemory) => return Err(Fault::NoMemory.into()),
             }
             regions.extend(held.states.keys());
+            if held.needs_locks {
+                demand.length = Length::Any;
+            }
             drop(held);
             if let Some(region) = contended {
                 surprises += u32::from(regions.insert(region));

@@ -4,7 +4,7 @@
 //! or a member does. Such a key gets a random **offset** when it is watched, which is part of its [`fingerprint`]. The first
 //! write removes the offset, so the fingerprint never returns. Losing an offset for any other reason is safe: `EXEC` then aborts.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{BufMut, Bytes};
@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::Replica;
 use crate::base::id::Region;
 use crate::base::kind::Kind;
+use crate::base::wire::wire;
 use crate::causality::dot::put_dots;
 use crate::causality::{Cell, Clock, Dot, KeySummary, Payload};
 use crate::memory::HEADROOM;
@@ -22,9 +23,8 @@ use crate::model::key_reader::kind_of_head;
 use crate::model::{KeySet, RowKey, RowSource};
 use crate::ring::partition::Partitions;
 
-/// A key is remembered until it is written, or until this many others have been watched and not written: without `maxmemory`, and
-/// with it. Nothing tells a node that a client has stopped watching.
-const REMEMBERED: (usize, usize) = (100_000, 7_000);
+/// After this many new watches, without `maxmemory` and with it, those that no client needs any more are removed.
+const SWEPT_AFTER: (usize, usize) = (50_000, 3_500);
 
 /// The offsets of the watched keys.
 pub(crate) struct Watches {
@@ -36,8 +36,9 @@ pub(crate) struct Watches {
 #[derive(Default)]
 struct Table {
     recent: HashMap<KeyId, Watch>,
-    /// The former `recent`, which is dropped when `recent` is full again.
+    /// The watches that began before the last sweep did.
     older: HashMap<KeyId, Watch>,
+    is_sweeping: bool,
     /// How often each region has learned of writes without seeing their rows. Any of them may have been to a watched key.
     gaps: BTreeMap<Region, u64>,
 }
@@ -51,6 +52,20 @@ struct Watch {
     /// The region's count of gaps when the watch began.
     gaps: u64,
 }
+
+/// A watch as it is sent to a new coordinator.
+#[derive(Debug, Clone)]
+pub struct SentWatch {
+    key: KeyId,
+    offset: u128,
+    seen: Option<u128>,
+    at: u64,
+}
+
+wire!(struct SentWatch { key, offset, seen, at });
+
+/// A replica's watches in one region, and a clock of the writes that it has checked against them.
+pub type RegionWatches = (Region, (Clock, Vec<SentWatch>));
 
 /// Returns what `WATCH` compares of a key; empty if the key is absent and has no offset.
 pub(crate) fn fingerprint(cell: &Cell, now: u64, offset: u128) -> Bytes {
@@ -153,26 +168,53 @@ impl Watches {
         }
     }
 
-    fn insert(&self, key: KeyId, cell: &Cell, at: u64, offset: u128) -> u128 {
+    /// Returns whether enough watches have begun for a sweep. If so, the caller must call [`Watches::end_sweep`].
+    pub(crate) fn begin_sweep(&self) -> bool {
         let most = if HEADROOM.is_limited() {
-            REMEMBERED.1
+            SWEPT_AFTER.1
         } else {
-            REMEMBERED.0
+            SWEPT_AFTER.0
         };
-        let mut table = self.table.lock();
-        if table.recent.len() >= most {
-            table.older = std::mem::take(&mut table.recent);
+        let table = &mut *self.table.lock();
+        // With many watches in use, sweep less often, so that the cost per watch stays constant.
+        let is_due = !table.is_sweeping && table.recent.len() >= most.max(table.older.len());
+        if is_due {
+            table.older.extend(std::mem::take(&mut table.recent));
+            table.is_sweeping = true;
         }
-        let watch = Watch {
+        is_due
+    }
+
+    /// Removes the watches that began before the sweep did and are not `in_use`.
+    pub(crate) fn end_sweep(&self, in_use: &HashSet<KeyId>) {
+        let mut table = self.table.lock();
+        table.older.retain(|key, _| in_use.contains(key));
+        table.older.shrink_to_fit();
+        table.is_sweeping = false;
+    }
+
+    fn insert(&self, key: KeyId, cell: &Cell, at: u64, offset: u128) -> u128 {
+        let seen = hash_of(cell, at, offset);
+        self.put(SentWatch {
+            key,
             offset,
-            seen: hash_of(cell, at, offset),
+            seen,
             at,
+        });
+        offset
+    }
+
+    fn put(&self, watch: SentWatch) {
+        let (key, mut table) = (watch.key, self.table.lock());
+        let watch = Watch {
+            offset: watch.offset,
+            seen: watch.seen,
+            at: watch.at,
             gaps: table.gaps_of(key.region(self.partitions)),
         };
         table.older.remove(&key);
         table.recent.insert(key, watch);
         self.any.store(true, Ordering::SeqCst);
-        offset
     }
 
     /// Calls `work` with a key's watch, which it may change or remove.
@@ -221,6 +263,48 @@ impl Replica {
             && let Ok(cell) = self.reader().rows(&state).head(head)
         {
             self.watches.insert(key, &cell, now, offset);
+        }
+    }
+
+    /// Returns this replica's watches in some regions, for a new coordinator.
+    pub(crate) fn watches_in(&self, regions: &[Region]) -> Vec<RegionWatches> {
+        if !self.watches.any() {
+            return Vec::new();
+        }
+        // Read the clocks first: a watch that still exists afterwards has seen all writes in them.
+        let is_free = |it: &&Region| self.knows(**it) && !self.is_held(**it, &KeySet::all);
+        let clocks = regions.iter().filter(is_free);
+        let mut found = BTreeMap::from_iter(clocks.map(|it| (*it, (self.clock(*it), Vec::new()))));
+        let table = self.watches.table.lock();
+        for (&key, watch) in table.recent.iter().chain(&table.older) {
+            let region = key.region(self.partitions);
+            if let Some((_, watches)) = found.get_mut(&region)
+                && watch.gaps == table.gaps_of(region)
+            {
+                watches.push(SentWatch {
+                    key,
+                    offset: watch.offset,
+                    seen: watch.seen,
+                    at: watch.at,
+                });
+            }
+        }
+        found.retain(|_, (_, watches)| !watches.is_empty());
+        found.into_iter().collect()
+    }
+
+    /// Takes over the watches of an owner that has checked every write that this replica has applied.
+    pub(crate) fn adopt_watches(&self, (region, (clock, watches)): RegionWatches) {
+        if !self.knows(region) || self.is_held(region, &KeySet::all) {
+            return;
+        }
+        let state = self.regions.lock(region);
+        for watch in watches.into_iter().filter(|_| clock.covers(&state.clock)) {
+            if watch.key.region(self.partitions) == region
+                && self.watches.offset(watch.key).is_none()
+            {
+                self.watches.put(watch);
+            }
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Computes whether commands can currently reach their quorums, and how many more nodes may fail.
 //!
-//! The result is derived from the cluster view and the configured quorums, so a probe sends and writes nothing.
+//! The result is derived from the cluster view, the configured quorums, and the latest [probes](super::probe).
 //! `tests/cluster/states.rs` compares it with the replies that clients get.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Coordinator;
 use super::quorum::Need;
 use super::step::entry::is_weak;
-use crate::base::id::{Db, NodeId, Region};
+use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
 use crate::commands::core::session::Quorum;
 
@@ -73,11 +73,18 @@ impl Coordinator {
     pub(crate) fn availability(&self, own: Health) -> Availability {
         let view = self.view.load();
         let (mut reads, mut writes, mut served) = (Vec::new(), Vec::new(), 0);
+        let failed = self.unexplained_failures(own);
         for db in self.distinct_databases(&view) {
             for partition in view.ring.partitions().iter() {
                 let region = Region { db, partition };
-                let [read, write] =
-                    [true, false].map(|is_read| self.service(&view, own, region, is_read));
+                let coordinator = view.coordinator(partition);
+                let [read, write] = [true, false].map(|is_read| {
+                    if coordinator.is_some_and(|node| failed.contains_key(&node)) {
+                        Service::Refused
+                    } else {
+                        self.service(&view, own, region, is_read)
+                    }
+                });
                 served += usize::from(db == Db(0) && read.min(write) > Service::Refused);
                 reads.push(read);
                 writes.push(write);
@@ -94,6 +101,32 @@ impl Coordinator {
                 _ => 0,
             },
         }
+    }
+
+    /// Returns the coordinators whose probe failed although the view shows a write quorum for all their keys, with the errors.
+    pub(crate) fn unexplained_failures(&self, own: Health) -> BTreeMap<NodeId, String> {
+        let (view, mut failed) = (self.view.load(), self.failed_probes());
+        for partition in view.ring.partitions().iter() {
+            let region = Region {
+                db: Db(0),
+                partition,
+            };
+            if !failed.is_empty() && self.service(&view, own, region, false) == Service::Refused {
+                failed.retain(|node, _| view.coordinator(partition) != Some(*node));
+            }
+        }
+        failed
+    }
+
+    /// Returns the databases whose reads can miss acknowledged writes, because R or W is too low for their number of owners.
+    pub(crate) fn weak_databases(&self) -> Vec<Db> {
+        let (view, partition) = (self.view.load(), Partition(0));
+        let is_weak = |db: &Db| {
+            let region = Region { db: *db, partition };
+            is_weak(self, &view, region, Quorum::PLAIN, true)
+        };
+        let all = (0..self.databases).map(|db| Db(db as u8));
+        all.filter(is_weak).collect()
     }
 
     /// Returns one database for each distinct combination of owners and quorums.

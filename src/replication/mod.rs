@@ -31,6 +31,7 @@ pub(crate) mod migrate;
 pub(crate) mod multi_key;
 pub(crate) mod peer_latency;
 pub mod pipeline;
+mod probe;
 pub mod pubsub;
 mod questions;
 pub(crate) mod quorum;
@@ -172,6 +173,7 @@ pub struct Coordinator {
     peer_latencies: Arc<PeerLatencies>,
     /// Estimates of the peers' monotonic clocks, derived from their replies.
     uptimes: Uptimes,
+    probes: probe::Probes,
     lost_copies: Arc<lost_copies::LostCopies>,
     /// Limits the commands being coordinated or forwarded.
     load: Arc<Budget>,
@@ -297,6 +299,7 @@ impl Coordinator {
         Coordinator {
             steps,
             uptimes: Uptimes::default(),
+            probes: Default::default(),
             libraries: Libraries::default(),
             waiters,
             long_replies: LongReplies::new(&core, &transfers),

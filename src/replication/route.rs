@@ -235,7 +235,7 @@ impl Coordinator {
             Some(node) => tried.is_empty().then_some(node),
             None => self.next_to_try(region, task, &tried),
         } {
-            if !tried.is_empty() && !task.allows_retry(false) {
+            if !tried.is_empty() && !task.allows_retry(true) {
                 return Finished::abandoned();
             }
             let _unreported = self

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use super::multi_key::scan::KeyScanner;
 use super::step::StepEngine;
 use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::Region;
@@ -43,6 +44,10 @@ impl StepRouter<'_> {
 
     pub(super) fn start_unfenced(&self, view: &ClusterView, region: Region, task: Task) -> Started {
         self.0.start_unfenced(view, region, task)
+    }
+
+    pub(super) fn scanner(&self) -> KeyScanner<'_> {
+        self.0.scanner()
     }
 
     pub(super) fn lies_in(&self, region: Region, task: &Task) -> bool {

@@ -11,6 +11,11 @@ use crate::base::id::Partition;
 pub struct Partitions(u16);
 
 impl Partitions {
+    /// Returns the first token after a partition, as a number; `None` for the last partition.
+    pub(crate) fn token_after(self, partition: Partition) -> Option<u64> {
+        Some(self.tokens(partition)?.end().next()?.raw())
+    }
+
     pub(crate) const ONE: Partitions = Partitions(1);
 
     /// Returns `None` unless `count` is a power of two up to 16384.

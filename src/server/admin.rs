@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::Server;
 use super::http::{HttpRequest, MAX_HEAD, Parsed, Status, parse, response};
 use super::readiness::Unready;
+use crate::base::timeouts::replication::READY_TIMEOUT;
 use crate::base::timeouts::server::{ACCEPT_BACKOFF, ADMIN_REQUEST_TIMEOUT};
 use crate::env::blocking;
 use crate::tls::Party;
@@ -96,7 +97,7 @@ impl Server {
                     |()| "ok\n".into(),
                 ),
             ),
-            "/ready" => verdict(self.health()),
+            "/ready" => verdict(self.probed_health(READY_TIMEOUT).await),
             _ => (
                 Status::NotFound,
                 "/metrics, /health and /ready are served here\n".to_owned(),

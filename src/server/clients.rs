@@ -6,7 +6,7 @@ use std::task::Waker;
 
 use dashmap::DashMap;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 use super::follow::FollowerProgress;
@@ -38,6 +38,14 @@ pub(crate) struct Clients {
     is_watched: AtomicBool,
     changed: Notify,
     is_stopping: AtomicBool,
+}
+
+/// Lets `CLIENT UNBLOCK` end a connection's blocking command.
+pub(crate) struct Unblock {
+    /// Sending true ends the wait with an error, and false ends it like a timeout.
+    pub(crate) wake: oneshot::Sender<bool>,
+    /// Closes once the command has ended.
+    pub(crate) ended: watch::Receiver<()>,
 }
 
 /// The state of a connection that is shared with other tasks.
@@ -73,9 +81,8 @@ pub struct ClientState {
     pub(crate) output: usize,
     /// The peak size of the output buffer, in bytes.
     pub(crate) output_peak: usize,
-    /// Set while the client is blocked, for `CLIENT UNBLOCK`. Sending true ends the wait with an error, and false ends it like a
-    /// timeout.
-    pub(crate) unblock: Option<oneshot::Sender<bool>>,
+    /// Set while the client is blocked.
+    pub(crate) unblock: Option<Unblock>,
     /// The replication progress, if the client is a Redis replica.
     pub(crate) progress: Option<Box<FollowerProgress>>,
 }

@@ -1,24 +1,26 @@
 //! Dispatches a request: looks up its command, checks permissions, and passes commands on keys to the coordinator.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Server;
 use super::shared_state::SharedChange;
+use crate::base::num::parse_u64;
+use crate::base::timeouts::server::UNBLOCK;
 use crate::commands::core::errors::{NO_AUTH, miscounted, wrong_arity};
 use crate::commands::core::handling::{InMulti, Mark};
 use crate::commands::core::host::{Host, Pause, PauseScope};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{ClusterCall, Flags, Handler};
 use crate::commands::node::debug;
-use crate::commands::transactions::aborted;
+use crate::commands::transactions::{WatchedKey, aborted};
 use crate::commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find};
 use crate::memory::{HEADROOM, NoHeadroom};
 use crate::node::Node;
-use crate::replication::multi_key::scan::ScanScope;
 use crate::replication::pipeline::Pipeline;
 use crate::replication::trace::{Trace, shown};
 use crate::replication::{ConnectionWrites, Coordinator, Finished, Started, Task};
@@ -125,6 +127,9 @@ impl Server {
             Handler::Session(run) => {
                 self.start_local(spec, session, |session| run(&call, session, &**self))
             }
+            Handler::Node(run) if spec.has(Mark::Unblocks) => {
+                self.start_unblock(&call, |call| run(call, session, &**self))
+            }
             Handler::Node(run) => {
                 self.start_local(spec, session, |session| run(&call, session, &**self))
             }
@@ -139,6 +144,7 @@ impl Server {
                 Ok(ClusterCall::Save) => self
                     .start_save(session.mode)
                     .map_or_else(|error| done(error.into_reply()), Started::Later),
+                Ok(ClusterCall::Ready) => self.start_ready(),
                 Ok(ClusterCall::Status) => self.start_status(node),
                 Ok(ClusterCall::Migrate(migration)) => self.start_migrate(
                     &node.coordinator,
@@ -146,31 +152,9 @@ impl Server {
                     *migration,
                 ),
                 Ok(asked) => {
-                    let coordinator = node.coordinator.clone();
                     let task = task_of(session, spec, args, quorum);
-                    let writes = spec.flags.has(Flags::WRITE);
-                    let host = coordinator.clone();
-                    let scope = match session.mode {
-                        ClientMode::Standalone => ScanScope::Everywhere,
-                        ClientMode::Cluster => ScanScope::OwnSlots,
-                    };
-                    let wrote = wrote.clone();
-                    let sweep = move |task| {
-                        let sweeping =
-                            async move { coordinator.sweep_in(scope, asked, task, wrote).await };
-                        Started::Later(if writes {
-                            host.detached(sweeping)
-                        } else {
-                            Box::pin(sweeping)
-                        })
-                    };
-                    if spec.in_draft.is_some() {
-                        node.coordinator
-                            .multi_key()
-                            .start_step(task, session.mode, sweep)
-                    } else {
-                        sweep(task)
-                    }
+                    node.coordinator
+                        .start_cluster_call(session.mode, asked, task, wrote.clone())
                 }
                 Err(error) => done(error.into_reply()),
             },
@@ -245,6 +229,19 @@ impl Server {
         }
     }
 
+    /// `CLIENT UNBLOCK`: replies once the other client's command has ended, so that it is counted and takes no later element.
+    fn start_unblock(&self, call: &Call, run: impl FnOnce(&Call) -> Answer) -> Started {
+        let client = parse_u64(call.arg(2)).and_then(|id| self.clients.get(id));
+        let ended = client.and_then(|it| Some(it.state.lock().unblock.as_ref()?.ended.clone()));
+        match (run(call), ended) {
+            (Ok(reply), Some(mut ended)) => Started::Later(Box::pin(async move {
+                let _ = timeout(UNBLOCK, ended.changed()).await;
+                reply.into()
+            })),
+            (answer, _) => done(answer.unwrap_or_else(CommandError::into_reply)),
+        }
+    }
+
     /// `DEBUG SLEEP`: pauses all clients, then replies. An earlier pause resumes afterwards.
     fn start_sleep(self: &Arc<Self>, ms: u64) -> Started {
         let asleep = Pause {
@@ -310,13 +307,9 @@ fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> Sta
     let (coordinator, db, quorum) = (node.coordinator.clone(), session.db, session.quorum);
     let watched = session.watched.get_or_insert_default().clone();
     Started::Later(Box::pin(async move {
-        let unseen = |key: &Bytes| {
-            !watched
-                .lock()
-                .iter()
-                .any(|known| known.db == db && known.key == key)
-        };
-        let keys: Vec<Bytes> = keys.into_iter().filter(unseen).collect();
+        let in_db = |known: &WatchedKey| (known.db == db).then(|| known.key.clone());
+        let known: HashSet<Bytes> = watched.lock().iter().filter_map(in_db).collect();
+        let keys: Vec<Bytes> = keys.into_iter().filter(|it| !known.contains(it)).collect();
         match coordinator.seen(db, quorum, &keys).await {
             Ok(seen) => {
                 watched.lock().extend(seen);

@@ -119,7 +119,7 @@ impl Host for Server {
             .clients
             .get(client)
             .and_then(|client| client.state.lock().unblock.take());
-        unblock.is_some_and(|unblock| unblock.send(with_error).is_ok())
+        unblock.is_some_and(|unblock| unblock.wake.send(with_error).is_ok())
     }
 
     fn subscribe(&self, client: u64, kind: Subscription, name: &Bytes) -> bool {

@@ -1,16 +1,21 @@
 //! Readiness checks: whether this node can serve commands (`/ready`), and whether a rolling restart may go on (`redynamo wait`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::Server;
 use super::observe::facts::flag;
 use crate::base::id::NodeId;
+use crate::base::timeouts::replication::PROBE_WAIT;
 use crate::cluster::view::Standing;
 use crate::cluster::{FreeSpaceLevel, MemberState, Subject};
 use crate::node::Node;
 use crate::replication::availability::Availability;
+use crate::replication::{Finished, Started};
+use crate::resp::Reply;
 
 /// The logged reasons why this node cannot join its cluster or connect to a peer.
 #[derive(Default)]
@@ -57,6 +62,8 @@ pub enum Unready {
     Store(String),
     #[error("the node has no quorum: {0}")]
     NoQuorum(String),
+    #[error("a command for coordinator {0} failed: {1}")]
+    Probe(String, String),
     #[error("the node has not yet caught up with the other nodes")]
     CatchingUp,
     #[error("no other node may stop while {0}")]
@@ -72,6 +79,24 @@ impl Server {
         self.check_serving(&node, node.coordinator.availability(node.health()))
     }
 
+    /// Like [`Server::health`], after sending a command to each coordinator and waiting up to `limit` for the replies.
+    pub(super) async fn probed_health(&self, limit: Duration) -> Result<(), Unready> {
+        let node = self.node();
+        if !self.is_starting() && !node.has_resigned() {
+            node.coordinator.probe(limit).await;
+        }
+        self.health()
+    }
+
+    /// `DYNAMO.READY`.
+    pub(super) fn start_ready(self: &Arc<Self>) -> Started {
+        let server = self.clone();
+        Started::Later(Box::pin(async move {
+            let health = server.probed_health(PROBE_WAIT).await;
+            health.map_or_else(Finished::not_done, |()| Reply::ok().into())
+        }))
+    }
+
     fn check_serving(&self, node: &Node, available: Availability) -> Result<(), Unready> {
         if self.is_starting() {
             return Err(self.link_failures.joining().unwrap_or(Unready::Starting));
@@ -83,6 +108,7 @@ impl Server {
             return Ok(());
         }
         check_store(node)?;
+        check_probes(node)?;
         let ailing = self.ailing(node, |_| true);
         Err(Unready::NoQuorum(ailing.unwrap_or_else(|| {
             "the partitions of removed nodes have not been reassigned yet".to_owned()
@@ -94,6 +120,7 @@ impl Server {
     fn check_restarted(&self, node: &Node, available: Availability) -> Result<(), Unready> {
         self.check_serving(node, available)?;
         check_store(node)?;
+        check_probes(node)?;
         if !node.catch_up.is_done() {
             return Err(Unready::CatchingUp);
         }
@@ -158,7 +185,10 @@ impl Server {
             ),
         ];
         if !self.is_starting() {
+            let weak = node.coordinator.weak_databases();
+            let weak = Vec::from_iter(weak.iter().map(|db| db.0.to_string()));
             facts.extend([
+                ("weak_databases", weak.join(" ")),
                 ("caught_up", flag(node.catch_up.is_done())),
                 ("keys_readable", available.readable.word().to_owned()),
                 ("keys_writable", available.writable.word().to_owned()),
@@ -171,6 +201,18 @@ impl Server {
         }
         facts
     }
+}
+
+fn check_probes(node: &Node) -> Result<(), Unready> {
+    let mut failed = node.coordinator.unexplained_failures(node.health());
+    failed.pop_first().map_or(Ok(()), |(coordinator, why)| {
+        let view = node.coordinator.view().load();
+        let name = view.nodes.get(&coordinator).map(|it| &it.member.name);
+        Err(Unready::Probe(
+            name.map(|it| one_line(it)).unwrap_or_default(),
+            one_line(&why),
+        ))
+    })
 }
 
 fn check_store(node: &Node) -> Result<(), Unready> {

@@ -48,7 +48,7 @@ pub fn take() -> Vec<String> {
 }
 
 /// Records that this simulation contains a deliberate bug, so assertion failures are expected.
-pub(super) fn note_planted() {
+pub fn note_planted() {
     COLLECTED.with_borrow_mut(|all| all.is_planted = true);
 }
 

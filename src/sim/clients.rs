@@ -18,7 +18,7 @@ use crate::base::id::{Db, Region};
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::commands::core::session::{Quorum, Session};
+use crate::commands::core::session::{ClientMode, Quorum, Session};
 use crate::commands::core::spec::Handler;
 use crate::commands::core::waiting::BlockTimeout;
 use crate::commands::{self, Call};
@@ -340,7 +340,9 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
         ) {
             Ok(asked) => {
                 let task = Task::new(spec, args.iter().cloned().collect(), db, quorum);
-                coordinator.sweep(asked, task, wrote.into()).await
+                let mode = ClientMode::Standalone;
+                let started = coordinator.start_cluster_call(mode, asked, task, wrote.into());
+                coordinator.finish(started).await
             }
             Err(error) => error.into_reply().into(),
         },

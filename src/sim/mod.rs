@@ -35,6 +35,7 @@ pub mod net;
 mod old;
 pub(crate) mod oracle;
 pub(crate) mod plant;
+mod planted_writes;
 pub mod run;
 pub(crate) mod sequential;
 mod shortage;

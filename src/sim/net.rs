@@ -21,6 +21,7 @@ use super::env::SimEnv;
 use super::loans::show_delta;
 use super::oracle::Oracle;
 use super::plant::Plant;
+use super::planted_writes::is_acknowledgement;
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
 use crate::cluster::FEATURES;
@@ -549,10 +550,10 @@ impl Net {
             .map(|(call, _)| *call)
             .collect();
         drop(state);
-        if matches!(response, Response::Done) {
+        if is_acknowledgement(response) {
             others
                 .into_iter()
-                .for_each(|call| self.finish(call, Ok(Response::Done)));
+                .for_each(|call| self.finish(call, Ok(response.clone())));
         }
     }
 

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use super::config::{Faults, SimConfig};
 use super::loans::forget_bases;
+use super::planted_writes::{acknowledgement, change_deltas, deltas_of, is_same_write};
 use crate::base::id::{ActorId, NodeId, Partition};
 use crate::base::kind::{Kind, Tag};
 use crate::causality::cell::{RowAnswer, RowChange};
@@ -21,7 +22,7 @@ use crate::model::{Delta, RowKey};
 use crate::node::{Node, NodeOptions};
 use crate::peer::{
     Acknowledgement, ClusterRequest, CommandRequest, DeltaRequest, FetchRequest, Request, Response,
-    SyncRequest, TermRequest,
+    StepResponse, SyncRequest, TermRequest,
 };
 use crate::replica::{LAST_KEY, RangeFindings};
 use crate::storage::{Batch, Space, SyncPolicy};
@@ -179,49 +180,23 @@ impl Plant {
     /// Applies the planted bug to a request in transit.
     pub fn on_request(self, request: &mut Request) {
         match (self, request) {
-            (
-                Plant::SupersededForgotten,
-                Request::Delta(
-                    DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
-                ),
-            ) => {
-                delta
-                    .rows
-                    .iter_mut()
-                    .for_each(|(_, change)| change.superseded.clear());
-            }
-            (
-                Plant::ScoresSentAsValues,
-                Request::Delta(
-                    DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
-                ),
-            ) => {
-                delta
-                    .rows
-                    .iter_mut()
-                    .flat_map(|(_, change)| &mut change.new)
-                    .for_each(send_as_value);
-            }
-            (Plant::PatchOverNothing, Request::Delta(DeltaRequest::Apply { delta, .. })) => {
-                forget_bases(delta)
-            }
+            (Plant::SupersededForgotten, request) => change_deltas(request, |delta| {
+                let changes = delta.rows.iter_mut();
+                changes.for_each(|(_, change)| change.superseded.clear());
+            }),
+            (Plant::ScoresSentAsValues, request) => change_deltas(request, |delta| {
+                let versions = delta.rows.iter_mut().flat_map(|(_, it)| &mut it.new);
+                versions.for_each(send_as_value);
+            }),
+            (Plant::PatchOverNothing, request) => change_deltas(request, forget_bases),
             (Plant::PartsMisplaced, Request::Fetch(FetchRequest::Read(_, range))) => {
                 *range = 0..range.len()
             }
-            (
-                Plant::DeadlinesNotSent,
-                Request::Delta(
-                    DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
-                ),
-            ) => {
-                let fields = delta
-                    .rows
-                    .iter_mut()
-                    .filter(|(row, _)| is_of(row, Kind::Hash.tag()));
-                fields
-                    .flat_map(|(_, change)| &mut change.new)
-                    .for_each(forget_end);
-            }
+            (Plant::DeadlinesNotSent, request) => change_deltas(request, |delta| {
+                let rows = delta.rows.iter_mut();
+                let fields = rows.filter(|(row, _)| is_of(row, Kind::Hash.tag()));
+                fields.flat_map(|(_, it)| &mut it.new).for_each(forget_end);
+            }),
             (Plant::HeldInWordOnly, Request::Cluster(ClusterRequest::Members(members))) => {
                 let left = members.left();
                 for id in members.taking_part().incarnations.into_keys() {
@@ -267,21 +242,12 @@ impl Plant {
             (Plant::KeyRangesSkipped, Request::Sync(SyncRequest::Compare { key_ranges, .. })) => {
                 drop(key_ranges.pop())
             }
-            (
-                Plant::ClearReachesTooFar,
-                Request::Delta(DeltaRequest::Apply {
-                    delta:
-                        Delta {
-                            clear: Some(clear), ..
-                        },
-                    ..
-                }),
-            ) => {
-                let actors: Vec<_> = clear.iter().map(|(actor, _)| actor).collect();
-                actors
-                    .into_iter()
-                    .for_each(|actor| reach_too_far(clear, actor));
-            }
+            (Plant::ClearReachesTooFar, request) => change_deltas(request, |delta| {
+                if let Some(clear) = &mut delta.clear {
+                    let actors: Vec<_> = clear.iter().map(|(actor, _)| actor).collect();
+                    actors.into_iter().for_each(|it| reach_too_far(clear, it));
+                }
+            }),
             _ => {}
         }
     }
@@ -289,16 +255,9 @@ impl Plant {
     /// Returns the faulty response that replaces the real one from `node`, if any. `chance` is a random number below 100.
     pub fn answer(self, node: &Arc<Node>, request: &Request, chance: u64) -> Option<Response> {
         match (self, request) {
-            (
-                Plant::AcknowledgedUnapplied,
-                Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
-            ) if chance < 25 => Some(Response::Done),
-            (
-                Plant::ClearNotReceived,
-                Request::Delta(
-                    DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
-                ),
-            ) => delta.clear.is_some().then_some(Response::Done),
+            (Plant::AcknowledgedUnapplied, _) if chance < 25 => acknowledgement(request),
+            (Plant::ClearNotReceived, _) => acknowledgement(request)
+                .filter(|_| deltas_of(request).iter().any(|it| it.clear.is_some())),
             (Plant::BatchUnapplied, Request::Delta(DeltaRequest::Changes(batch)))
                 if chance < 25 =>
             {
@@ -322,10 +281,10 @@ impl Plant {
             (Plant::WaitBelievesAll, Request::Delta(DeltaRequest::Has { .. })) => {
                 Some(Response::Done)
             }
-            (Plant::NewOwnersSkipped, Request::Delta(DeltaRequest::Apply { delta, .. })) => {
+            (Plant::NewOwnersSkipped, _) => {
                 let view = node.coordinator.view().load();
-                let at = delta.region;
-                (view.holds(at) && !view.owns_region(at)).then_some(Response::Done)
+                let is_new = |it: &Delta| view.holds(it.region) && !view.owns_region(it.region);
+                acknowledgement(request).filter(|_| deltas_of(request).iter().any(is_new))
             }
             (Plant::FormerOwnersForget, Request::Cluster(ClusterRequest::Members(_))) => {
                 forget_what_moves(node);
@@ -369,19 +328,29 @@ impl Plant {
         response: &mut Response,
     ) {
         match (self, asked, response) {
-            (
-                Plant::RefusalIsConsent,
-                Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
-                it @ Response::Refused(_),
-            )
-            | (Plant::DeposedNotReceived, _, it @ Response::Deposed(_))
-            | (Plant::ConflictNotReceived, _, it @ Response::Conflict)
-            | (
-                Plant::AmnesiaIgnored,
-                Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
-                it @ Response::NonVoting,
-            ) => {
-                *it = Response::Done;
+            (Plant::DeposedNotReceived, _, it @ Response::Deposed(_))
+            | (Plant::ConflictNotReceived, _, it @ Response::Conflict) => *it = Response::Done,
+            (Plant::RefusalIsConsent, _, it @ Response::Refused(_))
+            | (Plant::AmnesiaIgnored, _, it @ Response::NonVoting) => {
+                if let Some(done) = acknowledgement(asked) {
+                    *it = done;
+                }
+            }
+            (Plant::RefusalIsConsent | Plant::AmnesiaIgnored, _, Response::Step(step)) => {
+                match &mut **step {
+                    StepResponse::Gathered { gathered } if self == Plant::AmnesiaIgnored => {
+                        gathered.votes = true
+                    }
+                    it @ StepResponse::Declined if acknowledgement(asked).is_some() => {
+                        *it = StepResponse::Done
+                    }
+                    _ => {}
+                }
+            }
+            (Plant::DeposedNotReceived, _, Response::Step(step)) => {
+                if let StepResponse::Deposed { .. } = **step {
+                    **step = StepResponse::Done;
+                }
             }
             (Plant::AmnesiaIgnored, _, Response::Pong { health, .. }) => health.votes = true,
             (Plant::RemovedNodeAccepted, _, Response::Members(theirs)) => {
@@ -471,10 +440,7 @@ impl Plant {
     /// Returns the result that a caller receives for an unanswered request.
     pub(crate) fn silence(self, asked: &Request) -> Result<Response, CallError> {
         match (self, asked) {
-            (
-                Plant::SilenceIsConsent,
-                Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
-            ) => Ok(Response::Done),
+            (Plant::SilenceIsConsent, _) => acknowledgement(asked).ok_or(CallError::NoAnswer),
             (
                 Plant::RetriedBlindly,
                 Request::Command(CommandRequest::Execute { .. } | CommandRequest::Clear { .. }),
@@ -485,11 +451,7 @@ impl Plant {
 
     /// Returns whether the bug makes the caller stop waiting for the response early.
     pub(crate) fn is_impatient(self, request: &Request) -> bool {
-        self == Plant::SilenceIsConsent
-            && matches!(
-                request,
-                Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. })
-            )
+        self == Plant::SilenceIsConsent && acknowledgement(request).is_some()
     }
 
     /// Whether runs of `config` can expose this bug.
@@ -621,14 +583,7 @@ impl Plant {
 
     /// Returns whether the planted bug counts the acknowledgement of request `one` a second time, for request `other`.
     pub(crate) fn confuses(self, one: &Request, other: &Request) -> bool {
-        match (self, one, other) {
-            (
-                Plant::CountedTwice,
-                Request::Delta(DeltaRequest::Apply { delta: one, .. }),
-                Request::Delta(DeltaRequest::Apply { delta: other, .. }),
-            ) => one == other,
-            _ => false,
-        }
+        self == Plant::CountedTwice && is_same_write(one, other)
     }
 
     /// Applies the planted bug to a batch before it is written. `chance` is a random number.

@@ -74,6 +74,8 @@ pub struct Report {
 pub struct Choice {
     /// A deliberate bug to inject, to test that the simulator detects it.
     pub plant: Option<Plant>,
+    /// Whether all writes are unfenced; `None` leaves that to the seed.
+    pub unfenced: Option<bool>,
     /// The faults to omit, for minimizing a failing run.
     pub left_out: BTreeSet<FaultName>,
     /// Whether half of the commands operate on collections.
@@ -111,6 +113,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         // could mask it.
         config.faults.moves = false;
     }
+    config.unfenced = choice.unfenced.unwrap_or(config.unfenced);
     if choice.alike {
         config = config.alike();
     }

@@ -105,13 +105,13 @@ struct Running {
 impl World {
     /// Creates a cluster without starting its nodes.
     pub fn new(mut config: SimConfig, mut rng: Rng, plant: Option<Plant>) -> Arc<World> {
-        if plant.is_some_and(|it| !it.is_about_streams_or_leases() && it != Plant::OwnEyesOnly) {
+        let is_masked = |it: Plant| !it.is_about_streams_or_leases() && it != Plant::OwnEyesOnly;
+        if config.unfenced && plant.is_some_and(is_masked) {
             // Disable batching and leases: the planted bug cannot alter batches, and leases would skip the read requests that it
             // corrupts.
             (config.unbatched, config.drift) = (true, 0);
         }
         if plant.is_some() {
-            config.unfenced = true;
             super::assertions::note_planted();
         }
         let oracle = Arc::new(Mutex::new(Oracle::new(config.partitions)));

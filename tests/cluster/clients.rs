@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 
 use super::process::{Cluster, Node, TIMEOUT, free_ports, signal};
-use super::wire::{Value, Wire};
+use super::wire::{Value, Wire, request};
 
 /// Returns the HTTP status line for `path` on the admin port.
 fn asked(node: &Node, path: &str) -> String {
@@ -168,5 +168,19 @@ fn a_client_id_names_no_client_of_another_node() {
         let id = wire.say("CLIENT ID").int();
         assert!(id < 1 << 53, "{id}");
         assert_eq!(there[0].say(&format!("CLIENT KILL ID {id}")).int(), 0);
+    }
+}
+
+#[test]
+fn client_unblock_replies_once_the_blocked_command_has_ended() {
+    let cluster = Cluster::of(1, &["--io-threads", "3"]);
+    let (mut admin, mut blocked) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+    let unblock = format!("CLIENT UNBLOCK {}", blocked.say("CLIENT ID").int());
+    for round in 1..100 {
+        blocked.send(&request(&["BLPOP", "jobs", "0"])).unwrap();
+        while admin.say(&unblock) != Value::Int(1) {}
+        let stats = admin.say("INFO commandstats").text();
+        assert!(stats.contains(&format!("cmdstat_blpop:calls={round},")));
+        assert_eq!(blocked.read().unwrap(), Value::Nil);
     }
 }

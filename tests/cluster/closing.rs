@@ -5,22 +5,16 @@ use std::net::Shutdown;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use super::process::{Cluster, eventually, signal};
+use super::process::{Cluster, Node, eventually, signal};
 use super::transactions::coordinator_of;
 use super::wire::{Value, Wire, request};
 
-#[test]
-fn commands_of_a_client_that_timed_out_do_not_overwrite_its_later_writes() {
-    let cluster = Cluster::of(3, &[]);
-    let coordinator = coordinator_of(&cluster, "k");
+/// Pauses the coordinator, and has each of four clients of another node send its lines and wait. Returns that node and the
+/// coordinator with the clients.
+fn send_to_paused<'a>(cluster: &'a Cluster, lines: [&[&str]; 4]) -> ([&'a Node; 2], [Wire; 4]) {
+    let coordinator = coordinator_of(cluster, "k");
     let node = &cluster.nodes[(coordinator + 1) % 3];
     node.wire().say("SET k v");
-    let lines: [&[&str]; 4] = [
-        &["SET alone old"],
-        &["SET first old", "SET second old", "PING", "SET behind old"],
-        &["MULTI", "SET queued old", "EXEC"],
-        &["EVAL redis.call('SET',KEYS[1],'old') 1 script"],
-    ];
     signal(cluster.nodes[coordinator].pid(), "STOP");
     let forwards = node.figure("redynamo_forwards_total");
     let clients = lines.map(|lines| {
@@ -33,13 +27,26 @@ fn commands_of_a_client_that_timed_out_do_not_overwrite_its_later_writes() {
         node.figure("redynamo_forwards_total") >= forwards + 4
     });
     std::thread::sleep(Duration::from_millis(100));
+    ([node, &cluster.nodes[coordinator]], clients)
+}
+
+#[test]
+fn commands_of_a_client_that_timed_out_do_not_overwrite_its_later_writes() {
+    let cluster = Cluster::of(3, &[]);
+    let lines: [&[&str]; 4] = [
+        &["SET alone old"],
+        &["SET first old", "SET second old", "PING", "SET behind old"],
+        &["MULTI", "SET queued old", "EXEC"],
+        &["EVAL redis.call('SET',KEYS[1],'old') 1 script"],
+    ];
+    let ([node, coordinator], clients) = send_to_paused(&cluster, lines);
     drop(clients);
     let mut wire = node.wire();
     eventually("the node has ended the connections", || {
         let clients = wire.say("INFO clients").text();
         clients.contains("connected_clients:1\r")
     });
-    signal(cluster.nodes[coordinator].pid(), "CONT");
+    signal(coordinator.pid(), "CONT");
     let keys = "alone first second behind queued script";
     assert_eq!(wire.say(&format!("EXISTS {keys}")), Value::Int(0));
 }
@@ -47,27 +54,14 @@ fn commands_of_a_client_that_timed_out_do_not_overwrite_its_later_writes() {
 #[test]
 fn a_client_that_gives_up_but_still_reads_gets_no_error_for_commands_that_were_dropped() {
     let cluster = Cluster::of(3, &[]);
-    let coordinator = coordinator_of(&cluster, "k");
-    let node = &cluster.nodes[(coordinator + 1) % 3];
-    node.wire().say("SET k v");
     let cases: [(&[&str], &str); 4] = [
         (&["SET alone x"], ""),
         (&["PING", "SET a x", "SET b x", "PING"], "+PONG\r\n"),
         (&["MULTI", "SET queued x", "EXEC"], "+OK\r\n+QUEUED\r\n"),
         (&["EVAL redis.call('SET',KEYS[1],'x') 1 script"], ""),
     ];
-    signal(cluster.nodes[coordinator].pid(), "STOP");
-    let forwards = node.figure("redynamo_forwards_total");
-    let sockets = cases.map(|(lines, _)| {
-        let encode = |line: &&str| request(&Vec::from_iter(line.split(' ')));
-        let (mut wire, bytes) = (node.wire(), Vec::from_iter(lines.iter().flat_map(encode)));
-        wire.send(&bytes).unwrap();
-        wire.writer()
-    });
-    eventually("the commands are forwarded", || {
-        node.figure("redynamo_forwards_total") >= forwards + 4
-    });
-    std::thread::sleep(Duration::from_millis(100));
+    let (_, clients) = send_to_paused(&cluster, cases.map(|(lines, _)| lines));
+    let sockets = clients.map(|wire| wire.writer());
     for socket in &sockets {
         socket.shutdown(Shutdown::Write).unwrap();
     }

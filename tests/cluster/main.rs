@@ -33,10 +33,13 @@ mod grow;
 mod hotkeys;
 mod import;
 mod incomplete;
+#[path = "../common/injection.rs"]
+mod injection;
 mod kill;
 mod large;
 mod limits;
 mod links;
+mod listings;
 mod memory;
 mod mistakes;
 mod module_types;

@@ -228,8 +228,8 @@ fn a_monitor_sees_each_command_of_a_script_once_wherever_it_runs() {
         let (mut monitor, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
         ok(&mut monitor, &["MONITOR"]);
         for n in 0..12 {
-            // The undeclared key forces a re-evaluation, and `DBSIZE` forces the script to restart in command-by-command mode.
-            let last = ["PING", "DBSIZE"][n % 2];
+            // The undeclared key forces a re-evaluation, and `INFO` forces the script to restart in command-by-command mode.
+            let last = ["PING", "DBSIZE", "INFO"][n % 3];
             let script =
                 "redis.call('INCR', KEYS[1]) redis.call('GET', ARGV[1]) redis.call(ARGV[2])";
             wire.call(&[

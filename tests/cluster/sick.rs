@@ -11,7 +11,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::damage::tool;
-use super::disk_faults::{HANGS, Injection};
+use super::injection::{HANGS, Injection, SYNCS};
 use super::process::{Cluster, Node, eventually, free_ports, signal};
 use super::wire::{Value, Wire, request};
 
@@ -314,4 +314,63 @@ fn a_failover_is_refused_without_a_healthy_successor() {
             .error()
             .starts_with("NOGOODSLAVE")
     );
+}
+
+/// Each script takes tens of milliseconds, so that together they keep the coordinator busy for longer than any timeout.
+#[test]
+fn many_slow_scripts_cause_no_election_and_no_error() {
+    const SCRIPT: &str = "local began = os.clock() \
+                          if redis.call('INCR', KEYS[1]) > 1 then while os.clock() - began < 0.03 do end end return 1";
+    let cluster = three(&[]);
+    let claimed = || Vec::from_iter(cluster.nodes.iter().map(|it| info(it, "terms_claimed")));
+    let mut wires = Vec::from_iter(cluster.nodes.iter().cycle().take(300).map(Node::wire));
+    let before = claimed();
+    // The first call is quick, which lets the script share rounds.
+    for _ in 0..2 {
+        for (client, wire) in wires.iter_mut().enumerate() {
+            let call = request(&["EVAL", SCRIPT, "1", &format!("client:{client}")]);
+            wire.send(&call).unwrap();
+        }
+        for wire in &mut wires {
+            assert_eq!(wire.read().unwrap(), Value::Int(1));
+        }
+    }
+    assert_eq!(claimed(), before);
+    assert_eq!(coordinators(&cluster.nodes[2]), ["node-1"]);
+}
+
+/// All nodes answer pings and count in quorums, but no takeover can be synced to a majority of the disks.
+#[test]
+#[ignore = "needs strace"]
+fn ready_status_and_wait_fail_while_commands_do_although_all_members_are_live() {
+    let cluster = three(&["--io-threads", "2"]);
+    let [first, second, third] = &cluster.nodes[..] else {
+        panic!()
+    };
+    let hang = |node: &Node| Injection::into(node.pid(), SYNCS, HANGS, &[]);
+    let hanging = [hang(second), hang(third)];
+    assert_eq!(first.wire().say("DYNAMO.FAILOVER FROM node-1"), "OK".into());
+    eventually("the node says that it is not ready", || {
+        first.page("/ready").contains("503")
+    });
+    assert!(first.wire().say("DYNAMO.READY").is_error());
+    assert!(!tool(first, &["wait", "1"]).0);
+    let (is_well, status) = tool(first, &["status"]);
+    assert!(
+        !is_well && !status.contains("all keys can be read and written"),
+        "{status}"
+    );
+    drop(hanging);
+    eventually("the node is ready again", || {
+        first.wire().say("DYNAMO.READY") == "OK".into()
+    });
+}
+
+#[test]
+fn status_warns_of_quorums_that_are_too_small_for_the_number_of_copies() {
+    let cluster = Cluster::of(4, &SMALL);
+    let warns = || tool(&cluster.nodes[0], &["status"]).1.contains("too low");
+    assert!(!warns());
+    assert!(!cluster.nodes[0].wire().say("DYNAMO.REPLICAS 4").is_error());
+    eventually("status warns", warns);
 }

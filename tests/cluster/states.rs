@@ -326,7 +326,7 @@ fn admin_subcommands_have_taken_effect_on_all_nodes_when_they_return() {
 }
 
 mod long {
-    use super::super::disk_faults::{HANGS, Injection, SYNCS};
+    use super::super::injection::{HANGS, Injection, SYNCS};
     use super::super::memory::long_text;
     use super::*;
 

@@ -82,3 +82,24 @@ fn a_watch_of_an_absent_key_survives_a_failover() {
     say_all(&mut writer, ["SET {k}after v", "DEL {k}after"]);
     assert_eq!(watchers.each_mut().map(is_aborted), [true, true, false]);
 }
+
+/// `maxmemory` makes nodes sweep their watches after a few thousand.
+#[test]
+fn a_watch_outlasts_any_number_of_other_watches() {
+    for count in [1, 3] {
+        let cluster = Cluster::of(count, &["--maxmemory", "500mb"]);
+        let mut watchers = Vec::from_iter(cluster.nodes.iter().map(Node::wire));
+        for (at, watcher) in watchers.iter_mut().enumerate() {
+            say_all(watcher, [&*format!("WATCH early:{at}")]);
+        }
+        let mut other = cluster.nodes[0].wire();
+        for round in 0..40 {
+            let keys = Vec::from_iter((0..400).map(|key| format!("{round}:{key}")));
+            say_all(
+                &mut other,
+                [&*format!("WATCH {}", keys.join(" ")), "UNWATCH"],
+            );
+        }
+        assert!(!watchers.iter_mut().any(is_aborted), "{count} nodes");
+    }
+}

@@ -16,17 +16,21 @@ use redynamo::commands::resolve;
 use redynamo::env::Env;
 use redynamo::peer::{CommandRequest, Request as PeerRequest};
 use redynamo::replication::pipeline::Pipeline;
+use redynamo::replication::scripts::transaction;
 use redynamo::replication::{Coordinator, Finished, Task};
-use redynamo::resp::Arguments;
+use redynamo::resp::{Arguments, Reply};
 use redynamo::sim::World;
-use redynamo::sim::net::PendingCall;
+use redynamo::sim::net::{Cut, PendingCall};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::list_append::history::Outcome;
 use super::list_append::requests::{Command, Connection, Request};
 use super::list_append::workload::pipelines::Pipelining;
+use super::ranked::Cluster;
+use super::scenarios::config;
 use super::serializable::{Case, Keys, Run, Shape, SimConnection, TIMEOUT, is_calm, received};
+use super::simulate;
 use super::wire::Value;
 
 const SENT_AGAIN: &str = "SentAgain";
@@ -307,4 +311,29 @@ fn command(line: &str) -> Request {
 fn task_of(Command { db, words }: Command) -> Task {
     let args: Arguments = words.into_iter().map(Bytes::from).collect();
     Task::new(resolve(&args).unwrap(), args, Db(db), Quorum::default())
+}
+
+/// The successor catches up from the third owner, and so never sees the writes themselves.
+#[test]
+fn a_watch_survives_a_failover_to_an_owner_that_missed_writes_to_other_keys() {
+    simulate(async {
+        let cluster = Cluster::with_steps(config(3, 3, 1), 1).await;
+        let (watcher, quorum) = (cluster.node(2).coordinator.clone(), Quorum::default());
+        let keys = ["quiet", "written"].map(Bytes::from);
+        let watched = watcher.seen(Db(0), quorum, &keys).await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+        cluster.part(0, 1, Some(Cut::Refuse));
+        for line in ["SET other v", "DEL other", "SET written v", "DEL written"] {
+            assert!(!cluster.ask(0, quorum, line).await.is_error());
+        }
+        cluster.kill(0);
+        cluster.follows(2, 1).await;
+        for (key, is_aborted) in watched.chunks(1).zip([false, true]) {
+            let task = transaction::task(Db(0), quorum, key, std::iter::empty());
+            let reply = watcher.run(task).await.reply;
+            assert!(!reply.is_error(), "{reply:?}");
+            assert_eq!(reply == Reply::NilArray, is_aborted, "{key:?}");
+        }
+        cluster.world.end();
+    });
 }

@@ -9,18 +9,18 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, join, join_all};
 use parking_lot::Mutex;
 use redynamo::base::id::{Db, NodeId, Region};
-use redynamo::causality::Clock;
+use redynamo::config::StrictDatabases;
 use redynamo::env::CallError;
-use redynamo::peer::{
-    Action, CommandRequest, PartState, Request, Response, StepRequest, StepResponse, SyncRequest,
-    TermRequest,
-};
+use redynamo::peer::{Action, CommandRequest, Request, Response, StepRequest, SyncRequest};
 use redynamo::resp::Reply;
+use redynamo::sim::clients::{Asking, ask_as};
 use redynamo::sim::net::PendingCall;
 use redynamo::sim::world::Crash;
 use redynamo::sim::{SimConfig, World};
 use tokio::time::{sleep, timeout};
 
+use super::plants::steps::Bug;
+use super::ranked::STRICT;
 use super::scenarios::{config, coordinated_by, keys_of, send, started};
 use super::simulate;
 use super::sloppy_steps::exec;
@@ -28,27 +28,6 @@ use super::whole_steps::cut_off_two;
 
 const MOMENT: Duration = Duration::from_millis(100);
 const LONG: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Bug {
-    IntentNotStored,
-    IntentNamesNoOtherParts,
-    DeposalIgnored,
-    TermNotConfirmed,
-    GatherOmitsIntents,
-    GatherOmitsFences,
-    GatherOmitsRows,
-    FenceNotStored,
-    FenceOmitsIntents,
-    FenceKeepsNothing,
-    RejectedIsChosen,
-    SilentRunnerMeansAbort,
-    AbortIsApplied,
-    WritersShareLocks,
-    RepliesForgotten,
-    AttemptNotSuperseded,
-    AttemptUnderAnyTerm,
-}
 
 /// What the network does with a request.
 #[derive(Clone, Copy)]
@@ -68,77 +47,6 @@ enum Transit {
 struct Rig {
     world: Arc<World>,
     bug: Option<Bug>,
-}
-
-impl Bug {
-    /// Changes a request, or answers it without sending it.
-    fn on_request(self, request: &mut Request) -> Option<Response> {
-        match (self, request) {
-            (Bug::TermNotConfirmed, Request::Term(TermRequest::Claim(terms))) => {
-                return Some(Response::Terms(terms.clone()));
-            }
-            (Bug::AttemptUnderAnyTerm, Request::Command(CommandRequest::Execute { step, .. })) => {
-                step.attempt = None
-            }
-            (_, Request::Step(step)) => match (self, &mut **step) {
-                (
-                    Bug::IntentNotStored,
-                    StepRequest::Accept { .. } | StepRequest::AcceptNumbered { .. },
-                )
-                | (Bug::FenceNotStored, StepRequest::Fence { .. })
-                | (Bug::AttemptNotSuperseded, StepRequest::Supersede { .. }) => {
-                    return Some(Response::Step(Box::new(StepResponse::Done)));
-                }
-                (
-                    Bug::IntentNamesNoOtherParts,
-                    StepRequest::Accept { intent } | StepRequest::AcceptNumbered { intent, .. },
-                ) => intent.elsewhere.clear(),
-                (Bug::FenceOmitsIntents, StepRequest::Fence { intents, .. }) => intents.clear(),
-                (Bug::FenceKeepsNothing, StepRequest::Fence { fences, .. }) => {
-                    fences
-                        .iter_mut()
-                        .for_each(|(_, fence)| fence.kept = Clock::new());
-                }
-                (Bug::AbortIsApplied, StepRequest::Conclude { committed, .. }) => *committed = true,
-                (
-                    Bug::WritersShareLocks,
-                    StepRequest::Participate {
-                        action: Action::Lock { shared, .. },
-                        ..
-                    },
-                ) => *shared = true,
-                _ => {}
-            },
-            _ => {}
-        }
-        None
-    }
-
-    fn on_response(self, response: &mut StepResponse) {
-        match (self, response) {
-            (Bug::DeposalIgnored, deposed @ StepResponse::Deposed { .. }) => {
-                *deposed = StepResponse::Done
-            }
-            (Bug::GatherOmitsIntents, StepResponse::Gathered { gathered }) => {
-                gathered.intents.clear()
-            }
-            (Bug::GatherOmitsFences, StepResponse::Gathered { gathered }) => {
-                gathered.fences.clear()
-            }
-            (Bug::GatherOmitsRows, StepResponse::Gathered { gathered }) => gathered.digests.clear(),
-            (
-                Bug::RejectedIsChosen,
-                StepResponse::Judged {
-                    verdict: verdict @ PartState::Rejected,
-                },
-            ) => *verdict = PartState::Chosen,
-            (Bug::SilentRunnerMeansAbort, StepResponse::Judged { verdict }) => {
-                *verdict = PartState::Rejected
-            }
-            (Bug::RepliesForgotten, StepResponse::Recalled { committed, .. }) => *committed = None,
-            _ => {}
-        }
-    }
 }
 
 impl Rig {
@@ -235,13 +143,20 @@ impl Rig {
 
 /// Asserts that `history` returns true without a bug, and false with each of `bugs`. Keys `a` and `b` start with the value `old`.
 fn check(nodes: usize, bugs: &[Bug], history: impl AsyncFn(&Rig) -> bool) {
+    check_in(config(nodes, 3, 32), bugs, history);
+}
+
+fn check_in(config: SimConfig, bugs: &[Bug], history: impl AsyncFn(&Rig) -> bool) {
     for bug in [None].into_iter().chain(bugs.iter().copied().map(Some)) {
         let ended_well = simulate(async {
+            if bug.is_some() {
+                redynamo::sim::assertions::note_planted();
+            }
             let rig = Rig {
                 world: started(
                     SimConfig {
                         spread: false,
-                        ..config(nodes, 3, 32)
+                        ..config.clone()
                     },
                     1,
                 )
@@ -506,7 +421,10 @@ fn a_multi_key_write_completes_if_its_node_dies_after_applying_one_part() {
 
 #[test]
 fn concurrent_large_commands_do_not_make_a_wait_for_an_in_doubt_commit_endless() {
-    check(8, &[], async |rig| {
+    // Only a strict database keeps the keys of such a step locked.
+    let mut strict = config(8, 3, 32);
+    strict.options.strict = StrictDatabases::All;
+    check_in(strict, &[], async |rig| {
         let world = &rig.world;
         let partition = |key: &String| world.config.partitions.of_key(key.as_bytes());
         let a = coordinated_by(world, 0).next().unwrap();
@@ -566,6 +484,43 @@ fn concurrent_large_commands_do_not_make_a_wait_for_an_in_doubt_commit_endless()
             assert!(!outcome.unwrap().may_be_done());
         }
         rig.say(at, &format!("EXISTS {c}")).await == Reply::Int(0)
+    });
+}
+
+/// The step has committed, but only the two dead nodes could tell.
+#[test]
+fn a_step_in_doubt_releases_its_sloppy_keys_and_is_merged_whole_later() {
+    check(5, &[], async |rig| {
+        let world = &rig.world;
+        let owners = |key: &String| world.owners(world.config.partitions.of_key(key.as_bytes()));
+        let a = coordinated_by(world, 0).next().unwrap();
+        let dead = owners(&a)[..2].to_vec();
+        let survives = |key: &String| owners(key).iter().filter(|at| dead.contains(at)).count() < 2;
+        let mut others = (1..5).filter(|at| !dead.contains(at));
+        let (at, b) = others
+            .find_map(|at| Some((at, coordinated_by(world, at).take(50).find(survives)?)))
+            .unwrap();
+        assert_eq!(rig.say(0, &format!("EXISTS {a} {b}")).await, Reply::Int(0));
+        rig.disturb(Transit::Swallowed, |_, it| {
+            let is_commit = |action: &Action| matches!(action, Action::Commit { .. });
+            matches!(it, StepRequest::Participate { action, .. } if is_commit(action))
+                || is_conclude(it)
+        });
+        let both = [format!("INCR {a}"), format!("INCR {b}")];
+        assert!(timeout(MOMENT, exec(world, 0, &both)).await.is_err());
+        dead.iter().for_each(|at| world.crash(*at, Crash::Kill));
+        rig.heal().await;
+        assert_eq!(rig.say(at, &format!("INCRBY {b} 10")).await, Reply::Int(10));
+        let strictly = Asking {
+            db: Db(0),
+            quorum: STRICT,
+            wrote: None,
+        };
+        let read = ask_as(world, at, strictly, &[b"GET", b.as_bytes()]).await;
+        assert!(read.reply.is_error(), "{:?}", read.reply);
+        dead.iter().for_each(|at| world.start(*at));
+        sleep(LONG).await;
+        rig.say(at, &format!("MGET {a} {b}")).await == Reply::array(["1", "11"].map(Reply::bulk))
     });
 }
 

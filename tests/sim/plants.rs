@@ -11,6 +11,7 @@ mod ownership;
 mod quorums;
 mod scenario;
 pub mod search;
+pub mod steps;
 
 use std::sync::Mutex;
 
@@ -104,14 +105,38 @@ fn proof(plant: Plant) -> Proof {
     }
 }
 
-/// Checks every bug for which `check` has a result, on all cores, and prints the results.
+/// Returns whether a bug concerns only unfenced writes and their quorum reads. All others run under steps, as users' commands do.
+pub fn is_unfenced(plant: Plant) -> bool {
+    matches!(
+        plant,
+        Plant::ConflictNotReceived
+            | Plant::TwoCoordinators
+            | Plant::OwnEyesOnly
+            // Under steps this is `steps::Bug::TermNotConfirmed`.
+            | Plant::ClaimsGrantedBlindly
+            | Plant::BatchUnapplied
+            | Plant::RowsUnasked
+            | Plant::RowsWithoutDeletions
+            | Plant::RepairByTime
+            | Plant::ProxyUnanswered
+    ) || std::env::var("REDYNAMO_UNFENCED").is_ok()
+}
+
 fn check_all(check: impl Fn(Plant) -> Option<Result<String, String>> + Sync) {
+    check_each(Plant::ALL, check);
+}
+
+/// Checks every one of `bugs` for which `check` has a result, on all cores, and prints the results.
+fn check_each<Bug: Copy + std::fmt::Debug + Sync>(
+    bugs: &[Bug],
+    check: impl Fn(Bug) -> Option<Result<String, String>> + Sync,
+) {
     let only = std::env::var("REDYNAMO_BUG").ok();
-    let is_wanted = |plant: &&Plant| {
+    let is_wanted = |plant: &&Bug| {
         only.as_ref()
             .is_none_or(|only| only.split(',').any(|name| name == format!("{plant:?}")))
     };
-    let plants = Mutex::new(Plant::ALL.iter().filter(is_wanted).copied());
+    let plants = Mutex::new(bugs.iter().filter(is_wanted).copied());
     let next = || plants.lock().unwrap().next();
     let failures = Mutex::new(Vec::new());
     std::thread::scope(|scope| {

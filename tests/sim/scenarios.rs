@@ -80,13 +80,15 @@ pub async fn started(config: SimConfig, seed: u64) -> Arc<World> {
 }
 
 /// Starts a cluster whose nodes ignore their peers' reachability reports. Two coordinators can then coexist for as long as a link
-/// is broken, instead of only briefly.
-pub async fn started_deaf(config: SimConfig, seed: u64) -> Arc<World> {
+/// is broken, instead of only briefly. Its writes are unfenced.
+pub async fn started_deaf(mut config: SimConfig, seed: u64) -> Arc<World> {
+    config.unfenced = true;
     started_with(config, seed, Some(Plant::OwnEyesOnly)).await
 }
 
 /// Starts a cluster, with a planted bug if one is given, and waits until it is ready.
-pub async fn started_with(config: SimConfig, seed: u64, plant: Option<Plant>) -> Arc<World> {
+pub async fn started_with(mut config: SimConfig, seed: u64, plant: Option<Plant>) -> Arc<World> {
+    config.unfenced |= plant.is_some_and(super::plants::is_unfenced);
     let world = World::new(config, Rng::new(seed), plant);
     world.start_all();
     assert!(world.settled(LONG).await);

@@ -3,7 +3,7 @@
 //!
 //! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. `REDYNAMO_SEED=k` replays one, and prints its configuration and
 //! history. `REDYNAMO_LOG=1` adds the nodes' logs, and `REDYNAMO_SHRINK=1` first removes the faults that the failure does not
-//! need. Every fifth seed has no faults.
+//! need. Every fifth seed has no faults, and two in five have [faults aimed at steps](super::step_faults).
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,7 +28,7 @@ use redynamo::replication::scripts::{script, transaction};
 use redynamo::replication::{Coordinator, Finished, Task};
 use redynamo::resp::{Arguments, Reply};
 use redynamo::ring::Partitions;
-use redynamo::sim::config::Faults;
+use redynamo::sim::config::{Faults, Weather};
 use redynamo::sim::env::SimEnv;
 use redynamo::sim::layouts::Operators;
 use redynamo::sim::nemesis::{self, FaultName};
@@ -41,7 +41,9 @@ use super::connections::{Findings, Flaw};
 use super::list_append::history::{Kind, Outcome};
 use super::list_append::requests::{Command, Connection, Keyspace, Request, SCRIPT};
 use super::list_append::workload::{KINDS, Tally, Workload, too_few};
+use super::plants::steps::Bug;
 use super::single_keys::plan::NOT_LINEARIZABLE;
+use super::step_faults::StepFaults;
 use super::wire::Value;
 use super::{log_if_asked, number, simulate};
 
@@ -111,6 +113,14 @@ pub fn is_calm(seed: u64) -> bool {
     seed.is_multiple_of(5)
 }
 
+fn has_step_faults(seed: u64) -> bool {
+    seed % 5 >= 3
+}
+
+pub fn has_only_step_faults(seed: u64) -> bool {
+    seed % 5 == 4
+}
+
 fn run_seeds(shape: Shape, keys: Keys) {
     let case = |seed| Case::new(shape, keys, seed);
     if let Some(seed) = number("REDYNAMO_SEED") {
@@ -152,6 +162,7 @@ pub struct Case {
     left_out: BTreeSet<FaultName>,
     is_printed: bool,
     pub flaw: Option<Flaw>,
+    pub bug: Option<Bug>,
 }
 
 impl Case {
@@ -163,6 +174,7 @@ impl Case {
             left_out: BTreeSet::new(),
             is_printed: false,
             flaw: None,
+            bug: None,
         }
     }
 
@@ -236,6 +248,16 @@ impl Case {
         if read < write || is_calm(self.seed) {
             config.operators = Operators::default();
         }
+        if has_only_step_faults(self.seed) {
+            let weather = Weather {
+                loss: 0.0,
+                ..config.faults.weather
+            };
+            (config.faults, config.operators) = Default::default();
+            config.faults.weather = weather;
+            config.options.failure_timeout = Duration::from_millis(300);
+            config.options.peer_timeout = Duration::from_millis(300 + rng.below(500));
+        }
         if is_calm(self.seed) {
             (config.faults, config.drift) = (Faults::default(), 0);
             config.options.peer_timeout = NodeOptions::default().peer_timeout;
@@ -288,8 +310,10 @@ impl Case {
                 eprintln!("{} ms: {step}", net.now_ms());
             }
         });
+        let findings = Findings::of(&world);
         Run {
-            findings: Findings::of(&world),
+            step_faults: StepFaults::install(&world, self.bug),
+            findings,
             seed: self.seed,
             flaw: self.flaw,
             world,
@@ -308,6 +332,7 @@ pub struct Run {
     pub seed: u64,
     pub flaw: Option<Flaw>,
     pub findings: Arc<Findings>,
+    step_faults: Arc<StepFaults>,
 }
 
 impl Run {
@@ -323,8 +348,13 @@ impl Run {
         } = self;
         self.ready().await?;
         let faults = nemesis::unleash(world);
-        self.contend(world.config.chaos).await;
+        tokio::select! {
+            biased;
+            () = self.contend(world.config.chaos) => {}
+            () = self.step_faults.inject(world), if has_step_faults(self.seed) => {}
+        }
         drop(faults);
+        self.step_faults.end();
         let (since, when) = if is_calm {
             (0, "without any fault")
         } else {

@@ -12,6 +12,7 @@ use redynamo::cluster::{DEMOTIONS, DemotionPhase, Reason};
 use redynamo::config::StrictDatabases;
 use redynamo::node::Failover;
 use redynamo::resp::Reply;
+use redynamo::sim::net::Cut;
 use redynamo::sim::sickness::Sickness;
 use redynamo::sim::world::Crash;
 use redynamo::sim::{SimConfig, World};
@@ -435,6 +436,33 @@ fn a_requested_failover_moves_the_role_and_fails_no_command() {
                 "{shape:?}"
             );
             assert_eq!(service.wrong_counts(), [""; 0], "{shape:?}");
+            world.end();
+        });
+    }
+}
+
+/// The links to the nodes that could stand in return before those to the owners.
+#[test]
+fn a_node_that_returns_link_by_link_uses_no_stand_in_for_owners_that_run() {
+    for sick in 0..5 {
+        simulate(async {
+            let world = in_use(Shape::FiveSloppy.config(), sick as u64).await;
+            let set_cut = |other, cut| {
+                world.set_cut(sick, other, cut);
+                world.set_cut(other, sick, cut);
+            };
+            let others = || (1..5).map(|step| (sick + step) % 5);
+            let fault = async {
+                others().for_each(|other| set_cut(other, Some(Cut::Refuse)));
+                sleep(seconds(5)).await;
+                for other in others() {
+                    set_cut(other, None);
+                    sleep(seconds(2)).await;
+                }
+            };
+            let (service, ()) =
+                join(Service::during(&world, (sick + 1) % 5, seconds(15)), fault).await;
+            assert_eq!(service.wrong_counts(), [""; 0], "node {sick}");
             world.end();
         });
     }

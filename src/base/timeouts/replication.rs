@@ -86,6 +86,19 @@ pub(crate) const REPLY_MARGIN: PeerTimeouts = HALF;
 pub(crate) const FENCE_FOR_PEER: PeerTimeouts = HALF;
 /// A command that has waited this long for its key locks gets priority over transactions that span coordinators.
 pub(crate) const URGENT_AFTER: PeerTimeouts = QUARTER;
+/// A script that takes longer than this shares no round with other commands.
+pub(crate) const SHARED_SCRIPT: Duration = Duration::from_millis(2);
+/// After this long, a round with scripts leaves its remaining commands to the next. Other threads may be blocked on its regions.
+pub(crate) const ROUND_SLICE: Duration = Duration::from_millis(50);
+/// The least pause between two probes of a coordinator, and how long the result of one counts.
+pub(crate) const PROBE_PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const PROBE_KEPT: Duration = Duration::from_secs(1);
+/// A probe that is unanswered for this long has failed.
+pub(crate) const PROBE: PeerTimeouts = HALF;
+/// How long `DYNAMO.READY` waits for probes: longer than [`PROBE`] by default, and shorter than the command line waits.
+pub(crate) const PROBE_WAIT: Duration = Duration::from_millis(1_200);
+/// How long `/ready` waits for probes. Kubernetes waits one second for the page.
+pub(crate) const READY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A batch of pipelined commands that is refused only after this long is not tried again in parts.
 pub(crate) const SLOW_REFUSAL: PeerTimeouts = HALF;
 /// How long an owner that has missed an intent holds back later ones, while their coordinator syncs the missed step.

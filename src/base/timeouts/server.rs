@@ -16,6 +16,8 @@ pub(crate) const LARGE_BATCH_HOLD: Duration = Duration::from_millis(500);
 pub(crate) const CROWDED_BATCH_HOLD: Duration = Duration::from_millis(50);
 /// How often a connection whose commands wait for other nodes checks whether its client has closed it.
 pub(crate) const CLOSE_CHECK: Duration = Duration::from_millis(20);
+/// How long `CLIENT UNBLOCK` waits for the other connection, which may be stuck writing to its client.
+pub(crate) const UNBLOCK: Duration = Duration::from_secs(1);
 
 /// How long a shutdown waits for the replies to the commands that have started.
 pub(crate) const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(3);

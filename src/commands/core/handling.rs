@@ -15,7 +15,7 @@ pub enum Mark {
     /// A stream command that `WATCH` treats as a change only if it adds or removes entries. Its writes to stream metadata and
     /// consumer groups are ignored.
     Bookkeeping,
-    /// The command accesses every key of the databases that it names, through a draft.
+    /// The command accesses every key of the selected database, or of those that it names.
     UsesAllKeys,
     /// The command reads or sets a key's idle time or access frequency.
     UsesAccessTime,
@@ -33,6 +33,8 @@ pub enum Mark {
     ChangesSettings,
     /// Changes which reads are tracked for client-side caching.
     ChangesTracking,
+    /// `CLIENT UNBLOCK`, which replies once the other client's command has ended.
+    Unblocks,
     /// Ends a `CLIENT PAUSE`.
     Unpauses,
     /// The command starts a `CLIENT PAUSE`. Unlike other connection commands, it waits while reads and writes are paused, since

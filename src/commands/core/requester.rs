@@ -33,7 +33,7 @@ impl Requester {
         self.change(GAVE_UP, CLOSED);
     }
 
-    /// Returns whether a command that had no effect may be tried again. `after_failure` is set if a node left it unanswered. A
+    /// Returns whether a command that had no effect may be tried again. `after_failure` is set if a node failed to take it. A
     /// refusal is final, and holds for the connection's later commands too.
     pub(crate) fn allows_retry(&self, after_failure: bool) -> bool {
         self.change(GAVE_UP, ABANDONED);

@@ -360,6 +360,8 @@ pub struct WatchedKey {
     pub key: Bytes,
     /// The key's state at `WATCH`; empty if it was absent.
     pub seen: Bytes,
+    /// The keys of the `WATCH`. Their coordinators keep watching them for as long as this list exists.
+    pub in_use: Arc<Vec<crate::model::intent::KeyId>>,
 }
 
 /// The keys that a connection watches, shared with the `WATCH` reads that are in flight.

@@ -64,7 +64,7 @@ pub struct Spec {
     pub(crate) reads_undeclared_keys: Option<fn(&Call) -> bool>,
     /// An alternative handler for a command that normally spans partitions or nodes. It is used when all the command's keys are
     /// accessible in one draft.
-    pub(crate) in_draft: Option<WriteFn>,
+    pub(crate) in_draft: Option<Handler>,
     /// Whether the command inspects keys without resetting their `OBJECT IDLETIME`.
     pub(crate) no_touch: bool,
     /// The channels or other databases that the command accesses.
@@ -242,6 +242,8 @@ pub enum ClusterCall {
     Scripts(AboutScripts),
     /// Writes the RDB file (`SAVE`).
     Save,
+    /// Whether commands succeed through this node.
+    Ready,
     /// The status of all nodes.
     Status,
     /// Reports a key's preference list, and each replica's data for the key.
@@ -580,13 +582,19 @@ impl Spec {
     /// Sets an alternative handler for a cluster-wide command. It is used when one draft covers all the command's keys: in a
     /// transaction, in a script, or on a node that has all keys.
     pub(crate) const fn in_draft(mut self, run: WriteFn) -> Spec {
-        self.in_draft = Some(run);
+        self.in_draft = Some(Handler::Write(run));
         self
+    }
+
+    /// Like [`Spec::in_draft`], for a command that reads all keys of its database.
+    pub(crate) const fn reads_all_keys(mut self, run: ReadFn) -> Spec {
+        self.in_draft = Some(Handler::Read(run));
+        self.mark(Mark::UsesAllKeys)
     }
 
     /// Returns the handler to use within an atomic step: in a transaction, in a script, or on a node that has all keys.
     pub(crate) fn in_step(&self) -> Handler {
-        self.in_draft.map_or(self.run, Handler::Write)
+        self.in_draft.unwrap_or(self.run)
     }
 
     /// Declares that the command inspects keys without resetting their idle time.

@@ -96,6 +96,12 @@ pub(super) const WHERE: Spec = sub("WHERE", "key", Handler::Cluster(place))
     )
     .flags(Flags::READONLY)
     .keys(KEY);
+pub(super) const READY: Spec = sub("READY", "", Handler::Cluster(|_, _| Ok(ClusterCall::Ready)))
+    .doc(
+        "Sends a command to each coordinator, and returns OK if this node can serve its clients.",
+        "0.4.0",
+        "O(N), N the number of nodes",
+    );
 pub(super) const STATUS: Spec = sub(
     "STATUS",
     "",

@@ -45,7 +45,7 @@ pub(in crate::commands) const TERMS: Spec = sub("TERMS", "[partition]", Handler:
 pub(in crate::commands) const FAILOVER: Spec = sub("FAILOVER", "<FROM node | TO node | RESET>", Handler::Node(failover))
     .doc(
         "Moves coordination away from a node or to it, without moving data; RESET gives all healthy nodes their usual share.",
-        SINCE,
+        "0.4.0",
         "O(N), N the number of partitions",
     )
     .flags(Flags::ADMIN);

@@ -27,6 +27,10 @@ pub(super) fn keys(call: &Call, _: &Session) -> Asked {
 }
 
 pub(super) fn scan(call: &Call, _: &Session) -> Asked {
+    parse_scan(call)
+}
+
+pub(super) fn parse_scan(call: &Call) -> Asked {
     let cursor = parse_cursor(call.arg(1))?;
     let mut pattern = None;
     let mut kind = None;

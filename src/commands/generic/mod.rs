@@ -3,6 +3,7 @@
 mod copy;
 mod expire;
 mod keyspace;
+mod listing;
 pub(super) mod object;
 pub(crate) mod sort;
 pub mod swap;
@@ -146,15 +147,18 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::WRITE.and(FAST))
         .categories(&["keyspace", "dangerous"]),
     cluster("RANDOMKEY", "", |_, _| Ok(ClusterCall::RandomKey))
+        .reads_all_keys(listing::random_key)
         .doc("Returns a random key of the database.", "1.0.0", "O(1)")
         .flags(Flags::READONLY)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
     cluster("KEYS", "pattern", keyspace::keys)
+        .reads_all_keys(listing::keys)
         .doc("Returns all keys whose name matches a pattern.", "1.0.0", "O(N), N the number of keys in the database")
         .flags(Flags::READONLY)
         .categories(&["keyspace", "dangerous"])
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"]),
     cluster("SCAN", "cursor [MATCH pattern] [COUNT count] [TYPE type]", keyspace::scan)
+        .reads_all_keys(listing::scan)
         .doc(
             "Iterates over the keys of the database.",
             "2.8.0",
@@ -163,6 +167,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::READONLY)
         .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"]),
     server("DBSIZE", "", |_, _| Ok(ClusterCall::DbSize))
+        .reads_all_keys(listing::db_size)
         .doc("Counts the keys of the database.", "1.0.0", "O(P), P the number of partitions")
         .flags(Flags::READONLY.and(FAST))
         .categories(&["keyspace"])

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::listing::list_up_to;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::limits::{MAX_SWAPPED_BYTES, MAX_SWAPPED_ROWS};
@@ -16,12 +17,13 @@ use crate::commands::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE};
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::ClusterCall;
+use crate::model::key_list::KeyFilter;
 use crate::model::key_reader::ExportedElement;
 use crate::model::{Draft, Fault, Image, KeyContents, KeyReader};
 use crate::resp::Reply;
 
 /// Returns the error for databases that are too large to swap.
-pub(crate) fn too_large() -> CommandError {
+fn too_large() -> CommandError {
     format!(
         "ERR SWAPDB moves the data, and is limited to {MAX_SWAPPED_ROWS} keys and elements or {} MB. Use SELECT or MOVE instead",
         MAX_SWAPPED_BYTES >> 20
@@ -55,11 +57,8 @@ pub(super) fn swapdb(call: &Call, draft: &mut Draft) -> Answer {
     }
     let mut keys = BTreeSet::new();
     for db in dbs {
-        keys.extend(
-            draft
-                .keys_of(db, MAX_SWAPPED_ROWS)?
-                .ok_or(Obstacle::OtherRegion)?,
-        );
+        let (filter, now) = (KeyFilter::of(db, None), draft.now());
+        keys.extend(list_up_to(draft, filter, MAX_SWAPPED_ROWS + 1, now)?);
         if keys.len() > MAX_SWAPPED_ROWS {
             return Err(too_large());
         }

@@ -90,7 +90,7 @@ pub static TABLE: &[Spec] = &[
         "6.2.0",
         "O(1)",
     ),
-    sub("UNBLOCK", "client-id [TIMEOUT | ERROR]", Handler::Node(unblock)).flags(Flags::ADMIN).doc(
+    sub("UNBLOCK", "client-id [TIMEOUT | ERROR]", Handler::Node(unblock)).flags(Flags::ADMIN).mark(Mark::Unblocks).doc(
         "Unblocks a connection that is in a blocking command.",
         "5.0.0",
         "O(log N) where N is the number of client connections",

@@ -8,7 +8,7 @@ use crate::commands::dynamo::layout::{
 use crate::commands::dynamo::operate::{
     BACKUP, BACKUPS, FAILOVER, HINTS, HOT, NODES, RESTORE, SCRUB, SLOW, SYNC, TERMS,
 };
-use crate::commands::dynamo::{DEL, GET, HELP, PUT, QUORUM, SINCE, STATUS, WHERE};
+use crate::commands::dynamo::{DEL, GET, HELP, PUT, QUORUM, READY, SINCE, STATUS, WHERE};
 
 pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Container)
     .doc(
@@ -19,7 +19,7 @@ pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Con
     .children(SUBCOMMANDS)];
 
 const SUBCOMMANDS: &[Spec] = &[
-    GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, NODES, HINTS, SYNC, TERMS, HOT, SLOW,
+    GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, READY, NODES, HINTS, SYNC, TERMS, HOT, SLOW,
     LAYOUT, TRANSFERS, JOIN, LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, FAILOVER,
     BACKUP, BACKUPS, RESTORE, SCRUB, HELP,
 ];
@@ -34,6 +34,7 @@ pub(crate) const DOTTED: &[Spec] = &[
     dotted(TRACE, "DYNAMO.TRACE"),
     dotted(WHERE, "DYNAMO.WHERE"),
     dotted(STATUS, "DYNAMO.STATUS"),
+    dotted(READY, "DYNAMO.READY"),
     dotted(NODES, "DYNAMO.NODES"),
     dotted(HINTS, "DYNAMO.HINTS"),
     dotted(SYNC, "DYNAMO.SYNC"),

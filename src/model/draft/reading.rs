@@ -9,6 +9,7 @@ use crate::causality::text::Paged;
 use crate::memory::Budget;
 use crate::model::TextSizes;
 use crate::model::compact::CompactLimits;
+use crate::model::key_list::{KeyPage, PageRequest};
 use crate::model::key_reader::{HeadFacts, RowPage};
 use crate::model::view::{CellScroll, View};
 
@@ -200,6 +201,14 @@ impl RowSource for Draft<'_> {
 
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         self.scroll_range(&RowRange::new(from, to, true))
+    }
+
+    fn list_keys(&mut self, request: &PageRequest, now: u64) -> Result<Option<KeyPage>, Fault> {
+        self.list_with_changes(request, now)
+    }
+
+    fn count_keys(&mut self, db: Db) -> Result<Option<u64>, Fault> {
+        self.count_with_changes(db)
     }
 
     fn shared_features(&self) -> SharedFeatures {

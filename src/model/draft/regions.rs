@@ -120,16 +120,6 @@ impl Draft<'_> {
         done
     }
 
-    /// Returns the stored keys of `db` and those that the draft has accessed, possibly including absent keys and duplicates. May
-    /// stop after more than `most` keys. Returns `None` if concurrent insertions cannot be prevented: see [`RowSource::keys_of`].
-    pub(crate) fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
-        let stored = self.row_source.keys_of(db, most)?;
-        let heads = self.rows.iter().filter(|row| RowKey::is_head(&row.key));
-        let heads = heads.filter_map(|row| RowKey::decode(row.key.clone()).ok());
-        let own = heads.filter(|head| head.db == db).map(|head| head.key);
-        Ok(stored.map(|stored| stored.into_iter().chain(own).collect()))
-    }
-
     /// Returns the regions locked for this draft, in locking order.
     pub fn regions(&self) -> &[Region] {
         if self.scope.covers_all() {

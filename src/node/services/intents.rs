@@ -95,21 +95,19 @@ pub(in crate::node) async fn settle_loop(node: Arc<Node>) {
 }
 
 async fn settle(node: Arc<Node>, intent: Arc<Intent>) {
-    if !node.coordinator.steps().is_proposing(&intent)
-        && let Some(committed) = verdict::outcome(&node.coordinator.steps(), &intent.step()).await
-    {
-        if committed {
-            node.coordinator
-                .steps()
-                .publish_for_former_coordinator(&intent);
-        }
-        let source = node
-            .coordinator
-            .view()
-            .load()
-            .coordinator(intent.id.region.partition);
-        conclude(node.clone(), source.unwrap_or(node.me), intent, committed).await;
+    let steps = node.coordinator.steps();
+    if steps.is_proposing(&intent) {
+        return;
     }
+    let Some(committed) = verdict::outcome(&steps, &intent.step()).await else {
+        return sloppy::release_if_stuck(&steps, &intent);
+    };
+    if committed {
+        steps.publish_for_former_coordinator(&intent);
+    }
+    let partition = intent.id.region.partition;
+    let source = node.coordinator.view().load().coordinator(partition);
+    conclude(node.clone(), source.unwrap_or(node.me), intent, committed).await;
 }
 
 /// Applies an intent if `committed`, then removes it. Missing rows that its deltas depend on are fetched from the peer `source`.

@@ -10,8 +10,9 @@ use crate::base::wire::wire;
 use crate::causality::{Cell, Clock, Dot};
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::Quorum;
-use crate::model::intent::{DotSource, Fence, Intent, Part};
+use crate::model::intent::{DotSource, Fence, Intent, KeyId, Part};
 use crate::peer::codec::messages;
+use crate::replica::RegionWatches;
 use crate::resp::Reply;
 
 /// How a forwarded command is to run as a step.
@@ -71,6 +72,10 @@ messages! {
         16 => Sync { delay_ms: u64 },
         /// To an owner: note changes to a watched key too. The sender has seen none among the writes in `clock`.
         15 => Watch { head: Bytes, offset: u128, clock: Clock },
+        /// To an owner: return its watches in these regions, which the sender is taking over.
+        17 => Watches { regions: Vec<Region> },
+        /// To any node: return the keys that its clients watch.
+        18 => WatchedKeys,
         /// Pass an encoded request on to a node that the sender cannot reach.
         10 => Relay { to: NodeId, request: Bytes },
     }
@@ -202,6 +207,10 @@ messages! {
         8 => Read { regions: Vec<(Region, (Term, DotSource))>, found: Vec<Found> },
         /// The result of a forwarded step that has written to several regions.
         10 => Wrote { reply: Reply, dots: Vec<(Region, Dot)> },
+        /// An owner's watches.
+        12 => Watches { watches: Vec<RegionWatches> },
+        /// The keys that a node's clients watch.
+        13 => WatchedKeys { keys: Vec<KeyId> },
         /// The step ends with this error.
         9 => Failed { outcome: CommandOutcome, reply: Reply },
     }

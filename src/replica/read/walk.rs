@@ -10,11 +10,11 @@ use crate::base::id::Region;
 use crate::base::kind::Kind;
 use crate::causality::{Cell, Clock};
 use crate::model::key_reader::kind_of_head;
-use crate::model::{Fault, RowKey};
+use crate::model::{Fault, RowKey, RowSource};
 use crate::replica::cache::row_cache::{decode, without_hidden};
 use crate::replica::expiry_index::end_of;
 use crate::replica::read::row_bounds;
-use crate::replica::region::{span, tokens_of_leaf};
+use crate::replica::region::{RegionState, span, tokens_of_leaf};
 use crate::ring::slot::Token;
 use crate::storage::Space;
 
@@ -38,9 +38,21 @@ impl RowReader<'_> {
         now: u64,
         of: Option<Kind>,
     ) -> Result<(Vec<ScannedKey>, Option<u64>), Fault> {
+        self.scan_in(region, None, from, (count, of), now)
+    }
+
+    /// Like [`RowReader::scan`]. `held` is the region's state, if the caller holds its lock.
+    pub(in crate::replica) fn scan_in(
+        &self,
+        region: Region,
+        held: Option<&RegionState>,
+        from: u64,
+        (count, of): (usize, Option<Kind>),
+        now: u64,
+    ) -> Result<(Vec<ScannedKey>, Option<u64>), Fault> {
         let mut keys: Vec<ScannedKey> = Vec::new();
         let mut next = None;
-        self.walk(region, from, u64::MAX, |token, key, cell| {
+        self.walk_in(region, held, from..u64::MAX, |token, key, cell| {
             let may_follow =
                 |last: &ScannedKey| Token::ORDER.may_split(last.token.raw(), token.raw());
             if keys.len() >= count && keys.last().is_some_and(may_follow) {
@@ -121,14 +133,24 @@ impl RowReader<'_> {
         region: Region,
         from: u64,
         to: u64,
+        each: impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
+    ) -> Result<(), Fault> {
+        self.walk_in(region, None, from..to, each)
+    }
+
+    fn walk_in(
+        &self,
+        region: Region,
+        held: Option<&RegionState>,
+        tokens: Range<u64>,
         mut each: impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
         let (start, width) = span(self.partitions, region.partition);
         let bound = |token| RowKey::bound(region.db, token);
-        let mut from = Some(bound(from.max(start)));
-        let end = bound(to.min(start + width));
+        let mut from = Some(bound(tokens.start.max(start)));
+        let end = bound(tokens.end.min(start + width));
         while let Some(first) = from.take() {
-            from = self.walk_until_many(region, &first, &end, &mut each)?;
+            from = self.walk_until_many(region, held, &first, &end, &mut each)?;
         }
         Ok(())
     }
@@ -137,16 +159,21 @@ impl RowReader<'_> {
     fn walk_until_many(
         &self,
         region: Region,
+        held: Option<&RegionState>,
         first: &Bytes,
         end: &Bytes,
         each: &mut impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<Option<Bytes>, Fault> {
-        let Some(state) = self.regions.existing(region) else {
-            return Ok(None);
+        let clear = match held {
+            Some(state) => state.clear.clone(),
+            None => {
+                let Some(state) = self.regions.existing(region) else {
+                    return Ok(None);
+                };
+                self.intake.check_stored(&state)?;
+                state.clear.clone()
+            }
         };
-        self.intake.check_stored(&state)?;
-        let clear = state.clear.clone();
-        drop(state);
         let mut failed = None;
         let mut passed = 0;
         let mut next = None;
@@ -163,7 +190,7 @@ impl RowReader<'_> {
                 };
             }
             passed = 0;
-            match self.scanned(region, row, raw, clear.as_ref()) {
+            match self.scanned(region, held, row, raw, clear.as_ref()) {
                 Ok((parts, cell)) => each(parts.token, parts.key, &cell),
                 Err(error) => {
                     failed = Some(error);
@@ -178,6 +205,7 @@ impl RowReader<'_> {
     fn scanned(
         &self,
         region: Region,
+        held: Option<&RegionState>,
         row: &[u8],
         raw: &[u8],
         clear: Option<&Clock>,
@@ -189,7 +217,10 @@ impl RowReader<'_> {
         match (clear, cell.summary()) {
             // The stored key summary may still count elements that the range tombstone hides, so use the normal read path
             // instead.
-            (Some(_), Some(_)) => Ok((parts, self.cell(region, &row)?)),
+            (Some(_), Some(_)) => match held {
+                Some(state) => Ok((parts, self.rows(state).head(&row)?)),
+                None => Ok((parts, self.cell(region, &row)?)),
+            },
             (clear, _) => Ok((parts, without_hidden(cell, clear))),
         }
     }

@@ -16,15 +16,16 @@ use crate::memory::Budget;
 use crate::model::compact::CompactLimits;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
-use crate::model::key_reader::{PAGE, RowPage, kind_of_head};
-use crate::model::row::after;
+use crate::model::key_list::{KeyPage, PageRequest};
+use crate::model::key_reader::{PAGE, RowPage};
 use crate::model::view::{CellScroll, KeyUsage, SharedFeatures};
 use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
 use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::long_work::Access;
 use crate::replica::long_work::{Effort, ROW_BYTES, Stop};
+use crate::replica::region::RegionState;
 use crate::replica::{Demand, Length};
-use crate::storage::Space;
+use crate::ring::Token;
 
 /// The regions that a step holds. It holds either locks or key reservations, never both, because ending a reservation needs its
 /// region's lock.
@@ -41,6 +42,8 @@ pub(super) struct HeldRegions<'a> {
     pub(crate) effort: Effort,
     /// A region that could not be locked, which forces the step to restart.
     pub(crate) contended: Option<Region>,
+    /// Whether the step reads a whole database. A reservation would not keep other commands from adding keys to it.
+    pub(crate) needs_locks: bool,
 }
 
 impl<'a> HeldRegions<'a> {
@@ -65,6 +68,7 @@ impl<'a> HeldRegions<'a> {
             noted: 0,
             effort,
             contended: None,
+            needs_locks: false,
         }
     }
 
@@ -138,6 +142,23 @@ impl<'a> HeldRegions<'a> {
             state.effort.hold_region(long_work, self.noted == 1);
         }
         Ok(())
+    }
+
+    /// Locks all regions of a database. Returns false in a cluster: there a step unlocks its regions before it commits, so other
+    /// commands could add keys.
+    fn hold_database(&mut self, db: Db) -> Result<bool, Fault> {
+        if self.used.is_some() {
+            return Ok(false);
+        }
+        for partition in self.evaluator.partitions.iter() {
+            self.hold(Region { db, partition })?;
+        }
+        self.needs_locks = true;
+        if self.demand.length == Length::Long {
+            self.contended = self.entered.first().copied();
+            return Err(Fault::Stopped);
+        }
+        Ok(true)
     }
 
     fn state(&mut self, region: Region) -> Result<&Access<'a>, Fault> {
@@ -227,35 +248,40 @@ impl RowSource for HeldRegions<'_> {
             .draft_context(region, partitions, moment))
     }
 
-    fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
-        // Refuse to list a database's keys in a cluster. There a step unlocks its regions before it commits, so other commands
-        // could add keys that the list lacks.
-        if self.used.is_some() {
+    fn list_keys(&mut self, request: &PageRequest, now: u64) -> Result<Option<KeyPage>, Fault> {
+        let (evaluator, filter) = (self.evaluator, &request.filter);
+        if !self.hold_database(filter.db)? {
             return Ok(None);
         }
-        let (evaluator, mut keys) = (self.evaluator, Vec::new());
-        for partition in evaluator.partitions.iter() {
-            self.state(Region { db, partition })?;
-        }
+        // The scan reads the store directly, and would miss queued writes.
         evaluator.committer.commit_pending();
-        let (mut from, end) = (RowKey::bound(db, 0), RowKey::bound(db, u64::MAX));
-        while keys.len() <= most {
-            let page = evaluator
-                .store
-                .page(Space::Data, &from..&end, false, PAGE)?
-                .rows;
-            let Some((last, _)) = page.last() else { break };
-            from =
-                RowKey::head_of(last).map_or_else(|| after(last), |head| RowKey::after_key(&head));
-            for (row, _) in page.iter().filter(|(row, _)| RowKey::is_head(row)) {
-                let row = Bytes::copy_from_slice(row);
-                // Skip keys that `FLUSHDB` or `FLUSHALL` has deleted, but whose rows are not purged yet.
-                if kind_of_head(&*self.head(&row)?, 0).is_some() {
-                    keys.extend(RowKey::decode(row).map(|row| row.key));
-                }
-            }
+        let (mut found, mut next) = (Vec::new(), Some(request.from));
+        while let Some(from) = next.filter(|_| found.len() < request.count) {
+            let Some(token) = Token::from_raw(from) else {
+                return Ok(Some((found, None)));
+            };
+            let (db, partition) = (filter.db, evaluator.partitions.of_token(token));
+            let (region, count) = (Region { db, partition }, request.count - found.len());
+            let state: &RegionState = self.state(region)?;
+            let (keys, rest) = if state.tally().keys == 0 {
+                (Vec::new(), None)
+            } else {
+                let wanted = (count.min(PAGE), filter.kind);
+                let reader = &evaluator.reader;
+                reader.scan_in(region, Some(state), from, wanted, now)?
+            };
+            self.spend(keys.len())?;
+            let keys = keys.into_iter().filter(|it| filter.admits_name(&it.key));
+            found.extend(keys.map(|it| (it.token.raw(), it.key)));
+            next = rest.or_else(|| evaluator.partitions.token_after(partition));
         }
-        Ok(Some(keys))
+        Ok(Some((found, next)))
+    }
+
+    fn count_keys(&mut self, db: Db) -> Result<Option<u64>, Fault> {
+        let is_held = self.hold_database(db)?;
+        let states = self.states.iter().filter(|(region, _)| region.db == db);
+        Ok(is_held.then(|| states.map(|(_, state)| state.tally().keys).sum()))
     }
 
     fn entered(&self) -> &[Region] {

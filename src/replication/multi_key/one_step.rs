@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
+use crate::cluster::{ClusterView, LISTINGS};
+use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::Handler;
@@ -18,7 +20,7 @@ use crate::model::{Fault, KeySet};
 use crate::replica::{Demand, StepScope};
 use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::{script, transaction};
-use crate::replication::step::leftovers;
+use crate::replication::step::{across, entry, leftovers};
 use crate::replication::trace::{self, Step};
 use crate::replication::tracking::Attribution;
 use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task, WriteCommand};
@@ -136,10 +138,22 @@ impl MultiKey<'_> {
         is_command: bool,
         otherwise: impl FnOnce(Task) -> Started + Send + 'static,
     ) -> Started {
+        let view = self.core.view.load();
+        let is_listing = is_command && matches!(task.spec.in_step(), Handler::Read(_));
+        if is_listing && task.spec.has(Mark::UsesAllKeys) && self.reads_unfenced(&view, &task) {
+            return otherwise(task);
+        }
         let mut step = task.clone();
         let options = &mut step.step_mut().options;
         (options.any_keys, options.one_database) = (true, mode == ClientMode::Cluster);
-        let (started, this) = (self.coordinator.start(step), self.coordinator.clone());
+        // A node of 0.3.0 cannot evaluate such a step, and for a client in cluster mode it covers the slots of this node.
+        let stays = mode == ClientMode::Cluster || !view.all_can(LISTINGS);
+        let (steps, this) = (self.coordinator.steps(), self.coordinator.clone());
+        let started = if stays && transaction::uses_all_keys(&step) {
+            across::start(&steps, entry::home_of(&steps, &step), step, None)
+        } else {
+            self.coordinator.start(step)
+        };
         if matches!(&started, Started::Done(it) if !is_no_step(it.outcome, is_command)) {
             return started;
         }
@@ -160,8 +174,26 @@ impl MultiKey<'_> {
         }))
     }
 
-    /// Returns the regions of the keys that commands name; `None` if a key is too long.
+    /// Returns whether any part of the task's database is read without a majority of its owners, and so without a lock.
+    fn reads_unfenced(self, view: &ClusterView, task: &Task) -> bool {
+        view.ring.partitions().iter().any(|partition| {
+            let (steps, db) = (&self.coordinator.steps, task.db);
+            let region = Region { db, partition };
+            entry::is_weak(self.core, view, region, task.quorum, true)
+                || !view.reaches_majority(region)
+                    && (view.ring.owner_count(region) <= 2
+                        || entry::may_go_unfenced(steps, region, task.quorum, true))
+        })
+    }
+
+    /// Returns the regions of the keys that commands name or list; `None` if a key is too long.
     fn named_regions(self, calls: &[(Db, Call)]) -> Option<BTreeSet<Region>> {
+        let partitions = self.core.replica.partitions();
+        let lists = |(_, call): &&(Db, Call)| call.spec.has(Mark::UsesAllKeys);
+        let listed = calls.iter().filter(lists).flat_map(|&(db, _)| {
+            let all = partitions.iter();
+            all.map(move |partition| Some(Region { db, partition }))
+        });
         let keys = calls
             .iter()
             .flat_map(|(db, call)| call.keys().map(move |key| (*db, key)));
@@ -169,6 +201,7 @@ impl MultiKey<'_> {
         // command does access it.
         keys.filter(|(_, key)| !key.is_empty())
             .map(|(db, key)| (key.len() <= MAX_KEY_BYTES).then(|| self.core.region_of(db, key)))
+            .chain(listed)
             .collect()
     }
 

@@ -1,5 +1,7 @@
 //! Commands over many partitions (`SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY`), and the lookup of a key's replicas.
 //!
+//! `KEYS`, `DBSIZE` and `RANDOMKEY` come here only if they cannot run as [one step](super::one_step).
+//!
 //! Each partition is read at its coordinator. A scan's cursor [stands for a token](crate::base::scan_order), so scans are
 //! stateless, and return every key that exists for the whole scan.
 
@@ -17,15 +19,18 @@ use crate::base::kind::Kind;
 use crate::base::timeouts::replication::{SCAN_PAGE, STEP};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
-use crate::commands::core::errors::DB_OUT_OF_RANGE;
-use crate::commands::core::spec::ClusterCall;
+use crate::commands::core::errors::{CommandError, DB_OUT_OF_RANGE};
+use crate::commands::core::session::ClientMode;
+use crate::commands::core::spec::{ClusterCall, Flags};
 use crate::env::blocking;
 use crate::memory::HEADROOM;
-use crate::model::RowKey;
+use crate::model::key_list::KeyPage;
+use crate::model::{Fault, RowKey};
 use crate::peer::{CommandRequest, Request, Response};
 use crate::replica::Tally;
-use crate::replication::step::{swap, takeover};
-use crate::replication::{ConnectionWrites, Coordinator, CoordinatorCore, Finished, Task};
+use crate::replication::step::takeover;
+use crate::replication::write::WriteError;
+use crate::replication::{ConnectionWrites, Coordinator, CoordinatorCore, Finished, Started, Task};
 use crate::resp::Reply;
 use crate::ring::{MemberRole, Slot, Token};
 
@@ -41,9 +46,6 @@ pub enum ScanScope {
     OwnSlots,
 }
 
-/// A page of keys in token order, and the token at which the next page starts.
-pub(crate) type KeyPage = (Vec<(u64, Bytes)>, Option<u64>);
-
 /// Returns whether `scope` includes a partition. All slots of a partition belong to one node, so the first slot decides.
 pub(in crate::replication) fn is_asked(
     scope: ScanScope,
@@ -54,7 +56,50 @@ pub(in crate::replication) fn is_asked(
     scope == ScanScope::Everywhere || view.slots.node_of(first) == Some(view.me)
 }
 
+/// Returns the error for a `SWAPDB` that could not run as one step.
+fn refuse_swap(view: &ClusterView) -> Finished {
+    if view.is_sole_everywhere() {
+        CommandError::from(Fault::NoMemory).into()
+    } else if view.has_steps() {
+        Finished::not_done(WriteError::NoMajority)
+    } else {
+        Finished::not_done("SWAPDB needs all members to be newer than 0.2.0")
+    }
+}
+
 impl Coordinator {
+    /// Starts a client's command that involves many partitions or nodes: as one step if it can be one, and otherwise as a
+    /// [sweep](Coordinator::sweep).
+    pub fn start_cluster_call(
+        self: &Arc<Self>,
+        mode: ClientMode,
+        call: ClusterCall,
+        task: Task,
+        wrote: ConnectionWrites,
+    ) -> Started {
+        let scope = match mode {
+            ClientMode::Standalone => ScanScope::Everywhere,
+            ClientMode::Cluster => ScanScope::OwnSlots,
+        };
+        // A page of a scan promises nothing that needs a lock.
+        let is_step = task.spec.in_draft.is_some() && !matches!(call, ClusterCall::Scan { .. });
+        let this = self.clone();
+        let sweep = move |task: Task| {
+            let (writes, host) = (task.spec.flags.has(Flags::WRITE), this.clone());
+            let sweeping = async move { this.sweep_in(scope, call, task, wrote).await };
+            Started::Later(if writes {
+                host.detached(sweeping)
+            } else {
+                Box::pin(sweeping)
+            })
+        };
+        if is_step {
+            self.multi_key().start_step(task, mode, sweep)
+        } else {
+            sweep(task)
+        }
+    }
+
     /// Runs a command that involves many partitions or nodes. `wrote` lists the connection's writes, for `WAIT`.
     pub async fn sweep(
         self: &Arc<Self>,
@@ -67,7 +112,7 @@ impl Coordinator {
     }
 
     /// Runs a call that concerns many partitions, limited to those of `scope`.
-    pub(crate) async fn sweep_in(
+    async fn sweep_in(
         self: &Arc<Self>,
         scope: ScanScope,
         call: ClusterCall,
@@ -105,9 +150,7 @@ impl Coordinator {
                 .map(|tally| Reply::Int(tally.keys as i64)),
             ClusterCall::RandomKey => scanner.random_key(scope, db).await,
             ClusterCall::Flush(which) => return self.clearer().flush(scope, which, &task).await,
-            ClusterCall::Swap(dbs) => {
-                return Box::pin(swap::run(&self.steps(), self.scanner(), &task, dbs)).await;
-            }
+            ClusterCall::Swap(_) => return refuse_swap(&self.view.load()),
             // The connection's task handles these commands itself.
             ClusterCall::Watch(_) | ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => {
                 Ok(Reply::ok())
@@ -117,7 +160,7 @@ impl Coordinator {
                     "this command connects to another server and requires a client connection",
                 );
             }
-            ClusterCall::Status | ClusterCall::Save => {
+            ClusterCall::Status | ClusterCall::Ready | ClusterCall::Save => {
                 return Finished::not_done("this command is available only on a client connection");
             }
             ClusterCall::Listening(asked) if scope == ScanScope::OwnSlots => {
@@ -321,13 +364,7 @@ impl KeyScanner<'_> {
             }
         }
         let (keys, next) = page?;
-        let next_partition = || {
-            partitions
-                .tokens(partition)
-                .and_then(|tokens| tokens.end().next())
-                .map(Token::raw)
-        };
-        Ok((keys, next.or_else(next_partition)))
+        Ok((keys, next.or_else(|| partitions.token_after(partition))))
     }
 
     /// Reads a page of a region's live keys from the replica on `node`: see [`KeyScanner::page_here`].
@@ -448,24 +485,29 @@ impl KeyScanner<'_> {
     }
 
     async fn tally_of(self, scope: ScanScope, db: Db) -> Result<Tally, SweepError> {
-        let mut sum = Tally::default();
         let _epoch = self.core.view.load().epoch.clone();
-        let asked =
-            self.by_coordinator(scope, [db])?
-                .into_iter()
-                .map(|(node, regions)| async move {
-                    if node == self.core.view.load().me {
-                        return self.tally_here(&regions).await.ok();
-                    }
-                    let call = self
-                        .core
-                        .env
-                        .call(node, &Request::Command(CommandRequest::Tally(regions)));
-                    match self.core.within(None, self.core.timeout, call).await {
-                        Ok(Ok(Response::Tally(tally))) => Some(tally),
-                        _ => None,
-                    }
-                });
+        self.tally_at(self.by_coordinator(scope, [db])?).await
+    }
+
+    /// Asks each node for the key statistics of its regions, and returns their sum.
+    pub(in crate::replication) async fn tally_at(
+        self,
+        shares: BTreeMap<NodeId, Vec<Region>>,
+    ) -> Result<Tally, SweepError> {
+        let mut sum = Tally::default();
+        let asked = shares.into_iter().map(|(node, regions)| async move {
+            if node == self.core.view.load().me {
+                return self.tally_here(&regions).await.ok();
+            }
+            let call = self
+                .core
+                .env
+                .call(node, &Request::Command(CommandRequest::Tally(regions)));
+            match self.core.within(None, self.core.timeout, call).await {
+                Ok(Ok(Response::Tally(tally))) => Some(tally),
+                _ => None,
+            }
+        });
         for tally in join_all(asked).await {
             sum.add(&tally.ok_or(SweepError::CountUnanswered)?);
         }

@@ -53,7 +53,7 @@ impl SweepError {
     }
 
     /// Returns whether the cause may be damaged data on one node, so that another owner is worth trying.
-    pub(super) fn may_be_damage(&self) -> bool {
+    pub(in crate::replication) fn may_be_damage(&self) -> bool {
         matches!(self, SweepError::Fault(_) | SweepError::Refused(_))
     }
 }

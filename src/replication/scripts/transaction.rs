@@ -11,6 +11,7 @@
 //! Anti-entropy and read repair work row by row, so a replica that missed a transaction's delta may briefly hold part of it. An
 //! authoritative coordinator never evaluates commands on such a state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -29,10 +30,12 @@ use crate::commands::node::pubsub::News;
 use crate::commands::transactions::WatchedKey;
 use crate::commands::{Answer, Call, CommandError, resolve};
 use crate::memory::HEADROOM;
+use crate::model::intent::KeyId;
 use crate::model::{Draft, RowKey, View};
 use crate::replica::fingerprint;
 use crate::replication::{Coordinator, Finished, Task, WriteCommand, arguments};
 use crate::resp::{Arguments, Reply};
+use crate::ring::Token;
 
 /// The internal commands that implement `EXEC` and `WATCH` at a coordinator. Clients cannot call them.
 pub(in crate::replication) static INTERNAL: [Spec; 4] = [
@@ -137,7 +140,7 @@ pub fn task<'c>(
         args.push(number(command.len()));
         args.extend(command.iter().cloned());
     };
-    for WatchedKey { db, key, seen } in elsewhere {
+    for WatchedKey { db, key, seen, .. } in elsewhere {
         push(*db, &[WATCH.into(), key.clone(), seen.clone()]);
     }
     commands.for_each(|(db, command)| push(db, command));
@@ -266,6 +269,15 @@ pub(in crate::replication) fn uses_all_keys(task: &Task) -> bool {
         .any(|(_, call)| call.spec.has(Mark::UsesAllKeys))
 }
 
+/// Returns the databases whose keys the task's command, or a command of its transaction, lists or counts.
+pub(in crate::replication) fn databases_read_whole(task: &Task) -> BTreeSet<Db> {
+    let reads_all = |(_, call): &(Db, Call)| {
+        call.spec.has(Mark::UsesAllKeys) && matches!(call.spec.in_step(), Handler::Read(_))
+    };
+    let calls = calls_of(task).into_iter();
+    calls.filter(reads_all).map(|(db, _)| db).collect()
+}
+
 fn exec(call: &Call, draft: &mut Draft) -> Answer {
     perform(call, draft, &|_| 0, &mut |call, command, draft| {
         command(call, draft)
@@ -390,6 +402,8 @@ impl Coordinator {
         quorum: Quorum,
         keys: &[Bytes],
     ) -> Result<Vec<WatchedKey>, Finished> {
+        let ids = keys.iter().map(|key| KeyId(db, Token::of(key))).collect();
+        let in_use = &self.steps.watched().in_use.add(ids);
         let reads = keys.iter().map(|key| async move {
             let args = arguments([Bytes::from_static(b".SEEN"), key.clone()]);
             let quorum = Quorum {
@@ -402,6 +416,7 @@ impl Coordinator {
                     db,
                     key: key.clone(),
                     seen,
+                    in_use: in_use.clone(),
                 }),
                 Reply::Error(_) => Err(finished),
                 _ => Err(Finished::not_done(
@@ -457,6 +472,7 @@ mod tests {
             db: Db(0),
             key: "w".into(),
             seen: Bytes::new(),
+            in_use: Arc::default(),
         }];
         let commands = [words("set a 1"), words("mget b c"), words("mset d 2 e 3")];
         let task = task(

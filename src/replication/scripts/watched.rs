@@ -5,9 +5,11 @@
 //! of the stream. Redis sees no change in either, so the coordinator cancels such writes in the key's offset. The other owners do
 //! not, so after a failover they count as changes.
 
-use std::sync::Arc;
+use std::collections::HashSet;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::base::kind::Kind;
 use crate::cluster::WATCHES;
@@ -16,7 +18,7 @@ use crate::commands::{Answer, Call};
 use crate::model::intent::KeyId;
 use crate::model::key_reader::kind_of_head;
 use crate::model::{Became, Draft, KeySet, RowKey, View};
-use crate::peer::{Request, StepRequest};
+use crate::peer::{Request, Response, StepRequest, StepResponse};
 use crate::replica::fingerprint;
 use crate::replication::CoordinatorCore;
 use crate::resp::Reply;
@@ -25,11 +27,38 @@ use crate::ring::Token;
 /// Takes the fingerprints of watched keys.
 pub(in crate::replication) struct Watched {
     core: Arc<CoordinatorCore>,
+    pub(in crate::replication) in_use: Arc<WatchesInUse>,
+}
+
+/// The keys that this node's clients watch, one list for each `WATCH`. A list lives as long as its connection needs it.
+#[derive(Default)]
+pub(in crate::replication) struct WatchesInUse(Mutex<Vec<Weak<Vec<KeyId>>>>);
+
+impl WatchesInUse {
+    /// Counts `keys` as watched until the result is dropped.
+    pub(super) fn add(&self, keys: Vec<KeyId>) -> Arc<Vec<KeyId>> {
+        let (keys, mut lists) = (Arc::new(keys), self.0.lock());
+        if lists.len() == lists.capacity() {
+            lists.retain(|list| list.strong_count() > 0);
+            let room = lists.len();
+            lists.reserve(room);
+        }
+        lists.push(Arc::downgrade(&keys));
+        keys
+    }
+
+    pub(in crate::replication) fn keys(&self) -> Vec<KeyId> {
+        let lists: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        lists.iter().flat_map(|list| list.iter().copied()).collect()
+    }
 }
 
 impl Watched {
     pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<Watched> {
-        Arc::new(Watched { core: core.clone() })
+        Arc::new(Watched {
+            core: core.clone(),
+            in_use: Arc::default(),
+        })
     }
 
     /// Returns the offset of the key with this head row; 0 if it is not watched.
@@ -58,7 +87,32 @@ impl Watched {
         if offset == fresh && fresh != 0 && !members.is_alone() {
             self.copy_to_owners(id, RowKey::head(db, key));
         }
+        self.sweep_if_due();
         Ok(Reply::Bulk(fingerprint(&cell, now, offset)))
+    }
+
+    /// Removes the watches that no client needs, once there are many. Asking all nodes now and then is cheaper than a message at
+    /// the end of each transaction.
+    pub(in crate::replication) fn sweep_if_due(&self) {
+        if !self.core.replica.watches().begin_sweep() {
+            return;
+        }
+        let (core, own) = (self.core.clone(), self.in_use.clone());
+        self.core.env.spawn(Box::pin(async move {
+            let mut in_use = HashSet::new();
+            if core.view.load().all_can(WATCHES) {
+                let request = Request::Step(Box::new(StepRequest::WatchedKeys));
+                for response in core.ask_all(&request).await {
+                    if let Response::Step(response) = response
+                        && let StepResponse::WatchedKeys { keys } = *response
+                    {
+                        in_use.extend(keys);
+                    }
+                }
+            }
+            in_use.extend(own.keys());
+            core.replica.watches().end_sweep(&in_use);
+        }));
     }
 
     /// Sends a new watch to the key's other owners. This needs a task of its own, because the caller holds the region's lock.

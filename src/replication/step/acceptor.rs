@@ -142,8 +142,15 @@ fn answer_whole(steps: &StepRouter<'_>, from: NodeId, request: StepRequest) -> P
             clock,
         } => {
             replica.copy_watch(&head, offset, &clock, steps.core.env.now_ms());
+            steps.watched.sweep_if_due();
             now(StepResponse::Done)
         }
+        StepRequest::Watches { regions } => now(StepResponse::Watches {
+            watches: replica.watches_in(&regions),
+        }),
+        StepRequest::WatchedKeys => now(StepResponse::WatchedKeys {
+            keys: steps.watched.in_use.keys(),
+        }),
         StepRequest::IsActor { actor } => now(done_if(steps.core.is_actor(actor))),
         StepRequest::IsRunning { step } => now(done_if(steps.running.has(step))),
         StepRequest::Relay { to, request } => Box::pin(async move {

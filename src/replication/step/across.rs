@@ -8,6 +8,8 @@
 //! ```
 //!
 //! The runner first tries all locks at once. If one is taken, it releases the others and waits for them in node order.
+//!
+//! A step that lists or counts the keys of a database runs here too. It begins by locking all keys at every coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +20,9 @@ use tokio::time::Instant;
 use super::entry::{self, LOCKED, NO_TAKEOVER};
 use super::locks::Mode;
 use super::runner::{Ended, LockDeadline, Runner};
-use super::{resend, round};
-use crate::base::id::{NodeId, Region, Term};
+use super::{flush, resend, round};
+use crate::base::id::{Db, NodeId, Region, Term};
+use crate::base::invariant::check;
 use crate::base::timeouts::replication::REMOTE_READS;
 use crate::causality::{Dot, Moment};
 use crate::commands::Answer;
@@ -33,8 +36,9 @@ use crate::peer::{Action, Query};
 use crate::replica::ROW_BYTES;
 use crate::replication::large::ProgressGuard;
 use crate::replication::load::Entered;
+use crate::replication::multi_key::scan::{ScanScope, is_asked};
 use crate::replication::pubsub::events::Noted;
-use crate::replication::scripts::script;
+use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step, Trace};
 use crate::replication::write::WriteError;
 use crate::replication::{Finished, Started, StepRouter, Task};
@@ -77,6 +81,8 @@ impl SpanningScripts {
 struct Plan {
     /// The head rows of the keys that the step uses.
     heads: BTreeSet<Bytes>,
+    /// The databases whose keys the step lists or counts.
+    databases: BTreeSet<Db>,
     mode: Mode,
     /// Whether to wait for locks instead of only trying them.
     waits: bool,
@@ -102,7 +108,7 @@ struct Evaluated {
 }
 
 /// Runs a step to completion, even if its client disconnects.
-pub(super) fn start(
+pub(in crate::replication) fn start(
     steps: &StepRouter<'_>,
     home: Region,
     task: Task,
@@ -128,6 +134,7 @@ async fn run(steps: &StepRouter<'_>, home: Region, task: &Task) -> Finished {
     let deadline = LockDeadline::new(deadline, task.until_ms.is_some());
     let mut plan = Plan {
         heads,
+        databases: transaction::databases_read_whole(task),
         mode: entry::mode_of(task),
         waits: false,
         deadline,
@@ -135,8 +142,15 @@ async fn run(steps: &StepRouter<'_>, home: Region, task: &Task) -> Finished {
     let _member = steps.hold_membership();
     let mut aborts = 0;
     loop {
-        let runner = Runner::new(steps, task.quorum);
-        let why = match plan.try_once(steps, task, home, runner).await {
+        let run = Run {
+            steps,
+            task,
+            home,
+            plan: &mut plan,
+            runner: Runner::new(steps, task.quorum),
+            noted: Noted::default(),
+        };
+        let why = match run.perform().await {
             Ok(finished) => {
                 metrics::SPANNING_STEPS.increment();
                 steps.spanning_scripts.note(task);
@@ -161,44 +175,6 @@ async fn run(steps: &StepRouter<'_>, home: Region, task: &Task) -> Finished {
     }
 }
 
-/// Runs a step once, without retrying, on keys that `runner` has already locked. `heads` are their head rows.
-pub(super) async fn run_locked(
-    steps: &StepRouter<'_>,
-    runner: Runner<'_>,
-    task: &Task,
-    heads: BTreeSet<Bytes>,
-) -> Result<Finished, Ended> {
-    let deadline = LockDeadline::new(Instant::now(), true);
-    let plan = &mut Plan {
-        heads,
-        mode: Mode::Exclusive,
-        waits: false,
-        deadline,
-    };
-    let home = entry::home_of(steps, task);
-    plan.try_once(steps, task, home, runner).await
-}
-
-impl Plan {
-    fn try_once<'a>(
-        &'a mut self,
-        steps: &'a StepRouter<'a>,
-        task: &'a Task,
-        home: Region,
-        runner: Runner<'a>,
-    ) -> impl Future<Output = Result<Finished, Ended>> {
-        Run {
-            steps,
-            task,
-            home,
-            plan: self,
-            runner,
-            noted: Noted::default(),
-        }
-        .perform()
-    }
-}
-
 impl Run<'_> {
     async fn perform(mut self) -> Result<Finished, Ended> {
         let steps = self.steps;
@@ -208,7 +184,11 @@ impl Run<'_> {
             .iter()
             .map(|row| Query::Row { row: row.clone() })
             .collect();
-        self.read(named, self.plan.waits).await?;
+        let is_whole = !self.plan.databases.is_empty();
+        if is_whole {
+            Box::pin(self.lock_databases()).await?;
+        }
+        self.read(named, self.plan.waits && !is_whole).await?;
         // Check the deadline only once the keys are locked. If the client times out with `UNKNOWN` after this check, its next
         // read waits for the locks, so the write cannot take effect after that read.
         steps.evaluator.check_time(self.task)?;
@@ -230,7 +210,7 @@ impl Run<'_> {
         }
 
         let moment = steps.replica.evaluator().moment(steps.core.env.now_ms());
-        let (mut reserved, locked) = (BTreeMap::new(), Instant::now());
+        let (mut reserved, mut locked) = (BTreeMap::new(), Instant::now());
         while locked.elapsed() < REMOTE_READS.of(steps.core.timeout) {
             if steps.core.progress.is_worth_reporting(locked.elapsed()) {
                 steps.core.progress.advance(self.home);
@@ -240,6 +220,17 @@ impl Run<'_> {
                     std::mem::take(&mut self.runner.rows.missing),
                     self.plan.heads.len(),
                 );
+                let unlisted = self.runner.rows.listings.missing_databases();
+                if !unlisted.is_subset(&self.plan.databases) {
+                    self.plan.databases.extend(unlisted);
+                    return Err(Ended::Contended);
+                }
+                if !unlisted.is_empty() {
+                    let began = Instant::now();
+                    Box::pin(self.runner.rows.listings.fetch(steps, self.home)).await?;
+                    // A listing takes as long as its database is large.
+                    locked += began.elapsed();
+                }
                 self.read(missing, false).await?;
                 // Evaluate the step again with the same reserved dots, unless a new key was locked. Some row keys contain dots,
                 // so new dots could make the step need yet more rows that have not been fetched.
@@ -286,6 +277,44 @@ impl Run<'_> {
         Err(Ended::with(Finished::not_done(
             "reading its keys from other nodes takes too long",
         )))
+    }
+
+    /// Locks all keys at the coordinators of the step's databases. For a client in cluster mode, a database consists of the slots
+    /// of the node that it asked.
+    async fn lock_databases(&mut self) -> Result<(), Ended> {
+        let (steps, task) = (self.steps, self.task);
+        let scope = if !task.step_options().one_database {
+            ScanScope::Everywhere
+        } else if task.hops > 0 && entry::named_keys(task).is_empty() {
+            return Err(Obstacle::OtherRegion.into());
+        } else {
+            ScanScope::OwnSlots
+        };
+        let mut regions = Vec::new();
+        for partition in steps.replica.partitions().iter() {
+            let view = steps.core.view.load();
+            let of_partition = self
+                .plan
+                .databases
+                .iter()
+                .map(|&db| Region { db, partition });
+            for region in of_partition.filter(|_| is_asked(scope, &view, partition)) {
+                // Stand-ins cannot be locked.
+                if !view.has_steps()
+                    || !view.reaches_majority(region)
+                        && entry::may_go_unfenced(steps, region, task.quorum, false)
+                {
+                    return Err(Obstacle::OtherRegion.into());
+                }
+                regions.push(region);
+            }
+        }
+        let runner = &mut self.runner;
+        flush::lock_all(steps, runner, regions, &mut self.plan.deadline, None).await?;
+        let mut written = runner.coordinators.clone();
+        written.retain(|region, _| runner.rows.regions.contains_key(region));
+        runner.rows.listings.written = written;
+        Ok(())
     }
 
     /// Sends each query to its key's coordinator, which locks the key and returns the rows.
@@ -394,7 +423,8 @@ impl Run<'_> {
             steps.evaluator.discard(&mut self.noted);
             BTreeMap::new()
         };
-        if !self.runner.rows.missing.is_empty() {
+        let rows = &self.runner.rows;
+        if !rows.missing.is_empty() || !rows.listings.missing_databases().is_empty() {
             return Ok(None);
         }
         let answer = performed.and_then(|answer| answer);
@@ -451,6 +481,13 @@ impl Run<'_> {
                 .regions
                 .get(&region)
                 .ok_or(Ended::Aborted)?;
+            check!(
+                self.plan.mode == Mode::Exclusive
+                    && changed.iter().all(|it| {
+                        RowKey::head_of(&it.row).is_some_and(|it| self.plan.heads.contains(&it))
+                    }),
+                "a step changes a key that it has not locked"
+            );
             let dot = |counter| Dot::new(dots.last.actor, counter);
             deltas.push((
                 Part {

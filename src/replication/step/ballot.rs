@@ -18,6 +18,7 @@ use tokio::time::{Duration, Instant};
 use super::calls::{self, call};
 use super::{StepEngine, acceptor, forget, gaps, verdict};
 use crate::base::id::{NodeId, Region};
+use crate::base::invariant::{check, enforce};
 use crate::base::timeouts::replication::{OUTCOME, STAND_IN_AFTER, SYNC_BEFORE_HINTS};
 use crate::cluster::{ClusterView, SYNCED_STEPS};
 use crate::commands::core::caching::WriterId;
@@ -25,7 +26,7 @@ use crate::commands::core::session::Quorum;
 use crate::memory::COUNTED_FROM;
 use crate::metrics::{self, Acknowledged};
 use crate::model::intent::{Intent, Part};
-use crate::model::{Delta, Fault};
+use crate::model::{Delta, Fault, KeySet};
 use crate::peer::{DeltaRequest, Request, StepRequest, StepResponse};
 use crate::replica::Rejection;
 use crate::replication::pubsub::publish::MessageBatch;
@@ -41,7 +42,12 @@ pub(super) struct Ballots(Mutex<BTreeMap<Part, (Vec<Part>, bool)>>);
 impl Ballots {
     fn open(&self, parts: Vec<Part>) -> Option<Part> {
         let first = *parts.first()?;
-        self.0.lock().insert(first, (parts, false));
+        check!(
+            parts.is_sorted() && parts.iter().all(Part::is_fenced),
+            "a step's parts are out of order, or lack a term"
+        );
+        let former = self.0.lock().insert(first, (parts, false));
+        check!(former.is_none(), "{} names two steps", first.dot);
         Some(first)
     }
 
@@ -182,6 +188,14 @@ pub(super) async fn commit(
     committed.then_some(ballot).ok_or(Failure::Aborted)
 }
 
+/// Returns whether this node's clock shows a part of `intent`. Regions that a long command holds are not checked.
+fn has_applied(steps: &StepEngine, intent: &Intent) -> bool {
+    intent.parts().any(|part| {
+        !steps.replica.is_held(part.region, &KeySet::all)
+            && steps.replica.clock(part.region).contains(part.dot)
+    })
+}
+
 impl Ballot {
     /// Registers sorted parts as pending. Must be called before any other node learns of them.
     pub(crate) fn open(steps: &StepRouter<'_>, parts: Vec<Part>) -> Ballot {
@@ -235,6 +249,14 @@ impl Ballot {
                 return Err(Failure::Unknown(why));
             }
         }
+        check!(
+            self.proposals.iter().all(|it| {
+                let has_stored = |node| it.stored.contains(&node);
+                let mut parts = it.intent.parts();
+                parts.all(|part| it.view.is_majority(part.region, has_stored))
+            }),
+            "a part counts as chosen although no majority has stored it"
+        );
         if let Some(first) = &self.first {
             steps.ballots.choose(first);
         }
@@ -267,6 +289,11 @@ impl Ballot {
     pub(crate) async fn conclude(&mut self, committed: bool) {
         let mut is_whole = true;
         for proposal in &mut self.proposals {
+            check!(
+                committed || !has_applied(&self.steps, &proposal.intent),
+                "step {} is aborted, but was applied",
+                proposal.intent.id.dot
+            );
             proposal.announce(&self.steps, committed);
             let applied = if committed {
                 proposal.apply(&self.steps, self.contents.writer).await
@@ -341,7 +368,20 @@ impl Proposal {
         is_divisible: bool,
     ) -> Result<Proposal, Rejection> {
         let (view, intent) = (steps.core.view.load_full(), Arc::new(intent));
+        check!(
+            !has_applied(steps, &intent),
+            "step {} was applied before it was proposed",
+            intent.id.dot
+        );
         let ticket = steps.replica.intents().accept(intent.clone())?;
+        check!(
+            intent.parts().all(|part| {
+                let fence = steps.replica.intents().fence(part.region);
+                fence.is_some_and(|fence| fence.term >= part.term)
+            }),
+            "step {} is proposed in a term that has no fence",
+            intent.id.dot
+        );
         steps.publisher.note_intent(&intent, true);
         let mut regions = SmallVec::<[Region; 1]>::new();
         for part in intent.parts() {
@@ -421,6 +461,10 @@ impl Proposal {
                     } else {
                         Step::Has(node, None)
                     });
+                    enforce!(
+                        !self.stored.contains(&node),
+                        "node {node} counts twice for one intent"
+                    );
                     self.stored.push(node);
                     continue;
                 }

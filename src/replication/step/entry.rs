@@ -18,6 +18,7 @@ use super::{StepEngine, across, is_overdue, resend, round};
 use crate::base::id::{Db, Region, Term};
 use crate::cluster::ClusterView;
 use crate::commands::CommandError;
+use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Handler;
@@ -98,7 +99,7 @@ pub(crate) fn is_weak(
 }
 
 /// Returns whether a read or write may run without consensus when no majority of the region's owners is available.
-pub(super) fn may_go_unfenced(
+pub(crate) fn may_go_unfenced(
     steps: &StepEngine,
     region: Region,
     quorum: Quorum,
@@ -165,6 +166,9 @@ pub fn start(steps: &StepRouter<'_>, view: &ClusterView, region: Region, task: T
     if options.attempt.is_some_and(|attempt| attempt.term != term) {
         return Started::Done(resend::other_term(Some(term)));
     }
+    if task.quorum.strict == Some(true) && steps.locks.was_released(&key_ids(&task)) {
+        return Started::Done(Finished::not_done(LOCKED));
+    }
     if let Handler::Read(read) = task.spec.in_step()
         && !options.any_keys
     {
@@ -200,7 +204,9 @@ fn start_locked(steps: &StepRouter<'_>, view: &ClusterView, region: Region, task
         let other = key.region(partitions);
         other == region || view.has_majority(other) && steps.fences.term(other).is_some()
     };
-    let spans = task.step.as_ref().is_some_and(|it| it.spans) || !keys.iter().all(is_here);
+    let spans = task.step.as_ref().is_some_and(|it| it.spans)
+        || task.spec.has(Mark::UsesAllKeys)
+        || !keys.iter().all(is_here);
     match task.spec.in_step() {
         Handler::Read(_) if spans => {}
         Handler::Read(read) => {

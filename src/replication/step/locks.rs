@@ -17,12 +17,15 @@ use tokio::time::timeout;
 
 use super::round::{Job, Round};
 use crate::base::id::Region;
+use crate::base::invariant::enforce;
 use crate::base::timeouts::replication::STEP_POLL;
 use crate::model::KeySet;
 use crate::model::intent::{KeyId, Part};
 use crate::ring::partition::Partitions;
 
 pub type KeyIds = SmallVec<[KeyId; 2]>;
+
+type Doubts = BTreeMap<Region, BTreeMap<Part, KeySet>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
@@ -49,7 +52,9 @@ struct Table {
     entries: HashMap<KeyId, Entry, BuildHasherDefault<TokenHasher>>,
     queue: VecDeque<Waiter>,
     /// The keys of intents whose outcome this node does not know, by region and intent.
-    doubts: BTreeMap<Region, BTreeMap<Part, KeySet>>,
+    doubts: Doubts,
+    /// The keys of undecided intents that were [released](Locks::release_doubt). Only strict commands wait for these.
+    released: Doubts,
     guards: usize,
     /// How many requests hold or await the lock on all keys ([`Mode::Everything`]), and whether one holds it now.
     everything: (usize, bool),
@@ -108,6 +113,7 @@ impl Locks {
             entries: HashMap::default(),
             queue: VecDeque::new(),
             doubts: BTreeMap::new(),
+            released: BTreeMap::new(),
             guards: 0,
             everything: (0, false),
             last: 0,
@@ -240,10 +246,25 @@ impl Locks {
     }
 
     pub(crate) fn end_doubt(&self, id: &Part) {
+        self.unlock_doubt(id, false);
+    }
+
+    /// Lets sloppy commands use the keys of an intent whose outcome is still unknown. See rule 20 (sloppy parts).
+    pub(super) fn release_doubt(&self, id: &Part) {
+        self.unlock_doubt(id, true);
+    }
+
+    fn unlock_doubt(&self, id: &Part, is_open: bool) {
         let had_doubts = self.with(|table| {
             let had_doubts = !table.doubts.is_empty();
-            table.doubts.retain(|_, doubts| {
-                doubts.remove(id);
+            table.doubts.retain(|region, doubts| {
+                if let Some(keys) = doubts.remove(id) {
+                    table.released.entry(*region).or_default().insert(*id, keys);
+                }
+                !doubts.is_empty()
+            });
+            table.released.retain(|_, doubts| {
+                doubts.retain(|other, _| is_open || other != id);
                 !doubts.is_empty()
             });
             had_doubts
@@ -252,6 +273,19 @@ impl Locks {
             self.changed.notify_one();
             self.doubt_ended.notify_waiters();
         }
+    }
+
+    /// Returns whether one of `keys` was released although the outcome of an intent that writes it is unknown.
+    pub(super) fn was_released(&self, keys: &[KeyId]) -> bool {
+        let table = self.table.lock();
+        keys.iter().any(|key| table.has_key(&table.released, *key))
+    }
+
+    /// Returns whether the keys of an intent are locked or were released.
+    pub(super) fn knows_doubt(&self, id: &Part) -> bool {
+        let table = self.table.lock();
+        let mut all = table.doubts.values().chain(table.released.values());
+        all.any(|doubts| doubts.contains_key(id))
     }
 
     /// Resolves when a waiter may be able to get its locks. Only the task that grants locks may await this.
@@ -309,9 +343,12 @@ impl Locks {
 
 impl Table {
     fn is_doubted(&self, key: KeyId) -> bool {
-        !self.doubts.is_empty()
-            && self
-                .doubts
+        self.has_key(&self.doubts, key)
+    }
+
+    fn has_key(&self, doubts: &Doubts, key: KeyId) -> bool {
+        !doubts.is_empty()
+            && doubts
                 .get(&key.region(self.partitions))
                 .is_some_and(|doubts| {
                     let key = KeySet::from_iter([key.1]);
@@ -384,6 +421,10 @@ impl Table {
     }
 
     fn guard(&mut self, locks: &Arc<Locks>, mode: Mode) -> Guard {
+        enforce!(
+            !self.everything.1 && (mode != Mode::Everything || self.guards == 0),
+            "a lock is granted beside the lock on all keys"
+        );
         (self.guards, self.last) = (self.guards + 1, self.last + 1);
         if mode == Mode::Everything {
             self.everything = (self.everything.0 + 1, true);
@@ -399,6 +440,11 @@ impl Table {
     fn grant(&mut self, guard: &mut Guard, keys: &[KeyId]) {
         for key in keys {
             let entry = self.entries.entry(*key).or_default();
+            enforce!(
+                [0, guard.number].contains(&entry.owner)
+                    && (guard.mode == Mode::Shared || entry.readers == 0),
+                "two steps hold conflicting locks on one key"
+            );
             if guard.mode == Mode::Shared {
                 entry.readers += 1;
             } else if std::mem::replace(&mut entry.owner, guard.number) == guard.number {
@@ -441,6 +487,15 @@ impl Waiter {
 }
 
 impl Guard {
+    /// Returns whether this guard lets its step change `key`.
+    pub(super) fn may_write(&self, key: &KeyId) -> bool {
+        let table = self.locks.table.lock();
+        table
+            .entries
+            .get(key)
+            .is_some_and(|it| it.owner == self.number)
+    }
+
     /// Adds keys to this guard, ahead of their waiters. Returns false if another guard or an undecided intent holds one.
     pub fn extend(&mut self, keys: &[KeyId]) -> bool {
         if self.mode == Mode::Everything {

@@ -13,10 +13,11 @@
 //! | [`entry`] | chooses how a command runs at its coordinator |
 //! | [`locks`] | key locks, and the queue that batches commands into rounds |
 //! | [`round`] | runs commands whose keys have one coordinator |
+//! | [`script_turns`] | limits how many slow scripts run at once |
 //! | [`across`], [`remote_rows`] | evaluate a step whose keys have several coordinators |
 //! | [`runner`], [`participant`] | two-phase commit across coordinators |
 //! | [`sloppy`] | keeps a step atomic when stand-ins replace owners |
-//! | [`flush`], [`swap`] | `FLUSHDB` and `SWAPDB` as steps |
+//! | [`flush`], [`listings`] | steps over whole databases |
 //! | [`ballot`], [`acceptor`] | replicate intents: the coordinator's side, and an owner's |
 //! | [`takeover`] | resolves the unfinished steps of earlier coordinators |
 //! | [`verdict`] | determines the outcome of a step from any node |
@@ -28,21 +29,22 @@
 //! majority or needs stand-ins, and all writes while a 0.2.0 node is a member.
 
 pub(crate) mod acceptor;
-mod across;
+pub(super) mod across;
 mod ballot;
 mod calls;
 pub(super) mod entry;
 pub(super) mod flush;
 mod gaps;
 pub(super) mod leftovers;
+mod listings;
 pub(super) mod locks;
 mod participant;
 mod remote_rows;
 pub(super) mod resend;
 mod round;
 mod runner;
+mod script_turns;
 pub(crate) mod sloppy;
-pub(super) mod swap;
 pub(crate) mod takeover;
 pub(crate) mod verdict;
 
@@ -103,7 +105,7 @@ pub(crate) struct StepEngine {
     membership_holds: Arc<()>,
     /// The last id given to a step or attempt. Starts at a random value, so that ids do not collide across nodes or restarts.
     last_number: AtomicU64,
-    known_scripts: round::KnownScripts,
+    script_turns: script_turns::ScriptTurns,
     spanning_scripts: across::SpanningScripts,
     /// Held during a sync of the disk, so that the steps that need one share the next.
     syncing: Arc<tokio::sync::Mutex<()>>,
@@ -157,11 +159,15 @@ impl StepEngine {
             running: Default::default(),
             membership_holds: Arc::default(),
             last_number: core.env.random().into(),
-            known_scripts: Default::default(),
+            script_turns: Default::default(),
             spanning_scripts: Default::default(),
             syncing: Arc::default(),
             may_have_leftovers: true.into(),
         }
+    }
+
+    pub(super) fn watched(&self) -> &Watched {
+        &self.watched
     }
 
     /// Returns whether this node is the runner of a two-phase commit that is in progress.
@@ -240,8 +246,8 @@ pub struct StepState {
     /// The deadline for all retries, set when the task is first rerouted.
     deadline: Option<Instant>,
     reroutes: u32,
-    /// Whether the task needs a key in a region that this node has not taken over as coordinator, and so cannot run in a local
-    /// round.
+    /// Whether the task cannot run in a local round: it needs a whole database, or a key in a region that this node has not taken
+    /// over as coordinator.
     spans: bool,
 }
 

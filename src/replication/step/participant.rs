@@ -312,6 +312,9 @@ impl Participant {
         if let Some(refusal) = self.lock(&keys, waits.then_some(deadline)).await {
             return Ok(refusal);
         }
+        if self.quorum.strict == Some(true) && steps.locks.was_released(&keys) {
+            return Ok(failed(Finished::not_done(entry::LOCKED)));
+        }
         let vetted = match self.merge_sloppy(queries).await {
             Ok(vetted) => vetted,
             Err(_) if steps.core.is_view_fresh() => return Ok(StepResponse::Declined),

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::listings::Listings;
 use crate::base::id::{ActorId, Db, Region, Term};
 use crate::base::rng::Rng;
 use crate::base::type_settings::TypeSettings;
@@ -18,6 +19,7 @@ use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Dot, Moment, Text};
 use crate::model::compact::CompactLimits;
 use crate::model::intent::DotSource;
+use crate::model::key_list::{KeyPage, PageRequest};
 use crate::model::key_reader::RowPage;
 use crate::model::rank::{RankedRows, has_place};
 use crate::model::row::after;
@@ -62,8 +64,7 @@ pub(super) struct RemoteRows {
     pub(crate) regions: BTreeMap<Region, (Term, DotSource)>,
     /// The regions in which the step deletes the expired keys that it encounters.
     pub(crate) reapable: BTreeSet<Region>,
-    /// The names of all keys in each database that the step has locked as a whole.
-    pub(crate) listed: BTreeMap<Db, Vec<Bytes>>,
+    pub(super) listings: Listings,
     pub(crate) bytes: usize,
     /// Queries for the data that the last evaluation lacked.
     pub(crate) missing: BTreeSet<Query>,
@@ -87,7 +88,7 @@ impl RemoteRows {
             digest_offsets: BTreeMap::new(),
             regions: BTreeMap::new(),
             reapable: BTreeSet::new(),
-            listed: BTreeMap::new(),
+            listings: Listings::default(),
             bytes: 0,
             missing: BTreeSet::new(),
             guesses: 0,
@@ -398,8 +399,12 @@ impl RowSource for RemoteRows {
         })
     }
 
-    fn keys_of(&mut self, db: Db, _: usize) -> Result<Option<Vec<Bytes>>, Fault> {
-        Ok(self.listed.get(&db).cloned())
+    fn list_keys(&mut self, request: &PageRequest, _: u64) -> Result<Option<KeyPage>, Fault> {
+        self.listings.page(request).map(Some)
+    }
+
+    fn count_keys(&mut self, db: Db) -> Result<Option<u64>, Fault> {
+        self.listings.count(db).map(Some)
     }
 
     fn chance(&mut self) -> u64 {

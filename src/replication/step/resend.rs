@@ -6,7 +6,7 @@
 //!    └──────────────────────────────────────────────────────────────────────────────┘
 //! ```
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -18,6 +18,7 @@ use super::runner::LockDeadline;
 use super::{StepEngine, across, entry, is_overdue, verdict};
 use crate::base::codec::put_bytes;
 use crate::base::id::{Region, Term};
+use crate::base::invariant::check;
 use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP_POLL};
 use crate::base::wire::Wire;
 use crate::causality::Dot;
@@ -46,6 +47,9 @@ const KEPT_BYTES: usize = 8 << 20;
 /// A reply up to this size is kept as long as its step is. Longer ones are dropped first when space runs out, so that long
 /// replies to some clients do not leave the writes of all others in doubt.
 const SHORT_REPLY_BYTES: usize = 64;
+
+/// How many of the latest steps an assertion searches for a repeated attempt.
+const CHECKED_STEPS: usize = 16;
 
 /// The memory overhead of one step's stored replies.
 const STEP_BYTES: usize = 128;
@@ -104,6 +108,10 @@ impl RecentReplies {
             Instant::now(),
             dots_of(intent.parts().chain(&intent.elsewhere)),
         );
+        check!(
+            !kept.has_other_step(&dots, &replies),
+            "an attempt has committed in two steps"
+        );
         kept.bytes += STEP_BYTES + size_of_val(&dots[..]) + replies.len();
         kept.steps.push_back((now, dots, replies));
         kept.shorten();
@@ -122,6 +130,14 @@ impl RecentReplies {
 }
 
 impl Kept {
+    /// Returns whether one of the last few steps, other than the one with `dots`, has answered an attempt in `replies`.
+    fn has_other_step(&self, dots: &StepDots, replies: &Bytes) -> bool {
+        let attempts = BTreeSet::from_iter(replies_in(replies).map(|it| it.0));
+        let last = self.steps.iter().rev().take(CHECKED_STEPS);
+        last.filter(|(_, known, _)| !dots.iter().any(|dot| known.contains(dot)))
+            .any(|(_, _, known)| replies_in(known).any(|it| attempts.contains(&it.0)))
+    }
+
     /// Drops long replies, oldest first, while there are too many bytes. Their attempts stay known as committed.
     fn shorten(&mut self) {
         while self.bytes > KEPT_BYTES

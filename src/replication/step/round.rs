@@ -2,13 +2,11 @@
 
 use std::cell::{LazyCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::ballot::{self, Ballot, Contents, Failure};
 use super::entry::{self, LOCKED};
@@ -16,9 +14,10 @@ use super::locks::{Guard, KeyIds, Waiter};
 use super::verdict::OutOfReach;
 use super::{StepEngine, resend, takeover};
 use crate::base::id::{Db, Partition, Region, Term};
-use crate::base::timeouts::replication::{STEP_POLL, URGENT_AFTER};
+use crate::base::invariant::{check, enforce};
+use crate::base::timeouts::replication::{ROUND_SLICE, STEP_POLL, URGENT_AFTER};
 use crate::cluster::ClusterView;
-use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Group, Handler};
 use crate::commands::{Answer, Call, CommandError};
@@ -54,6 +53,9 @@ pub(super) struct Job {
     needs_stored_rows: bool,
     bytes: usize,
     began: Instant,
+    /// Whether the deadline was checked when the keys were locked. A later read waits for those locks, so the command may then
+    /// wait for its turn as long as it takes.
+    is_in_time: bool,
     trace: Option<Trace>,
     done: oneshot::Sender<Started>,
     _entered: Entered,
@@ -72,33 +74,6 @@ pub(super) struct Round {
     in_progress: Option<ProgressGuard>,
 }
 
-/// Hashes of the scripts that have run to completion on this node. Only these may share a round with other commands: if a script
-/// never ended, the commands in its round would hang instead of getting a `BUSY` error.
-pub(super) struct KnownScripts(Vec<AtomicU64>);
-
-impl Default for KnownScripts {
-    fn default() -> KnownScripts {
-        KnownScripts((0..1_024).map(|_| AtomicU64::new(0)).collect())
-    }
-}
-
-impl KnownScripts {
-    fn place_of(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
-        let hash = script::is(task.spec).then(|| xxh3_64(&script::name_of(&task.call())))?;
-        Some((self.0.get(hash as usize % self.0.len())?, hash))
-    }
-
-    fn admits(&self, task: &Task) -> bool {
-        self.place_of(task)
-            .is_none_or(|(place, hash)| place.load(Ordering::Relaxed) == hash)
-    }
-
-    fn note(&self, task: &Task) {
-        self.place_of(task)
-            .inspect(|(place, hash)| place.store(*hash, Ordering::Relaxed));
-    }
-}
-
 /// The result of evaluating a round's commands.
 struct Evaluated {
     answers: Vec<Answer>,
@@ -113,6 +88,8 @@ enum Dropped {
     Job(usize, CommandError),
     /// A key is locked by another step, or this node has not taken over its region as coordinator.
     Contended,
+    /// The strict command at this index uses a key that was released while a step on it is undecided.
+    InDoubt(usize),
     Fault(Fault),
 }
 
@@ -142,13 +119,14 @@ pub(super) fn submit(
         task.step_options().one_database,
     );
     let job = Job {
-        class: (trace.is_none() && steps.known_scripts.admits(&task)).then_some(class),
+        class: (trace.is_none() && steps.script_turns.may_share(&task)).then_some(class),
         has_script: script::is(task.spec) || transaction::has_scripts(&task),
         needs_stored_rows: is_internal
             || task.spec.group == Group::Dynamo
             || transaction::watches(&task),
         bytes: task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum(),
         began: Instant::now(),
+        is_in_time: false,
         _entered: entered,
         task,
         home,
@@ -170,6 +148,20 @@ pub(super) fn submit(
 pub(super) fn enqueue(steps: &StepRouter<'_>, waiter: Waiter, first: bool) {
     if steps.locks.enqueue(waiter, first) {
         steps.core.env.spawn(Box::pin(dispatch(steps.owned())));
+    }
+}
+
+/// Returns jobs to the front of the lock queue.
+fn requeue(
+    steps: &StepRouter<'_>,
+    jobs: impl IntoIterator<Item = Box<Job>, IntoIter: DoubleEndedIterator>,
+) {
+    for mut job in jobs.into_iter().rev() {
+        job.class = job
+            .class
+            .filter(|_| steps.script_turns.may_share(&job.task));
+        job.is_in_time = false;
+        enqueue(steps, Waiter::Job(job), true);
     }
 }
 
@@ -361,12 +353,19 @@ impl Job {
         draft: &mut Draft,
         noted: &mut Noted,
     ) -> Result<Answer, CommandError> {
-        if let Err(late) = steps.evaluator.check_time(&self.task) {
+        if !self.is_in_time
+            && let Err(late) = steps.evaluator.check_time(&self.task)
+        {
             return Ok(Err(late));
         }
-        perform(steps, &self.task, draft, noted, &|head| {
+        let began = self.has_script.then(Instant::now);
+        let answer = perform(steps, &self.task, draft, noted, &|head| {
             steps.watched.digest_offset(head)
-        })
+        })?;
+        if let Some(began) = began {
+            steps.script_turns.note(&self.task, began.elapsed());
+        }
+        Ok(answer)
     }
 }
 
@@ -403,10 +402,20 @@ impl Round {
     async fn run(mut self, steps: StepRouter<'static>) {
         trace::note(Step::Locked);
         self.in_progress = note_if_large(&steps, &self.jobs);
-        let mut noted = Vec::new();
+        let (mut noted, mut turn) = (Vec::new(), None);
+        if let [job] = &mut self.jobs[..]
+            && !steps.script_turns.may_share(&job.task)
+        {
+            job.is_in_time = steps.evaluator.check_time(&job.task).is_ok();
+            turn = Box::pin(steps.script_turns.wait(&steps.core, job.home)).await;
+        }
         while !self.jobs.is_empty() {
             let dropped = match self.evaluate(&steps, &mut noted) {
                 Ok((evaluated, deltas)) => {
+                    drop(turn);
+                    let unused = noted.drain(evaluated.answers.len()..);
+                    unused.for_each(|mut noted| steps.evaluator.discard(&mut noted));
+                    requeue(&steps, self.jobs.split_off(evaluated.answers.len()));
                     return self.commit(&steps, evaluated, deltas, noted).await;
                 }
                 Err(dropped) => dropped,
@@ -424,8 +433,23 @@ impl Round {
                     return self.start_over(&steps);
                 }
                 Dropped::Contended => return self.start_over(&steps),
+                Dropped::InDoubt(at) => {
+                    let refusal = Started::Done(Finished::not_done(LOCKED));
+                    self.jobs.remove(at).end(refusal);
+                    continue;
+                }
             };
-            self.jobs.remove(at).end(Started::Done(error.into()));
+            let mut job = self.jobs.remove(at);
+            // The job may need a whole database, which a round cannot lock.
+            if error.outcome() == CommandOutcome::NotDone(Obstacle::OtherRegion)
+                && job.task.step_options().any_keys
+                && !transaction::is_batch(job.task.spec)
+            {
+                job.task.step_mut().spans = true;
+                job.reroute(&steps);
+            } else {
+                job.end(Started::Done(error.into()));
+            }
         }
     }
 
@@ -449,10 +473,7 @@ impl Round {
                 job.reroute(steps);
             }
         }
-        staying
-            .into_iter()
-            .rev()
-            .for_each(|job| enqueue(steps, Waiter::Job(job), true));
+        requeue(steps, staying);
     }
 
     fn evaluate(
@@ -494,8 +515,11 @@ impl Round {
         noted.resize_with(jobs.len(), Noted::default);
         let used = RefCell::default();
         let (evaluated, deltas) = replica.evaluator().draft_step(scope, &used, |draft| {
-            let mut answers = Vec::with_capacity(jobs.len());
+            let (mut answers, began) = (Vec::with_capacity(jobs.len()), Instant::now());
             for (at, (job, noted)) in jobs.iter_mut().zip(&mut *noted).enumerate() {
+                if at > 0 && job.has_script && began.elapsed() > ROUND_SLICE {
+                    break;
+                }
                 let performed = job.perform(steps, draft, noted);
                 add_keys(&mut job.keys, &mut used.borrow_mut());
                 answers.push(performed.map_err(|error| Dropped::Job(at, error))?);
@@ -517,6 +541,12 @@ impl Round {
             let all: Vec<KeyId> = jobs.iter().flat_map(|job| &job.keys).copied().collect();
             if !jobs.iter().all(|job| is_in_place(job)) || !guard.extend(&all) {
                 return Err(Dropped::Contended);
+            }
+            let is_in_doubt = |job: &Job| {
+                job.task.quorum.strict == Some(true) && steps.locks.was_released(&job.keys)
+            };
+            if let Some(at) = jobs.iter().position(|job| is_in_doubt(job)) {
+                return Err(Dropped::InDoubt(at));
             }
             steps.publisher.reap_met(draft, &mut noted[0], |region| {
                 steps.lost_copies.decides_expiry(&steps.core, region)
@@ -544,6 +574,22 @@ impl Round {
         mut noted: Vec<Noted>,
     ) {
         let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
+        check!(
+            deltas
+                .iter()
+                .flat_map(|(_, delta)| &delta.rows)
+                .all(|(row, _)| {
+                    KeyId::of_row(row).is_some_and(|key| self.guard.may_write(&key))
+                }),
+            "a step changes a key that it has not locked"
+        );
+        enforce!(
+            self.jobs.iter().all(|job| {
+                let mut in_home = parts.iter().filter(|part| part.region == job.home);
+                in_home.all(|part| job.may_run_under(part.term))
+            }),
+            "a forwarded write runs under another term than its attempt names"
+        );
         let committed = if deltas.is_empty() {
             let terms = Vec::from_iter(evaluated.terms.iter().map(|(at, term)| (*at, *term)));
             takeover::confirm(steps, &terms)
@@ -620,7 +666,6 @@ impl Round {
         let partitions = steps.replica.partitions();
         for (job, answer) in jobs.into_iter().zip(evaluated.answers) {
             let writes = answer.is_ok() && matches!(job.task.spec.in_step(), Handler::Write(_));
-            steps.known_scripts.note(&job.task);
             let mut finished = finished_with(&job.task, answer);
             if !writes {
                 job.end(Started::Done(finished));

@@ -264,7 +264,7 @@ impl<'a> Runner<'a> {
     /// Sends the intents to the participants. The step has committed once this succeeds.
     pub(crate) async fn prepare(&mut self, packed: &mut Packed) -> Result<(), Ended> {
         let steps = self.steps;
-        if let Some(sloppy) = &packed.sloppy
+        if let Some(sloppy) = &mut packed.sloppy
             && let Err(why) = Box::pin(sloppy.store(steps, self.quorum)).await
         {
             // Storing the intent for the sloppy-quorum regions failed. If the step has no other regions, its outcome is unknown:

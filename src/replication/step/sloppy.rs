@@ -16,6 +16,7 @@ use super::StepEngine;
 use super::acceptor;
 use super::calls::{self, ask, call};
 use crate::base::id::{NodeId, Region};
+use crate::base::invariant::enforce;
 use crate::base::timeouts::replication::NESTED_CALL;
 use crate::commands::core::session::Quorum;
 use crate::metrics;
@@ -33,6 +34,8 @@ pub(super) struct SloppyParts {
     intent: Intent,
     /// The nodes that store the intent.
     holders: Nodes,
+    /// Whether W of the holders have stored the intent.
+    is_stored: bool,
 }
 
 impl SloppyParts {
@@ -68,13 +71,17 @@ impl SloppyParts {
             .collect();
         holders.sort_unstable();
         holders.dedup();
-        SloppyParts { intent, holders }
+        SloppyParts {
+            intent,
+            holders,
+            is_stored: false,
+        }
     }
 
     /// Stores the step's intent on W nodes. This must succeed before any of the step's writes is applied; otherwise one disk
     /// failure could leave the step half applied.
     pub(crate) async fn store(
-        &self,
+        &mut self,
         steps: &StepRouter<'_>,
         quorum: Quorum,
     ) -> Result<(), WriteError> {
@@ -98,6 +105,7 @@ impl SloppyParts {
                 .ok_or(WriteError::FewAcks { have, need })?;
             have += usize::from(matches!(answer, StepResponse::Done));
         }
+        self.is_stored = true;
         Ok(())
     }
 
@@ -109,6 +117,10 @@ impl SloppyParts {
         receiver: impl Fn(Region) -> Option<NodeId>,
         quorum: Quorum,
     ) -> bool {
+        enforce!(
+            self.is_stored,
+            "a sloppy part is delivered before its intent is stored"
+        );
         let (intent, mut by_node) = (&self.intent, BTreeMap::<Option<NodeId>, Vec<Region>>::new());
         for part in intent.parts() {
             by_node
@@ -142,9 +154,30 @@ pub(crate) fn is_delivering(steps: &StepEngine) -> bool {
     intents.iter().any(|intent| !intent.id.is_fenced())
 }
 
+/// Stops an undecided step from locking its keys here, if its outcome cannot be learned before owners return and its databases
+/// are sloppy. Should it prove committed, it is merged with the later writes like any concurrent one.
+pub(crate) fn release_if_stuck(steps: &StepEngine, intent: &Intent) {
+    let (view, step) = (steps.core.view.load(), intent.step());
+    let is_sloppy = |part: &Part| {
+        !steps.core.quorums.is_strict(part.region.db) && view.has_stand_ins(part.region)
+    };
+    if steps.awaits(intent)
+        && step.iter().all(is_sloppy)
+        && step.iter().any(|part| !view.reaches_majority(part.region))
+        && !steps.core.is_view_fresh()
+    {
+        // The step may have added to this node's shares of counters. See rule 3 (counters).
+        let evaluator = steps.replica.evaluator();
+        intent
+            .parts()
+            .for_each(|it| evaluator.close_shares(it.region));
+        steps.locks.release_doubt(&intent.id);
+    }
+}
+
 /// Delivers a committed intent that the node running its step failed to deliver. Returns whether it may be removed.
 pub(crate) async fn finish(steps: &StepRouter<'_>, intent: &Intent) -> bool {
-    let parts = SloppyParts::new(steps, intent.clone());
+    let mut parts = SloppyParts::new(steps, intent.clone());
     let receiver = |region: Region| steps.core.view.load().coordinator(region.partition);
     parts.store(steps, Quorum::PLAIN).await.is_ok()
         && parts.deliver(steps, receiver, Quorum::PLAIN).await

@@ -22,8 +22,9 @@ use super::calls::{self, ask};
 use super::verdict::OutOfReach;
 use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::base::invariant::{check, enforce};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
-use crate::cluster::{ClusterView, STEPS};
+use crate::cluster::{ClusterView, STEPS, WATCHES};
 use crate::metrics;
 use crate::model::KeySet;
 use crate::model::intent::{Fence, Intent};
@@ -165,6 +166,11 @@ pub(super) async fn await_fence(
                 // This node does not own the region, and coordinates it only until one of its owners is ready. A majority of the
                 // owners is reachable, so keep waiting instead of failing.
                 _ if view.is_proxy(region) && view.has_majority(region) => {}
+                // Other nodes reach the owners. Either this node's links return, or it is replaced as coordinator.
+                _ if view.has_demotions()
+                    && view.owns_region(region)
+                    && !view.has_majority(region)
+                    && view.reaches_majority(region) => {}
                 _ => return Err(Unfenced::NoMajority),
             }
         }
@@ -380,7 +386,19 @@ async fn take_over(steps: &StepRouter<'_>, wanted: Region, is_invited: bool) -> 
     }
     let is_same =
         steps.replica.actor() == actor && is_possible(steps, &steps.core.view.load(), wanted);
+    check!(
+        intents
+            .iter()
+            .all(|it| steps.locks.knows_doubt(&it.id) || log.get(&it.id).is_none()),
+        "a takeover ends although the keys of an open intent are not locked"
+    );
     for (region, fence) in decided.iter().filter(|_| is_same) {
+        check!(
+            log.fence(*region)
+                .is_some_and(|stored| stored.term > fence.term || stored == *fence),
+            "{region} is served under term {} without its fence, or has two",
+            fence.term
+        );
         fences
             .place(*region)?
             .store(fence.term.number, Ordering::SeqCst);
@@ -420,6 +438,7 @@ async fn gather_from_majority(
             .buffer_unordered(SIDE_BY_SIDE)
             .collect()
             .await;
+        Box::pin(adopt_watches(steps, peer, wanted.db, claims)).await;
         Some((
             peer,
             missed.into_iter().flatten().collect::<BTreeSet<Region>>(),
@@ -447,6 +466,25 @@ async fn gather_from_majority(
             Some(pulled) => responders.extend(pulled),
             None => return whole,
         }
+    }
+}
+
+/// Copies a peer's watches, which this node lacks if it has missed writes or is a new owner. See rule 24 (watches).
+async fn adopt_watches(steps: &StepRouter<'_>, peer: NodeId, db: Db, claims: &[(Partition, Term)]) {
+    if !steps.core.view.load().can(peer, WATCHES) {
+        return;
+    }
+    let regions = claims
+        .iter()
+        .map(|&(partition, _)| Region { db, partition });
+    let request = StepRequest::Watches {
+        regions: regions.collect(),
+    };
+    if let StepResponse::Watches { watches } =
+        ask(steps, peer, request, steps.core.call_deadline()).await
+    {
+        let adopt = |watches| steps.replica.adopt_watches(watches);
+        watches.into_iter().for_each(adopt);
     }
 }
 
@@ -524,6 +562,15 @@ async fn decide(
         }
         is_kept
     });
+    for (region, fence) in &fences {
+        enforce!(
+            former
+                .get(region)
+                .is_none_or(|it| it.term < fence.term && fence.kept.covers(&it.kept)),
+            "the fence of {region} in term {} does not follow the one before",
+            fence.term
+        );
+    }
     (fences.into_iter().collect(), intents)
 }
 

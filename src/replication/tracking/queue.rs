@@ -43,6 +43,10 @@ impl InvalidationQueue {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
     pub(crate) fn take(&mut self) -> Vec<Invalidation> {
         std::mem::take(self).waiting
     }

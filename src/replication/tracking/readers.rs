@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::queue::{Invalidation, InvalidationQueue};
+use crate::base::invariant::check;
 use crate::commands::core::caching::{TrackingMode, TrackingOptions, WriterId};
 use crate::commands::core::facts::TrackingFacts;
 use crate::memory::HEADROOM;
@@ -78,6 +79,10 @@ impl Reader {
     /// Sends or queues an invalidation. Returns false instead if the client made the write itself and uses `NOLOOP`.
     fn send(&mut self, invalidation: Invalidation, writer: Option<WriterId>) -> bool {
         let is_own = writer == Some(self.options.writer());
+        check!(
+            self.hold_back != HoldBack::Nothing || self.held.is_empty(),
+            "an invalidation is still held back after the replies were sent"
+        );
         match self.hold_back {
             _ if is_own && self.options.no_loop => return false,
             HoldBack::OwnChanges if is_own => self.held.push(invalidation),
@@ -301,6 +306,10 @@ impl Table {
         }
         let at = entry.clients.partition_point(|id| *id < client);
         entry.clients.insert(at, client);
+        check!(
+            entry.clients.is_sorted(),
+            "the readers of a tracked key are out of order, so that one may be missed"
+        );
         self.items += entry.clients.len();
         self.evict_excess();
     }

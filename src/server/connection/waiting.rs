@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::sleep;
 
 use super::{Connection, End, Running};
@@ -18,6 +18,7 @@ use crate::replication::tracking::HoldBack;
 use crate::replication::{Finished, Task};
 use crate::resp::{Arguments, Reply};
 use crate::server::Server;
+use crate::server::clients::Unblock;
 use crate::server::observe::slow::HeldArguments;
 use crate::tls::Stream;
 
@@ -55,8 +56,8 @@ impl Connection {
             held,
         } = waiting;
         let metered = self.server.key_costs.begin([task.call()]);
-        let (unblock, unblocked) = oneshot::channel();
-        self.client.state.lock().unblock = Some(unblock);
+        let ((wake, unblocked), (_until_ended, ended)) = (oneshot::channel(), watch::channel(()));
+        self.client.state.lock().unblock = Some(Unblock { wake, ended });
         self.server.clients.note_change();
         let server = self.server.clone();
         let mut tracked = Vec::new();

@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
+use crate::base::timeouts::replication::PROBE_WAIT;
 use crate::cluster::is_supported;
 use crate::commands::core::host::Host;
 use crate::commands::node::info::render;
@@ -226,6 +227,7 @@ impl Server {
     pub(in crate::server) fn start_status(self: &Arc<Self>, node: &Arc<Node>) -> Started {
         let (server, node) = (self.clone(), node.clone());
         Started::Later(Box::pin(async move {
+            let _ = server.probed_health(PROBE_WAIT).await;
             let survey = server.survey(&node).await;
             let shown = status::text(&survey);
             let lines = shown.lines().filter(|line| !line.is_empty());

@@ -29,8 +29,10 @@ fn an_owner_forgets(trial: Trial, crash: Crash) -> Verdict {
         reads_show(&cluster, &bulk("v")).await?;
         cluster.revive(0);
         cluster.part(0, 2, None);
-        assert_eq!(cluster.insist(2, STRICT, "GET k").await, bulk("v"));
-        Ok(())
+        match cluster.insist(2, STRICT, "GET k").await {
+            read if read == bulk("v") => Ok(()),
+            read => Err(format!("an acknowledged write reads {read:?}")),
+        }
     })
 }
 

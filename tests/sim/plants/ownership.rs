@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::scenario::{Trial, Verdict, reads_show, stall};
 use crate::ranked::{Cluster, STRICT, bulk};
-use crate::scenarios::{config, send, started_with};
+use crate::scenarios::{config, send};
 use crate::simulate;
 
 const KEYS: usize = 60;
@@ -147,7 +147,7 @@ pub fn a_database_gets_more_owners(trial: Trial) -> Verdict {
     simulate(async {
         let mut config = config(3, 3, 16);
         config.options.sync_interval = Duration::from_secs(3_600);
-        let world = started_with(config, trial.seed, trial.plant).await;
+        let world = trial.start_world(config).await;
         wish(&world, &LayoutRequest::ReplicasOf(Db(0), Some(1)));
         world.rests(LONG).await.unwrap();
         write_all(&world).await;
@@ -169,7 +169,7 @@ pub fn a_database_gets_more_owners(trial: Trial) -> Verdict {
 /// The paused node can learn of its removal only from the members that it contacts after resuming.
 pub fn a_paused_node_is_removed(trial: Trial) -> Verdict {
     simulate(async {
-        let world = started_with(config(4, 3, 16), trial.seed, trial.plant).await;
+        let world = trial.start_world(config(4, 3, 16)).await;
         write_all(&world).await;
         world.set_paused(3, true);
         sleep(Duration::from_secs(5)).await;

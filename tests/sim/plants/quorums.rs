@@ -22,9 +22,17 @@ async fn outlives(cluster: &Cluster, written: Reply, dying: usize) -> Verdict {
     reads_show(cluster, &bulk("v")).await
 }
 
+/// Starts a cluster and writes once, so that the next write needs no takeover.
+async fn serving(trial: Trial, owners: u8) -> Cluster {
+    let cluster = trial.start(without_syncs(owners)).await;
+    assert_eq!(cluster.ask(0, STRICT, "SET first v").await, Reply::ok());
+    sleep(Duration::from_secs(1)).await;
+    cluster
+}
+
 pub fn no_owner_answers(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = trial.start(without_syncs(3)).await;
+        let cluster = serving(trial, 3).await;
         stall(&cluster, [1, 2]);
         let written = cluster.ask(0, STRICT, "SET k v").await;
         outlives(&cluster, written, 1).await
@@ -34,7 +42,7 @@ pub fn no_owner_answers(trial: Trial) -> Verdict {
 /// N = 5 and W = 3, and the write reaches two owners.
 pub fn one_of_four_owners_answers(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = trial.start(without_syncs(5)).await;
+        let cluster = serving(trial, 5).await;
         stall(&cluster, [2, 3, 4]);
         let written = cluster.ask(0, STRICT, "SET k v").await;
         outlives(&cluster, written, 2).await
@@ -45,7 +53,7 @@ pub fn one_of_four_owners_answers(trial: Trial) -> Verdict {
 /// that owner.
 pub fn an_owner_refuses(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = trial.start(without_syncs(3)).await;
+        let cluster = serving(trial, 3).await;
         stall(&cluster, [1, 2]);
         let fail = async {
             let second = cluster.node(1);
@@ -135,7 +143,10 @@ pub fn an_owner_returns_at_the_address_of_another(trial: Trial) -> Verdict {
         let is_acknowledged = cluster.ask(0, STRICT, "SET k new").await == Reply::ok();
         cluster.kill(0);
         (1..3).for_each(|place| cluster.revive(place));
-        cluster.insist(2, STRICT, "GET k").await;
+        sleep(Duration::from_secs(20)).await;
+        if let error @ Reply::Error(_) = cluster.ask(2, STRICT, "GET k").await {
+            return Err(format!("two of three owners are up, and reply {error:?}"));
+        }
         reads_show(&cluster, &bulk(if is_acknowledged { "new" } else { "old" })).await
     })
 }

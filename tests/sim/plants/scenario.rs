@@ -4,17 +4,18 @@
 //! Its result must be the same for every seed, so that it does not depend on task scheduling.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::resp::Reply;
 use redynamo::sim::net::Cut;
-use redynamo::sim::{Plant, SimConfig};
+use redynamo::sim::{Plant, SimConfig, World};
 use tokio::time::sleep;
 
 use crate::ranked::{Cluster, STRICT};
 use crate::scenarios::{config, started_with};
 
-/// A control bug that affects no scenario. Planting most bugs disables batching and leases, so a run with this one separates that
+/// A control bug that affects no scenario. With unfenced writes, planting most bugs disables batching and leases, so a run with this one separates that
 /// side effect from the bug under test.
 const INERT: Plant = Plant::JoinKeepsWeight;
 
@@ -28,29 +29,42 @@ pub type Scenario = fn(Trial) -> Verdict;
 pub struct Trial {
     pub plant: Option<Plant>,
     pub seed: u64,
+    unfenced: bool,
 }
 
 impl Trial {
     /// Starts a cluster of one partition.
     pub async fn start(self, config: SimConfig) -> Cluster {
-        Cluster::in_world(started_with(config, self.seed, self.plant).await).await
+        Cluster::in_world(self.start_world(config).await).await
+    }
+
+    pub async fn start_world(self, mut config: SimConfig) -> Arc<World> {
+        config.unfenced |= self.unfenced;
+        started_with(config, self.seed, self.plant).await
     }
 }
 
 /// Checks that, for each seed, the scenario fails with the planted bug and passes without it.
 pub fn check(scenario: Scenario, plant: Plant, seeds: Range<u64>) -> Result<String, String> {
-    let mut sound = vec![None];
-    if !plant.is_about_streams_or_leases() {
-        sound.push(Some(INERT));
+    let (mut sound, unfenced) = (vec![None], super::is_unfenced(plant));
+    if unfenced && !plant.is_about_streams_or_leases() {
+        sound = vec![Some(INERT)];
     }
     let mut broken = String::new();
     for seed in seeds {
-        for plant in sound.iter().copied() {
-            scenario(Trial { plant, seed })
+        let run = |plant, unfenced| {
+            scenario(Trial {
+                plant,
+                seed,
+                unfenced,
+            })
+        };
+        let under_steps = unfenced.then_some((None, false));
+        for (plant, unfenced) in sound.iter().map(|it| (*it, unfenced)).chain(under_steps) {
+            run(plant, unfenced)
                 .map_err(|why| format!("seed {seed} fails without the bug: {why}"))?;
         }
-        let plant = Some(plant);
-        broken = scenario(Trial { plant, seed })
+        broken = run(Some(plant), unfenced)
             .err()
             .ok_or(format!("seed {seed} breaks no promise"))?;
     }

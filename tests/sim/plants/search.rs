@@ -135,9 +135,11 @@ pub fn find(plant: Plant, seeds: impl Iterator<Item = u64>) -> Result<String, St
 /// Returns a seed's first violation with the planted bug, provided that the seed passes without it.
 fn shows(plant: Plant, seed: u64) -> Option<String> {
     let collections = plant.is_about_collections();
+    let unfenced = Some(super::is_unfenced(plant));
     let run = |plant| {
         let choice = Choice {
             plant,
+            unfenced,
             ..choice(collections)
         };
         run_watched(seed, &choice)

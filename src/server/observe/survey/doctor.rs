@@ -212,7 +212,15 @@ fn quorums(survey: &Survey) -> Vec<Finding> {
             "bring the unavailable nodes back, and do not stop any other node: redynamo help RedynamoQuorumAtRisk",
         ))
     };
-    survey.answered().filter_map(finding).collect()
+    let mut found: Vec<_> = survey.answered().filter_map(finding).collect();
+    let weak = survey.answered().map(|(_, own)| own.text("weak_databases"));
+    if let Some(weak) = weak.max().filter(|it| !it.is_empty()) {
+        found.push(doubtful(
+            format!("R or W is too low for the number of copies, so reads may miss acknowledged writes in database {weak}"),
+            "set write-quorum to more than half of the copies, and read-quorum to more than the rest",
+        ));
+    }
+    found
 }
 
 /// A condition on a node's report, the message if it holds, and the advice.

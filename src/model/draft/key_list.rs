@@ -1,0 +1,81 @@
+//! Applies a draft's own changes to the listing and the count of a database's stored keys.
+
+use super::*;
+use crate::model::key_list::{KeyPage, PageRequest};
+use crate::model::key_reader::kind_of_head;
+use crate::ring::Token;
+
+/// A key that the draft has changed.
+struct ChangedKey {
+    token: u64,
+    key: Bytes,
+    was_counted: bool,
+    kind: Option<Kind>,
+}
+
+impl Draft<'_> {
+    pub(super) fn list_with_changes(
+        &mut self,
+        request: &PageRequest,
+        now: u64,
+    ) -> Result<Option<KeyPage>, Fault> {
+        let Some((mut keys, next)) = self.row_source.list_keys(request, now)? else {
+            return Ok(None);
+        };
+        let filter = &request.filter;
+        let tokens = request.from..next.unwrap_or(u64::MAX);
+        let changed = self.changed_keys(filter.db, |token| tokens.contains(&token))?;
+        if !changed.is_empty() {
+            let names: std::collections::BTreeSet<_> = changed.iter().map(|it| &it.key).collect();
+            keys.retain(|(_, key)| !names.contains(key));
+            let is_listed = |it: &ChangedKey| {
+                it.kind.is_some()
+                    && filter.kind.is_none_or(|kind| it.kind == Some(kind))
+                    && filter.admits_name(&it.key)
+            };
+            let listed = changed.into_iter().filter(is_listed);
+            keys.extend(listed.map(|it| (it.token, it.key)));
+            keys.sort();
+        }
+        Ok(Some((keys, next)))
+    }
+
+    pub(super) fn count_with_changes(&mut self, db: Db) -> Result<Option<u64>, Fault> {
+        let Some(stored) = self.row_source.count_keys(db)? else {
+            return Ok(None);
+        };
+        let changed = self.changed_keys(db, |_| true)?;
+        let after = changed.iter().filter(|it| it.kind.is_some()).count() as u64;
+        let before = changed.iter().filter(|it| it.was_counted).count() as u64;
+        Ok(Some((stored + after).saturating_sub(before)))
+    }
+
+    fn changed_keys(
+        &mut self,
+        db: Db,
+        is_wanted: impl Fn(u64) -> bool,
+    ) -> Result<Vec<ChangedKey>, Fault> {
+        let is_meant = |row: &&Row| {
+            (row.is_changed() || row.collections.is_some())
+                && row.key.first() == Some(&db.0)
+                && RowKey::token_of(&row.key).is_some_and(|token| is_wanted(token.raw()))
+                && RowKey::is_head(&row.key)
+        };
+        let heads = self.rows.iter().filter(is_meant).filter_map(|row| {
+            let was_counted = kind_of_head(&row.before, 0).is_some();
+            Some((RowKey::decode(row.key.clone()).ok()?.key, was_counted))
+        });
+        let heads: Vec<_> = heads.collect();
+        self.in_database(db, |draft| {
+            let describe = |(key, was_counted): (Bytes, bool)| {
+                Ok(ChangedKey {
+                    token: Token::of(&key).raw(),
+                    kind: draft.kind(&key)?,
+                    key,
+                    was_counted,
+                })
+            };
+            heads.into_iter().map(describe).collect()
+        })
+    }
+}

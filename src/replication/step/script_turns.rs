@@ -1,0 +1,73 @@
+//! Keeps scripts from starving a coordinator: it must still answer its peers, or they would replace it. See rule 25 (leadership).
+//!
+//! A script that is known to be quick shares rounds with other commands. Any other runs in a round of its own, and takes a thread
+//! if it proves slow, so only a few of those run at once.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Duration, timeout};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::base::id::Region;
+use crate::base::timeouts::replication::{LIVENESS_CHECK, SHARED_SCRIPT};
+use crate::replication::scripts::script;
+use crate::replication::{CoordinatorCore, Task};
+
+/// The most scripts that run at once without being known as quick.
+const SLOW_AT_ONCE: usize = 4;
+/// The number of scripts that are remembered as quick.
+const REMEMBERED: usize = 1_024;
+
+pub(super) struct ScriptTurns {
+    /// Hashes of the scripts whose last run on this node was quick. If a script that never ends shared a round, the other
+    /// commands would hang instead of getting a `BUSY` error.
+    quick: Vec<AtomicU64>,
+    turns: Semaphore,
+}
+
+impl Default for ScriptTurns {
+    fn default() -> ScriptTurns {
+        ScriptTurns {
+            quick: (0..REMEMBERED).map(|_| AtomicU64::new(0)).collect(),
+            turns: Semaphore::new(SLOW_AT_ONCE),
+        }
+    }
+}
+
+impl ScriptTurns {
+    fn place_of(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
+        let hash = script::is(task.spec).then(|| xxh3_64(&script::name_of(&task.call())))?;
+        Some((self.quick.get(hash as usize % self.quick.len())?, hash))
+    }
+
+    /// Returns whether a task may share a round: it is no script, or a quick one.
+    pub(super) fn may_share(&self, task: &Task) -> bool {
+        self.place_of(task)
+            .is_none_or(|(place, hash)| place.load(Ordering::Relaxed) == hash)
+    }
+
+    /// Records that a task ran to its end, and how long that `took`.
+    pub(super) fn note(&self, task: &Task, took: Duration) {
+        if let Some((place, hash)) = self.place_of(task) {
+            let is_quick = took <= SHARED_SCRIPT;
+            place.store(if is_quick { hash } else { 0 }, Ordering::Relaxed);
+        }
+    }
+
+    /// Waits until another slow script may run. Reports progress in `home` meanwhile, so that the node that forwarded the script
+    /// keeps waiting, and does not ask for a new term.
+    pub(super) async fn wait(
+        &self,
+        core: &CoordinatorCore,
+        home: Region,
+    ) -> Option<SemaphorePermit<'_>> {
+        let mut turn = std::pin::pin!(self.turns.acquire());
+        loop {
+            match timeout(LIVENESS_CHECK.of(core.timeout), &mut turn).await {
+                Ok(turn) => return turn.ok(),
+                Err(_) => core.progress.advance(home),
+            }
+        }
+    }
+}
