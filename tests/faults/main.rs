@@ -2,8 +2,8 @@
 //! kills, pauses, disk faults, address swaps, clock skew and layout changes. Afterwards, acknowledged writes must be present,
 //! deleted data must be absent, and replicas must agree.
 //!
-//! Requires Linux, root or user namespaces, `ip`, `iptables`, `nsenter` and `unshare`. Clock skew requires libfaketime. On
-//! Debian, install `iproute2 iptables faketime`.
+//! Requires Linux, root or user namespaces, `ip`, `iptables`, `nsenter` and `unshare`. Clock skew requires libfaketime, and
+//! a hung disk strace. On Debian, install `iproute2 iptables faketime strace`.
 //!
 //! ```text
 //! cargo test --release --test faults -- --include-ignored       a few minutes of everything
@@ -36,8 +36,12 @@ mod planted;
 mod probes;
 mod queue;
 mod serializable;
+mod service;
+mod sickness;
 mod users;
 
+#[path = "../common/injection.rs"]
+mod injection;
 #[path = "../common/list_append/mod.rs"]
 mod list_append;
 #[allow(dead_code, reason = "shared with other tests")]

@@ -25,6 +25,7 @@ use super::nemesis::{Fault, Nemesis};
 use super::net::address;
 use super::number;
 use super::old::Old;
+use super::sickness::Sickness;
 
 /// Clients per node, in addition to one strict-quorum client.
 const CLIENTS: usize = 2;
@@ -57,6 +58,12 @@ pub const MENU: &[Fault] = &[
     Fault::Kill,
     Fault::Pause,
     Fault::Pause,
+    Fault::Sick(Sickness::CannotConnect),
+    Fault::Sick(Sickness::CannotBeReached),
+    Fault::Sick(Sickness::HungDisk),
+    Fault::Sick(Sickness::Starved),
+    Fault::Sick(Sickness::Flapping),
+    Fault::Sick(Sickness::WrongClockAtStart),
     Fault::Clock,
     Fault::FullDisk,
     Fault::NearlyFullDisk,

@@ -12,6 +12,7 @@ use super::damage::StoreFile;
 use super::logbook::Logbook;
 use super::net::{Cut, Layer, between};
 use super::node::Node;
+use super::sickness::{Sick, Sickness};
 
 /// The maximum number of concurrent faults.
 const AT_ONCE: usize = 3;
@@ -29,6 +30,7 @@ pub enum Fault {
     Kill,
     Blackout,
     Pause,
+    Sick(Sickness),
     Clock,
     Wipe,
     /// Replaces a node's data directory with an older copy.
@@ -109,6 +111,7 @@ enum Undo {
     Mend(u64),
     Start(usize),
     GoOn(usize),
+    Cure(Sick),
     Free(usize),
     /// Scrubs the damaged node, even if its address has changed.
     Scrub,
@@ -233,7 +236,7 @@ impl Nemesis {
         let time = self.span(500, 8_000);
         let amount = self.rng.below(1_000);
         let lasts = self.long
-            && matches!(fault, Fault::Partition | Fault::Pause)
+            && matches!(fault, Fault::Partition | Fault::Pause | Fault::Sick(_))
             && amount.is_multiple_of(2);
         let time = if lasts { time * 12 } else { time };
         // Record the fault first, so that failures during its injection count as expected.
@@ -290,6 +293,11 @@ impl Nemesis {
                 let node = able?;
                 cluster.nodes[node].pause();
                 Some((vec![Undo::GoOn(node)], cluster.nodes[node].name.clone()))
+            }
+            Fault::Sick(sickness) => {
+                let node = able.filter(|node| cluster.nodes[*node].is_ready())?;
+                let sick = Sick::begin(cluster, node, sickness);
+                Some((vec![Undo::Cure(sick)], cluster.nodes[node].name.clone()))
             }
             Fault::Clock => {
                 let node = &mut cluster.nodes[order[0]];
@@ -458,6 +466,7 @@ impl Nemesis {
                     node.start();
                 }
                 Undo::GoOn(node) => cluster.nodes[node].go_on(),
+                Undo::Cure(sick) => sick.end(cluster),
                 Undo::Free(node) => cluster.nodes[node].free_disk(),
                 // If the node is unreachable, it is scrubbed at the end of the round.
                 Undo::Scrub => _ = self.forgot.map(|node| cluster.nodes[node].begin_scrub()),
@@ -545,10 +554,11 @@ impl Nemesis {
         }
     }
 
-    /// Returns the nodes that are down, paused or have a full disk.
+    /// Returns the nodes that are down, paused, sick or have a full disk.
     fn busy(&self) -> Vec<usize> {
         let node = |active: &Active| match active.undo {
             Undo::Start(node) | Undo::GoOn(node) | Undo::Free(node) => Some(node),
+            Undo::Cure(ref sick) => Some(sick.node),
             Undo::Mend(_) | Undo::Scrub | Undo::Nothing => None,
         };
         self.active.iter().filter_map(node).collect()

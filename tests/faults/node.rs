@@ -150,6 +150,10 @@ impl Node {
         .any(|why| life.contains(why))
     }
 
+    pub fn pid(&self) -> Option<u32> {
+        self.child.as_ref().map(Child::id)
+    }
+
     pub fn runs(&self) -> bool {
         self.child.is_some()
     }
