@@ -16,6 +16,30 @@ use crate::causality::{Clock, Dot};
 /// The maximum number of concurrently changed rows that anti-entropy compares again. With more, the sync restarts.
 const MOST: usize = 1_000;
 
+/// The most intervals in [`ScatteredDots::recent`].
+const RECENT: usize = if cfg!(test) { 4 } else { 4_096 };
+
+/// A set of dots that arrive in no order, as when clients overwrite the fields of a large hash. In a single clock, each new dot
+/// would move half of all intervals.
+#[derive(Debug, Default)]
+pub(super) struct ScatteredDots {
+    older: Clock,
+    recent: Clock,
+}
+
+impl ScatteredDots {
+    fn join(&mut self, dots: &Clock) {
+        self.recent.join(dots);
+        if self.recent.len_intervals() > RECENT {
+            self.older.join(&std::mem::take(&mut self.recent));
+        }
+    }
+
+    pub(super) fn contains(&self, dot: Dot) -> bool {
+        self.recent.contains(dot) || self.older.contains(dot)
+    }
+}
+
 /// The anti-entropy pulls of a region that are in progress.
 #[derive(Debug, Default)]
 pub(crate) struct SyncsInFlight(Vec<Pull>);
@@ -26,7 +50,7 @@ pub(super) struct Pull {
     /// The region's clock when the pull began.
     pub(crate) had: Clock,
     /// The dots of versions superseded or deleted locally since the pull began.
-    pub(crate) gone: Clock,
+    pub(super) gone: ScatteredDots,
     /// The dots of versions that this pull deleted because the peer appeared not to hold them.
     pub(crate) dropped: Clock,
     /// Whether this pull is verified to be complete: every version that it expected from the peer has arrived.
@@ -40,7 +64,7 @@ impl Pull {
         Pull {
             peer,
             had,
-            gone: Clock::new(),
+            gone: ScatteredDots::default(),
             dropped: Clock::new(),
             is_proven: false,
             doubtful: Some(BTreeSet::new()),
@@ -85,7 +109,8 @@ impl SyncsInFlight {
     /// which versions the reservation removed.
     pub(crate) fn rejoin(&mut self, part: &mut SyncsInFlight) {
         for (pull, part) in self.0.iter_mut().zip(&mut part.0) {
-            pull.gone.join(&part.gone);
+            pull.gone.join(&part.gone.older);
+            pull.gone.join(&part.gone.recent);
             let both = pull.doubtful.take().zip(part.doubtful.take());
             pull.doubtful = both.map(|(own, more)| &own | &more);
             pull.doubtful.take_if(|rows| rows.len() > MOST);
@@ -168,6 +193,18 @@ impl SyncsInFlight {
 mod tests {
     use super::*;
     use crate::base::id::ActorId;
+
+    #[test]
+    fn scattered_dots_hold_exactly_what_was_added() {
+        let dot = |counter| Dot::new(ActorId(counter % 2), counter);
+        let (mut scattered, mut all) = (ScatteredDots::default(), Clock::new());
+        for counter in (0..100).map(|at| 1 + at * 37 % 300) {
+            scattered.join(&Clock::from_iter([dot(counter)]));
+            all.add(dot(counter));
+            assert!((0..400).all(|it| scattered.contains(dot(it)) == all.contains(dot(it))));
+        }
+        assert!(!scattered.older.is_empty());
+    }
 
     #[test]
     fn sync_cannot_complete_if_too_many_rows_change_while_it_runs() {
