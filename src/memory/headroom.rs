@@ -98,6 +98,11 @@ impl Headroom {
         self.budget.limit()
     }
 
+    /// Returns how many bytes one queue of messages, `MONITOR` lines or invalidated keys may hold.
+    pub(crate) fn queue_limit(&self) -> usize {
+        (self.limit() / 64).min(8 << 20)
+    }
+
     #[inline]
     pub(crate) fn is_limited(&self) -> bool {
         self.limit() != usize::MAX

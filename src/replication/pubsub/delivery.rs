@@ -22,11 +22,6 @@ use crate::replication::CoordinatorCore;
 /// The memory overhead charged per batch.
 const BATCH_BYTES: usize = 256;
 
-/// Returns the maximum size of the unconfirmed batches for one peer. All peers share the batches' bytes.
-fn most_bytes() -> usize {
-    (HEADROOM.limit() / 64).min(8 << 20)
-}
-
 /// The batches that peers have not confirmed.
 pub(super) struct Outboxes {
     core: Arc<CoordinatorCore>,
@@ -73,7 +68,7 @@ impl Outboxes {
             return;
         }
         outbox.push(env, batch.clone());
-        outbox.drop_oldest(most_bytes());
+        outbox.drop_oldest(HEADROOM.queue_limit());
         if outbox.kept.is_empty() {
             // Should the dropped batch not arrive, this empty one shows the gap.
             outbox.push(env, Bytes::new());

@@ -22,12 +22,6 @@ const AT_ONCE: usize = 16;
 /// The memory overhead charged per line.
 const LINE_BYTES: usize = 256;
 
-/// Returns the maximum bytes of `MONITOR` lines that one script may buffer. The same limit applies to lines that peers have not
-/// acknowledged.
-fn most_bytes() -> usize {
-    (HEADROOM.limit() / 64).min(8 << 20)
-}
-
 /// The `MONITOR` lines of a script. They are buffered until it takes effect, since it may be evaluated more than once.
 #[derive(Default)]
 pub(in crate::replication) struct ScriptLines {
@@ -38,12 +32,12 @@ pub(in crate::replication) struct ScriptLines {
 impl ScriptLines {
     /// Buffers a `MONITOR` line for a script's command. Lines beyond the size limit are dropped, since the script may never end.
     pub(crate) fn push(&mut self, line: Bytes) {
-        if self.bytes >= most_bytes() {
+        if self.bytes >= HEADROOM.queue_limit() {
             return;
         }
         self.bytes += LINE_BYTES + line.len();
         self.lines.push(line);
-        if self.bytes >= most_bytes() {
+        if self.bytes >= HEADROOM.queue_limit() {
             tracing::warn!(
                 "MONITOR shows only the first {} commands of a script",
                 self.lines.len()
@@ -70,7 +64,7 @@ impl Publisher {
     }
 
     fn send_lines(&self, peer: NodeId, lines: &[Bytes]) {
-        if self.unconfirmed_lines.used() >= most_bytes() {
+        if self.unconfirmed_lines.used() >= HEADROOM.queue_limit() {
             tracing::warn!(
                 "MONITOR on node {peer} misses commands: they run faster than this node can report them"
             );

@@ -9,11 +9,12 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::Tracking;
-use super::queue::{KEY_BYTES, most_bytes};
+use super::queue::KEY_BYTES;
 use crate::base::timeouts::replication::{REAPER_OVERDUE, TRACKING_PAUSE};
 use crate::causality::expiry::of_value;
 use crate::causality::{Cell, Payload};
 use crate::env::blocking;
+use crate::memory::HEADROOM;
 use crate::model::Fault;
 use crate::peer::ChangedKeys;
 
@@ -42,7 +43,7 @@ pub(super) struct SiblingDeadlines {
 
 impl SiblingDeadlines {
     fn add(&mut self, deadline: u64, key: &[u8]) {
-        if self.bytes >= most_bytes() {
+        if self.bytes >= HEADROOM.queue_limit() {
             let (first, last) = self.dropped.unwrap_or((deadline, deadline));
             self.dropped = Some((first.min(deadline), last.max(deadline)));
         } else if self.keys.insert((deadline, Bytes::copy_from_slice(key))) {

@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 
 use tokio::time::Instant;
 
-use super::queue::{most_bytes, weight};
+use super::queue::weight;
+use crate::memory::HEADROOM;
 use crate::peer::{ChangedKeys, KeyLogPage};
 
 /// The approximate size limit of one poll response.
@@ -33,7 +34,7 @@ impl KeyLog {
     pub(crate) fn push(&mut self, changed: ChangedKeys) {
         self.bytes += weight(&changed.keys);
         self.changes.push_back(changed);
-        while self.bytes > most_bytes()
+        while self.bytes > HEADROOM.queue_limit()
             && let Some(oldest) = self.changes.pop_front()
         {
             self.bytes -= weight(&oldest.keys);

@@ -7,11 +7,6 @@ use crate::memory::{HEADROOM, STEP};
 /// The memory overhead of a queued key.
 pub(super) const KEY_BYTES: usize = 96;
 
-/// Returns the memory limit, in bytes, of one queue of invalidated keys.
-pub(super) fn most_bytes() -> usize {
-    (HEADROOM.limit() / 64).min(8 << 20)
-}
-
 pub(super) fn weight(keys: &[Bytes]) -> usize {
     keys.iter().map(|key| KEY_BYTES + key.len()).sum()
 }
@@ -36,7 +31,7 @@ impl InvalidationQueue {
         if let Invalidation::Keys(keys) = &invalidation {
             self.bytes += weight(keys);
         }
-        if self.bytes > most_bytes() || self.bytes >= STEP && HEADROOM.is_exhausted() {
+        if self.bytes > HEADROOM.queue_limit() || self.bytes >= STEP && HEADROOM.is_exhausted() {
             (self.waiting, self.bytes) = (vec![Invalidation::All], 0);
         } else if invalidation != Invalidation::All || self.waiting.last() != Some(&invalidation) {
             self.waiting.push(invalidation);
