@@ -3,7 +3,7 @@
 
 use std::future::{pending, ready};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, join, join_all};
@@ -17,7 +17,7 @@ use redynamo::sim::clients::{Asking, ask_as};
 use redynamo::sim::net::PendingCall;
 use redynamo::sim::world::Crash;
 use redynamo::sim::{SimConfig, World};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::plants::steps::Bug;
 use super::ranked::STRICT;
@@ -484,6 +484,32 @@ fn concurrent_large_commands_do_not_make_a_wait_for_an_in_doubt_commit_endless()
             assert!(!outcome.unwrap().may_be_done());
         }
         rig.say(at, &format!("EXISTS {c}")).await == Reply::Int(0)
+    });
+}
+
+/// Each try at the lock on all keys stops the other clients, so the tries must leave them time.
+#[test]
+fn a_listing_backs_off_while_a_step_is_in_doubt() {
+    check(5, &[], async |rig| {
+        let (a, b) = rig.keys_apart().await;
+        let tries = Arc::new(AtomicU32::new(0));
+        let counted = tries.clone();
+        rig.disturb(Transit::Swallowed, move |to, it| match it {
+            StepRequest::Participate { action, .. } => {
+                let is_try = to == 2 && matches!(action, Action::TakeOver { .. });
+                counted.fetch_add(is_try.into(), Ordering::SeqCst);
+                matches!(action, Action::Commit { .. })
+            }
+            it => is_conclude(it) || matches!(it, StepRequest::Judge { .. }),
+        });
+        rig.kill_during(&format!("MSET {a} new {b} new")).await;
+        sleep(LONG).await;
+        let began = Instant::now();
+        assert!(rig.say(1, "DBSIZE").await.is_error());
+        let pause = began.elapsed() / tries.load(Ordering::SeqCst);
+        assert!(pause > Duration::from_millis(20), "{pause:?}");
+        rig.heal().await;
+        rig.say(1, "DBSIZE").await == Reply::Int(4)
     });
 }
 

@@ -157,6 +157,11 @@ async fn run(steps: &StepRouter<'_>, home: Region, task: &Task) -> Finished {
                 return finished;
             }
             Err(Ended::With(finished)) => return *finished,
+            // The lock on all keys does not wait for an intent in doubt, and each try at it stops all other steps.
+            Err(Ended::Contended) if plan.waits && !plan.databases.is_empty() => {
+                steps.terms.step_back(4).await;
+                LOCKED
+            }
             Err(Ended::Contended) => LOCKED,
             Err(Ended::Aborted) => {
                 aborts += 1;
