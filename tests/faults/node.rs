@@ -166,6 +166,12 @@ impl Node {
         }
     }
 
+    /// Sends SIGTERM, and waits until the process has exited.
+    pub fn stop(&mut self) {
+        self.signal("TERM");
+        assert!(self.child.take().unwrap().wait().unwrap().success());
+    }
+
     /// Sends SIGSTOP, and waits until all threads have stopped.
     pub fn pause(&self) {
         self.signal("STOP");

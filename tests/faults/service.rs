@@ -1,4 +1,4 @@
-//! While one node is sick, and when it returns, the clients of the other nodes get no error. See rule 25 (leadership).
+//! While one node is sick or restarts, and when it returns, the clients of the other nodes get no error. See rule 25 (leadership).
 //!
 //! The tests print the longest pauses, and do not judge them, since they depend on the machine. `REDYNAMO_EACH_NODE=1` makes each
 //! node sick in turn instead of only a coordinator, and `REDYNAMO_MISSED=n` sets how many writes a paused node misses.
@@ -114,7 +114,20 @@ fn check(dir: &Path, nodes: usize, threads: &str) {
         }
         order(cluster, "DYNAMO.FAILOVER RESET");
     });
-    println!("{nodes} nodes, {threads} threads, planned handovers: {pause:.0?}");
+    let report = |event: &str, pause: Duration| {
+        let ms = pause.as_millis();
+        println!("{nodes} nodes, {threads} threads, {event}: {ms} ms");
+    };
+    report("planned handovers", pause);
+    let restart = |node| {
+        longest_pause(&mut cluster, Some(node), |cluster| {
+            cluster.nodes[node].stop();
+            cluster.nodes[node].start();
+            cluster.wait_until_whole().unwrap();
+        })
+    };
+    report("rolling restart", (0..nodes).map(restart).max().unwrap());
+    order(&cluster, "DYNAMO.FAILOVER RESET");
     for sickness in Sickness::ALL {
         let chosen = match number("REDYNAMO_EACH_NODE") {
             Some(_) => Vec::from_iter(0..nodes),
@@ -122,12 +135,10 @@ fn check(dir: &Path, nodes: usize, threads: &str) {
         };
         for node in chosen {
             let [during, after] = fall_sick(&mut cluster, node, sickness);
-            println!(
-                "{nodes} nodes, {threads} threads, node {} {sickness:?}: {during:.0?}, then {after:.0?}",
-                node + 1
-            );
+            report(&format!("node {} {sickness:?}", node + 1), during);
+            report(&format!("node {} returns", node + 1), after);
+            order(&cluster, "DYNAMO.FAILOVER RESET");
         }
-        order(&cluster, "DYNAMO.FAILOVER RESET");
     }
 }
 
