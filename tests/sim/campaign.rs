@@ -32,7 +32,7 @@ pub fn run_seed(seed: u64, plant: Option<Plant>) -> Report {
         seed,
         &Choice {
             plant,
-            unfenced: plant.map(super::plants::is_unfenced),
+            unfenced: plant.map(super::plants::search::is_unfenced),
             ..choice(false)
         },
     )

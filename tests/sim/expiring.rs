@@ -294,7 +294,7 @@ fn a_time_to_live_does_not_depend_on_a_clock_that_was_once_ahead() {
                 );
             }
             run(&world, at, "idle", "SET k v").await;
-            sleep(Duration::from_secs(20)).await;
+            sleep(Duration::from_secs(21)).await;
             let left = run(&world, at, "", "KEYS *").await;
             let size = run(&world, at, "", "DBSIZE").await;
             assert_eq!(

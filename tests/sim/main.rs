@@ -162,6 +162,7 @@ fn replay(seed: u64) {
         seed,
         &Choice {
             plant,
+            unfenced: plant.map(plants::search::is_unfenced),
             ..choice(wants_collections())
         },
     ));

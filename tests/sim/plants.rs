@@ -119,7 +119,7 @@ pub fn is_unfenced(plant: Plant) -> bool {
             | Plant::RowsWithoutDeletions
             | Plant::RepairByTime
             | Plant::ProxyUnanswered
-    ) || std::env::var("REDYNAMO_UNFENCED").is_ok()
+    )
 }
 
 fn check_all(check: impl Fn(Plant) -> Option<Result<String, String>> + Sync) {

@@ -75,9 +75,9 @@ impl Bug {
         matches!(
             self,
             Bug::IntentNotStored
-                | Bug::GatherOmitsIntents
-                | Bug::GatherOmitsRows
-                | Bug::WritersShareLocks
+                | Bug::DeposalIgnored
+                | Bug::FenceNotStored
+                | Bug::AttemptUnderAnyTerm
         )
     }
 
