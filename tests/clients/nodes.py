@@ -1,5 +1,6 @@
 """Nodes as people run them: one by itself, and several by `redynamo local`."""
 
+import contextlib
 import os
 import random
 import re
@@ -164,6 +165,24 @@ class Local:
             self.returned[node].start()
         else:
             self.returned[node] = Node(self.commands[node], port, self.log_path)
+
+    def start_and_reset(self, port: int) -> None:
+        """Like `start`. A node that has failed before gets its slots back by request, since it would wait for minutes."""
+        has_failed_before = self.ports.index(port) + 1 in self.returned
+        self.start(port)
+        if has_failed_before:
+            threading.Thread(target=self.reset_until_it_has_slots, args=(port,), daemon=True).start()
+
+    def reset_until_it_has_slots(self, port: int) -> None:
+        cluster_port = self.cluster_ports[self.ports.index(port)]
+        deadline = time.monotonic() + PATIENCE
+        # The node may be killed again meanwhile.
+        with contextlib.suppress(OSError):
+            while time.monotonic() < deadline:
+                ask(port, "DYNAMO.FAILOVER RESET")
+                time.sleep(0.5)
+                if all(b":%d\r\n" % cluster_port in ask(other, "CLUSTER SLOTS") for other in self.cluster_ports):
+                    return
 
     def join(self, _):
         """One node more, another one each time; returns when it owns its part."""

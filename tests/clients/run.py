@@ -128,7 +128,7 @@ def run_all(suites, binary, directory, tally):
                 with servers.redis("redis-server") as control:
                     run_suite(f"{name}, redis-server", command, control.ports, secured.port, {}, tally)
             one_node = ("one node", [one.port], {"kill": lambda _: one.kill(), "start": lambda _: one.start()})
-            orders = {"kill": local.kill, "start": local.start, "join": local.join, "drain": local.drain, "leave": local.leave}
+            orders = {"kill": local.kill, "start": local.start_and_reset, "join": local.join, "drain": local.drain, "leave": local.leave}
             three_nodes = ("three nodes", local.ports, orders)
             faces = " ".join(map(str, local.cluster_ports))
             for title, ports, orders in [three_nodes] if name in ON_THREE else [one_node, three_nodes]:
