@@ -172,10 +172,10 @@ class Cluster:
         self.nodes.append(node)
         node.start(*more)
 
-    def wait_until_whole(self):
+    def wait_until_whole(self, ready=True):
         deadline = time.monotonic() + PATIENCE
         count = str(len(self.nodes))
-        while not all(node.is_ready() and node.info("nodes_live") == count for node in self.nodes):
+        while not all((not ready or node.is_ready()) and node.info("nodes_live") == count for node in self.nodes):
             for node in self.nodes:
                 if node.process.poll() is not None:
                     raise RuntimeError(f"{node.name} has ended:\n{node.log.read_text(errors='replace')[-2000:]}")

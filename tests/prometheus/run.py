@@ -224,10 +224,12 @@ def cut(run):
     run.write([run.one, run.two], "DYNAMO.WITH", "W", 1)
     run.set_everywhere(background_limit_ms=1, background_floor="1kb")
     run.cluster.cut()
-    run.cluster.wait_until_whole()
+    # The node that was cut off catches up in the background, so it is not ready while repairs are starved.
+    run.cluster.wait_until_whole(ready=False)
     run.broken_now()
     run.expect("a sync that is stalled", ("RedynamoSyncStalled", run.one))
     run.set_everywhere(background_limit_ms=0, background_floor="16mb")
+    run.cluster.wait_until_whole()
     run.broken_now()
     run.expect("too many siblings", ("RedynamoTooManySiblings", run.one))
 
