@@ -351,6 +351,7 @@ impl TestReplica {
             actor: self.actor,
             counter: before,
             forgot: 0,
+            has_gaps: false,
         };
         let mut draft = Draft::new(rows, &self.sealer, context);
         let answer = run(&mut draft)?;

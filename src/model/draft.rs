@@ -61,6 +61,9 @@ pub struct DraftContext {
     /// This node may have lost its own increments with dot counters up to this value. It must start a new counter share instead
     /// of adding to one that it had started by then: see rule 3 (counters).
     pub forgot: u64,
+    /// The copy of the region may have gaps, as that of a stand-in has: it may hold a write to a collection and lack earlier
+    /// ones. See rule 26 (gaps).
+    pub has_gaps: bool,
 }
 
 /// What a write does to the time to live of its key.
@@ -262,9 +265,14 @@ impl<'a> Draft<'a> {
         );
     }
 
+    /// Returns the state from which the draft writes the region of `key`.
+    pub(crate) fn context_of(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
+        self.editor().context_of(key)
+    }
+
     /// Returns the dot that the next write to `key` will get. Callers can derive unique element names from it.
     pub fn next_dot(&mut self, key: &[u8]) -> Result<Dot, Fault> {
-        let DraftContext { actor, counter, .. } = self.editor().context_of(key)?;
+        let DraftContext { actor, counter, .. } = self.context_of(key)?;
         Ok(Dot::new(actor, counter + 1))
     }
 
@@ -479,7 +487,7 @@ impl<'a> Draft<'a> {
 
     /// Rejects a context that contains a dot which this actor has not issued yet.
     fn check_issued(&mut self, key: &[u8], context: &Context) -> Result<(), Fault> {
-        let DraftContext { actor, counter, .. } = self.editor().context_of(key)?;
+        let DraftContext { actor, counter, .. } = self.context_of(key)?;
         let shares = context
             .seen
             .iter()

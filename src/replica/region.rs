@@ -534,6 +534,7 @@ impl RegionState {
             actor: self.dot(0).actor,
             counter: self.counter,
             forgot: self.forgot,
+            has_gaps: false,
         }
     }
 }

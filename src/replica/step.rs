@@ -150,6 +150,7 @@ impl StepEvaluator<'_> {
             actor: self.identity.actor(),
             counter: 0,
             forgot: 0,
+            has_gaps: false,
         };
         let mut draft = Draft::new(held, self.sealer, context).in_any_region(databases);
         let answer = change(&mut draft);

@@ -60,6 +60,14 @@ async fn transact(world: &World, at: usize, name: &str, keys: [u64; 2]) -> Optio
 
 /// Runs commands as one transaction, without a time limit. `None` if the node is down.
 pub async fn exec(world: &World, at: usize, lines: &[String]) -> Option<CommandOutcome> {
+    Some(exec_with_reply(world, at, lines).await?.0)
+}
+
+pub async fn exec_with_reply(
+    world: &World,
+    at: usize,
+    lines: &[String],
+) -> Option<(CommandOutcome, Reply)> {
     let (node, env) = world.node(at).filter(|_| world.serves(at))?;
     let words = |line: &String| {
         line.split(' ')
@@ -79,7 +87,8 @@ pub async fn exec(world: &World, at: usize, lines: &[String]) -> Option<CommandO
             coordinator
                 .multi_key()
                 .start_step(task, ClientMode::Standalone, script::needs_more);
-        let _ = tell.send(coordinator.finish(started).await.outcome);
+        let finished = coordinator.finish(started).await;
+        let _ = tell.send((finished.outcome, finished.reply));
     }));
     told.await.ok()
 }

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use super::scenarios::{config, send, started};
 use super::simulate;
+use super::sloppy_steps::exec_with_reply;
 
 /// Ids of the entries that an XREADGROUP delivers.
 async fn read(world: &World, at: usize) -> Vec<String> {
@@ -123,6 +124,83 @@ fn a_stream_entry_replicated_late_after_a_network_partition_becomes_visible() {
         assert_eq!(read(&world, b).await.len(), 3);
         world.end();
     });
+}
+
+/// Leaves two stand-ins alone with the group `g` and entry 3-1 of the stream `s`, but not with its entries 1-1 and 2-1. Runs
+/// `commands` on them and heals the network. `MULTI` before a command makes it a transaction. Returns the replies, the
+/// stream's entries, and what the group delivers then.
+fn on_stand_ins_with_a_gap(commands: &[&str]) -> (Vec<String>, Vec<String>, Vec<String>) {
+    simulate(async {
+        let world = started(config(5, 3, 1), 5).await;
+        let owners = world.owners(Partition(0));
+        let stand_ins: Vec<usize> = (0..5).filter(|at| !owners.contains(at)).collect();
+        let split = async |side: &[usize]| {
+            for (from, to) in (0..5).flat_map(|from| (0..5).map(move |to| (from, to))) {
+                let is_across = side.contains(&from) != side.contains(&to);
+                world.set_cut(from, to, is_across.then_some(Cut::Refuse));
+            }
+            sleep(Duration::from_secs(10)).await;
+        };
+        let say = async |at: usize, words: &str| {
+            let told = match words.strip_prefix("MULTI ") {
+                Some(line) => exec_with_reply(&world, at, &[line.into()]).await.unwrap().1,
+                None => send(&world, at, words).await,
+            };
+            assert!(!told.is_error(), "{words}: {told:?}");
+            told
+        };
+        say(owners[0], "XADD s 1-1 f v").await;
+        say(owners[0], "XADD s 2-1 f v").await;
+        split(&owners[1..]).await;
+        say(owners[0], "XGROUP CREATE s g 0").await;
+        say(owners[0], "XADD s 3-1 f v").await;
+        split(&stand_ins).await;
+        assert_eq!(ids(&say(stand_ins[0], "XRANGE s - +").await), ["3-1"]);
+        let mut replies = Vec::new();
+        for words in commands {
+            replies.push(format!("{:?}", say(stand_ins[0], words).await));
+        }
+        split(&[]).await;
+        sleep(Duration::from_secs(30)).await;
+        check::converged(&world).unwrap();
+        let entries = ids(&say(owners[0], "XRANGE s - +").await);
+        let delivered = match say(owners[0], READ).await {
+            Reply::Named(streams) => ids(&streams[0].1),
+            _ => Vec::new(),
+        };
+        world.end();
+        (replies, entries, delivered)
+    })
+}
+
+const READ: &str = "XREADGROUP GROUP g c STREAMS s >";
+
+#[test]
+fn a_consumer_group_receives_entries_that_its_stand_in_lacked() {
+    for read in [READ, &format!("MULTI {READ}")] {
+        let (replies, _, later) = on_stand_ins_with_a_gap(&[read, "XADD s 4-1 f v", read, read]);
+        let has = |reply: &String| ["3-1", "4-1"].map(|id| reply.contains(id));
+        assert_eq!(
+            [0, 2, 3].map(|at| has(&replies[at])),
+            [[true, false], [false, true], [false, false]],
+            "the stand-in delivers each entry once: {replies:?}"
+        );
+        assert_eq!(later, ["1-1", "2-1", "3-1"], "{read}");
+    }
+}
+
+#[test]
+fn a_stand_in_hides_no_entries_that_it_lacked() {
+    for commands in [
+        ["XADD s 4-1 f v", "XDEL s 3-1"],
+        ["XDEL s 3-1", "XADD s 4-1 f v"],
+        ["XADD s 4-1 f v", "XTRIM s MAXLEN 1"],
+        ["XADD s 4-1 f v", "MULTI XDEL s 3-1"],
+    ] {
+        let (_, entries, delivered) = on_stand_ins_with_a_gap(&commands);
+        assert_eq!(entries, ["1-1", "2-1", "4-1"], "{commands:?}");
+        assert_eq!(delivered, entries, "{commands:?}");
+    }
 }
 
 fn ids(entries: &Reply) -> Vec<String> {

@@ -185,6 +185,27 @@ impl ConsumerGroup {
         self.passed.sort();
     }
 
+    /// Returns the group as `reader` sees it on a copy with gaps, where it continues after its own deliveries.
+    pub(crate) fn resumed_by(&self, reader: ActorId) -> ConsumerGroup {
+        let own = self.passed.iter().find(|(actor, _)| *actor == reader);
+        ConsumerGroup {
+            last: own.map_or(self.last, |(_, until)| self.last.max(*until)),
+            ..self.clone()
+        }
+    }
+
+    /// Returns this group after `reader` has advanced it to `reached` on a copy with gaps. Its positions stay, so that a whole
+    /// copy finds the entries that `reader` lacked.
+    pub(crate) fn read_by(&self, reader: ActorId, reached: &ConsumerGroup) -> ConsumerGroup {
+        let mut group = ConsumerGroup {
+            pending_from: self.pending_from.min(reached.pending_from),
+            since: reached.since,
+            ..self.clone()
+        };
+        group.pass(reader, reached.last);
+        group
+    }
+
     /// Returns whether the group has already delivered the entry `id` that `writer` added.
     pub(crate) fn has_passed(&self, id: Id, writer: ActorId) -> bool {
         id <= self.last
@@ -428,6 +449,17 @@ mod tests {
             let mut others = sides.clone();
             others.reverse();
             prop_assert_eq!(ConsumerGroup::join(&others, parted.map(id)), joined);
+        }
+
+        #[test]
+        fn a_reader_with_gaps_passes_only_its_own_entries_for_others(group in any_group(), to in 200u64..300, at in 0u64..400) {
+            let (reader, other) = (ActorId(7), ActorId(1));
+            let reached = ConsumerGroup { last: id(to), pending_from: id(to), ..group.clone() };
+            let stored = group.read_by(reader, &reached);
+            prop_assert_eq!(stored.resumed_by(reader).last, id(to));
+            prop_assert_eq!(stored.has_passed(id(at), reader), at <= to);
+            prop_assert_eq!(stored.has_passed(id(at), other), group.has_passed(id(at), other));
+            prop_assert_eq!(stored.pending_from, group.pending_from);
         }
 
         #[test]

@@ -29,6 +29,18 @@ pub(crate) struct Opened<'k> {
     pub(crate) log: Log,
     /// The number of entries.
     pub(crate) len: u64,
+    /// The actor that writes the stream.
+    writer: ActorId,
+    pub(super) gaps: Option<Gaps>,
+}
+
+/// What a command keeps in mind while it writes a copy of a stream that may lack entries. See rule 26 (gaps).
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Gaps {
+    /// The stream's first id before the command. The entries that follow it here may not be the first ones elsewhere.
+    first: Id,
+    /// The name under which consumer groups record how far this copy has delivered.
+    pub(super) reader: ActorId,
 }
 
 /// The scan direction.
@@ -53,7 +65,25 @@ impl<'k> Opened<'k> {
             held,
             log: Log::default(),
             len: held.count,
+            writer: ActorId(0),
+            gaps: None,
         }
+    }
+
+    /// Prepares a stream whose metadata is loaded for being written by `draft`.
+    fn written_in(mut self, draft: &mut Draft) -> Result<Self, Fault> {
+        let context = draft.context_of(self.key)?;
+        self.writer = context.actor;
+        self.gaps = context.has_gaps.then_some(Gaps {
+            first: self.log.first,
+            // A group skips the entries that its reader has added itself. If this copy may lack even those, the reader takes a
+            // name that no entry has.
+            reader: match context.forgot {
+                0 => context.actor,
+                _ => ActorId(!context.actor.0),
+            },
+        });
+        Ok(self)
     }
 
     /// Opens a stream to be read.
@@ -78,6 +108,7 @@ impl<'k> Opened<'k> {
         let mut stream = Opened::new(key, held);
         let (log, parted) = Log::join(&stream.logs(draft)?);
         stream.log = log;
+        let mut stream = stream.written_in(draft)?;
         if let Some(parted) = parted {
             stream.recheck(draft, parted)?;
         }
@@ -95,7 +126,7 @@ impl<'k> Opened<'k> {
             count: 0,
             hidden_until: None,
         };
-        let stream = Opened::new(key, held);
+        let stream = Opened::new(key, held).written_in(draft)?;
         let window = draft.type_settings().window;
         if window != IdempotencyWindow::default() {
             stream.put_window(draft, window)?;
@@ -173,13 +204,16 @@ impl<'k> Opened<'k> {
         }
         // Keep the recorded id of the stream's first entry. Recomputing it from local rows could skip earlier entries that have
         // not arrived from another replica yet.
-        self.log.begin(draft.scope().actor());
+        self.log.begin(self.writer);
         self.put_log(draft)
     }
 
     /// Writes the stream's metadata. Must be called after adding or removing entries.
     pub(crate) fn put_log(&mut self, draft: &mut Draft) -> Result<(), Fault> {
-        self.log.written_by(draft.scope().actor());
+        self.log.written_by(self.writer);
+        if let Some(gaps) = self.gaps {
+            self.log.first = self.log.first.min(gaps.first);
+        }
         self.put_side(draft, LOG, self.log.to_bytes())
     }
 
@@ -189,7 +223,7 @@ impl<'k> Opened<'k> {
         fields.iter().for_each(|field| put_bytes(&mut data, field));
         // Register this node as a writer before updating the last id. `written_by` saves that id as the point where this node's
         // entries begin, which a merge uses to find where concurrent versions diverged.
-        self.log.written_by(draft.scope().actor());
+        self.log.written_by(self.writer);
         draft.put_beside(self.key, Kind::Stream.tag(), &id.name(), data.into())?;
         if self.len == 0 {
             self.log.first = id;

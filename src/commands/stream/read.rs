@@ -349,7 +349,10 @@ impl Reader<'_, '_> {
     /// delivered to the group.
     fn deliver(&self, draft: &mut Draft) -> Result<Vec<Reply>, Fault> {
         let (stream, now) = (self.stream, draft.now());
-        let mut group = self.group.clone();
+        let mut group = match stream.gaps {
+            Some(gaps) => self.group.resumed_by(gaps.reader),
+            None => self.group.clone(),
+        };
         let mut given = Vec::new();
         let mut found = Vec::new();
         let claimed = self.claim(draft, &mut found)?;
@@ -387,6 +390,9 @@ impl Reader<'_, '_> {
             if group.is_recheck_due(given.len()) {
                 (group.pending_from, group.since) = (stream.first_pending(draft, &group)?, 0);
             }
+        }
+        if let Some(gaps) = stream.gaps {
+            group = self.group.read_by(gaps.reader, &group);
         }
         if group != self.group {
             stream.put_group(draft, &group)?;

@@ -50,10 +50,6 @@ impl DraftScope {
         Dot::new(self.context.actor, self.context.counter)
     }
 
-    pub(crate) fn actor(&self) -> ActorId {
-        self.context.actor
-    }
-
     /// Returns whether the draft can access every key of its database.
     pub(crate) fn covers_all(&self) -> bool {
         self.any_region.is_some()
@@ -97,6 +93,11 @@ impl Draft<'_> {
             databases,
         });
         self
+    }
+
+    /// Marks the copy that a draft of one region reads as one that [may have gaps](DraftContext::has_gaps).
+    pub(crate) fn expect_gaps(&mut self) {
+        self.scope.context.has_gaps = true;
     }
 
     /// Switches to the database `db`, as `SELECT` does. Returns false if the draft may not access that database.

@@ -384,10 +384,8 @@ impl RowSource for RemoteRows {
     /// Returns the state that a draft needs to write to `region`. If nothing has been fetched from the region yet, the actor and
     /// counter are placeholders. That is safe, because the draft will then need an unfetched row and be discarded.
     fn enter(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
-        let dots = self
-            .regions
-            .get(&region)
-            .map(|(_, dots)| (dots.last, dots.forgot));
+        let fetched = self.regions.get(&region);
+        let dots = fetched.map(|(_, dots)| (dots.last, dots.forgot));
         let (Dot { actor, counter }, forgot) = dots.unwrap_or((Dot::new(ActorId(0), 0), 0));
         Ok(DraftContext {
             region,
@@ -396,6 +394,7 @@ impl RowSource for RemoteRows {
             actor,
             counter,
             forgot,
+            has_gaps: fetched.is_some_and(|(term, _)| *term == Term::NONE),
         })
     }
 

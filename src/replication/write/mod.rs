@@ -526,6 +526,7 @@ impl UnfencedWriter {
         };
         let change = |call: &Call, draft: &mut Draft| {
             check(draft)?;
+            self.note_gaps(writing.region, replica_slots, draft);
             let answer = self.evaluator.unless_damaged(call.spec, || {
                 self.evaluator
                     .change(call, writing.command, draft, &mut noted)
@@ -539,6 +540,15 @@ impl UnfencedWriter {
                 .update(writing.region, &writing.task, change, Some(replicate))?;
         self.publisher.publish_noted(noted);
         Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
+    }
+
+    /// Tells the draft if its copy may have gaps, because the owners that were read do not meet every write quorum.
+    fn note_gaps(&self, region: Region, replica_slots: &ReplicaSlots, draft: &mut Draft) {
+        let read = replica_slots.iter().filter(|it| it.counts(0, true)).count();
+        let write = usize::from(self.core.quorums.write_of(region.db));
+        if read + write <= replica_slots.owners[0] && !self.terms.is_authoritative_in(region) {
+            draft.expect_gaps();
+        }
     }
 
     /// Returns the reply of a locally committed write, and the `Attempt` that tracks its replication. There is no `Attempt` if
