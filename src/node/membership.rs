@@ -54,6 +54,8 @@ pub struct Members {
     last_incarnation: AtomicU64,
     /// Whether peers know a later incarnation of this node than its disk records.
     outlived: AtomicBool,
+    /// The latest incarnation of this node that the first peer to admit it knew. That peer has checked that it no longer runs.
+    predecessor: OnceLock<u64>,
     /// Set when this node stops being a member.
     dismissed: OnceLock<Departure>,
     /// Notified when this node stops being a member.
@@ -81,6 +83,7 @@ impl Members {
             lonely: AtomicBool::new(false),
             last_incarnation: AtomicU64::new(u64::MAX),
             outlived: AtomicBool::new(false),
+            predecessor: OnceLock::new(),
             dismissed: OnceLock::new(),
             dismissal: Notify::new(),
             past: Mutex::default(),
@@ -158,8 +161,8 @@ impl Members {
     }
 
     /// Compares this node's member record with the one received from peers. Shuts the node down if it was removed, or if a later
-    /// incarnation with its id runs at another address. If the later incarnation has this node's address, for example because the
-    /// clock was set back, the node takes a still higher incarnation number.
+    /// incarnation with its id runs at another address. If the higher incarnation number is that of an earlier run, for
+    /// example because the clock was set back, the node takes a still higher one.
     fn reconcile_own_record(&self, members: &mut Membership, own: Option<Member>) {
         // Do nothing if this node has left the cluster voluntarily, since it is already shutting down.
         let own = own.filter(Member::is_present);
@@ -171,7 +174,7 @@ impl Members {
         } else if recorded.incarnation > own.incarnation {
             let is_here = recorded.peer_port == own.peer_port
                 && (recorded.host == own.host || own.host.is_empty());
-            if is_here {
+            if is_here || self.predecessor.get() >= Some(&recorded.incarnation) {
                 self.mark_disk_outdated();
                 let incarnation = recorded.incarnation.saturating_add(1);
                 *recorded = Member {
@@ -180,6 +183,11 @@ impl Members {
                     decision: recorded.decision,
                     ..own
                 };
+            } else if self.predecessor.get().is_none()
+                && self.liveness.now() < self.core.options.failure_timeout
+            {
+                // This node has just started, and a peer is about to tell it whether that incarnation still runs.
+                *recorded = own;
             } else {
                 let place = recorded.peer_addr();
                 self.dismiss(&format!(
@@ -198,6 +206,7 @@ impl Members {
     /// Merges the membership from a handshake. It is valid even if a different member than the dialled one sent it.
     pub(crate) fn welcomed(&self, membership: &Membership, former: Option<u64>) {
         self.was_known(former);
+        self.predecessor.get_or_init(|| former.unwrap_or_default());
         self.learn(membership);
     }
 
@@ -349,7 +358,7 @@ impl Members {
         if !member.is_present() {
             return Ok(Some(removed(id)));
         }
-        if newcomer.incarnation <= incarnation || newcomer.peer_addr() == at {
+        if newcomer.incarnation == incarnation || newcomer.peer_addr() == at {
             return Ok(None);
         }
         let answers = id == self.core.me || self.liveness.answers(id, incarnation).await;
@@ -357,7 +366,7 @@ impl Members {
         // Read the member's incarnation again. If a peer has meanwhile reported the newcomer's incarnation or a later one, the
         // member has only changed its address, and there is no conflict.
         let known = self.lock().members.get(&id).map(|it| it.incarnation);
-        if !is_reached || known >= Some(newcomer.incarnation) {
+        if !is_reached || known > Some(incarnation) && known >= Some(newcomer.incarnation) {
             Ok(None)
         } else if answers {
             Ok(Some(format!(

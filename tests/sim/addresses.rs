@@ -83,6 +83,31 @@ fn nodes_that_all_change_address_reconnect_through_one_join_address() {
     });
 }
 
+/// Incarnation numbers follow the clock, so the peers may know a higher one than a restored node starts with.
+#[test]
+fn a_node_whose_clock_once_was_ahead_returns_from_an_old_disk_at_a_new_address() {
+    simulate(async {
+        let world = dialling(3).await;
+        sleep(Duration::from_secs(2)).await;
+        world.remember_disk(1);
+        let own = world.node(1).unwrap().0;
+        let mut ahead = own.membership();
+        ahead.members.get_mut(&own.me).unwrap().incarnation = 500;
+        own.members.learn(&ahead);
+        drop(own);
+        sleep(Duration::from_secs(2)).await;
+        world.crash(1, Crash::RollBack { with_mark: true });
+        world.swap_addresses(1, 3);
+        world.start(1);
+        sleep(Duration::from_secs(10)).await;
+        let own = world.node(1).unwrap().0;
+        assert_eq!(own.members.why_dismissed(), None);
+        assert_eq!(own.member().unwrap().incarnation, 502);
+        assert_heals(&world).await;
+        world.end();
+    });
+}
+
 /// A machine that vanishes closes no connections, so its peers consider it live for a while.
 #[test]
 fn a_moved_node_is_rejected_as_a_duplicate_only_if_its_old_address_responds() {
@@ -96,6 +121,12 @@ fn a_moved_node_is_rejected_as_a_duplicate_only_if_its_old_address_responds() {
         };
         let admit = || members.admit(moved.clone(), false);
         assert!(matches!(admit().await, Ok(Reception::Dismissed(_))));
+        let earlier = Member {
+            incarnation: 0,
+            ..moved.clone()
+        };
+        let reception = members.admit(earlier, false).await;
+        assert!(matches!(reception, Ok(Reception::Dismissed(_))));
         world.set_paused(1, true);
         assert!(matches!(
             admit().await,
