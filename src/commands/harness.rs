@@ -23,7 +23,7 @@ use redynamo::commands::{Call, CommandError, Prefixed, Session, resolve};
 use redynamo::lua::{self, Called, Program};
 use redynamo::model::key_reader::{RowPage, kind_of_head};
 use redynamo::model::{
-    Draft, DraftContext, Fault, KeyReader, RowKey, RowSource, View, reindex, summarize,
+    Backing, Draft, DraftContext, Fault, KeyReader, RowKey, RowSource, View, reindex, summarize,
 };
 use redynamo::resp::{Arguments, Reply, inline};
 use redynamo::ring::partition::Partitions;
@@ -199,6 +199,7 @@ pub type News = (Db, Bytes, RowChange);
 
 /// An in-memory replica that holds all partitions.
 pub(crate) struct TestReplica {
+    pub(crate) backing: Backing,
     /// The actor id under which this replica writes.
     pub(crate) actor: ActorId,
     /// Wall time in milliseconds.
@@ -220,6 +221,7 @@ impl TestReplica {
         redynamo::base::invariant::start_checking();
         TestReplica {
             actor: ActorId(actor),
+            backing: Backing::Owners,
             now: 1_000_000,
             session: Session::new(1, String::new(), String::new(), true),
             host: FakeHost::default(),
@@ -351,7 +353,7 @@ impl TestReplica {
             actor: self.actor,
             counter: before,
             forgot: 0,
-            has_gaps: false,
+            backing: self.backing,
         };
         let mut draft = Draft::new(rows, &self.sealer, context);
         let answer = run(&mut draft)?;

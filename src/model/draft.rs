@@ -61,9 +61,18 @@ pub struct DraftContext {
     /// This node may have lost its own increments with dot counters up to this value. It must start a new counter share instead
     /// of adding to one that it had started by then: see rule 3 (counters).
     pub forgot: u64,
-    /// The copy of the region may have gaps, as that of a stand-in has: it may hold a write to a collection and lack earlier
-    /// ones. See rule 26 (gaps).
-    pub has_gaps: bool,
+    pub backing: Backing,
+}
+
+/// The replicas on which a write rests. See rule 26 (gaps).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Backing {
+    /// It reads a whole copy, and enough owners store it.
+    Owners,
+    /// It reads a whole copy, but stand-ins store it. Owners may receive it after later writes.
+    StandIns,
+    /// As with `StandIns`, and its copy may hold a write to a collection while it lacks earlier ones.
+    PartialCopy,
 }
 
 /// What a write does to the time to live of its key.

@@ -88,7 +88,7 @@ impl Rows {
             actor: self.actor,
             counter: self.counter,
             forgot: self.forgot,
-            has_gaps: false,
+            backing: Backing::Owners,
         }
     }
 

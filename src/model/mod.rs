@@ -26,8 +26,8 @@ pub(crate) mod visible;
 
 pub use conflict::WriteOutcome;
 pub use delta::Delta;
+pub use draft::{Backing, Draft, DraftContext, Ttl};
 pub(crate) use draft::{Became, Changed, IncrError};
-pub use draft::{Draft, DraftContext, Ttl};
 pub(crate) use image::Image;
 pub(crate) use key_reader::{Element, HeldKind, KeyContents};
 pub use key_reader::{KeyReader, Span};

@@ -25,7 +25,7 @@ use crate::base::invariant::{check, enforce};
 use crate::causality::{Cell, Clock, Dot, KeySummary, Moment, Payload, RowChange};
 use crate::model::delta::put_region;
 use crate::model::key_reader::{kind_of_head, next_end_of_head};
-use crate::model::{DraftContext, Fault, KeySet, Visible};
+use crate::model::{Backing, DraftContext, Fault, KeySet, Visible};
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
 use crate::storage::tree::LEAVES;
@@ -534,7 +534,7 @@ impl RegionState {
             actor: self.dot(0).actor,
             counter: self.counter,
             forgot: self.forgot,
-            has_gaps: false,
+            backing: Backing::Owners,
         }
     }
 }

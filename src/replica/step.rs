@@ -26,7 +26,7 @@ use crate::causality::Dot;
 use crate::causality::context::Sealer;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
-use crate::model::{Changed, Draft, DraftContext, Fault, KeySet, View};
+use crate::model::{Backing, Changed, Draft, DraftContext, Fault, KeySet, View};
 use crate::replica::apply::ApplyPath;
 use crate::replica::cache::row_cache::RowCache;
 use crate::replica::region_table::RegionTable;
@@ -150,7 +150,7 @@ impl StepEvaluator<'_> {
             actor: self.identity.actor(),
             counter: 0,
             forgot: 0,
-            has_gaps: false,
+            backing: Backing::Owners,
         };
         let mut draft = Draft::new(held, self.sealer, context).in_any_region(databases);
         let answer = change(&mut draft);

@@ -42,7 +42,7 @@ pub(crate) enum SideRow {
     },
     Window,
     Totals,
-    /// A row of the queue that orders an idempotent producer's messages by age.
+    /// A row of the queue that orders an idempotent producer's messages by age, or the mark of a late entry.
     Queue,
     Message {
         producer: Bytes,

@@ -32,6 +32,8 @@ pub struct Log {
     /// The actors that most recently wrote to the stream, oldest first. A merge compares these lists to find where concurrent
     /// versions diverged.
     pub(crate) writers: SmallVec<[Writer; 1]>,
+    /// Whether an entry was ever marked as one that may arrive late. Other streams need no search for marks.
+    pub(crate) has_marks: bool,
 }
 
 /// An actor that has appended to the stream, and the stream's position when it took over from the previous writer.
@@ -75,6 +77,7 @@ impl Log {
                 sum.saturating_add(side.added.saturating_sub(parted.1))
             }),
             writers: common.into_iter().collect(),
+            has_marks: sides.iter().any(|side| side.has_marks),
         };
         (joined, Some(parted.0))
     }
@@ -141,6 +144,8 @@ impl Log {
             writer.since.put(&mut out);
             put_varint(&mut out, writer.added);
         }
+        // Version 0.3.0 ignores this byte.
+        out.extend(self.has_marks.then_some(1u8));
         out
     }
 
@@ -161,6 +166,7 @@ impl Log {
             deleted,
             added,
             writers: (0..count).map(writer).collect::<Decoded<_>>()?,
+            has_marks: reader.remaining() > 0,
         })
     }
 }
@@ -220,6 +226,7 @@ mod tests {
                 first: id(first),
                 deleted: id(deleted),
                 added,
+                has_marks: added % 2 == 0,
                 writers: writers
                     .into_iter()
                     .map(|(actor, since, added)| Writer {

@@ -1,6 +1,7 @@
 //! Reads and writes a stream's entries and metadata.
 
 mod group_rows;
+mod late_entries;
 
 use std::ops::ControlFlow;
 
@@ -8,6 +9,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 pub(crate) use self::group_rows::PendingPages;
+use self::late_entries::{Gaps, MARK_ROWS};
 use super::group::{ConsumerGroup, LOG, PendingEntry, WINDOW_ROW, pending_rows};
 use super::id::Id;
 use super::log::Log;
@@ -30,16 +32,9 @@ pub(crate) struct Opened<'k> {
     pub(crate) len: u64,
     /// The actor that writes the stream.
     writer: ActorId,
+    /// Whether the owners may receive the entries that are added now after later ones.
+    is_sloppy: bool,
     pub(super) gaps: Option<Gaps>,
-}
-
-/// What a command keeps in mind while it writes a copy of a stream that may lack entries. See rule 26 (gaps).
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Gaps {
-    /// The stream's first id before the command. The entries that follow it here may not be the first ones elsewhere.
-    first: Id,
-    /// The name under which consumer groups record how far this copy has delivered.
-    pub(super) reader: ActorId,
 }
 
 /// The scan direction.
@@ -65,24 +60,9 @@ impl<'k> Opened<'k> {
             log: Log::default(),
             len: held.count,
             writer: ActorId(0),
+            is_sloppy: false,
             gaps: None,
         }
-    }
-
-    /// Prepares a stream whose metadata is loaded for being written by `draft`.
-    fn written_in(mut self, draft: &mut Draft) -> Result<Self, Fault> {
-        let context = draft.context_of(self.key)?;
-        self.writer = context.actor;
-        self.gaps = context.has_gaps.then_some(Gaps {
-            first: self.log.first,
-            // A group skips the entries that its reader has added itself. If this copy may lack even those, the reader takes a
-            // name that no entry has.
-            reader: match context.forgot {
-                0 => context.actor,
-                _ => ActorId(!context.actor.0),
-            },
-        });
-        Ok(self)
     }
 
     /// Opens a stream to be read.
@@ -107,8 +87,8 @@ impl<'k> Opened<'k> {
         let mut stream = Opened::new(key, held);
         let (log, parted) = Log::join(&stream.logs(draft)?);
         stream.log = log;
-        let mut stream = stream.written_in(draft)?;
-        if let Some(parted) = parted {
+        let late = stream.prepare_to_write(draft)?;
+        if let Some(parted) = parted.into_iter().chain(late).min() {
             stream.recheck(draft, parted)?;
         }
         Ok(Some(stream))
@@ -125,7 +105,8 @@ impl<'k> Opened<'k> {
             count: 0,
             hidden_until: None,
         };
-        let stream = Opened::new(key, held).written_in(draft)?;
+        let mut stream = Opened::new(key, held);
+        stream.prepare_to_write(draft)?;
         let window = draft.type_settings().window;
         if window != IdempotencyWindow::default() {
             stream.put_window(draft, window)?;
@@ -224,6 +205,7 @@ impl<'k> Opened<'k> {
         // entries begin, which a merge uses to find where concurrent versions diverged.
         self.log.written_by(self.writer);
         draft.put_beside(self.key, Kind::Stream.tag(), &id.name(), data.into())?;
+        self.mark(draft, id)?;
         if self.len == 0 {
             self.log.first = id;
         }
@@ -235,6 +217,7 @@ impl<'k> Opened<'k> {
     /// Removes an existing entry. The caller must then save the stream's metadata with `put_log`.
     pub(crate) fn remove(&mut self, draft: &mut Draft, id: Id) -> Result<(), Fault> {
         self.len = self.len.saturating_sub(1);
+        self.unmark(draft, id)?;
         draft.remove_beside(self.key, Kind::Stream.tag(), &id.name())
     }
 
@@ -332,12 +315,13 @@ impl<'k> Opened<'k> {
     pub(super) fn remove_rows(&self, draft: &mut Draft, begin: &[u8]) -> Result<(), Fault> {
         let mut names = Vec::new();
         self.each_side(draft, begin, |name, _| {
-            names.push(name);
+            names.push([begin, &name].concat());
             Ok(())
         })?;
+        names.retain(|name| !name.starts_with(MARK_ROWS));
         names
             .iter()
-            .try_for_each(|name| self.remove_side(draft, &[begin, name].concat()))
+            .try_for_each(|name| self.remove_side(draft, name))
     }
 
     /// Scans the stream's rows of type `tag` whose names start with `begin`, and passes each row and the rest of its name to

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use super::opened::Opened;
 use super::*;
 use crate::commands::harness::TestReplica;
+use crate::model::Backing;
 
 #[test]
 fn xpending_skips_acknowledged_entries_but_finds_one_reclaimed_by_xclaim_force() {
@@ -158,4 +159,78 @@ fn xadd_idmp_deduplicates_ids_from_both_merged_replicas_and_later_evicts_old_one
     );
     (10..13).for_each(|name| drop(add(&mut one, name)));
     assert_eq!(producer_rows(&mut one), 1 + 3 + 3);
+}
+
+/// Returns an owner with the group `g` of the stream `s`, and a cut-off node that has a copy.
+fn owner_and_cut_off_node() -> [TestReplica; 2] {
+    let (mut owner, mut away) = (TestReplica::new(1), TestReplica::new(2));
+    owner.run("XGROUP CREATE s g 0 MKSTREAM");
+    owner.send_to(&mut away);
+    away.backing = Backing::StandIns;
+    [owner, away]
+}
+
+/// Reads the group to its end, one entry at a time. Returns the first parts of the ids.
+fn drain(replica: &mut TestReplica) -> Vec<u64> {
+    let next = || {
+        let text = format!(
+            "{:?}",
+            replica.run("XREADGROUP GROUP g c COUNT 1 STREAMS s >")
+        );
+        let before = text.split_once("-1\"")?.0;
+        before.rsplit('"').next()?.parse().ok()
+    };
+    std::iter::from_fn(next).take(100).collect()
+}
+
+#[test]
+fn a_group_receives_an_entry_that_arrives_after_later_ones() {
+    let [mut owner, mut away] = owner_and_cut_off_node();
+    let [one, two, three] = [1, 2, 3].map(|n| {
+        away.run(&format!("XADD s {n}-1 f v"));
+        away.news()
+    });
+    owner.receive(&one);
+    owner.receive(&three);
+    assert_eq!(drain(&mut owner), [1, 3]);
+    assert_eq!(owner.run("XDEL s 1-1"), Reply::Int(1));
+    owner.receive(&two);
+    assert_eq!(drain(&mut owner), [2, 3]);
+    assert_eq!(drain(&mut owner), [0; 0]);
+    assert!(format!("{:?}", owner.run("XRANGE s - + COUNT 1")).contains("2-1"));
+}
+
+#[test]
+fn a_group_does_not_repeat_what_a_cut_off_node_added_and_delivered() {
+    let [mut owner, mut away] = owner_and_cut_off_node();
+    (1..=10).for_each(|n| drop(away.run(&format!("XADD s {n}-1 f v"))));
+    assert_eq!(drain(&mut away).len(), 10);
+    away.run("XADD s 11-1 f v");
+    away.send_to(&mut owner);
+    let delivered = (0..4).flat_map(|_| drain(&mut owner));
+    let mut delivered = Vec::from_iter(delivered);
+    delivered.dedup();
+    assert_eq!(delivered, [11]);
+}
+
+#[test]
+fn marks_are_removed_with_their_entries_and_by_the_owner() {
+    let marks = |replica: &mut TestReplica| {
+        replica.view(Default::default(), |view| {
+            let (stream, mut count) = (Opened::read(view, b"s").unwrap().unwrap(), 0);
+            let each = |_, _: &_| {
+                count += 1;
+                Ok(())
+            };
+            stream.each_side(view, &[group::PLACE_ROW], each).unwrap();
+            count
+        })
+    };
+    let [mut owner, mut away] = owner_and_cut_off_node();
+    (1..=10).for_each(|n| drop(away.run(&format!("XADD s MAXLEN 3 {n}-1 f v"))));
+    assert_eq!(away.run("XCFGSET s IDMP-MAXSIZE 5"), Reply::ok());
+    assert_eq!(marks(&mut away), 3);
+    away.send_to(&mut owner);
+    owner.run("XADD s 11-1 f v");
+    assert_eq!(marks(&mut owner), 0);
 }

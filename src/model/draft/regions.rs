@@ -95,9 +95,9 @@ impl Draft<'_> {
         self
     }
 
-    /// Marks the copy that a draft of one region reads as one that [may have gaps](DraftContext::has_gaps).
-    pub(crate) fn expect_gaps(&mut self) {
-        self.scope.context.has_gaps = true;
+    /// Sets the backing of a draft that has one region.
+    pub(crate) fn set_backing(&mut self, backing: Backing) {
+        self.scope.context.backing = backing;
     }
 
     /// Switches to the database `db`, as `SELECT` does. Returns false if the draft may not access that database.

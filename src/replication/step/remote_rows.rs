@@ -24,7 +24,7 @@ use crate::model::key_reader::RowPage;
 use crate::model::rank::{RankedRows, has_place};
 use crate::model::row::after;
 use crate::model::view::{KeyUsage, SharedFeatures};
-use crate::model::{DraftContext, Fault, ReadText, RowKey, RowSource, TextSizes};
+use crate::model::{Backing, DraftContext, Fault, ReadText, RowKey, RowSource, TextSizes};
 use crate::peer::{Found, Query};
 use crate::replica::Replica;
 
@@ -394,7 +394,10 @@ impl RowSource for RemoteRows {
             actor,
             counter,
             forgot,
-            has_gaps: fetched.is_some_and(|(term, _)| *term == Term::NONE),
+            backing: match fetched {
+                Some((Term::NONE, _)) => Backing::PartialCopy,
+                _ => Backing::Owners,
+            },
         })
     }
 

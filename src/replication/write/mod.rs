@@ -57,7 +57,7 @@ use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::{Call, CommandError};
 use crate::memory::{Budget, COUNTED_FROM};
 use crate::metrics::{self, Acknowledged};
-use crate::model::{Delta, Draft};
+use crate::model::{Backing, Delta, Draft};
 use crate::replica::{Commit, Pinned};
 use crate::resp::Reply;
 
@@ -526,7 +526,7 @@ impl UnfencedWriter {
         };
         let change = |call: &Call, draft: &mut Draft| {
             check(draft)?;
-            self.note_gaps(writing.region, replica_slots, draft);
+            draft.set_backing(self.backing(writing.region, replica_slots));
             let answer = self.evaluator.unless_damaged(call.spec, || {
                 self.evaluator
                     .change(call, writing.command, draft, &mut noted)
@@ -542,12 +542,17 @@ impl UnfencedWriter {
         Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
     }
 
-    /// Tells the draft if its copy may have gaps, because the owners that were read do not meet every write quorum.
-    fn note_gaps(&self, region: Region, replica_slots: &ReplicaSlots, draft: &mut Draft) {
-        let read = replica_slots.iter().filter(|it| it.counts(0, true)).count();
-        let write = usize::from(self.core.quorums.write_of(region.db));
-        if read + write <= replica_slots.owners[0] && !self.terms.is_authoritative_in(region) {
-            draft.expect_gaps();
+    /// Returns what an unfenced write to these replicas rests on.
+    fn backing(&self, region: Region, replica_slots: &ReplicaSlots) -> Backing {
+        let owners = replica_slots.owners[0];
+        let reached = replica_slots.iter().filter(|it| it.counts(0, true)).count();
+        let write = usize::from(self.core.quorums.write_of(region.db)).min(owners);
+        if reached + write <= owners && !self.terms.is_authoritative_in(region) {
+            Backing::PartialCopy
+        } else if reached < write {
+            Backing::StandIns
+        } else {
+            Backing::Owners
         }
     }
 

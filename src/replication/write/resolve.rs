@@ -413,7 +413,7 @@ impl UnfencedWriter {
         let call = writing.task.call();
         // Discard the keyspace events of this evaluation, because the command's first evaluation has already published them.
         let change = |draft: &mut Draft| {
-            self.note_gaps(former.region, replica_slots, draft);
+            draft.set_backing(self.backing(former.region, replica_slots));
             let answer =
                 self.evaluator
                     .change(&call, writing.command, draft, &mut Noted::default());
