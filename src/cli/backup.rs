@@ -64,7 +64,7 @@ impl NodeOutcome {
         items(field(&self.status, name)).iter().map(text).collect()
     }
 
-    /// Returns which files of the backup the node found missing. Version 0.2.0 does not report this.
+    /// Returns which files of the backup the node found missing, if it has checked.
     fn coverage(&self) -> Option<BackupCoverage> {
         (*field(&self.status, "missing") != Reply::Nil).then(|| BackupCoverage {
             complete: text(field(&self.status, "complete")).parse().ok(),
@@ -212,13 +212,7 @@ pub(super) async fn restore(
     let shared = *field(&client.ask(&["DYNAMO.BACKUP"])?, "shared") == Reply::Bool(true);
     let members = client.ask(&["DYNAMO.NODES"])?;
     let reads_all = shared || columns.is_some();
-    let mut words = [&["DYNAMO.RESTORE"], words].concat();
-    // Nodes of version 0.2.0 know the restore mode `missing` only as `anew`.
-    if let [_, _, mode, ..] = &mut words[..]
-        && *mode == "missing"
-    {
-        *mode = "anew";
-    }
+    let words = [&["DYNAMO.RESTORE"], words].concat();
     let (mut outcomes, mut warnings) = (Vec::new(), Vec::new());
     for member in items(&members) {
         let node = SurveyedNode::of(member);

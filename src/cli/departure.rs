@@ -21,8 +21,6 @@ pub(super) fn warnings(plan: &Reply) -> Vec<String> {
     let removed = nodes_to("REMOVE", field(plan, "changes")).join(", ");
     let mut lines = Vec::new();
     match int(field(plan, "partitions-at-risk")) {
-        // Version 0.2.0 does not report the partitions at risk.
-        None if !removed.is_empty() => lines.push(format!("acknowledged writes that are only on {removed} will be lost")),
         None | Some(0) => {}
         Some(count) => lines.push(format!(
             "acknowledged writes may be lost with {removed}: {count} partitions lose a write quorum of their copies. \

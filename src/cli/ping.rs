@@ -33,7 +33,6 @@ pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
                     own if !own.text("restart_pending").is_empty() => {
                         own.text("restart_pending").to_owned()
                     }
-                    // Version 0.2.0 does not report `restart_pending`, so also check for refused writes and catch-up.
                     own if !own.text("writes_refused").is_empty() => {
                         format!("the node takes no writes: {}", own.text("writes_refused"))
                     }

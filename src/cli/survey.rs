@@ -151,7 +151,9 @@ fn check_identity(members: &Reply, member: &SurveyedNode) -> io::Result<()> {
     match items(members).iter().find(is_itself).map(SurveyedNode::of) {
         Some(found) if found.id == member.id => Ok(()),
         Some(found) => Err(io::Error::other(Objection::OtherMember(found.name))),
-        None => Err(io::Error::other(Objection::Unidentified)),
+        None => Err(io::Error::other(
+            "the node at this address does not identify itself",
+        )),
     }
 }
 

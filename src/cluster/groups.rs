@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use super::member::{SPREADS_COORDINATORS, STEPS};
+use super::member::SPREADS_COORDINATORS;
 use super::view::Standing;
 use crate::base::id::{NodeId, Partition};
 use crate::ring::Ring;
@@ -21,7 +21,7 @@ pub(super) struct Succession {
 impl Succession {
     pub(crate) fn new(ring: &Ring, nodes: &BTreeMap<NodeId, Standing>) -> Succession {
         let keeps_ring_order = |Standing { member, .. }: &Standing| {
-            member.features & (STEPS | SPREADS_COORDINATORS) != STEPS || member.cluster_port > 0
+            member.features & SPREADS_COORDINATORS != 0 || member.cluster_port > 0
         };
         // If databases have different replication factors, choose coordinators in preference list order instead of by name: only
         // the first owners store every database.

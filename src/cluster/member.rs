@@ -26,63 +26,25 @@ const UNDECIDED: u8 = 2;
 /// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
 /// peers that announce it ([`super::ClusterView::can`]). No bit is ever cleared or reused.
 pub const FEATURES: u64 = REQUIRED_FEATURES
-    | OUTCOMES
-    | IDENTITY
-    | EVICTION
     | NEW_ROWS
-    | CLEAR_DOTS
-    | MODULE_TYPES
-    | BACKUP_CATALOG
     | BACKUP_CUT
-    | STEPS
-    | TRACKING
-    | BACKUP_FORMAT_2
     | SHORT_CURSORS
     | SYNCED_STEPS
     | WATCHES
     | NUMBERED_MESSAGES
     | DEMOTIONS
     | LISTINGS
-    | SHARED_STATE;
-
-/// Feature bit: the node decodes the outcome (done, not done, unknown) of a forwarded command in
-/// [`crate::peer::Response::Finished`].
-pub const OUTCOMES: u64 = 1 << 13;
-
-/// Feature bit: the node verifies the identity of the peer that answers its handshake. See rule 15 (identity).
-pub const IDENTITY: u64 = 1 << 14;
-
-/// Feature bit: the node can decode the peer response [`crate::peer::Response::Cleared`].
-pub(crate) const CLEAR_DOTS: u64 = 1 << 15;
-
-/// Feature bit: the node lists its backups for peers ([`BackupCatalog`](crate::peer::FetchRequest::BackupCatalog)).
-pub(crate) const BACKUP_CATALOG: u64 = 1 << 17;
+    | INTERNAL_STEPS;
 
 /// Feature bit: the node takes part in backups of one moment ([`WriteBackup`](crate::peer::FetchRequest::WriteBackup)).
 pub(crate) const BACKUP_CUT: u64 = 1 << 27;
-
-/// Feature bit: the node supports key eviction and its peer request, [`Fill`](crate::peer::ClusterRequest::Fill).
-pub(crate) const EVICTION: u64 = 1 << 25;
 
 /// Feature bit: the node reads the forms of rows that 0.4.0 added: a [long member](crate::model::long_member), and an expiry that
 /// is stamped after its deadline. It also answers [`Coordinated`](crate::peer::ClusterRequest::Coordinated).
 pub(crate) const NEW_ROWS: u64 = 1 << 31;
 
-/// Feature bit: the node can read backups that are compressed and include ACL users.
-pub(crate) const BACKUP_FORMAT_2: u64 = 1 << 23;
-
-/// Feature bit: the node can store JSON documents and Bloom filters.
-pub(crate) const MODULE_TYPES: u64 = 1 << 24;
-
 /// Feature bit: the node knows the [short cursors](crate::base::scan_order) of scans.
 pub(crate) const SHORT_CURSORS: u64 = 1 << 30;
-
-/// Feature bit: the node supports the atomic commit protocol ([`crate::peer::Request::Step`]).
-pub const STEPS: u64 = 1 << 18;
-
-/// The node supports client-side caching: it serves [`KeyLog`](crate::peer::ClientRequest::KeyLog), decodes which client sent a write, and
-/// lists the keys that a script reads.
-pub(crate) const TRACKING: u64 = 1 << 26;
 
 /// Feature bit: the node syncs steps that a power cut could split, and knows
 /// [`AcceptNumbered`](crate::peer::StepRequest::AcceptNumbered) and [`Sync`](crate::peer::StepRequest::Sync).
@@ -101,19 +63,21 @@ pub const DEMOTIONS: u64 = 1 << 33;
 /// Feature bit: the node evaluates a forwarded step that lists or counts the keys of a database.
 pub(crate) const LISTINGS: u64 = 1 << 34;
 
+/// Feature bit: the node answers [`ScanRegions`](crate::peer::CommandRequest::ScanRegions).
+pub const SCANS_OF_REGIONS: u64 = 1 << 35;
+
+/// Feature bit: the node fences the internal database, which holds scripts and functions, like any other.
+pub(crate) const INTERNAL_STEPS: u64 = 1 << 36;
+
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub(crate) const SPREADS_COORDINATORS: u64 = 1 << 19;
 
-/// Feature bit: the node shares server state, such as cluster-wide settings, with peers ([`crate::peer::Request::Server`]).
-pub(crate) const SHARED_STATE: u64 = 1 << 21;
-
-/// The feature bits of 0.2.0, the oldest supported peer version. This node announces them because a 0.2.0 peer checks each one. A
+/// The feature bits of 0.3.0, the oldest supported peer version. This node announces them because a 0.3.0 peer checks each one. A
 /// peer must have them all in its handshake, but its stored member record need not, since the record may date from before an
 /// upgrade.
-const REQUIRED_FEATURES: u64 = (1 << 13) - 1;
+pub const REQUIRED_FEATURES: u64 = 0x07a6_ffff;
 
-/// Returns whether a node with these feature bits has all the features required of a peer. A node of version 0.1.0, which sets
-/// only the lowest seven bits, does not.
+/// Returns whether a node with these feature bits has all the features required of a peer.
 pub(crate) fn is_supported(features: u64) -> bool {
     features & REQUIRED_FEATURES == REQUIRED_FEATURES
 }

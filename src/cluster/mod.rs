@@ -19,11 +19,12 @@ pub(crate) use detector::{Detector, Doubt, FreeSpaceLevel, Opinion};
 pub use detector::{Health, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
 pub(crate) use member::{
-    BACKUP_CATALOG, BACKUP_CUT, BACKUP_FORMAT_2, CLEAR_DOTS, Digest, EVICTION, LISTINGS, NEW_ROWS,
-    NUMBERED_MESSAGES, SHARED_STATE, SPREADS_COORDINATORS, SYNCED_STEPS, TRACKING, is_supported,
+    BACKUP_CUT, Digest, INTERNAL_STEPS, LISTINGS, NEW_ROWS, NUMBERED_MESSAGES,
+    SPREADS_COORDINATORS, SYNCED_STEPS, is_supported,
 };
 pub use member::{
-    DEMOTIONS, FEATURES, IDENTITY, Member, MemberState, Membership, OUTCOMES, STEPS, WATCHES,
+    DEMOTIONS, FEATURES, Member, MemberState, Membership, REQUIRED_FEATURES, SCANS_OF_REGIONS,
+    WATCHES,
 };
 pub use outlook::Outlook;
 pub(crate) use outlook::Uptimes;

@@ -9,7 +9,7 @@ use super::demotions::{Demotion, Reason};
 use super::detector::Health;
 use super::groups::{Succession, groups};
 use super::layouts::InForce;
-use super::member::{DEMOTIONS, Member, STEPS};
+use super::member::{DEMOTIONS, Member};
 use super::slots::SlotMap;
 use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::ring::Ring;
@@ -204,7 +204,6 @@ pub struct ClusterView {
     /// For each partition: this node is the only replica in databases whose replication factor is at most this number.
     sole: Vec<u8>,
     is_sole_everywhere: bool,
-    has_steps: bool,
     has_demotions: bool,
     /// Whether all members of the layout count in quorums.
     is_whole: bool,
@@ -243,7 +242,6 @@ impl ClusterView {
             nodes,
             sole: Vec::new(),
             is_sole_everywhere: false,
-            has_steps: false,
             has_demotions: false,
             is_whole: false,
             slots,
@@ -254,8 +252,7 @@ impl ClusterView {
         let counts = |node: &NodeId| view.counts(*node);
         ClusterView {
             is_sole_everywhere,
-            has_steps: !is_sole_everywhere && view.all_can(STEPS),
-            has_demotions: !view.is_alone() && view.all_can(STEPS) && view.all_can(DEMOTIONS),
+            has_demotions: !view.is_alone() && view.all_can(DEMOTIONS),
             is_whole: !view.epoch.is_changing()
                 && view.ring.preference(Partition(0)).iter().all(counts),
             sole,
@@ -499,17 +496,6 @@ impl ClusterView {
 
     pub fn is_live(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|standing| standing.live)
-    }
-
-    /// Returns whether writes use the atomic [step](crate::replication::step) protocol, which requires several members and none
-    /// on 0.2.0.
-    pub fn has_steps(&self) -> bool {
-        self.has_steps
-    }
-
-    /// Whether all members can store JSON documents and Bloom filters.
-    pub(crate) fn has_module_types(&self) -> bool {
-        self.all_can(super::member::MODULE_TYPES)
     }
 
     /// Whether all members know the short cursors of scans.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::acl::{access_words, access_words_of_call, categories};
 use super::all;
-use super::core::spec::{Across, Combine, KeySearch, Keys, Spec};
+use super::core::spec::{Combine, KeyByKey, KeySearch, Keys, Spec};
 use super::core::syntax::{Argument, ArgumentKind, parse};
 use crate::resp::Reply;
 
@@ -160,14 +160,14 @@ fn int(value: usize) -> i64 {
 
 /// Returns the command tips for `COMMAND INFO`: the declared ones, plus routing tips for multi-key commands.
 fn tips(spec: &Spec) -> impl Iterator<Item = &'static str> {
-    let derived: &[&str] = match spec.across {
-        Across::Split(Combine::Sum) => &["request_policy:multi_shard", "response_policy:agg_sum"],
-        Across::Split(Combine::AllOk) => &[
+    let derived: &[&str] = match spec.key_by_key {
+        KeyByKey::Split(Combine::Sum) => &["request_policy:multi_shard", "response_policy:agg_sum"],
+        KeyByKey::Split(Combine::AllOk) => &[
             "request_policy:multi_shard",
             "response_policy:all_succeeded",
         ],
-        Across::Split(Combine::Interleave) => &["request_policy:multi_shard"],
-        Across::Gather => &[],
+        KeyByKey::Split(Combine::Interleave) => &["request_policy:multi_shard"],
+        _ => &[],
     };
     spec.tips.iter().chain(derived).copied()
 }

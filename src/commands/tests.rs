@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::core::spec::{Across, Flags, Handler, Keys};
+use super::core::spec::{Flags, Handler, KeyByKey, Keys};
 use super::core::syntax::{Argument, ArgumentKind, parse};
 use super::harness::TestReplica;
 use super::*;
@@ -561,7 +561,7 @@ fn declared_key_positions_agree_with_arity_and_flags() {
         let moves =
             matches!(spec.keys, Keys::Found(..) | Keys::Counted { .. }) || name == "sort_ro";
         assert_eq!(moves, spec.flags.has(Flags::MOVABLEKEYS), "{name}");
-        if let Across::Split(_) = spec.across {
+        if let KeyByKey::Split(_) = spec.key_by_key {
             assert!(matches!(spec.keys, Keys::Range { last: -1, .. }), "{name}");
         }
     }

@@ -24,18 +24,6 @@ pub struct Delta {
     /// sent, and this dot lets replicas distinguish them from writes that they missed. In the delta of a flush the field has
     /// another use: see [`Delta::dot_of_clear`].
     pub first: Option<Dot>,
-    /// The write's reply, included for 0.2.0 replicas, which return it if the write is resent to them. This version does not
-    /// store it.
-    pub answered: Option<Box<Answered>>,
-}
-
-/// The reply to an idempotent write.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answered {
-    /// The id that identifies a retry of the same write.
-    pub idempotency_id: u64,
-    /// The encoded reply.
-    pub reply: Bytes,
 }
 
 impl Delta {
@@ -46,7 +34,6 @@ impl Delta {
             rows: Vec::new(),
             kept: Vec::new(),
             first: None,
-            answered: None,
         }
     }
 
@@ -97,7 +84,7 @@ impl Delta {
     }
 
     /// Returns the dot issued for a flush or a delta without rows, so that `WAIT` can check which replicas applied the delta. No
-    /// version has this dot. A 0.2.0 node ignores it, and receives it with the next clock join.
+    /// version has this dot.
     pub(crate) fn dot_of_clear(&self) -> Option<Dot> {
         self.first
             .filter(|_| self.clear.is_some() || self.rows.is_empty())
@@ -170,7 +157,6 @@ impl Delta {
             rows,
             kept,
             first,
-            answered: None,
         })
     }
 }

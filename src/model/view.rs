@@ -216,8 +216,6 @@ fn all_pages(
 /// What all members of the cluster support. The default is everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SharedFeatures {
-    /// JSON documents and Bloom filters.
-    pub(crate) module_types: bool,
     /// The short cursors of scans.
     pub(crate) short_cursors: bool,
     /// Long members of sorted sets, and expiries that are stamped after their deadline.
@@ -227,7 +225,6 @@ pub struct SharedFeatures {
 impl Default for SharedFeatures {
     fn default() -> Self {
         SharedFeatures {
-            module_types: true,
             short_cursors: true,
             new_rows: true,
         }

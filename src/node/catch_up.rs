@@ -318,7 +318,6 @@ impl CatchUp {
         if !coordinator.terms().recollect(&peers, &self.held()).await {
             return;
         }
-        coordinator.writer().note_inherited(|_| true);
         let replica = self.core.replica().clone();
         match blocking(&*self.core.env, move || replica.identity().recovered()).await {
             Some(Ok(())) => tracing::info!(

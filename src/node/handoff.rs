@@ -203,7 +203,6 @@ impl Handoff {
             delta,
             term: None,
             conditional: false,
-            exact: false,
         });
         to.into_iter()
             .map(|peer| self.core.coordinator.transfers().call(peer, &request))

@@ -363,10 +363,6 @@ impl LayoutChanges {
                 .filter(whole)
                 .map(|(partition, _)| *partition)
                 .collect();
-            let coordinator = &self.core.coordinator;
-            coordinator.writer().note_inherited(|region| {
-                whole.contains(&region.partition) && !coordinator.view().load().owns_region(region)
-            });
             // Report success only if every partition of the group was pulled and new progress was recorded. Otherwise, with no
             // owner left to pull from, the caller would retry without pausing.
             all &= self.note_pulled(next, &whole) && whole.len() == group.len();

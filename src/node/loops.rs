@@ -19,8 +19,6 @@ use crate::storage::MAX_PAGE_BYTES;
 const REAP_PAUSE: Duration = Duration::from_millis(100);
 /// How often to check for blocked clients whose keys have data.
 const QUEUES_PAUSE: Duration = Duration::from_millis(500);
-/// How often to check for siblings that a deposed coordinator left.
-const SIBLINGS_PAUSE: Duration = Duration::from_millis(500);
 /// The pause between two batches of space reclamation: while work remains, and when idle.
 const RECLAIM_PAUSES: (Duration, Duration) =
     (Duration::from_millis(10), Duration::from_millis(500));
@@ -228,13 +226,6 @@ impl Chores {
         while !self.core.is_stopping() {
             sleep(QUEUES_PAUSE).await;
             self.core.coordinator.waiters().repair_queues().await;
-        }
-    }
-
-    pub(super) async fn siblings_loop(self: Arc<Self>) {
-        while !self.core.is_stopping() {
-            sleep(SIBLINGS_PAUSE).await;
-            self.core.coordinator.writer().repair_siblings().await;
         }
     }
 

@@ -247,7 +247,6 @@ impl Node {
         self.spawn(self.chores.clone().warm_up_loop());
         self.spawn(self.chores.clone().progress_loop());
         self.spawn(self.chores.clone().queues_loop());
-        self.spawn(self.chores.clone().siblings_loop());
         self.spawn(intents::settle_loop(self.clone()));
     }
 

@@ -20,7 +20,6 @@ pub struct Awaited {
     /// Whether the client is already in the keys' wait queues, and is blocking again after it was woken.
     pub(crate) again: bool,
     /// A hash of what the blocked command waits for. If one client finds no data, others with the same hash need not be woken.
-    /// Nodes of version 0.2.0 cannot decode this field.
     pub(crate) question: Option<u128>,
 }
 

@@ -148,7 +148,6 @@ mod tests {
                 delta: Delta::new(Region { db, partition }),
                 term: None,
                 conditional: false,
-                exact: false,
             });
             assert_eq!(writer.push(&change), u32::from(at));
         }

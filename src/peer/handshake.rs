@@ -11,8 +11,7 @@
 //! The acceptor proves its `cluster-secret`. The dialler responds with the same secret, which may be its alternate. Over TLS the
 //! proofs also cover the session, so that the holder of another certificate cannot relay them between two nodes.
 //!
-//! By rule 15 (identity) the dialler uses a link only if the acceptor has the expected node id. Version 0.2.0 neither sends nor
-//! checks that id, so a 0.2.0 acceptor is identified by its status report, and a 0.2.0 dialler must send the acceptor's name.
+//! By rule 15 (identity) the dialler uses a link only if the acceptor has the expected node id.
 //!
 //! If no secret is configured, which is allowed on loopback, the proofs use an empty secret.
 //!
@@ -24,7 +23,7 @@ use super::codec::{Codec, codec, read_if};
 use super::objection::Objection;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
-use crate::cluster::{IDENTITY, Member, Membership, is_supported};
+use crate::cluster::{Member, Membership, is_supported};
 use crate::commands::acl::UserRecord;
 use crate::resp::Reply;
 use crate::resp::parts::{field, items, text};
@@ -56,7 +55,7 @@ pub enum HandshakeStep {
     User(UserRecord),
     /// The handshake has succeeded.
     Welcome {
-        /// The acceptor's id; `None` unless both sides support [`IDENTITY`].
+        /// The acceptor's id; `None` from a version that is too old.
         sender: Option<NodeId>,
         membership: Membership,
         /// The dialler's previously known incarnation. For a dialler that is not a member, the incarnation of the unreachable
@@ -233,20 +232,6 @@ impl Hello {
         }
     }
 
-    /// Whether the dialler verifies the acceptor's id itself.
-    pub(crate) fn checks_identity(&self) -> bool {
-        self.member.features & IDENTITY != 0
-    }
-
-    /// Whether a dialler of version 0.2.0 may have intended a member other than `me`. It sends only a name, and two members can
-    /// share a name, since the default name depends on the port.
-    pub(crate) fn is_misdirected(&self, membership: &Membership, me: NodeId) -> bool {
-        let meant = membership
-            .present()
-            .filter(|it| it.name == self.seeks && it.id != self.member.id);
-        !self.checks_identity() && !self.seeks.is_empty() && !meant.map(|it| it.id).eq([me])
-    }
-
     /// Whether the dialler belongs to a different cluster with the same cluster name, and expects a member called `name` at this
     /// address.
     pub(crate) fn claims(&self, cluster_name: &str, cluster: ClusterId, name: &str) -> bool {
@@ -259,10 +244,9 @@ impl Hello {
 /// Checks that the node that accepted the handshake is the member that was dialled: see rule 15 (identity).
 pub(crate) fn check_sender(
     membership: &Membership,
-    sender: Option<NodeId>,
+    sender: NodeId,
     expected: NodeId,
 ) -> Result<(), Objection> {
-    let sender = sender.ok_or(Objection::Unidentified)?;
     if sender == expected {
         return Ok(());
     }
@@ -270,38 +254,6 @@ pub(crate) fn check_sender(
     Err(Objection::OtherMember(
         name.unwrap_or_else(|| sender.to_string()),
     ))
-}
-
-/// Extracts the node id from a 0.2.0 response to [`super::ClusterRequest::Describe`], which ends with the output of
-/// `DYNAMO.NODES`.
-pub(crate) fn sender_of_description(description: &Reply) -> Option<NodeId> {
-    let members = items(items(description).last()?);
-    let itself = members
-        .iter()
-        .find(|member| *field(member, "myself") == Reply::Bool(true))?;
-    u64::from_str_radix(&text(field(itself, "id")), 16)
-        .ok()
-        .map(NodeId)
-}
-
-/// Returns an objection if the membership in a `Welcome` shows that the acceptor's version is too old.
-///
-/// An old acceptor does not send its id. If the dialler `expected` no particular member, the acceptor could be any of them, and
-/// some member records may be outdated. The link is then rejected only if all other members are too old.
-pub(crate) fn objection_to_welcome(
-    membership: &Membership,
-    me: NodeId,
-    expected: Option<NodeId>,
-) -> Option<Objection> {
-    let senders: Vec<&Member> = match expected.and_then(|id| membership.members.get(&id)) {
-        Some(member) => vec![member],
-        None => membership.present().filter(|it| it.id != me).collect(),
-    };
-    let are_too_old = senders.iter().all(|it| !is_supported(it.features));
-    senders
-        .first()
-        .filter(|_| are_too_old)
-        .map(|it| Objection::TooOld(it.name.clone()))
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ mod export;
 mod fill;
 pub mod frame;
 pub mod handshake;
-mod idempotency;
 mod key_ranges;
 mod news;
 mod objection;
@@ -31,13 +30,11 @@ pub(crate) use changed_keys::{ChangedKeys, KeyLogPage};
 pub(crate) use export::FeedPlan;
 pub use export::FeedStep;
 pub(crate) use fill::FillReport;
-pub use idempotency::IdempotencyId;
 pub use objection::Objection;
 pub(crate) use question::RowQuestion;
 pub use refusal::PeerRefusal;
 pub use response::Response;
 pub(crate) use response::{Leased, PendingResponse};
-pub use scripts::{FailoverLog, FailoverUpdate};
 pub use services::{
     Action, BatchPosition, ClientRequest, ClusterRequest, CommandRequest, DeltaRequest,
     FetchRequest, PartState, Request, StepRequest, StepResponse, SyncRequest, TermRequest,

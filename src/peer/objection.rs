@@ -14,10 +14,10 @@ const OTHER_CLUSTER: Wording = Wording("cluster id {}: another cluster");
 pub enum Objection {
     #[error("protocol version {0} is neither {VERSION} nor an adjacent version")]
     Version(u16),
-    /// The named node runs version 0.1.0, which is too old. The message gives its name because both ends of the link log the same
+    /// The named node runs a version that is too old. The message gives its name because both ends of the link log the same
     /// text.
     #[error(
-        "node {0} runs 0.1.0, which works with no version after 0.2.0: upgrade all nodes to 0.2.0 first, or stop all nodes \
+        "node {0} runs a version before 0.3.0: upgrade all nodes release by release to 0.3.0 first, or stop all nodes \
          and start them on the new version"
     )]
     TooOld(String),
@@ -36,8 +36,6 @@ pub enum Objection {
     OtherMember(String),
     #[error("this address leads to the connecting node itself")]
     Itself,
-    #[error("the node at this address does not identify itself")]
-    Unidentified,
     #[error("node {id} was seen at {at} a moment ago, and may still run there")]
     MayRunElsewhere { id: NodeId, at: String },
     /// A reason for refusal that the dialler received as text, and only displays.
@@ -59,9 +57,9 @@ impl Objection {
 mod tests {
     use super::*;
 
-    /// Version 0.2.0 recognizes a cluster id mismatch by the suffix "another cluster", so that text must not change.
+    /// Version 0.3.0 recognizes a cluster id mismatch by the suffix "another cluster", so that text must not change.
     #[test]
-    fn cluster_id_mismatch_error_keeps_the_text_that_version_0_2_0_recognizes() {
+    fn cluster_id_mismatch_error_keeps_the_text_that_version_0_3_0_recognizes() {
         let released = "cluster id 01 is not 02: another cluster";
         let objection = Objection::OtherCluster("01 is not 02".into());
         assert_eq!(objection.to_string(), released);

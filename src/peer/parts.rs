@@ -101,7 +101,7 @@ fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
 }
 
 /// A marker which says that the writing client's id comes next, followed by the quorum options. No valid quorum options encode to
-/// these bytes. Sent only while all members support [`TRACKING`](crate::cluster::TRACKING).
+/// these bytes.
 const WRITER_FOLLOWS: [u8; 3] = [0, 0, STRICT];
 
 fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {

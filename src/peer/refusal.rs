@@ -1,6 +1,6 @@
 //! Why a node refuses a peer's request.
 //!
-//! A refusal is sent as text, the only form that version 0.2.0 reads. The texts below are therefore part of the wire format.
+//! A refusal is sent as text. The texts below are therefore part of the wire format.
 
 use std::fmt::Display;
 

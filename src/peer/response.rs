@@ -70,7 +70,7 @@ messages! {
         69 => Fill(report: FillReport),
         /// For each owner, the bytes of its data that the responder coordinates.
         93 => Coordinated(owned: Vec<(NodeId, u64)>),
-        /// A command's reply and whether it took effect, for peers that support [outcomes](crate::cluster::OUTCOMES).
+        /// A command's reply and whether it took effect.
         31 => Finished {
             outcome: CommandOutcome,
             /// The write that a later `WAIT` waits for.

@@ -44,7 +44,7 @@ use crate::replica::cache::row_cache::RowCache;
 use crate::replica::observer::ObserverSlot;
 use crate::replica::region_table::RegionTable;
 use crate::replica::{
-    Arrivals, Hints, Identity, IntakeGate, LongWork, NewSiblings, Pages, RowReader, Taps, Watches,
+    Arrivals, Hints, Identity, IntakeGate, LongWork, Pages, RowReader, Taps, Watches,
 };
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
@@ -118,7 +118,6 @@ pub(super) struct ApplyPath<'a> {
     watches: &'a Watches,
     observer: &'a ObserverSlot,
     arrivals: &'a Arrivals,
-    new_siblings: &'a NewSiblings,
 }
 
 impl Replica {
@@ -141,7 +140,6 @@ impl Replica {
             watches: &self.watches,
             observer: &self.observer,
             arrivals: &self.arrivals,
-            new_siblings: &self.new_siblings,
         }
     }
 }
@@ -604,16 +602,7 @@ impl ApplyPath<'_> {
             self.page(state, pages, (&row, None), &mut cell)?;
             others.push(put(row, &cell));
         }
-        for RowUpdate {
-            row, before, after, ..
-        } in &heads
-        {
-            if after.versions().len() > 1
-                && after.values().count() > 1
-                && before.values().count() < 2
-            {
-                self.new_siblings.note(region, row);
-            }
+        for RowUpdate { row, after, .. } in &heads {
             // Update the region's list of keys that await range tombstone cleanup. Skip this in the common case that the list is
             // empty and this key needs no cleanup.
             if after.is_ended() || !state.ended.is_empty() {

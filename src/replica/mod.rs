@@ -28,7 +28,6 @@ mod identity;
 mod intake;
 mod intent_log;
 mod long_work;
-mod new_siblings;
 mod observer;
 mod open;
 mod outcome;
@@ -70,7 +69,6 @@ pub(crate) use self::intake::{Intake, IntakeGate};
 pub(crate) use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
 use self::long_work::Access;
 pub(crate) use self::long_work::{Demand, Length, LongWork, ROW_BYTES};
-pub(crate) use self::new_siblings::NewSiblings;
 pub(crate) use self::observer::{ObservedRow, RowObserver};
 pub use self::open::Options;
 pub(crate) use self::open::ReplicaOpenError;
@@ -134,7 +132,6 @@ pub struct Replica {
     arrivals: Arrivals,
     overgrown: Overgrown,
     checkpoint_progress: checkpoint::CheckpointProgress,
-    new_siblings: NewSiblings,
 }
 
 /// A change that is applied in memory and queued for the disk.
@@ -225,10 +222,6 @@ impl Replica {
     /// Returns the registry of taps, which record changed keys for Redis replicas.
     pub(crate) fn taps(&self) -> &Taps {
         &self.taps
-    }
-
-    pub(crate) fn new_siblings(&self) -> &NewSiblings {
-        &self.new_siblings
     }
 
     /// Changes the fsync policy. A weaker policy must first be recorded on disk, so it may take effect only at the next

@@ -135,7 +135,6 @@ impl Replica {
             missed: Default::default(),
             overgrown: Default::default(),
             checkpoint_progress: Default::default(),
-            new_siblings: Default::default(),
             identity,
             intake,
             committer,

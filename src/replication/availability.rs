@@ -165,7 +165,8 @@ impl Coordinator {
         let votes = |node: NodeId| health(node).votes;
         let stores = |node: NodeId| votes(node) && health(node).room != FreeSpaceLevel::Full;
         let has_space = |node: NodeId| health(node).room == FreeSpaceLevel::Enough;
-        let is_fenced = view.has_steps() && !is_weak(self, view, region, Quorum::PLAIN, is_read);
+        let is_fenced =
+            !view.is_sole_everywhere() && !is_weak(self, view, region, Quorum::PLAIN, is_read);
         // While a majority of the owners is reachable, steps do not use stand-ins. They therefore fail if too many of those
         // owners have full disks.
         let is_stuck =

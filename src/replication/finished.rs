@@ -4,8 +4,7 @@ use std::fmt::Display;
 
 use super::wrote::Wrote;
 use crate::base::id::NodeId;
-use crate::cluster::STEPS;
-use crate::cluster::{ClusterView, OUTCOMES};
+use crate::cluster::ClusterView;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
 use crate::commands::{Answer, CommandError};
 use crate::memory::NoHeadroom;
@@ -84,35 +83,25 @@ impl Finished {
         }
     }
 
-    /// Converts a forwarded command's result to the response for `peer`. The response states whether the command took effect,
-    /// unless the peer's version cannot decode that.
-    pub(crate) fn into_response(self, view: &ClusterView, peer: NodeId) -> Response {
+    /// Converts a forwarded command's result to the response for its sender.
+    pub(crate) fn into_response(self) -> Response {
         let Finished {
             reply,
             wrote,
             outcome,
         } = self;
-        if wrote.all().len() > 1 && outcome == CommandOutcome::Done && view.can(peer, STEPS) {
-            return Response::Step(Box::new(StepResponse::Wrote {
-                reply,
-                dots: wrote.all().to_vec(),
-            }));
+        if wrote.all().len() > 1 && outcome == CommandOutcome::Done {
+            let dots = wrote.all().to_vec();
+            return Response::Step(Box::new(StepResponse::Wrote { reply, dots }));
         }
-        let wrote = wrote.last();
-        // Use `Response::Finished`, which includes the outcome, if the peer supports it. Only such a peer can be refused with
-        // `OtherTerm`, so that outcome proves support even if the peer is no longer in the cluster view.
-        if view.can(peer, OUTCOMES) || outcome == CommandOutcome::NotDone(Obstacle::OtherTerm) {
-            Response::Finished {
-                reply,
-                wrote,
-                outcome,
-            }
-        } else {
-            Response::Reply { reply, wrote }
+        Response::Finished {
+            reply,
+            wrote: wrote.last(),
+            outcome,
         }
     }
 
-    /// Extracts a command's result from a peer's response, also in the 0.2.0 format; `None` if it holds no result. `unfold` is
+    /// Extracts a command's result from a peer's response; `None` if it holds no result. `unfold` is
     /// applied to the reply, for example to strip trace events.
     pub(super) fn received(
         response: Response,
@@ -123,8 +112,16 @@ impl Finished {
                 reply,
                 wrote,
                 outcome,
-            } => (unfold(reply), wrote, Some(outcome)),
-            Response::Reply { reply, wrote } => (unfold(reply), wrote, None),
+            } => (unfold(reply), wrote, outcome),
+            // A node of 0.3.0 omits the outcome for a sender that it does not know as a member.
+            Response::Reply { reply, wrote } => match unfold(reply) {
+                reply @ Reply::Error(_) => (
+                    reply,
+                    wrote,
+                    CommandOutcome::Unknown(Uncertainty::Unconfirmed),
+                ),
+                reply => (reply, wrote, CommandOutcome::Done),
+            },
             Response::Step(step) => {
                 let StepResponse::Wrote { reply, dots } = *step else {
                     return None;
@@ -134,7 +131,7 @@ impl Finished {
             _ => return None,
         };
         Some(Finished {
-            outcome: outcome.unwrap_or_else(|| CommandOutcome::of_released(&reply)),
+            outcome,
             reply,
             wrote: wrote.into(),
         })

@@ -113,7 +113,7 @@ impl LostCopies {
         let view = core.view.load();
         let owners = view.ring.owner_count(region);
         let need = core.quorums.write_all(region.db, owners);
-        view.has_steps()
+        !view.is_sole_everywhere()
             && region.db != Db::OWN
             && need.replicas > owners / 2
             && core.replica.intake().takes(Intake::Removals)

@@ -21,7 +21,6 @@ mod evict;
 pub mod export;
 pub(crate) mod fetch;
 mod finished;
-pub(crate) mod former_scripts;
 pub(crate) mod key_by_key;
 pub(crate) mod large;
 pub(crate) mod lease;
@@ -81,7 +80,6 @@ use crate::commands::{Answer, Call, Spec};
 use crate::env::Env;
 use crate::memory::Budget;
 use crate::model::Draft;
-use crate::peer::IdempotencyId;
 use crate::replica::Replica;
 use crate::resp::Arguments;
 use crate::storage::Ticket;
@@ -109,8 +107,6 @@ pub struct Task {
     pub quorum: Quorum,
     /// How many times the command has been forwarded; 0 if it came from a client.
     pub(crate) hops: u8,
-    /// The id with which a 0.2.0 node detects a resent write. This node only passes it on: see [`former_scripts`].
-    pub idempotency_id: Option<IdempotencyId>,
     /// The latest time to start the command, by this node's [`Env::uptime_ms`]; `None` for no
     /// limit.
     pub(crate) until_ms: Option<u64>,
@@ -129,7 +125,6 @@ impl Task {
             db,
             quorum,
             hops: 0,
-            idempotency_id: None,
             until_ms: None,
             requester: None,
             step: None,
@@ -235,7 +230,6 @@ impl Coordinator {
         let leases = HeldLeases::new(&core, &terms);
         let transfers = Transfers::new(&core, scripts.running());
         let syncs = Arc::new(Syncs::new(&core, &terms, &leases, &transfers));
-        let written = Arc::new(write::strict::Written::new(&core.replica));
         let load = Budget::for_queue(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY);
         let behind = Budget::for_queue(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND);
         let (lost_copies, credit, access) = Default::default();
@@ -260,7 +254,6 @@ impl Coordinator {
             &streams,
             &transfers,
             &peer_latencies,
-            &written,
             &behind,
         );
         let writer = UnfencedWriter::new(
@@ -271,7 +264,6 @@ impl Coordinator {
             &leases,
             &given_leases,
             &syncs,
-            &written,
             &reader,
             &evaluator,
             &replicator,

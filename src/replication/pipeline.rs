@@ -161,7 +161,7 @@ impl Command {
                 && !(node == Some(view.me) && is_weak())
         };
         // No single node could tell whether clients are blocked on the keys of a write across coordinators.
-        (is_plain && view.has_steps() && !task.quorum.report)
+        (is_plain && !view.is_sole_everywhere() && !task.quorum.report)
             && (node.is_some() || !self.writes())
             && self.regions.iter().all(suits)
     }

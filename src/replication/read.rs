@@ -117,14 +117,10 @@ pub(super) struct Asking {
     pub candidates: Nodes,
     /// The timeout of the whole query.
     pub timeout: Duration,
-    /// If set, a stale replica counts toward the quorum only after its read repair succeeds.
-    pub repairs: bool,
 }
 
 /// The result of merging a peer's response.
 struct Merged {
-    /// The pending read repair request, if one was sent to the peer.
-    repair: Option<fan_out::Call>,
     /// The head rows of keys whose element digests differ at the peer.
     differing: Vec<Bytes>,
     /// The head rows of collections that differ at the peer and have more than [`LEVELLED`] rows. Their repair may be left to
@@ -315,7 +311,6 @@ impl QuorumReader {
             others: need.replicas - usize::from(here.is_some()),
             candidates,
             timeout: self.core.timeout,
-            repairs: false,
         };
         (here, asking)
     }
@@ -404,7 +399,7 @@ impl QuorumReader {
         while question.responders.len() < asking.others {
             match timeout_at(late_at.min(deadline), question.asked.next()).await {
                 Ok(Some((peer, Some(answers)))) => {
-                    self.take_answers(&mut question, peer, answers, (asking.repairs, deadline))
+                    self.take_answers(&mut question, peer, answers, deadline)
                         .await?;
                     self.ask_the_unsure_again(&mut question)?;
                 }
@@ -454,15 +449,14 @@ impl QuorumReader {
         Ok(())
     }
 
-    /// Merges the rows in a peer's response into this replica, and counts the peer toward the read quorum. With `repairs`, a
-    /// stale peer counts only once it has been repaired. If data that the read needs cannot be fetched from the peer, the next
-    /// peer is queried instead.
+    /// Merges the rows in a peer's response into this replica, and counts the peer toward the read quorum. If data that the
+    /// read needs cannot be fetched from the peer, the next peer is queried instead.
     async fn take_answers<'a>(
         &'a self,
         question: &mut Question<'a>,
         peer: NodeId,
         mut answers: Vec<Answered>,
-        (repairs, deadline): (bool, Instant),
+        deadline: Instant,
     ) -> Result<(), Fault> {
         trace::note(Step::Answered(peer));
         self.answered(question, peer);
@@ -485,7 +479,6 @@ impl QuorumReader {
         }
         question.note_brought(peer, &answers);
         let Merged {
-            repair,
             mut differing,
             large,
         } = self.merge_answers(peer, question, answers)?;
@@ -494,22 +487,15 @@ impl QuorumReader {
         if !large.is_empty() && !has_all().await {
             differing.extend(large);
         }
-        match (self.level(peer, region, &differing, deadline).await, repair) {
-            (Ok(Ok(())), Some(repair)) if repairs => question.asked.push(Box::pin(async move {
-                let repaired = matches!(repair.await, Ok(Response::Done));
-                (peer, repaired.then(Vec::new))
-            })),
-            // Do not wait for the read repair. If it fails, anti-entropy repairs the peer.
-            (Ok(Ok(())), _) => question.responders.push(peer),
-            // The collection's elements could not be synced with this peer. It still counts toward the read quorum if no read
-            // repair is required and this node has all its acknowledged writes. Otherwise, query the next peer.
-            _ => {
-                if !repairs && has_all().await {
-                    question.responders.push(peer);
-                } else {
-                    self.ask_next(question);
-                }
-            }
+        // If a collection's elements cannot be synced with the peer, it still counts if this node has all its acknowledged writes.
+        let is_level = matches!(
+            self.level(peer, region, &differing, deadline).await,
+            Ok(Ok(()))
+        );
+        if is_level || has_all().await {
+            question.responders.push(peer);
+        } else {
+            self.ask_next(question);
         }
         Ok(())
     }
@@ -711,9 +697,11 @@ impl QuorumReader {
             delta: repair,
             term: None,
             conditional: false,
-            exact: false,
         });
-        let repair = is_sent.then(|| self.transfers.call(peer, &request));
+        if is_sent {
+            // Do not wait for the read repair. If it fails, anti-entropy repairs the peer.
+            drop(self.transfers.call(peer, &request));
+        }
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
             let (digest, size) = digest_and_size(&*self.core.replica.reader().cell(region, row)?);
             // Ignore a digest mismatch caused only by this node's own writes since the query. Do not ignore it if versions
@@ -727,11 +715,7 @@ impl QuorumReader {
                 large.push(row.clone());
             }
         }
-        Ok(Merged {
-            repair,
-            differing,
-            large,
-        })
+        Ok(Merged { differing, large })
     }
 
     /// Builds the `REPORT` reply for a leased read. The owners that granted the leases are listed as having responded.

@@ -115,7 +115,7 @@ impl Reaper<'_> {
     /// nodes. Returns whether more may be left.
     pub(crate) async fn reap(self, skew: Duration) -> bool {
         let view = self.core.view.load_full();
-        if view.has_steps() && self.lost_copies.healing() == Healing::Likely {
+        if !view.is_sole_everywhere() && self.lost_copies.healing() == Healing::Likely {
             self.confirm_healing(&view).await;
         }
         // Delay the deletion by the clock skew plus the peer timeout. A node whose clock is behind may still have extended the
@@ -179,8 +179,7 @@ impl Reaper<'_> {
     ) -> Result<bool, Fault> {
         // Delete no expired keys until the intents of earlier terms are resolved. An unapplied intent may extend a key's TTL, and
         // querying the owners' rows would not reveal that.
-        let fence = match view
-            .has_steps()
+        let fence = match (!view.is_sole_everywhere())
             .then(|| takeover::term_or_begin(&self.coordinator.steps(), region))
         {
             Some(None) => return Ok(false),
@@ -241,7 +240,6 @@ impl Reaper<'_> {
             others: others.len(),
             candidates: others,
             timeout: self.core.timeout,
-            repairs: false,
         };
         let (responders, _) = self
             .coordinator

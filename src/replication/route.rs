@@ -18,7 +18,6 @@ use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::timeouts::replication::LIVENESS_CHECK;
 use crate::cluster::{ClusterView, Reason};
 use crate::commands::Call;
-use crate::commands::core::modules::OLD_MEMBER;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Group, Handler};
@@ -34,13 +33,6 @@ impl Coordinator {
         if task.args.len() >= MANY_ARGUMENTS {
             self.env.step_aside();
         }
-        // Refuse JSON and Bloom filter commands while a member runs a version without them, since that member could be the
-        // coordinator.
-        if matches!(task.spec.group, Group::Json | Group::Bloom)
-            && !self.replica.row_cache().shared_features().module_types
-        {
-            return Started::Done(Finished::reply(Reply::error(OLD_MEMBER)));
-        }
         if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
             return self.start_in(entry::home_of(&self.steps, &task), task);
         }
@@ -55,11 +47,11 @@ impl Coordinator {
     }
 
     /// Starts a command whose keys lie in several regions: as one atomic step if possible, and otherwise key by key.
-    fn start_across(self: &Arc<Self>, task: Task, regions: KeyRegions) -> Started {
+    fn start_across(self: &Arc<Self>, task: Task, _: KeyRegions) -> Started {
         let this = self.clone();
         self.multi_key()
             .start_step(task, ClientMode::Standalone, move |task| {
-                this.start_key_by_key(task, &regions)
+                this.start_key_by_key(task)
             })
     }
 
@@ -157,7 +149,7 @@ impl Coordinator {
 
     #[inline]
     fn start_here(self: &Arc<Self>, view: &ClusterView, region: Region, task: Task) -> Started {
-        if !view.has_steps() && task.step.is_none() || task.db == Db::OWN {
+        if view.is_sole_everywhere() && task.step.is_none() {
             return self.start_unfenced(view, region, task);
         }
         if self.feeds.gate().is_closed() && matches!(task.spec.in_step(), Handler::Write(_)) {
@@ -197,7 +189,7 @@ impl Coordinator {
     /// Forwards a command to its coordinator. If the request cannot be sent, tries the other owners and then, with sloppy
     /// quorums, the stand-ins. An unanswered write is resent only if it is known to have had no effect.
     pub(super) async fn forward(self: &Arc<Self>, region: Region, task: &mut Task) -> Finished {
-        let finished = if task.hops == 0 && task.db != Db::OWN && self.view.load().has_steps() {
+        let finished = if task.hops == 0 && !self.view.load().is_sole_everywhere() {
             resend::forward(&self.steps(), region, task).await
         } else {
             self.send(region, task, None).await
@@ -255,7 +247,6 @@ impl Coordinator {
                 db: task.db,
                 quorum,
                 args: task.args.to_vec(),
-                idempotency_id: task.idempotency_id,
                 until_ms: self.until(node, time_limit, task.until_ms),
                 step: task.step_options(),
             });
@@ -352,9 +343,7 @@ impl Coordinator {
             // command may be queued behind a large step. A timeout would lead to a new term, which would abort that step.
             let behind_a_step = || {
                 let view = self.view.load();
-                self.progress
-                    .later(None)
-                    .filter(|_| view.has_steps() && view.is_live(node))
+                self.progress.later(None).filter(|_| view.is_live(node))
             };
             deadline = later
                 .filter(|later| *later > Instant::now())

@@ -67,7 +67,6 @@ pub struct CoordinatorCore {
 
 fn shared_features(view: &ClusterView) -> SharedFeatures {
     SharedFeatures {
-        module_types: view.has_module_types(),
         short_cursors: view.has_short_cursors(),
         new_rows: view.all_can(NEW_ROWS),
     }
@@ -220,14 +219,10 @@ impl CoordinatorCore {
             .await
     }
 
-    /// Returns how many owners are guaranteed to hold a write once clients can see it. This is W (`write`), capped at a majority
-    /// if the cluster uses steps, since a step commits at a majority.
+    /// Returns how many owners are guaranteed to hold a write once clients can see it. This is W (`write`), capped at a majority,
+    /// since a step commits at a majority.
     pub(crate) fn least_copies(&self, owners: usize, write: usize) -> usize {
-        if self.view.load().has_steps() {
-            write.min(owners / 2 + 1)
-        } else {
-            write
-        }
+        write.min(owners / 2 + 1)
     }
 
     pub fn region_of(&self, db: Db, key: &[u8]) -> Region {

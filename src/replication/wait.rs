@@ -181,9 +181,7 @@ impl CopyCounter<'_> {
             self.core.view.load_full(),
             Request::Step(Box::new(StepRequest::IsActor { actor })),
         );
-        let peers = nodes
-            .iter()
-            .filter(|node| **node != view.me && view.has_steps());
+        let peers = nodes.iter().filter(|node| **node != view.me);
         let calls: Vec<_> = peers
             .map(|node| self.core.env.call(*node, &request))
             .collect();

@@ -114,7 +114,7 @@ impl ConnectionWrites {
     }
 
     fn note_one(&mut self, (region, dot): (Region, Dot)) {
-        // A coordinator of version 0.2.0 issues no dot for a deletion, and reports counter 0. `WAIT` cannot track such a write.
+        // A coordinator that may not issue dots reports counter 0 for a deletion. `WAIT` cannot track such a write.
         if dot.counter == 0 {
             return;
         }

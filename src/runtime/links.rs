@@ -528,7 +528,7 @@ impl Target<'_> {
             .get()
             .members
             .welcomed(&welcome.membership, welcome.former);
-        welcome.link_to(self.id).await
+        welcome.link_to(self.id)
     }
 
     /// Waits for a new connection that matches the TLS and secret settings better than `present`.

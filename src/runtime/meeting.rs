@@ -15,7 +15,8 @@ use super::links::invalid;
 use super::protection::{LinkPolicy, Protection};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::timeouts::server::IDENTIFY_TIMEOUT;
-use crate::base::timeouts::server::{DESCRIBE_TIMEOUT, OPTIONAL_TLS_TIMEOUT};
+use crate::base::timeouts::server::OPTIONAL_TLS_TIMEOUT;
+use crate::cluster::is_supported;
 use crate::cluster::{Member, Membership};
 use crate::commands::acl::UserRecord;
 use crate::config::Requirement;
@@ -23,7 +24,6 @@ use crate::node::{Node, Reception};
 use crate::peer::frame::{put_frame, take_frame};
 use crate::peer::handshake::{
     HandshakeStep, Hello, LinkSecret, NONCE_BYTES, Prover, VERSION, check_sender,
-    objection_to_welcome, sender_of_description,
 };
 use crate::peer::{ClusterRequest, Objection, Request, Response};
 use crate::server::Server;
@@ -129,7 +129,7 @@ pub struct Welcome {
     /// The connection. It is private so that callers must verify the peer's identity, with [`Welcome::link_to`].
     stream: Stream,
     protection: Protection,
-    sender: Option<NodeId>,
+    sender: NodeId,
     /// The members, as the other side knows them.
     pub membership: Membership,
     /// This node's previous incarnation, if the peer knew it as a member. See [`HandshakeStep::Welcome`].
@@ -140,31 +140,10 @@ pub struct Welcome {
 
 impl Welcome {
     /// Returns the connection if the peer is the `expected` member: see rule 15 (identity).
-    pub(crate) async fn link_to(
-        mut self,
-        expected: NodeId,
-    ) -> std::io::Result<(Stream, Protection)> {
-        if self.sender.is_none() {
-            self.sender = timeout(DESCRIBE_TIMEOUT, ask_for_id(&mut self.stream)).await??;
-        }
+    pub(crate) fn link_to(self, expected: NodeId) -> std::io::Result<(Stream, Protection)> {
         check_sender(&self.membership, self.sender, expected).map_err(|why| objected(&why))?;
         Ok((self.stream, self.protection))
     }
-}
-
-/// Asks a version 0.2.0 peer for its id. Returns `None` if the peer's store has failed.
-async fn ask_for_id(stream: &mut Stream) -> std::io::Result<Option<NodeId>> {
-    let mut out = BytesMut::new();
-    put_frame(&mut out, 0, |out| {
-        Request::Cluster(ClusterRequest::Describe).put(0, out)
-    });
-    stream.write_all(&out).await?;
-    stream.flush().await?;
-    let answer = receive_frame(stream, &mut BytesMut::new()).await?;
-    Ok(match Response::read(answer).map_err(invalid)? {
-        Response::Reply { reply, .. } => sender_of_description(&reply),
-        _ => None,
-    })
 }
 
 /// How long sent data may stay unacknowledged (`TCP_USER_TIMEOUT`). `IDLE` has the keepalive time, interval and retries.
@@ -297,9 +276,14 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
                 membership,
                 former,
             } => {
-                if let Some(why) = objection_to_welcome(&membership, me, sender.or(expected)) {
-                    return Err(objected(&why));
-                }
+                let Some(sender) = sender else {
+                    // Such a version does not say which member it is.
+                    let mut others = membership.present().filter(|it| it.id != me);
+                    let old = others
+                        .find(|it| expected.map_or(!is_supported(it.features), |id| id == it.id));
+                    let name = old.map_or("at this address", |it| &it.name);
+                    return Err(objected(&Objection::TooOld(name.to_owned())));
+                };
                 return Ok(Welcome {
                     stream,
                     protection,
@@ -373,11 +357,6 @@ pub(crate) async fn accept(
         Err(why) => return Err(refuse(stream, why).await),
     };
     let membership = node.membership();
-    if hello.is_misdirected(&membership, node.me) {
-        // The peer dialled this address to reach a different member. Refuse the link; this node will dial the peer and report its
-        // own address.
-        return Err(refuse(stream, Objection::OtherMember(introduction.name.clone())).await);
-    }
     let is_member = membership.members.contains_key(&member.id);
     let access = node
         .coordinator
@@ -389,9 +368,8 @@ pub(crate) async fn accept(
     {
         send(stream, &HandshakeStep::User(record)).await?;
     }
-    let sender = hello.checks_identity().then_some(node.me);
     let welcome = HandshakeStep::Welcome {
-        sender,
+        sender: Some(node.me),
         membership,
         former,
     };
@@ -420,11 +398,6 @@ pub(crate) async fn accept_without_cluster(
 ) -> std::io::Result<()> {
     let mut input = BytesMut::new();
     let (hello, transcript) = receive_hello(stream, &mut input).await?;
-    if !hello.checks_identity() {
-        // The peer runs version 0.2.0. Close without a reply, because it would take a refusal to mean that this node already
-        // belongs to a cluster.
-        return Ok(());
-    }
     if let Some(why) = hello.objection(&introduction.cluster_name, None) {
         return Err(refuse(stream, why).await);
     }

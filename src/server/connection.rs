@@ -394,7 +394,7 @@ impl Connection {
     ) -> Rest<'a> {
         let Decoded { called, args } = request;
         if self.session.tracking.is_some() {
-            invalidations::prepare_tracking(&mut self.session, node, called.as_ref().ok().copied());
+            invalidations::prepare_tracking(&mut self.session, called.as_ref().ok().copied());
         }
         if self.session.multi.is_some() {
             self.altered = true;

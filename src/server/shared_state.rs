@@ -14,7 +14,7 @@ use super::cluster_settings::ClusterSettings;
 use super::observe::system::now_ms;
 use super::pause::PauseGate;
 use super::pubsub::PubSub;
-use super::spreading::{ask_peers, sharing_peers};
+use super::spreading::{ask_peers, live_peers};
 use super::users::Accounts;
 use crate::base::id::NodeId;
 use crate::commands::core::host::{Pause, PauseScope};
@@ -155,7 +155,7 @@ impl SharedState {
 
     /// Sends this node's current Pub/Sub subscriber counts and `MONITOR` client count to the live peers.
     pub(super) async fn send_subscribers(&self) {
-        let peers = sharing_peers(&self.current).into_iter();
+        let peers = live_peers(&self.current).into_iter();
         join_all(peers.map(|peer| self.send_subscribers_to(peer))).await;
     }
 

@@ -4,7 +4,6 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::base::id::NodeId;
-use crate::cluster::SHARED_STATE;
 use crate::env::blocking;
 use crate::node::{CurrentNode, Node};
 use crate::peer::{Request, Response, ServerRequest};
@@ -16,18 +15,10 @@ pub(super) fn live_peers(current: &CurrentNode) -> Vec<NodeId> {
     view.nodes.keys().copied().filter(is_live_peer).collect()
 }
 
-/// The live peers that understand a [`ServerRequest`].
-pub(super) fn sharing_peers(current: &CurrentNode) -> Vec<NodeId> {
-    let view = current.get().coordinator.view().load_full();
-    let mut peers = live_peers(current);
-    peers.retain(|peer| view.can(*peer, SHARED_STATE));
-    peers
-}
-
-/// Sends `request` to all live peers that support it, and returns the responses that arrive within `peer-timeout-ms`.
+/// Sends `request` to all live peers, and returns the responses that arrive within `peer-timeout-ms`.
 pub(super) async fn ask_peers(current: &CurrentNode, request: ServerRequest) -> Vec<Response> {
     let request = Request::Server(request);
-    let calls = sharing_peers(current).into_iter().map(|peer| {
+    let calls = live_peers(current).into_iter().map(|peer| {
         let node = current.get();
         let call = node.coordinator.env().call(peer, &request);
         timeout(node.options().peer_timeout, call)

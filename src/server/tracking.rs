@@ -82,7 +82,7 @@ impl Mailbox {
 /// details, because they wrap the reply and would hide the list.
 pub(super) fn lists_reads(session: &Session, quorum: Quorum) -> bool {
     let tracking = session.tracking.as_ref();
-    tracking.is_some_and(|it| it.remembers() && it.is_supported && !quorum.report)
+    tracking.is_some_and(|it| it.remembers() && !quorum.report)
 }
 
 impl Server {

@@ -184,7 +184,7 @@ impl Dialler {
         let (acceptor, membership) = self.dial(address).await?;
         let lies = self.plant == Some(Plant::AddressTakenForMember);
         let sender = if lies { id } else { acceptor };
-        check_sender(&membership, Some(sender), id).ok()?;
+        check_sender(&membership, sender, id).ok()?;
         self.net
             .addresses
             .lock()

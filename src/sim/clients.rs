@@ -364,8 +364,8 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
     }
 }
 
-/// Asserts that a command's outcome matches the outcome that its reply text implies. Clients and 0.2.0 nodes use the text to
-/// decide whether to retry, while newer nodes use the outcome. A script could return any error text, but the simulated clients
+/// Asserts that a command's outcome matches the outcome that its reply text implies. Clients use the text to
+/// decide whether to retry, while nodes use the outcome. A script could return any error text, but the simulated clients
 /// run none.
 fn check_agreement(field: CommandOutcome, reply: &Reply) {
     // Treat success, rejection and out-of-memory as one outcome: a command may succeed and then lack the memory for its reply.
@@ -377,7 +377,7 @@ fn check_agreement(field: CommandOutcome, reply: &Reply) {
     };
     assert_eq!(
         steering(field),
-        steering(CommandOutcome::of_released(reply)),
+        steering(outcome_implied_by(reply)),
         "{reply:?}"
     );
 }
@@ -388,4 +388,22 @@ fn outcome_of(reply: &Reply) -> Outcome {
         Reply::Error(_) => Outcome::NotDone,
         _ => Outcome::Done,
     }
+}
+
+fn outcome_implied_by(reply: &Reply) -> CommandOutcome {
+    let Reply::Error(text) = reply else {
+        return CommandOutcome::Done;
+    };
+    let text = String::from_utf8_lossy(text);
+    let failures = CommandOutcome::ALL
+        .into_iter()
+        .filter(|it| *it != CommandOutcome::Done);
+    // If several error templates match, choose the most specific: the one whose `{}` covers the least text.
+    failures
+        .filter_map(|it| Some((it, it.wording().detail_of(&text)?.len())))
+        .min_by_key(|(_, detail)| *detail)
+        .map_or(
+            CommandOutcome::NotDone(Obstacle::Rejected),
+            |(outcome, _)| outcome,
+        )
 }

@@ -229,9 +229,6 @@ impl Plant {
             ) => {
                 *until_ms = None;
             }
-            (Plant::TwoCoordinators, Request::Delta(DeltaRequest::Apply { exact, .. })) => {
-                *exact = false
-            }
             (
                 Plant::OwnEyesOnly | Plant::TwoCoordinators,
                 Request::Cluster(ClusterRequest::Ping {

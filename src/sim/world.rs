@@ -665,9 +665,7 @@ impl World {
                 format!("z{}", at % self.config.zones)
             },
             weight: 1,
-            features: FEATURES
-                & !self.config.hidden_features
-                & !(u64::from(self.config.unfenced) * crate::cluster::STEPS)
+            features: FEATURES & !self.config.hidden_features
                 | (u64::from(self.config.spread) * crate::cluster::SPREADS_COORDINATORS),
             state: MemberState::Up,
             decision: 0,

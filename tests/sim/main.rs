@@ -32,7 +32,6 @@ mod counters;
 mod deposed;
 mod expiring;
 mod families;
-mod former_scripts;
 mod handoff;
 mod handover;
 mod intents;

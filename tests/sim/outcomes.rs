@@ -83,7 +83,6 @@ fn a_forwarded_commands_reply_has_an_outcome_code_only_if_the_peer_supports_it()
                 db: Db(0),
                 quorum: Quorum::default(),
                 args: vec!["XPENDING".into(), key.clone().into(), "group".into()],
-                idempotency_id: None,
                 until_ms: None,
             })
         };

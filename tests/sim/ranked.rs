@@ -39,7 +39,7 @@ impl Cluster {
     /// Starts a cluster whose writes commit by consensus, unlike the unfenced writes of [`Cluster::of`].
     pub async fn with_steps(config: SimConfig, seed: u64) -> Cluster {
         let cluster = Cluster::in_world(started(config, seed).await).await;
-        assert!(cluster.node(0).coordinator.view().load().has_steps());
+        assert!(cluster.node(0).!coordinator.view().load().is_sole_everywhere());
         cluster
     }
 

@@ -61,8 +61,7 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::DENYOOM)
     .keys(Keys::between(2, -1))
     .access(&[&["OW", "update"], &["RO", "access"]])
-    .events(Events::Writes("set"))
-    .key_by_key(KeyByKey::BitOperation),
+    .events(Events::Writes("set")),
     write(
         "BITFIELD",
         "key [GET encoding offset | [OVERFLOW <WRAP | SAT | FAIL>] <SET encoding offset value | \

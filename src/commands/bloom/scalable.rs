@@ -11,7 +11,6 @@ use crate::base::limits::MAX_BLOOM_BYTES;
 use crate::base::murmur::murmur64;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::CommandError;
-use crate::commands::core::modules::check_members;
 use crate::memory::{Growth, HEADROOM};
 use crate::model::key_reader::Span;
 use crate::model::{Draft, Fault, HeldKind, KeyReader, Ttl};
@@ -244,7 +243,6 @@ impl Filter<'_, Draft<'_>> {
 
     /// Saves the Bloom filter. A changed sub-filter's parameters are rewritten too, so that they survive a concurrent `DEL`.
     pub(crate) fn save(mut self) -> Result<(), CommandError> {
-        check_members(self.reader)?;
         for (at, added) in std::mem::take(&mut self.changed_layers) {
             let layer = self.layers[at].clone();
             self.put(&layer.name(), layer.parameters())?;

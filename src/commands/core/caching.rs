@@ -62,8 +62,6 @@ pub struct ClientTracking {
     pub(crate) caching: bool,
     /// Whether the previous command consumed the one-shot `CLIENT CACHING` flag.
     pub(crate) is_caching_spent: bool,
-    /// Whether all cluster members supported client tracking when the current command began.
-    pub(crate) is_supported: bool,
 }
 
 impl ClientTracking {

@@ -1,8 +1,7 @@
 //! Command outcomes: done, not done or unknown. Retries depend on the outcome, never on the reply, because a script can return
 //! any text.
 //!
-//! One table maps each command outcome to its number in the peer protocol and its error message. Nodes of version 0.2.0 send only
-//! the message, from which [`CommandOutcome::of_released`] infers the outcome.
+//! One table maps each command outcome to its number in the peer protocol and its error message.
 
 use std::fmt::Display;
 
@@ -64,7 +63,7 @@ pub(crate) const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::S
 use CommandOutcome::{Done, NotDone, Unknown};
 
 impl CommandOutcome {
-    const ALL: [CommandOutcome; 14] = [
+    pub const ALL: [CommandOutcome; 14] = [
         Done,
         NotDone(Obstacle::Rejected),
         NotDone(Obstacle::NoReplicas),
@@ -124,22 +123,12 @@ impl CommandOutcome {
 
     /// Returns the client error, inserting `detail` if the message has a placeholder.
     pub fn text(self, detail: impl Display) -> String {
-        self.row().1.with(detail)
+        self.wording().with(detail)
     }
 
-    /// Infers the outcome from the reply of a 0.2.0 peer, which sends no outcome. A script's own error can be mistaken for any
-    /// outcome.
-    pub fn of_released(reply: &Reply) -> CommandOutcome {
-        let Reply::Error(text) = reply else {
-            return Done;
-        };
-        let text = String::from_utf8_lossy(text);
-        let failures = Self::ALL.into_iter().filter(|it| *it != Done);
-        // If several error templates match, choose the most specific: the one whose `{}` covers the least text.
-        failures
-            .filter_map(|it| Some((it, it.row().1.detail_of(&text)?.len())))
-            .min_by_key(|(_, detail)| *detail)
-            .map_or(NotDone(Obstacle::Rejected), |(outcome, _)| outcome)
+    /// Returns the template of the client error.
+    pub fn wording(self) -> Wording {
+        self.row().1
     }
 
     /// Whether the command took effect, or may have.
@@ -152,7 +141,7 @@ impl CommandOutcome {
 mod tests {
     use super::*;
 
-    /// Clients and 0.2.0 nodes depend on these texts. Each index is the outcome's wire number.
+    /// Clients depend on these texts. Each index is the outcome's wire number.
     const RELEASED: [&str; 14] = [
         "SCRIPT",
         "SCRIPT",

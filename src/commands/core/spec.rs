@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 
-use super::across::KeyByKey;
-pub(crate) use super::across::{Across, Combine};
+pub(crate) use super::across::{Combine, KeyByKey};
 use super::arity::arity_of;
 use super::call::Call;
 use super::errors::{Answer, CommandError};
@@ -43,8 +42,6 @@ pub struct Spec {
     /// The positions of the key arguments.
     pub keys: Keys,
     pub run: Handler,
-    /// How the command runs when its keys span partitions.
-    pub(crate) across: Across,
     pub children: &'static [Spec],
     /// Redis' key specification flags, one list per key. The last list applies to all remaining keys. If empty, they are derived
     /// from `flags`.
@@ -464,7 +461,6 @@ impl Spec {
             flags,
             keys: Keys::None,
             run,
-            across: Across::Gather,
             children: &[],
             access: &[],
             tips: &[],
@@ -477,10 +473,7 @@ impl Spec {
             no_touch: false,
             reach: Reach::None,
             events: None,
-            key_by_key: match run {
-                Handler::Read(_) => KeyByKey::Read,
-                _ => KeyByKey::None,
-            },
+            key_by_key: KeyByKey::None,
             in_multi: InMulti::Queued,
             in_script: InScript::Runs,
             secrets: Secrets::None,
@@ -524,7 +517,7 @@ impl Spec {
 
     /// Lets the command run separately on each partition's keys; `combine` merges the replies.
     pub const fn split(mut self, combine: Combine) -> Spec {
-        self.across = Across::Split(combine);
+        self.key_by_key = KeyByKey::Split(combine);
         self
     }
 

@@ -1,5 +1,4 @@
-//! `COPY` and `MOVE`, whose target may be in another database. This module runs them if both keys can be changed in one atomic
-//! step. Otherwise it only parses them, and the coordinator accesses the source and the target separately.
+//! `COPY` and `MOVE`, whose target may be in another database.
 
 use bytes::Bytes;
 
@@ -7,16 +6,47 @@ use super::keyspace::ranged;
 use crate::base::id::Db;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE, SAME_OBJECT, SYNTAX};
+use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::ClusterCall;
 use crate::model::Draft;
 use crate::resp::Reply;
 
+const NO_COPY: &str = "ERR Copying to another database is not allowed in cluster mode";
+const NO_MOVE: &str = "ERR MOVE is not allowed in cluster mode";
+
+/// Where a `COPY` or `MOVE` puts its key.
+pub(crate) struct CopyTarget {
+    pub(crate) db: Db,
+    pub(crate) key: Bytes,
+    pub(crate) replace: bool,
+    /// Whether the source is deleted.
+    pub(crate) moves: bool,
+}
+
+impl CopyTarget {
+    /// Parses a call in the database `own`.
+    pub(crate) fn of(call: &Call, own: Db) -> Result<CopyTarget, CommandError> {
+        let moves = matches!(call.spec.events, Some(Events::Moves(..)));
+        let ((db, replace), key) = if moves {
+            ((move_target(call, own)?, false), call.arg(1))
+        } else {
+            (copy_options(call, own)?, call.arg(2))
+        };
+        Ok(CopyTarget {
+            db,
+            key: key.clone(),
+            replace,
+            moves,
+        })
+    }
+}
+
 pub(super) fn parse_copy(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
     let (db, replace) = copy_options(call, session.db)?;
     if session.mode == ClientMode::Cluster && db != session.db {
-        return Err("ERR Copying to another database is not allowed in cluster mode".into());
+        return Err(NO_COPY.into());
     }
     Ok(ClusterCall::CopyTo {
         source: call.arg(1).clone(),
@@ -29,7 +59,7 @@ pub(super) fn parse_copy(call: &Call, session: &Session) -> Result<ClusterCall, 
 pub(super) fn parse_move(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
     // Cluster clients cannot access other databases.
     if session.mode == ClientMode::Cluster {
-        return Err("ERR MOVE is not allowed in cluster mode".into());
+        return Err(NO_MOVE.into());
     }
     Ok(ClusterCall::Move {
         key: call.arg(1).clone(),
@@ -37,33 +67,37 @@ pub(super) fn parse_move(call: &Call, session: &Session) -> Result<ClusterCall, 
     })
 }
 
-pub(super) fn copy(call: &Call, draft: &mut Draft) -> Answer {
-    let (db, replace) = copy_options(call, draft.db())?;
-    let copied = copy_to(draft, call.arg(1), (db, call.arg(2)), replace)?;
-    Ok(Reply::Int(copied.into()))
+pub(super) fn copy_or_move(call: &Call, draft: &mut Draft) -> Answer {
+    let source = call.arg(1);
+    let CopyTarget {
+        db,
+        key,
+        replace,
+        moves,
+    } = CopyTarget::of(call, draft.db())?;
+    check_database(draft, db, if moves { NO_MOVE } else { NO_COPY })?;
+    if !draft.exists(source)? || !replace && draft.in_database(db, |draft| draft.exists(&key))? {
+        return Ok(Reply::Int(0));
+    }
+    draft.copy(source, (db, &key))?;
+    if moves {
+        draft.remove(source)?;
+    }
+    Ok(Reply::Int(1))
 }
 
-pub(super) fn move_key(call: &Call, draft: &mut Draft) -> Answer {
-    let (key, db) = (call.arg(1), move_target(call, draft.db())?);
-    let moved = copy_to(draft, key, (db, key), false)? && draft.remove(key)?;
-    Ok(Reply::Int(moved.into()))
-}
-
-/// Copies `key` to `target` in database `db`. Returns whether the key was copied.
-fn copy_to(
-    draft: &mut Draft,
-    key: &[u8],
-    (db, target): (Db, &[u8]),
-    replace: bool,
-) -> Result<bool, CommandError> {
-    if !draft.scope().reaches(db) {
-        return Err(Obstacle::OtherRegion.into());
+/// Checks that a draft may use `db`. `in_cluster_mode` is the error for a client that has only one database.
+pub(super) fn check_database(
+    draft: &Draft,
+    db: Db,
+    in_cluster_mode: &'static str,
+) -> Result<(), CommandError> {
+    match draft.scope().selectable_databases() {
+        _ if draft.scope().reaches(db) => Ok(()),
+        None => Err(Obstacle::OtherRegion.into()),
+        Some(0) => Err(in_cluster_mode.into()),
+        Some(_) => Err(DB_OUT_OF_RANGE.into()),
     }
-    if !draft.exists(key)? || !replace && draft.in_database(db, |draft| draft.exists(target))? {
-        return Ok(false);
-    }
-    draft.copy(key, (db, target))?;
-    Ok(true)
 }
 
 /// Parses the options of `COPY` into the target database and the `REPLACE` flag.

@@ -1,6 +1,6 @@
 //! Generic commands, which apply to keys of any type or to the whole keyspace.
 
-mod copy;
+pub(crate) mod copy;
 mod expire;
 mod keyspace;
 mod listing;
@@ -116,7 +116,8 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Moves("rename_from", "rename_to"))
         .key_by_key(KeyByKey::RenameIfAbsent),
     cluster("COPY", "source destination [DB destination-db] [REPLACE]", copy::parse_copy)
-        .in_draft(copy::copy)
+        .in_draft(copy::copy_or_move)
+        .key_by_key(KeyByKey::Copy)
         .events(Events::Writes("copy_to"))
         .reach(Reach::DatabasesFrom(3))
         .doc(
@@ -128,7 +129,8 @@ pub const TABLE: &[Spec] = &[
         .keys(TWO_KEYS)
         .access(&[&["RO", "access"], &["OW", "update"]]),
     cluster("MOVE", "key db", copy::parse_move)
-        .in_draft(copy::move_key)
+        .in_draft(copy::copy_or_move)
+        .key_by_key(KeyByKey::Copy)
         .events(Events::Moves("move_from", "move_to"))
         .reach(Reach::DatabasesFrom(2))
         .doc("Moves a key to another database unless it exists there.", "1.0.0", "O(1)")
@@ -198,14 +200,12 @@ pub const TABLE: &[Spec] = &[
         .access(&[&["RO", "access"], &["OW", "update"]])
         .categories(SORTED)
         .reads_undeclared_keys(sort::reads_undeclared_keys)
-        .events(Events::WritesList("sortstore"))
-        .key_by_key(KeyByKey::Sort),
+        .events(Events::WritesList("sortstore")),
     read("SORT_RO", SORT_RO_SYNTAX, sort::sort_ro)
         .doc("Returns the elements of a list, set or sorted set in order.", "7.0.0", SORTING)
         .flags(Flags::MOVABLEKEYS)
         .categories(SORTED)
-        .reads_undeclared_keys(sort::reads_undeclared_keys)
-        .key_by_key(KeyByKey::Sort),
+        .reads_undeclared_keys(sort::reads_undeclared_keys),
     Spec::new("OBJECT", "", Group::Generic, Handler::Container)
         .doc("Inspects how a value is stored.", "2.2.3", "Depends on the subcommand")
         .children(OBJECT)

@@ -1,7 +1,4 @@
 //! `SORT` and `SORT_RO`, which order the elements of a list, set or sorted set by value or by external keys.
-//!
-//! Patterns can name keys in any partition. If those keys are not all available locally, the coordinator fetches their values
-//! (`replication/key_by_key/sort.rs`) and passes them to [`Sort`].
 
 use std::cmp::Ordering;
 

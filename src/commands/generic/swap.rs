@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::copy::check_database;
 use super::listing::list_up_to;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
@@ -22,6 +23,8 @@ use crate::model::key_reader::ExportedElement;
 use crate::model::{Draft, Fault, Image, KeyContents, KeyReader};
 use crate::resp::Reply;
 
+const NO_SWAP: &str = "ERR SWAPDB is not allowed in cluster mode";
+
 /// Returns the error for databases that are too large to swap.
 fn too_large() -> CommandError {
     format!(
@@ -33,7 +36,7 @@ fn too_large() -> CommandError {
 
 pub(super) fn parse(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
     if session.mode == ClientMode::Cluster {
-        return Err("ERR SWAPDB is not allowed in cluster mode".into());
+        return Err(NO_SWAP.into());
     }
     databases(call).map(ClusterCall::Swap)
 }
@@ -49,8 +52,8 @@ fn databases(call: &Call) -> Result<[Db; 2], CommandError> {
 
 pub(super) fn swapdb(call: &Call, draft: &mut Draft) -> Answer {
     let dbs = databases(call)?;
-    if !dbs.iter().all(|db| draft.scope().reaches(*db)) {
-        return Err(Obstacle::OtherRegion.into());
+    for db in dbs {
+        check_database(draft, db, NO_SWAP)?;
     }
     if dbs[0] == dbs[1] {
         return Ok(Reply::ok());

@@ -51,8 +51,7 @@ pub const TABLE: &[Spec] = &[
     .doc("Writes the locations within a circle, a rectangle or a polygon to a key.", "6.2.0", NEAR)
     .keys(Keys::between(1, 2))
     .access(&[&["OW", "update"], &["RO", "access"]])
-    .events(Events::Writes("geosearchstore"))
-    .key_by_key(KeyByKey::StorePlaces),
+    .events(Events::Writes("geosearchstore")),
     write(
         "GEORADIUS",
         "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] \
@@ -63,8 +62,7 @@ pub const TABLE: &[Spec] = &[
     .keys(Keys::Found(search::keys_of_radius, &[KeySearch::At(1), KeySearch::After("STORE", 6), KeySearch::After("STOREDIST", 6)]))
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
-    .events(Events::Writes("georadiusstore"))
-    .key_by_key(KeyByKey::StorePlacesLast),
+    .events(Events::Writes("georadiusstore")),
     write(
         "GEORADIUSBYMEMBER",
         "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] \
@@ -75,8 +73,7 @@ pub const TABLE: &[Spec] = &[
     .keys(Keys::Found(search::keys_of_radius, &[KeySearch::At(1), KeySearch::After("STORE", 5), KeySearch::After("STOREDIST", 5)]))
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
-    .events(Events::Writes("georadiusstore"))
-    .key_by_key(KeyByKey::StorePlacesLast),
+    .events(Events::Writes("georadiusstore")),
     read(
         "GEORADIUS_RO",
         "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] \

@@ -52,8 +52,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::DENYOOM)
         .keys(Keys::ALL)
         .access(&[&["RW", "access", "insert"], &["RO", "access"]])
-        .events(Events::Writes("pfadd"))
-        .key_by_key(KeyByKey::MergeCounts),
+        .events(Events::Writes("pfadd")),
     write("PFDEBUG", "subcommand key", pfdebug)
         .doc("Shows the internal state of a HyperLogLog.", "2.8.9", "N/A")
         .flags(Flags::DENYOOM.and(Flags::ADMIN))

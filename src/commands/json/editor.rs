@@ -14,7 +14,6 @@ use crate::base::kind::Kind;
 use crate::base::limits::{MAX_JSON_DEPTH, MAX_JSON_VALUES, MAX_STRING_BYTES};
 use crate::causality::expiry::Deadline;
 use crate::causality::position::Position;
-use crate::commands::core::modules::check_members;
 use crate::model::{Draft, Fault, HeldKind, Ttl};
 
 pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
@@ -52,7 +51,6 @@ impl<'a, 'd> Editor<'a, 'd> {
     }
 
     fn new(document: Document<'a, Draft<'d>>) -> Result<Self> {
-        check_members(document.reader)?;
         Ok(Editor {
             document,
             renewed: BTreeSet::new(),

@@ -24,8 +24,7 @@ pub(super) const BLPOP: Spec = write("BLPOP", "key [key ...] timeout", blpop)
     .keys(ALL_BUT_TIMEOUT)
     .access(TAKES)
     .waits(FOR_ANY)
-    .events(Events::Edits("lpop"))
-    .key_by_key(KeyByKey::FirstOf);
+    .events(Events::Edits("lpop"));
 
 pub(super) const BRPOP: Spec = write("BRPOP", "key [key ...] timeout", brpop)
     .doc(
@@ -37,8 +36,7 @@ pub(super) const BRPOP: Spec = write("BRPOP", "key [key ...] timeout", brpop)
     .keys(ALL_BUT_TIMEOUT)
     .access(TAKES)
     .waits(FOR_ANY)
-    .events(Events::Edits("rpop"))
-    .key_by_key(KeyByKey::FirstOf);
+    .events(Events::Edits("rpop"));
 
 pub(super) const BLMPOP: Spec = write(
     "BLMPOP",
@@ -57,8 +55,7 @@ pub(super) const BLMPOP: Spec = write(
 ))
 .access(TAKES)
 .waits(FOR_COUNTED)
-.events(Events::Computed(super::mpop_events))
-.key_by_key(KeyByKey::FirstOf);
+.events(Events::Computed(super::mpop_events));
 
 pub(super) const BLMOVE: Spec = write(
     "BLMOVE",
@@ -74,8 +71,7 @@ pub(super) const BLMOVE: Spec = write(
 .keys(TWO)
 .access(MOVES)
 .waits(FOR_SOURCE)
-.events(Events::Computed(super::move_events))
-.key_by_key(KeyByKey::MoveElement);
+.events(Events::Computed(super::move_events));
 
 pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination timeout", blmove)
     .doc(
@@ -88,8 +84,7 @@ pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination time
     .access(MOVES)
     .deprecated("6.2.0", "`BLMOVE` with the `RIGHT` and `LEFT` arguments")
     .waits(FOR_SOURCE)
-    .events(Events::Computed(super::move_events))
-    .key_by_key(KeyByKey::MoveElement);
+    .events(Events::Computed(super::move_events));
 
 const PER_KEY: &str = "O(N), N the number of keys";
 const ALL_BUT_TIMEOUT: Keys = Keys::between(1, -2);

@@ -99,8 +99,7 @@ pub const TABLE: &[Spec] = &[
     ))
     .access(TAKES)
     .waits(blocking::NEVER)
-    .events(Events::Computed(mpop_events))
-    .key_by_key(KeyByKey::FirstOf),
+    .events(Events::Computed(mpop_events)),
     write(
         "LMOVE",
         "source destination <LEFT | RIGHT> <LEFT | RIGHT>",
@@ -114,8 +113,7 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::DENYOOM)
     .keys(TWO)
     .access(MOVES)
-    .events(Events::Computed(move_events))
-    .key_by_key(KeyByKey::MoveElement),
+    .events(Events::Computed(move_events)),
     write("RPOPLPUSH", "source destination", push_pop::lmove)
         .doc(
             "Moves the last element of a list to the beginning of another.",
@@ -126,8 +124,7 @@ pub const TABLE: &[Spec] = &[
         .keys(TWO)
         .access(MOVES)
         .deprecated("6.2.0", "`LMOVE` with the `RIGHT` and `LEFT` arguments")
-        .events(Events::Computed(move_events))
-        .key_by_key(KeyByKey::MoveElement),
+        .events(Events::Computed(move_events)),
     read("LLEN", "key", |c, v| cardinality(c, v, Kind::List))
         .doc("Returns the number of elements of a list.", "1.0.0", "O(1)")
         .flags(Flags::FAST)

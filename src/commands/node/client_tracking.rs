@@ -144,7 +144,6 @@ fn turned_on(
         options: Arc::new(options),
         caching: former.is_some_and(|it| it.caching),
         is_caching_spent: former.is_some_and(|it| it.is_caching_spent),
-        is_supported: former.is_some_and(|it| it.is_supported),
     })
 }
 

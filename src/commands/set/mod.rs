@@ -54,8 +54,7 @@ pub const TABLE: &[Spec] = &[
         .keys(TWO)
         .access(&[&["RW", "access", "delete"], &["RW", "insert"]])
         .events(Events::Computed(move_events))
-        .mark(Mark::MayAddNothing)
-        .key_by_key(KeyByKey::MoveMember),
+        .mark(Mark::MayAddNothing),
     write("SPOP", "key [count]", spop)
         .doc(
             "Removes members at random and returns them.",
@@ -136,8 +135,7 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
     .access(&[&["RW", "update"], &["RO", "access"]])
-    .events(Events::Writes("sinterstore"))
-    .key_by_key(KeyByKey::StoreSet(Operation::Inter)),
+    .events(Events::Writes("sinterstore")),
     read("SUNION", "key [key ...]", algebra::sunion)
         .doc(
             "Returns the union of sets.",
@@ -159,8 +157,7 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
     .access(STORES)
-    .events(Events::Writes("sunionstore"))
-    .key_by_key(KeyByKey::StoreSet(Operation::Union)),
+    .events(Events::Writes("sunionstore")),
     read("SDIFF", "key [key ...]", algebra::sdiff)
         .doc(
             "Returns the difference of sets.",
@@ -182,8 +179,7 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
     .access(STORES)
-    .events(Events::Writes("sdiffstore"))
-    .key_by_key(KeyByKey::StoreSet(Operation::Diff)),
+    .events(Events::Writes("sdiffstore")),
 ];
 
 const TWO: Keys = Keys::between(1, 2);

@@ -109,7 +109,6 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::BLOCKING)
         .keys(Keys::Found(read::keys, &[KeySearch::HalfAfter("STREAMS", 1)]))
         .waits(read::FOR_ENTRIES)
-        .key_by_key(KeyByKey::ReadStreams)
         .in_script(InScript::RefusesBlock),
     write(
         "XREADGROUP",
@@ -129,7 +128,6 @@ pub const TABLE: &[Spec] = &[
     .waits(&read::FOR_ANYTHING)
     .events(Events::Computed(consumer_events))
     .mark(Mark::Bookkeeping)
-    .key_by_key(KeyByKey::ReadStreams)
     .in_script(InScript::RefusesBlock),
     write("XACK", "key group id [id ...]", pending::xack)
         .doc("Acknowledges entries that were delivered to a group.", "5.0.0", "O(N), N the number of ids")

@@ -91,8 +91,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::DENYOOM)
         .keys(Keys::PAIRS)
         .access(&[&["OW", "insert"]])
-        .events(Events::Writes("set"))
-        .key_by_key(KeyByKey::SetAllIfNone),
+        .events(Events::Writes("set")),
     write(
         "MSETEX",
         "numkeys key value [key value ...] [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
@@ -104,8 +103,7 @@ pub const TABLE: &[Spec] = &[
     .keys(Keys::Found(set::keys_of_msetex, &[KeySearch::Counted(1, 2)]))
     .access(&[&["OW", "update"]])
     .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
-    .events(Events::Writes("set"))
-    .key_by_key(KeyByKey::SetAllExpiring),
+    .events(Events::Writes("set")),
     write("DELEX", "key [IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE ifdne-digest]", compare::delex)
         .doc("Deletes a key if its value or digest meets a condition.", "8.4.0", "O(N), N the length compared")
         .flags(Flags::FAST)

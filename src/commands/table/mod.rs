@@ -9,9 +9,8 @@ use bytes::Bytes;
 pub(crate) use self::index::place;
 pub use self::prefix::Prefixed;
 pub(crate) use self::prefix::inner_at;
-use super::core::across::KeyByKey;
 use super::core::errors::{CommandError, miscounted, unknown_command, unknown_subcommand};
-use super::core::spec::{Across, Handler, Keys, Spec};
+use super::core::spec::{Handler, Keys, Spec};
 use super::{
     bitmap, bloom, generic, geo, hash, hyperloglog, json, list, node, scripting, set, stream,
     string, transactions, zset,
@@ -118,22 +117,6 @@ const fn assert_complete(mut rows: &[Spec]) {
     while let [spec, rest @ ..] = rows {
         if matches!(spec.run, Handler::Write(_)) {
             assert!(spec.events.is_some(), "a write must declare .events(…)");
-            let has_one_key = matches!(spec.keys, Keys::Range { first, last, .. } if last == first as isize)
-                && spec.reads_undeclared_keys.is_none();
-            let is_split = matches!(spec.across, Across::Split(_));
-            let has_fallback = !matches!(spec.key_by_key, KeyByKey::None | KeyByKey::Read);
-            assert!(
-                has_one_key || is_split || has_fallback,
-                "a write of several keys must declare .split(…) or .key_by_key(…)"
-            );
-        }
-        match spec.key_by_key {
-            KeyByKey::FirstOf => assert!(spec.waits.is_some(), "KeyByKey::FirstOf needs .waits(…)"),
-            KeyByKey::Read => assert!(
-                spec.waits.is_none() && spec.reads_undeclared_keys.is_none(),
-                "a read that waits or reads undeclared keys must declare .key_by_key(…)"
-            ),
-            _ => {}
         }
         assert_complete(spec.children);
         rows = rest;

@@ -25,8 +25,7 @@ pub(super) const BZPOPMIN: Spec = write("BZPOPMIN", "key [key ...] timeout", bzp
     .keys(ALL_BUT_TIMEOUT)
     .access(POPS)
     .waits(FOR_ANY)
-    .events(Events::Edits("zpopmin"))
-    .key_by_key(KeyByKey::FirstOf);
+    .events(Events::Edits("zpopmin"));
 
 pub(super) const BZPOPMAX: Spec = write("BZPOPMAX", "key [key ...] timeout", bzpopmax)
     .doc(
@@ -38,8 +37,7 @@ pub(super) const BZPOPMAX: Spec = write("BZPOPMAX", "key [key ...] timeout", bzp
     .keys(ALL_BUT_TIMEOUT)
     .access(POPS)
     .waits(FOR_ANY)
-    .events(Events::Edits("zpopmax"))
-    .key_by_key(KeyByKey::FirstOf);
+    .events(Events::Edits("zpopmax"));
 
 pub(super) const BZMPOP: Spec = write(
     "BZMPOP",
@@ -58,8 +56,7 @@ pub(super) const BZMPOP: Spec = write(
 })
 .access(POPS)
 .waits(FOR_COUNTED)
-.events(Events::Computed(super::mpop_events))
-.key_by_key(KeyByKey::FirstOf);
+.events(Events::Computed(super::mpop_events));
 
 /// Blocks on the keys of `timeout numkeys key [key ...]`.
 const FOR_COUNTED: &Waits = &Waits {

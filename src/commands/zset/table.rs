@@ -55,8 +55,7 @@ pub const TABLE: &[Spec] = &[
         .keys(Keys::COUNTED)
         .access(POPS)
         .waits(blocking::NEVER)
-        .events(Events::Computed(super::mpop_events))
-        .key_by_key(KeyByKey::FirstOf),
+        .events(Events::Computed(super::mpop_events)),
     blocking::BZPOPMIN,
     blocking::BZPOPMAX,
     blocking::BZMPOP,
@@ -108,8 +107,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::DENYOOM)
         .keys(Keys::between(1, 2))
         .access(STORES)
-        .events(Events::Writes("zrangestore"))
-        .key_by_key(KeyByKey::StoreSorted),
+        .events(Events::Writes("zrangestore")),
     read("ZRANDMEMBER", "key [count [WITHSCORES]]", pop::zrandmember)
         .doc("Returns members of a sorted set at random.", "6.2.0", "O(N), N the number of members returned")
         .tips(&["nondeterministic_output"]),
@@ -142,22 +140,19 @@ pub const TABLE: &[Spec] = &[
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     )
     .doc("Stores the union of sorted sets in a key.", "2.0.0", ALL)
-    .events(Events::Writes("zunionstore"))
-    .key_by_key(KeyByKey::StoreSorted),
+    .events(Events::Writes("zunionstore")),
     store(
         "ZINTERSTORE",
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     )
     .doc("Stores the intersection of sorted sets in a key.", "2.0.0", SMALLEST)
-    .events(Events::Writes("zinterstore"))
-    .key_by_key(KeyByKey::StoreSorted),
+    .events(Events::Writes("zinterstore")),
     store("ZDIFFSTORE", "destination numkeys key [key ...]").doc(
         "Stores the difference of sorted sets in a key.",
         "6.2.0",
         SMALLEST,
     )
-    .events(Events::Writes("zdiffstore"))
-    .key_by_key(KeyByKey::StoreSorted),
+    .events(Events::Writes("zdiffstore")),
 ];
 
 pub(super) const FOR_EACH: &str = "O(N), N the number of members named or returned";

@@ -60,9 +60,14 @@ impl DraftScope {
         self.covers_all() || self.context.partitions.of_key(key) == self.context.region.partition
     }
 
+    /// Returns how many databases the draft may select besides its own; `None` if it is confined to one region.
+    pub(crate) fn selectable_databases(&self) -> Option<u16> {
+        self.any_region.as_ref().map(|any| any.databases)
+    }
+
     /// Returns whether the draft may select `db`.
     pub(crate) fn reaches(&self, db: Db) -> bool {
-        let databases = self.any_region.as_ref().map_or(0, |any| any.databases);
+        let databases = self.selectable_databases().unwrap_or(0);
         db == self.context.region.db || u16::from(db.0) < databases
     }
 

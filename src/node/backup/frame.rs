@@ -33,7 +33,7 @@ pub(super) enum Frame {
     /// Rows of the current region.
     Rows(LeafRows),
     /// A chunk of the large values of the next `Rows` frame, which holds placeholders for them in the same order. At the end of
-    /// the file, this frame type holds a copy of the manifest instead, because version 0.2.0 ignores it there.
+    /// the file, this frame type holds a copy of the manifest instead.
     Part(Bytes),
 }
 

@@ -11,7 +11,6 @@ use super::frame::Frame;
 use super::{BackupError, Backups, Site};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
-use crate::cluster::BACKUP_CATALOG;
 use crate::peer::{FetchRequest, Response};
 use crate::replication::fetch::PartReader;
 use crate::storage::backup::catalog::{CatalogEntry, DATA, Manifest};
@@ -188,32 +187,12 @@ impl Backups {
     }
 
     async fn catalog_of_peer(&self, peer: NodeId, name: &str) -> Option<CatalogEntry> {
-        if !self.core.view().can(peer, BACKUP_CATALOG) {
-            return self.catalog_of_old_peer(peer, name).await;
-        }
         match self
             .ask(peer, FetchRequest::BackupCatalog(name.to_owned()))
             .await?
         {
             Response::BackupCatalog(entry) => Some(*entry),
             _ => None,
-        }
-    }
-
-    /// Counts the backup files on a peer of version 0.2.0, which cannot list them. Assumes that the peer wrote them all.
-    async fn catalog_of_old_peer(&self, peer: NodeId, name: &str) -> Option<CatalogEntry> {
-        let mut entry = CatalogEntry::default();
-        loop {
-            let request = FetchRequest::Backup {
-                name: name.to_owned(),
-                number: entry.files.len().try_into().ok()?,
-                place: FramePosition::default(),
-            };
-            match self.ask(peer, request).await? {
-                Response::Backup(Some(_)) => entry.files.push(format!("{peer}{DATA}")),
-                Response::Backup(None) => return Some(entry),
-                _ => return None,
-            }
         }
     }
 

@@ -9,7 +9,6 @@ use super::frame::{Frame, frames_of};
 use super::job::Order;
 use super::{BackupError, Backups, Site};
 use crate::base::id::{Db, Region};
-use crate::cluster::BACKUP_FORMAT_2;
 use crate::replica::Copied;
 use crate::storage::backup::catalog::{self, DATA, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupFormat, BackupWriter, FileSummary};
@@ -169,18 +168,6 @@ impl Backups {
         }
     }
 
-    /// The latest format that every member can restore.
-    fn format(&self) -> BackupFormat {
-        let view = self.core.view();
-        if view.nodes.keys().all(|id| view.can(*id, BACKUP_FORMAT_2)) {
-            return BackupFormat::Compressed;
-        }
-        tracing::warn!(
-            "The backup is not compressed and holds no users, since a member runs 0.2.0"
-        );
-        BackupFormat::Plain
-    }
-
     /// Writes all regions to a backup file. The writer is moved into each blocking task, because dropping it after an error
     /// blocks while the upload is aborted.
     async fn write_regions(
@@ -194,15 +181,13 @@ impl Backups {
             cluster: self.members.membership().cluster,
             partitions: replica.partitions(),
         };
-        let format = self.format();
         let users = self
             .core
             .coordinator
             .access()
-            .filter(|_| format != BackupFormat::Plain)
             .map(|access| Frame::Users(access.all_users().records()));
         let begin = self.at(site, move |location, name| {
-            let mut writer = BackupWriter::new(location.create(name, &file)?, format)?;
+            let mut writer = BackupWriter::new(location.create(name, &file)?)?;
             for frame in [origin].into_iter().chain(users) {
                 writer.put(&frame.encoded())?;
             }

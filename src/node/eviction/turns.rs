@@ -13,7 +13,7 @@ use super::{Evictor, bytes_of};
 use crate::base::eviction::EvictionRules;
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
-use crate::cluster::{ClusterView, EVICTION};
+use crate::cluster::ClusterView;
 use crate::env::blocking;
 use crate::peer::{ClusterRequest, FillReport, Request, Response};
 use crate::replica::{RegionSize, Victim, VictimPicker};
@@ -93,7 +93,7 @@ pub(super) async fn ask_peers(evictor: &Arc<Evictor>) {
     evictor.reports.lock().retain(|node, _| view.is_live(*node));
     let mut answers = Vec::new();
     for &node in view.nodes.keys() {
-        if node != view.me && view.is_live(node) && view.can(node, EVICTION) {
+        if node != view.me && view.is_live(node) {
             let call = timeout(coordinator.timeout(), env.call(node, &request));
             let (evictor, (done, answered)) = (evictor.clone(), oneshot::channel());
             env.spawn(Box::pin(async move {
@@ -174,11 +174,6 @@ impl Turns {
         own: FillReport,
         sizes: &[(Region, RegionSize)],
     ) -> Vec<NodeFill> {
-        // Evict only if all members support eviction. A coordinator of an older version never evicts its keys, so the other
-        // coordinators would evict all of theirs to make room.
-        if !view.nodes.keys().all(|node| view.can(*node, EVICTION)) {
-            return Vec::new();
-        }
         let mut reports = self.evictor.reports.lock().clone();
         reports.insert(view.me, own);
         let fill = |(node, mut report): (NodeId, FillReport)| {

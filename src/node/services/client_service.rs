@@ -30,7 +30,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> 
             .boxed(),
         ClientRequest::Scripts(notice) => {
             let finished = node.coordinator.script_catalog().handle_notice(&notice);
-            now(finished.into_response(&node.coordinator.view().load(), from))
+            now(finished.into_response())
         }
         ClientRequest::Users { records, digest } => exchange_users(node, &records, digest),
     }

@@ -8,25 +8,18 @@ use tokio::time::Instant;
 
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::kind::Kind;
-use crate::cluster::CLEAR_DOTS;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::{CommandError, Spec};
 use crate::node::Node;
 use crate::peer::response::{now, refuse, refused};
-use crate::peer::{CommandRequest, IdempotencyId, PeerRefusal, PendingResponse, Response};
+use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Response};
 use crate::replication::key_by_key::element_export;
 use crate::replication::step::StepState;
 use crate::replication::trace::{Trace, fold};
-use crate::replication::{Coordinator, Finished, Started, Task, former_scripts};
+use crate::replication::{Coordinator, Finished, Started, Task};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) -> PendingResponse {
     match request {
-        CommandRequest::FailoverLog(update) => now(former_scripts::answer_failover(&update)),
-        CommandRequest::IdempotencyId(_)
-        | CommandRequest::Execute {
-            idempotency_id: Some(IdempotencyId { again: true, .. }),
-            ..
-        } => now(former_scripts::answer_resent()),
         CommandRequest::Execute { until_ms, .. } | CommandRequest::Clear { until_ms, .. }
             if is_too_late(node, until_ms) =>
         {
@@ -37,7 +30,6 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
             db,
             quorum,
             args,
-            idempotency_id,
             until_ms,
             step,
         } => {
@@ -46,7 +38,6 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
                     let task = Task {
                         hops: hops.max(1),
                         step: StepState::of(step),
-                        idempotency_id,
                         until_ms,
                         ..Task::new(spec, args.into_iter().collect(), db, quorum)
                     };
@@ -76,12 +67,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
         CommandRequest::Clear { regions, until_ms } => {
             let coordinator = node.coordinator.clone();
             async move {
-                match coordinator.clearer().clear_here(&regions, until_ms).await {
-                    Ok(dots) if coordinator.view().load().can(from, CLEAR_DOTS) => {
-                        Response::Cleared(dots)
-                    }
-                    cleared => cleared.map_or_else(refused, |_| Response::Done),
-                }
+                let cleared = coordinator.clearer().clear_here(&regions, until_ms).await;
+                cleared.map_or_else(refused, Response::Cleared)
             }
             .boxed()
         }
@@ -125,7 +112,7 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
         return async move {
             let (finished, steps) = coordinator.explained(&trace, started).await;
             let reply = fold(finished.reply, steps);
-            Finished { reply, ..finished }.into_response(&coordinator.view().load(), from)
+            Finished { reply, ..finished }.into_response()
         }
         .boxed();
     }

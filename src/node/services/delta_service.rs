@@ -90,14 +90,11 @@ pub(super) fn apply_delta(
 /// version that the command did not see, `NonVoting` if it is amnesiac, and otherwise `Done`.
 pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<Unanswered, Fault> {
     let (replica, delta) = (node.replica(), request.delta().ok_or_else(no_delta)?);
-    let (term, exact) = match request {
-        Request::Delta(DeltaRequest::Apply { term, exact, .. }) => (*term, *exact),
-        _ => (None, false),
+    let term = match request {
+        Request::Delta(DeltaRequest::Apply { term, .. }) => *term,
+        _ => None,
     };
     let (coordinator, region) = (&node.coordinator, delta.region);
-    if let Some(term) = term.filter(|_| exact) {
-        coordinator.writer().note_written(delta, term);
-    }
     let later = term.and_then(|term| later_than(node, region.partition, term));
     let is_leased = |term: &Term| coordinator.given_leases().forbids(region.partition, *term);
     Ok(Unanswered {

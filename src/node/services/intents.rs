@@ -161,7 +161,6 @@ async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
             delta,
             term: None,
             conditional: false,
-            exact: false,
         });
         if !may_apply_at_once(node, &request) {
             later.push(node.answer(source, request));

@@ -184,11 +184,7 @@ fn concerns_no_rows(request: &Request) -> bool {
                     | ClusterRequest::Members(_)
                     | ClusterRequest::Probe { .. }
             )
-            | Request::Command(
-                CommandRequest::FailoverLog(_)
-                    | CommandRequest::IdempotencyId(_)
-                    | CommandRequest::Leave(_)
-            )
+            | Request::Command(CommandRequest::Leave(_))
             | Request::Fetch(
                 FetchRequest::Enough(_)
                     | FetchRequest::BackupCatalog(_)

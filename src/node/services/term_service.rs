@@ -16,13 +16,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: TermRequest) -> Pe
         TermRequest::PreVote(partitions) => now(Response::Terms(
             node.coordinator.terms().support(from, &partitions),
         )),
-        TermRequest::Written { region, dots } => {
-            let terms = node.coordinator.writer().written_under(region, &dots);
-            now(terms.map_or_else(
-                || Response::Refused(PeerRefusal::TermsForgotten),
-                Response::Terms,
-            ))
-        }
+        TermRequest::Written { .. } => now(Response::Refused(PeerRefusal::TermsForgotten)),
         TermRequest::Writing(partitions) => now(Response::Terms(
             node.coordinator.terms().with_slow_writes(&partitions),
         )),

@@ -14,8 +14,7 @@ messages! {
             health: Health,
             /// Whether the sender considers the receiver live.
             sees_you: bool,
-            /// The sender's uptime, and the members that it considers unavailable. Version 0.2.0 omits this for an unknown
-            /// receiver.
+            /// The sender's uptime, and the members that it considers unavailable.
             outlook: Option<Outlook> as Trailing,
             /// The partitions and terms for which the sender requests read leases.
             leases: Option<Vec<(Partition, Term)>> as Trailing,

@@ -8,7 +8,7 @@ use crate::base::kind::Kind;
 use crate::commands::core::session::Quorum;
 use crate::peer::codec::{Codec, FieldFormat, Trailing, codec, messages, put_all, read_if};
 use crate::peer::parts::read_kind;
-use crate::peer::{Awaited, FailoverUpdate, IdempotencyId, StepOptions};
+use crate::peer::{Awaited, StepOptions};
 
 messages! {
     #[derive(Debug, Clone)]
@@ -30,10 +30,6 @@ messages! {
         34 => Await(awaited: Awaited),
         /// Unregisters the blocked client with this id.
         35 => Leave(waiter: u64),
-        /// Sent only by version 0.2.0: asks whether the write with this idempotency id was executed, and for its reply.
-        41 => IdempotencyId(number: u64),
-        /// Sent only by version 0.2.0: updates the log with which another node finishes a script after a crash.
-        42 => FailoverLog(update: FailoverUpdate),
     }
     irregular(put_with_deadline, read_with_deadline) {
         /// Forwards a client's command to its coordinator.
@@ -46,12 +42,9 @@ messages! {
             quorum: Quorum,
             /// The command name and its arguments.
             args: Vec<Bytes>,
-            /// The id of a write that a node of 0.2.0 may resend.
-            idempotency_id: Option<IdempotencyId>,
             /// The deadline for starting the command, in milliseconds of the receiver's uptime.
             until_ms: Option<u64>,
-            /// Options for running the command as a step. Left at the default unless all members support
-            /// [steps](crate::cluster::STEPS).
+            /// Options for running the command as a step.
             step: StepOptions,
         },
         /// Asks the coordinator of these regions to delete all their keys.
@@ -92,7 +85,6 @@ fn read_with_deadline(number: u8, reader: &mut Reader) -> Decoded<CommandRequest
             db: Codec::read(reader)?,
             quorum: Codec::read(reader)?,
             args: Codec::read(reader)?,
-            idempotency_id: Trailing::read(reader)?,
         },
     })
 }
@@ -108,7 +100,6 @@ pub(in crate::peer) fn put_execute(
         db,
         quorum,
         args,
-        idempotency_id,
         until_ms,
         step,
     } = request
@@ -126,5 +117,4 @@ pub(in crate::peer) fn put_execute(
     out.put_u8(db.0);
     quorum.put(out);
     put_all(out, args, put_argument);
-    Trailing::put(idempotency_id, out);
 }

@@ -6,7 +6,6 @@ use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Region, Term};
 use crate::causality::Dot;
 use crate::model::Delta;
-use crate::model::delta::Answered;
 use crate::peer::ChangeBatch;
 use crate::peer::codec::{Codec, FieldFormat, Trailing, codec, messages};
 
@@ -18,7 +17,7 @@ messages! {
             owner: NodeId,
             /// Whether to report a conflict if a row has live versions that the writer did not see.
             conditional: bool,
-            delta: Delta as WithReply,
+            delta: Delta ,
         },
         /// The next batch of the sender's replication stream.
         54 => Changes(batch: ChangeBatch),
@@ -40,54 +39,38 @@ messages! {
             term: Option<Term>,
             /// Whether to report a conflict if a row has live versions that the writer did not see.
             conditional: bool,
-            /// Whether this is a strict-quorum write. The receiver then records under which term it was made.
-            exact: bool,
         },
     }
 }
 
 /// The message number of [`DeltaRequest::Apply`].
 pub(in crate::peer) const APPLY: u8 = 4;
+/// The only flag that is read. A node of 0.3.0 may also set the next bit.
 const CONDITIONAL: u8 = 1;
-const EXACT: u8 = 2;
 
 fn put_apply(request: &DeltaRequest, out: &mut BytesMut) {
     if let DeltaRequest::Apply {
         delta,
         term,
         conditional,
-        exact,
     } = request
     {
         out.put_u8(APPLY);
         term.put(out);
-        out.put_u8(if *conditional { CONDITIONAL } else { 0 } | if *exact { EXACT } else { 0 });
-        WithReply::put(delta, out);
+        out.put_u8(if *conditional { CONDITIONAL } else { 0 });
+        delta.put(out);
     }
 }
 
 fn read_apply(_number: u8, reader: &mut Reader) -> Decoded<DeltaRequest> {
     let (term, flags) = (Codec::read(reader)?, reader.u8()?);
     Ok(DeltaRequest::Apply {
-        delta: WithReply::read(reader)?,
+        delta: Delta::read(reader)?,
         term,
         conditional: flags & CONDITIONAL != 0,
-        exact: flags & EXACT != 0,
     })
 }
 
-// Encodes a delta, optionally followed by the reply to the command that produced it. The reply is an optional trailing field, so
-// the delta must come last in its message.
-codec!(
-    WithReply for Delta,
-    |delta, out| {
-        delta.put(out);
-        Trailing::put(&delta.answered, out);
-    },
-    |reader| {
-        let mut delta = Delta::read(reader)?;
-        delta.answered = Trailing::read(reader)?;
-        delta
-    }
-);
-codec!(struct Answered { idempotency_id, reply });
+codec!(Delta, |delta, out| Delta::put(delta, out), |reader| {
+    Delta::read(reader)?
+});

@@ -8,10 +8,7 @@
 //! All services share one range of message numbers, so no byte identifies the service. [`StepRequest`] and [`ServerRequest`] have
 //! one number each, followed by a byte for the variant.
 //!
-//! Request 9 and response 10, which compared whole Merkle tree leaves, are retired: their numbers are never reused.
-//!
-//! A node of version 0.2.0 that does not know its peer omits the fields that need a feature bit: `outlook` in a ping, and the
-//! last fields of a delta. The decoder accepts these shorter forms.
+//! Requests 9, 41 and 42 and response 10 are retired: their numbers are never reused.
 
 mod client_messages;
 mod cluster_messages;
@@ -158,7 +155,6 @@ mod tests {
                     db: Db(3),
                     quorum,
                     args: vec!["get".into()],
-                    idempotency_id: None,
                     until_ms: None,
                 })
                 .put(crate::cluster::FEATURES, &mut wire);

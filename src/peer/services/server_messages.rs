@@ -7,7 +7,7 @@ use crate::config::SettingRecord;
 use crate::peer::codec::messages;
 
 messages! {
-    /// A request to a peer that announces [`SHARED_STATE`](crate::cluster::SHARED_STATE).
+    /// A request about state that the servers of a cluster share.
     #[derive(Debug, Clone)]
     pub enum ServerRequest: Wire {
         /// Sends settings to merge. The receiver returns all its settings if their digest then differs from `digest`.

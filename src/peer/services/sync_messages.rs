@@ -59,8 +59,7 @@ messages! {
     }
 }
 
-/// Flag bits of [`SyncRequest::Compare`]. `NAME_THE_END` is always sent: it asks a peer of version 0.2.0 to report at which key
-/// range it stopped, if it answers only part of the request.
+/// Flag bits of [`SyncRequest::Compare`]. `NAME_THE_END` is always sent, and no longer read.
 const CATCH_UP: u8 = 1;
 const NAME_THE_END: u8 = 2;
 

@@ -9,7 +9,7 @@ messages! {
     pub enum TermRequest: "request" {
         /// Claims terms. The receiver grants each unless it knows a later one, and returns its latest terms.
         16 => Claim(terms: Vec<(Partition, Term)>),
-        /// Asks under which terms the writes with these dots were made.
+        /// Sent only by 0.3.0: asks under which terms the writes with these dots were made. A refusal makes it keep all siblings.
         46 => Written { region: Region, dots: Vec<Dot> },
         /// Asks in which of these partitions, and under which terms, the receiver has unacknowledged large writes.
         53 => Writing(partitions: Vec<Partition>),

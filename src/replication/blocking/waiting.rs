@@ -307,8 +307,7 @@ impl Waiters {
         let view = self.core.view.load();
         let mut places = Vec::<Place>::new();
         let waiter = self.core.env.random();
-        let is_understood = view.has_steps() || view.is_alone();
-        let question = waits.question.filter(|_| is_understood).map(|of| of(&call));
+        let question = waits.question.map(|of| of(&call));
         for at in (waits.keys)(&call) {
             let key = call.arg(at);
             let node = self.queue_of(&view, self.core.region_of(task.db, key));

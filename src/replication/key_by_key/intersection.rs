@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::{Fallback, Gathered};
+use super::Fallback;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::commands::core::spec::Handler;
@@ -22,11 +22,6 @@ struct Input<'a> {
 impl Fallback<'_> {
     /// Counts the members common to all keys. Also accepts sorted sets if `kind` is `Zset`.
     pub(super) async fn count_common(self, kind: Kind) -> Result<Finished, Finished> {
-        if !self.is_well_formed() {
-            // The arguments are invalid. Let the normal handler choose the error, because `WRONGTYPE` may take precedence over
-            // the syntax error.
-            return self.read_gathered().await;
-        }
         let keys: Vec<&Bytes> = self.task.call().keys().collect();
         let limit = limit_of(&self.task.args, keys.len());
         let mut inputs = Vec::with_capacity(keys.len());
@@ -53,16 +48,6 @@ impl Fallback<'_> {
             from = next;
         }
         Ok(Reply::Int(common.min(limit)).into())
-    }
-
-    /// Returns whether the command's arguments are valid, by running the command against an empty keyspace.
-    fn is_well_formed(self) -> bool {
-        let Handler::Read(command) = self.task.spec.run else {
-            return false;
-        };
-        let call = self.task.call();
-        self.over(&mut Gathered::default(), |view| command(&call, view))
-            .is_ok()
     }
 
     /// Returns an input set's type and size. Fails with WRONGTYPE if the key holds neither a set nor a `kind`.

@@ -1,19 +1,19 @@
 //! Restores the keys of a backup as new writes, so that earlier deletions do not hide them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Gathered;
 use super::element_export::{self, internal};
 use crate::base::id::Db;
-use crate::causality::Cell;
+use crate::causality::{Cell, Clock, Moment, Stamp};
 use crate::commands::core::operator::RestoredNames;
 use crate::commands::core::session::Quorum;
-use crate::model::key_reader::KeyReader;
-use crate::model::{Fault, RowKey, summarize};
+use crate::model::key_reader::{KeyReader, RowPage};
+use crate::model::{Fault, RowKey, RowSource, View, summarize};
 use crate::replication::scripts::functions::LIBRARIES_KEY;
-use crate::replication::{Coordinator, Finished, Task, arguments};
+use crate::replication::{Coordinator, CoordinatorCore, Finished, Task, arguments};
 use crate::resp::Reply;
 
 impl Coordinator {
@@ -29,9 +29,9 @@ impl Coordinator {
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
     ) -> Result<Option<bool>, Finished> {
-        let (task, mut rows) = (task_in(db)?, Gathered::of(rows));
+        let (task, mut rows) = (task_in(db)?, BackedUpKey::of(rows));
         let fallback = self.key_by_key(&task);
-        let read = fallback.over(&mut rows, |view| Ok((view.holds(key)?, view.image(key)?)));
+        let read = rows.read(self, db, |view| Ok((view.holds(key)?, view.image(key)?)));
         let (holds, image) = read.map_err(unreadable)?;
         if holds.kind().is_none() {
             return Ok(None);
@@ -49,8 +49,8 @@ impl Coordinator {
         let mut ends = element_export::text_of(holds.ends);
         let flag = |is_set: bool| Bytes::from(if is_set { "1" } else { "0" });
         while let Some(first) = from {
-            let (page, next) = fallback
-                .over(&mut rows, |view| view.exported_elements(key, &first))
+            let (page, next) = rows
+                .read(self, db, |view| view.exported_elements(key, &first))
                 .map_err(unreadable)?;
             from = next;
             if page.is_empty() {
@@ -79,12 +79,11 @@ impl Coordinator {
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
     ) -> Result<RestoredNames, Finished> {
-        let (task, mut rows) = (task_in(Db::OWN)?, Gathered::of(rows));
+        let mut rows = BackedUpKey::of(rows);
         let (mut codes, mut from) = (Vec::new(), Some(Bytes::new()));
         while let Some(first) = from {
-            let (page, next) = self
-                .key_by_key(&task)
-                .over(&mut rows, |view| {
+            let (page, next) = rows
+                .read(self, Db::OWN, |view| {
                     view.exported_elements(LIBRARIES_KEY, &first)
                 })
                 .map_err(unreadable)?;
@@ -108,12 +107,26 @@ fn unreadable(fault: Fault) -> Finished {
     Finished::not_done(fault.to_string())
 }
 
-impl Gathered {
+/// The backed-up rows of one key.
+#[derive(Default)]
+struct BackedUpKey(BTreeMap<Bytes, Arc<Cell>>);
+
+impl BackedUpKey {
+    /// Calls `read` with a view of the rows at the present time.
+    fn read<T>(&mut self, core: &CoordinatorCore, db: Db, read: impl FnOnce(&mut View) -> T) -> T {
+        let now = core.env.now_ms();
+        let moment = Moment {
+            now,
+            stamp: Stamp::at(now),
+        };
+        read(&mut View::new(self, core.replica.sealer(), db, moment))
+    }
+
     /// Builds a key from its replicated rows, recomputing its summary and index rows.
-    fn of(rows: Vec<(Bytes, Cell)>) -> Gathered {
-        let mut gathered = Gathered::default();
+    fn of(rows: Vec<(Bytes, Cell)>) -> BackedUpKey {
+        let mut key = BackedUpKey::default();
         let Some(head) = rows.first().and_then(|(row, _)| RowKey::head_of(row)) else {
-            return gathered;
+            return key;
         };
         let mut cell = rows
             .first()
@@ -125,13 +138,37 @@ impl Gathered {
             summarize::count_row(&mut summary, &row, &cell, |_, _| 0);
             let index = RowKey::split(&row)
                 .and_then(|(tag, _)| summarize::index_of(&head, tag, &row, &cell));
-            gathered
-                .0
-                .extend(index.map(|(row, cell)| (row, Arc::new(cell))));
-            gathered.0.insert(row, Arc::new(cell));
+            key.0.extend(index.map(|(row, cell)| (row, Arc::new(cell))));
+            key.0.insert(row, Arc::new(cell));
         }
         cell.set_summary(Some(Box::new(summary)));
-        gathered.0.insert(head, Arc::new(cell));
-        gathered
+        key.0.insert(head, Arc::new(cell));
+        key
+    }
+}
+
+impl RowSource for BackedUpKey {
+    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        Ok(self.0.get(row).cloned().unwrap_or_default())
+    }
+
+    fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+        let within = self.0.range(from.clone()..to.clone());
+        let rows: Vec<_> = within
+            .map(|(row, cell)| (row.clone(), cell.clone()))
+            .take(limit + 1)
+            .collect();
+        let next = rows.get(limit).map(|(row, _)| row.clone());
+        Ok((
+            rows.into_iter()
+                .take(limit)
+                .filter(|(row, _)| !RowKey::is_head(row))
+                .collect(),
+            next,
+        ))
+    }
+
+    fn clock(&self, _: &[u8]) -> Clock {
+        Clock::new()
     }
 }

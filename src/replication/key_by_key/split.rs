@@ -19,33 +19,21 @@ struct Place {
 }
 
 impl Coordinator {
-    /// Runs one subcommand per region. `regions` has the region of each key, in order.
-    pub(super) async fn run_split(
-        self: &Arc<Self>,
-        task: Task,
-        regions: &[Region],
-        combine: Combine,
-    ) -> Finished {
+    /// Runs one subcommand per region.
+    pub(super) async fn run_split(self: &Arc<Self>, task: Task, combine: Combine) -> Finished {
         let Task {
-            spec,
-            db,
-            quorum,
-            hops,
-            ..
+            spec, db, quorum, ..
         } = task;
         let writes = spec.flags.has(Flags::WRITE);
         let is_large = task.args.len() >= MANY_ARGUMENTS;
         if is_large {
             self.env.step_aside();
         }
-        let (parts, places) = parts(task, regions);
+        let regions = Vec::from_iter(task.call().keys().map(|key| self.region_of(db, key)));
+        let (parts, places) = parts(task, &regions);
         let run = |args| async move {
             yield_now().await;
-            Box::pin(self.run(Task {
-                hops,
-                ..Task::new(spec, args, db, quorum)
-            }))
-            .await
+            Box::pin(self.run(Task::new(spec, args, db, quorum))).await
         };
         let mut growth = HEADROOM.growth();
         let keep = |finished: Finished| {

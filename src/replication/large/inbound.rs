@@ -80,7 +80,7 @@ pub(crate) fn answer_lent(
             // another node, which would forward it here again.
             Err(TransferError::Fault(fault)) if !is_delta => {
                 let finished = Finished::from(CommandError::from(fault));
-                return finished.into_response(&coordinator.view.load(), from);
+                return finished.into_response();
             }
             Err(error) => return refused(error),
         };

@@ -53,7 +53,7 @@ impl LongReplies {
             {
                 self.core.env.step_aside();
                 let reply = long.whole();
-                Finished { reply, ..finished }.into_response(&view, asker)
+                Finished { reply, ..finished }.into_response()
             }
             Reply::Long(long) => Response::Long {
                 shape: long.shape(),
@@ -73,7 +73,7 @@ impl LongReplies {
                 Response::Named(kept.collect())
             }
             _ => {
-                let response = finished.into_response(&view, asker);
+                let response = finished.into_response();
                 self.transfers.to_answer(asker, None, response)
             }
         }

@@ -48,8 +48,7 @@ impl MultiKey<'_> {
     /// Returns whether a command with keys in any partitions can run as one atomic step. It cannot with the `REPORT` option,
     /// whose reply describes the replicas of only one partition.
     pub(crate) fn takes_steps(self, quorum: Quorum) -> bool {
-        let view = self.core.view.load();
-        (view.is_sole_everywhere() || view.has_steps()) && !quorum.report
+        !quorum.report
     }
 
     /// Starts a task as one step, or calls `otherwise` if that is impossible.

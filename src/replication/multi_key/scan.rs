@@ -60,10 +60,8 @@ pub(in crate::replication) fn is_asked(
 fn refuse_swap(view: &ClusterView) -> Finished {
     if view.is_sole_everywhere() {
         CommandError::from(Fault::NoMemory).into()
-    } else if view.has_steps() {
-        Finished::not_done(WriteError::NoMajority)
     } else {
-        Finished::not_done("SWAPDB needs all members to be newer than 0.2.0")
+        Finished::not_done(WriteError::NoMajority)
     }
 }
 
@@ -177,19 +175,8 @@ impl Coordinator {
                 .await
                 .map(|keys| Reply::array(keys.into_iter().map(Reply::Bulk))),
             ClusterCall::Where(key) => Ok(scanner.where_is(db, &key).await),
-            ClusterCall::CopyTo {
-                source,
-                destination,
-                db,
-                replace,
-            } => {
-                return self
-                    .key_by_key(&task)
-                    .copy(&source, &destination, db, replace)
-                    .await;
-            }
-            ClusterCall::Move { key, db } => {
-                return self.key_by_key(&task).move_key(&key, db).await;
+            ClusterCall::CopyTo { .. } | ClusterCall::Move { .. } => {
+                return self.finish(self.start_key_by_key(task)).await;
             }
             ClusterCall::Wait {
                 replicas,
@@ -295,7 +282,7 @@ impl KeyScanner<'_> {
         let deadline = Instant::now() + STEP.of(self.core.timeout);
         let may_recover = || {
             let view = self.core.view.load();
-            view.has_steps()
+            !view.is_sole_everywhere()
                 && view
                     .ring
                     .partitions()

@@ -305,7 +305,7 @@ impl Run<'_> {
                 .map(|&db| Region { db, partition });
             for region in of_partition.filter(|_| is_asked(scope, &view, partition)) {
                 // Stand-ins cannot be locked.
-                if !view.has_steps()
+                if view.is_sole_everywhere()
                     || !view.reaches_majority(region)
                         && entry::may_go_unfenced(steps, region, task.quorum, false)
                 {
@@ -380,7 +380,7 @@ impl Run<'_> {
                 self.plan.mode == Mode::Shared,
             );
         match view.coordinator(region.partition).filter(|_| may_serve) {
-            _ if !view.has_steps() => Err(Obstacle::OtherRegion.into()),
+            _ if view.is_sole_everywhere() => Err(Obstacle::OtherRegion.into()),
             Some(node) => Ok(*self.runner.coordinators.entry(region).or_insert(node)),
             None if steps.core.is_view_fresh() => Err(Ended::Aborted),
             None => Err(Ended::with(Finished::not_done(WriteError::NoMajority))),

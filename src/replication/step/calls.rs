@@ -10,7 +10,6 @@ use super::{StepEngine, acceptor, is_overdue};
 use crate::base::id::NodeId;
 use crate::base::timeouts::replication::{LIVENESS_CHECK, STEP_POLL};
 use crate::base::wire::Wire;
-use crate::cluster::STEPS;
 use crate::env::blocking;
 use crate::metrics;
 use crate::model::intent::Intent;
@@ -28,7 +27,7 @@ pub(crate) fn call(steps: &StepRouter<'_>, node: NodeId, mut request: StepReques
         return acceptor::answer(steps, node, request);
     }
     let next = view.way_to(node);
-    if !view.can(next, STEPS) || lend(steps, next, request.intents_mut()).is_err() {
+    if !view.nodes.contains_key(&next) || lend(steps, next, request.intents_mut()).is_err() {
         return ready(StepResponse::Declined).boxed();
     }
     if next != node {

@@ -17,6 +17,7 @@ use super::takeover::{self, Unfenced};
 use super::{StepEngine, across, is_overdue, resend, round};
 use crate::base::id::{Db, Region, Term};
 use crate::cluster::ClusterView;
+use crate::cluster::INTERNAL_STEPS;
 use crate::commands::CommandError;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::Obstacle;
@@ -88,6 +89,9 @@ pub(crate) fn is_weak(
     quorum: Quorum,
     is_read: bool,
 ) -> bool {
+    if region.db == Db::OWN {
+        return !view.all_can(INTERNAL_STEPS);
+    }
     let (quorums, owners) = (&core.quorums, view.ring.owner_count(region));
     if is_read {
         let write = quorums.write_all(region.db, owners).replicas;
@@ -109,7 +113,7 @@ pub(crate) fn may_go_unfenced(
     let is_strict = quorum
         .strict
         .unwrap_or(steps.core.quorums.is_strict(region.db));
-    !view.has_steps()
+    view.is_sole_everywhere()
         || is_weak(&steps.core, &view, region, quorum, is_read)
         || !is_strict && view.has_stand_ins(region)
 }
@@ -145,7 +149,7 @@ pub fn start(steps: &StepRouter<'_>, view: &ClusterView, region: Region, task: T
     // An owner whose data is damaged passes reads on to another owner. Run such a read without a takeover, which would depose the
     // region's coordinator.
     let is_detour = is_read && task.hops > MAX_HOPS;
-    if !view.has_steps()
+    if view.is_sole_everywhere()
         || !options.any_keys
             && (is_detour || is_weak(&steps.core, view, region, task.quorum, is_read))
     {
@@ -392,7 +396,11 @@ fn after_takeover(
             Err(Unfenced::Late) if !may_go_on || task.until_ms.is_some() => {
                 return timed_out(&task, NO_TAKEOVER);
             }
-            Err(_) if may_go_on && entered.is_some() && steps.core.view.load().has_steps() => {
+            Err(_)
+                if may_go_on
+                    && entered.is_some()
+                    && !steps.core.view.load().is_sole_everywhere() =>
+            {
                 across::start(&steps, region, task, entered.take())
             }
             Err(_) if may_go_on || is_read && reads_alone(&steps, region, &task) => {

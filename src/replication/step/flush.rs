@@ -64,7 +64,7 @@ pub(crate) async fn clear(
 fn is_fenced(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
     let owners = view.ring.owner_count(region);
     let need = steps.core.quorums.write_all(region.db, owners);
-    view.has_steps()
+    !view.is_sole_everywhere()
         && view.is_member(view.me)
         && need.replicas > owners / 2
         && (need.strict || !view.has_stand_ins(region) || view.reaches_majority(region))

@@ -102,7 +102,8 @@ impl StepEngine {
     /// not reported, because the rows are then better sent than lost.
     pub(crate) fn sync_before_repair(&self) -> impl Future<Output = ()> + use<> {
         let last = self.replica.committer().last();
-        let is_due = self.core.view.load().has_steps() && self.replica.committer().synced() < last;
+        let is_due =
+            !self.core.view.load().is_sole_everywhere() && self.replica.committer().synced() < last;
         let syncing = is_due.then(|| calls::synced(self, last));
         async move {
             if let Some(syncing) = syncing {

@@ -1,4 +1,4 @@
-//! When a cluster shrinks to one node or gains a 0.2.0 member, writes stop using key locks. Commands first wait for the steps
+//! When a cluster shrinks to one node, writes stop using key locks. Commands first wait for the steps
 //! that were still open (leftovers), whose deltas assume unchanged rows. See rule 16 (one step).
 
 use std::sync::Arc;
@@ -16,25 +16,22 @@ use crate::model::intent::Intent;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::{Started, StepRouter, Task};
 
-/// Returns whether steps may still be unfinished although the cluster has switched to unfenced writes. It switches when it
-/// shrinks to one node or gains a 0.2.0 member.
+/// Returns whether steps may still be unfinished although the cluster has shrunk to this node.
 #[inline]
 fn may_exist(steps: &StepEngine, view: &ClusterView) -> bool {
-    !view.has_steps() && steps.may_have_leftovers.load(Ordering::SeqCst)
+    view.is_sole_everywhere() && steps.may_have_leftovers.load(Ordering::SeqCst)
 }
 
-/// Returns whether a task must wait for a step that was still running when steps were disabled. They are disabled when the
-/// cluster shrinks to one node or gains a 0.2.0 member.
+/// Returns whether a task must wait for a step that was still running when the cluster shrank to this node.
 #[inline]
 pub(crate) fn hold_up(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
-    may_exist(steps, view) && task.db != Db::OWN && concern_task(steps, view, task)
+    may_exist(steps, view) && concern_task(steps, task)
 }
 
-/// Returns whether `region` may still be changed by a step that was open when writes stopped using key locks, which happens when
-/// the cluster shrinks to one node or gains a 0.2.0 member.
+/// Returns whether `region` may still be changed by a step that was open when the cluster shrank to this node.
 pub(crate) fn are_in(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
     may_exist(steps, view)
-        && (concern(steps, view, |it| it == region) || steps.locks.has_doubts_in(region))
+        && (concern(steps, |it| it == region) || steps.locks.has_doubts_in(region))
 }
 
 /// Starts a task once it is no longer [blocked](hold_up) by steps that were still running when atomic steps were disabled.
@@ -56,13 +53,13 @@ pub fn wait(
     }))
 }
 
-fn concern_task(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
+fn concern_task(steps: &StepEngine, task: &Task) -> bool {
     let (locks, partitions) = (&steps.locks, steps.replica.partitions());
     if script::is(task.spec) || transaction::has_scripts(task) || transaction::uses_all_keys(task) {
-        return concern(steps, view, |_| true) || locks.is_in_use();
+        return concern(steps, |_| true) || locks.is_in_use();
     }
     let keys: KeyIds = entry::key_ids(task);
-    concern(steps, view, |region| {
+    concern(steps, |region| {
         keys.iter().any(|key| key.region(partitions) == region)
     }) || locks.is_busy(|| keys)
 }
@@ -70,14 +67,12 @@ fn concern_task(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
 /// Returns whether commands must wait for a step that was left unfinished when steps were disabled. That is so if any step holds
 /// key locks, or if a region selected by `is_meant` has an intent whose keys are not yet locked. Clears `may_have_leftovers` once
 /// no unfinished step remains.
-fn concern(steps: &StepEngine, view: &ClusterView, is_meant: impl Fn(Region) -> bool) -> bool {
+fn concern(steps: &StepEngine, is_meant: impl Fn(Region) -> bool) -> bool {
     // Read the locks before the intents. A step appears in those before it releases its locks, so the opposite order
     // could miss it.
     let (is_running, has_locks) = (steps.locks.has_holders(), steps.locks.is_in_use());
     let mut intents = steps.replica.intents().all();
-    // Commands wait for leftover intents only in a one-node cluster. In a larger one, another coordinator's intent is merged with
-    // later writes like any concurrent change.
-    intents.retain(|intent| view.is_sole_everywhere() && intent.id.is_fenced());
+    intents.retain(|intent| intent.id.is_fenced());
     if !has_locks && intents.is_empty() {
         steps.may_have_leftovers.store(false, Ordering::SeqCst);
     }

@@ -26,7 +26,7 @@
 //! | [`calls`] | sends the peer requests of steps |
 //!
 //! The [unfenced write path](super::write), which uses no intents, handles single-region commands whose quorum is below a
-//! majority or needs stand-ins, and all writes while a 0.2.0 node is a member.
+//! majority or needs stand-ins.
 
 pub(crate) mod acceptor;
 pub(super) mod across;
@@ -189,7 +189,7 @@ impl StepEngine {
     /// Handles a change of the cluster view: stops running steps in the regions that this node no longer coordinates.
     pub(crate) fn follow(&self, old: &ClusterView, new: &ClusterView) {
         self.fences.follow(old, new);
-        if !old.is_sole_everywhere() && !new.has_steps() {
+        if !old.is_sole_everywhere() && new.is_sole_everywhere() {
             self.may_have_leftovers.store(true, Ordering::SeqCst);
         }
     }

@@ -179,10 +179,7 @@ impl Participant {
         deadline: Instant,
     ) -> Result<bool, CommandError> {
         let (steps, is_read) = (&self.steps, self.mode == Mode::Shared);
-        if regions
-            .iter()
-            .any(|region| region.db == Db::OWN || !steps.replica.knows(*region))
-        {
+        if regions.iter().any(|region| !steps.replica.knows(*region)) {
             return Ok(false);
         }
         regions

@@ -320,7 +320,7 @@ fn runs_here(steps: &StepEngine, home: Region, task: &Task, was_late: bool) -> b
 
 fn is_fenced_write(steps: &StepEngine, view: &ClusterView, region: Region, task: &Task) -> bool {
     matches!(task.spec.in_step(), Handler::Write(_))
-        && view.has_steps()
+        && !view.is_sole_everywhere()
         && !entry::is_weak(&steps.core, view, region, task.quorum, false)
 }
 

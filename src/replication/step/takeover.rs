@@ -24,7 +24,8 @@ use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::{check, enforce};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
-use crate::cluster::{ClusterView, STEPS, WATCHES};
+use crate::cluster::INTERNAL_STEPS;
+use crate::cluster::{ClusterView, WATCHES};
 use crate::metrics;
 use crate::model::KeySet;
 use crate::model::intent::{Fence, Intent};
@@ -64,7 +65,8 @@ pub(super) enum Unfenced {
 
 impl Fences {
     pub(crate) fn new(core: &Arc<CoordinatorCore>) -> Fences {
-        let count = usize::from(core.databases) * usize::from(core.replica.partitions().count());
+        let count =
+            usize::from(core.databases + 1) * usize::from(core.replica.partitions().count());
         Fences {
             core: core.clone(),
             me: core.view.load().me,
@@ -98,15 +100,15 @@ impl Fences {
     }
 
     pub(crate) fn follow(&self, old: &ClusterView, new: &ClusterView) {
-        let may_serve = new.has_steps() && new.counts(self.me);
+        let may_serve = !new.is_sole_everywhere() && new.counts(self.me);
         for partition in new.ring.partitions().iter() {
             let has_moved = old.coordinator(partition) == Some(self.me)
                 && new.coordinator(partition) != Some(self.me);
-            for db in 0..self.core.databases {
-                let region = Region {
-                    db: Db(db as u8),
-                    partition,
-                };
+            for db in (0..self.core.databases)
+                .map(|db| Db(db as u8))
+                .chain([Db::OWN])
+            {
+                let region = Region { db, partition };
                 if let Some(place) = self
                     .place(region)
                     .filter(|place| place.load(Ordering::SeqCst) > 0)
@@ -127,14 +129,20 @@ impl Fences {
 
     fn place(&self, region: Region) -> Option<&AtomicU64> {
         let partitions = usize::from(self.core.replica.partitions().count());
+        // The internal database comes first.
+        let db = if region.db == Db::OWN {
+            0
+        } else {
+            usize::from(region.db.0) + 1
+        };
         self.terms
-            .get(usize::from(region.db.0) * partitions + usize::from(region.partition.0))
+            .get(db * partitions + usize::from(region.partition.0))
     }
 }
 
 /// Returns whether this node could take a region over now.
 fn is_possible(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
-    region.db != Db::OWN
+    (region.db != Db::OWN || view.all_can(INTERNAL_STEPS))
         && view.owns_region(region)
         && view.counts(view.me)
         && view.has_majority(region)
@@ -202,7 +210,7 @@ pub(crate) async fn await_settled(steps: &StepRouter<'_>, regions: &[Region]) ->
     if !locks.wait_while(is_blocked, is_late).await {
         return false;
     }
-    if !steps.core.view.load().has_steps() {
+    if steps.core.view.load().is_sole_everywhere() {
         return true;
     }
     regions
@@ -227,7 +235,7 @@ pub(crate) fn settled_terms(steps: &StepEngine, regions: &[Region]) -> Option<Ve
     let is_still = |region: Region| {
         let mut parts = intents.iter().flat_map(|it| it.parts());
         !parts.any(|part| part.region == region)
-            && (!view.has_steps()
+            && (view.is_sole_everywhere()
                 || view.ring.owner_count(region) == 2 && !view.has_majority(region)
                 || !steps.replica.intake().takes(Intake::Removals))
     };
@@ -300,7 +308,7 @@ pub(crate) async fn inherit(
     peer: NodeId,
     partitions: &[Partition],
 ) -> bool {
-    if !steps.core.view.load().can(peer, STEPS) {
+    if !steps.core.view.load().nodes.contains_key(&peer) {
         return true;
     }
     let claims = partitions

@@ -242,8 +242,6 @@ impl Tracking {
             .is_some_and(|until| until <= Instant::now())
         {
             self.report_all(&mut state);
-        } else if !state.routing.is_supported {
-            state.table.invalidate_all();
         }
         state.is_active
     }

@@ -3,16 +3,14 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::id::{Db, NodeId, Region};
-use crate::cluster::{ClusterView, Health, TRACKING};
+use crate::cluster::{ClusterView, Health};
 
 pub(super) struct Routing {
     /// A hash of the live nodes and each partition's coordinator. While all live peers have the same hash, polling them misses no
     /// change to a key that this node's clients have read.
     pub(crate) digest: u64,
-    /// The live peers that support client tracking, and so can be polled for changed keys.
+    /// The live peers, which are polled for changed keys.
     pub(crate) peers: Vec<NodeId>,
-    /// Whether all members support client tracking.
-    pub(crate) is_supported: bool,
     /// Whether all members are live and healthy.
     pub(crate) is_healthy: bool,
     /// Whether this node coordinates each partition.
@@ -24,15 +22,12 @@ impl Routing {
         let partitions = view.ring.partitions();
         let coordinators: Vec<_> = partitions.iter().map(|at| view.coordinator(at)).collect();
         let live = || view.nodes.keys().copied().filter(|it| view.is_live(*it));
-        let is_supported = view.all_can(TRACKING);
         let ids = coordinators.iter().copied().chain(live().map(Some));
         let bytes = ids.flat_map(|id| id.map_or(0, |id| id.0).to_be_bytes());
         Routing {
-            digest: xxh3_64(&bytes.chain([is_supported.into()]).collect::<Vec<u8>>()),
-            peers: live()
-                .filter(|it| *it != view.me && view.can(*it, TRACKING))
-                .collect(),
-            is_supported,
+            // The last byte is part of the digest that 0.3.0 computes.
+            digest: xxh3_64(&bytes.chain([1]).collect::<Vec<u8>>()),
+            peers: live().filter(|it| *it != view.me).collect(),
             is_healthy: view
                 .nodes
                 .values()

@@ -23,7 +23,6 @@ use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
 use super::WriteError;
-use super::strict::Written;
 use super::term::{HeldTerms, SlowWrite};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::check;
@@ -80,9 +79,6 @@ pub(in crate::replication) struct Under {
     /// Whether stand-ins check a conditional write for conflicting versions. Their rows are often stale, so they never check in a
     /// strict quorum, and only once per write in a sloppy one.
     pub(crate) stand_ins_check: bool,
-    /// Whether this write uses a strict quorum. If so, replicas record the term under which its versions were written: see
-    /// [`strict`](super::strict).
-    pub(crate) exact: bool,
 }
 
 impl Under {
@@ -91,7 +87,6 @@ impl Under {
         Under {
             term,
             stand_ins_check: false,
-            exact: false,
         }
     }
 }
@@ -144,7 +139,6 @@ pub(in crate::replication) struct Replicator {
     streams: Arc<ChangeStreams>,
     transfers: Arc<Transfers>,
     peer_latencies: Arc<PeerLatencies>,
-    written: Arc<Written>,
     behind: Arc<Budget>,
 }
 
@@ -155,7 +149,6 @@ impl Replicator {
         streams: &Arc<ChangeStreams>,
         transfers: &Arc<Transfers>,
         peer_latencies: &Arc<PeerLatencies>,
-        written: &Arc<Written>,
         behind: &Arc<Budget>,
     ) -> Arc<Self> {
         Arc::new(Replicator {
@@ -164,7 +157,6 @@ impl Replicator {
             streams: streams.clone(),
             transfers: transfers.clone(),
             peer_latencies: peer_latencies.clone(),
-            written: written.clone(),
             behind: behind.clone(),
         })
     }
@@ -187,9 +179,6 @@ impl Replicator {
                 .keep_own(owner, &delta, self.core.env.now_ms());
         }
         let view = self.core.view.load();
-        if let Some(term) = under.term.filter(|_| under.exact) {
-            self.written.note(&delta, term);
-        }
         // The term must be recorded before use, or this node could claim it again after a restart. See rule 7 (terms).
         check!(
             under.term <= Some(self.core.replica.terms().latest(delta.region.partition)),
@@ -204,7 +193,6 @@ impl Replicator {
             delta,
             term: under.term,
             conditional,
-            exact: under.exact,
         });
         let others = || replica_slots.iter().filter(|it| it.node != view.me);
         let mut pending = SmallVec::new();
@@ -359,7 +347,6 @@ impl Replicator {
             delta,
             term: None,
             conditional: false,
-            exact: false,
         });
         peers
             .iter()

@@ -16,7 +16,6 @@
 pub(super) mod change;
 pub(super) mod fan_out;
 mod resolve;
-pub(super) mod strict;
 pub(crate) mod term;
 mod unchanged;
 mod write_error;
@@ -29,7 +28,6 @@ use tokio::time::{Duration, Instant, timeout_at};
 
 use self::change::Evaluator;
 use self::fan_out::{FanOut, FanOutResult, Nodes, Replicator, Under};
-use self::strict::Written;
 use self::term::{GrantedTerm, HeldTerms};
 pub(crate) use self::write_error::WriteError;
 use super::lease::{GivenLeases, HeldLeases};
@@ -45,7 +43,7 @@ use super::shared::Onwards;
 use super::step::entry;
 use super::trace::{self, Step};
 use super::vetted::Vetted;
-use super::{CoordinatorCore, Finished, Started, Task, WriteCommand, former_scripts};
+use super::{CoordinatorCore, Finished, Started, Task, WriteCommand};
 use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::{
     ABANDONED_WRITE, DOTS_MARGIN, READ_BEFORE_WRITE, RETRY_MARGIN, TAKEOVER_MARGIN,
@@ -107,7 +105,6 @@ pub struct UnfencedWriter {
     leases: Arc<HeldLeases>,
     given_leases: Arc<GivenLeases>,
     syncs: Arc<Syncs>,
-    written: Arc<Written>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
     replicator: Arc<Replicator>,
@@ -124,7 +121,6 @@ impl UnfencedWriter {
         leases: &Arc<HeldLeases>,
         given_leases: &Arc<GivenLeases>,
         syncs: &Arc<Syncs>,
-        written: &Arc<Written>,
         reader: &Arc<QuorumReader>,
         evaluator: &Arc<Evaluator>,
         replicator: &Arc<Replicator>,
@@ -138,7 +134,6 @@ impl UnfencedWriter {
             leases: leases.clone(),
             given_leases: given_leases.clone(),
             syncs: syncs.clone(),
-            written: written.clone(),
             reader: reader.clone(),
             evaluator: evaluator.clone(),
             replicator: replicator.clone(),
@@ -154,12 +149,7 @@ impl UnfencedWriter {
         command: WriteCommand,
         router: impl FnOnce() -> Router,
     ) -> Started {
-        // Strict writes need a term even if the region has only one owner, provided that the partition has more owners for other
-        // databases. One of those may coordinate the region while its owner is not ready.
-        let needs_term = || {
-            view.ring.owners(region.partition).len() > 1 && self.core.quorums.write(&task, 1).strict
-        };
-        if view.is_sole(region) && !needs_term() {
+        if view.is_sole(region) {
             return self.write_alone(region, &task, command);
         }
         let replica_slots = view.replica_slots(region);
@@ -188,13 +178,10 @@ impl UnfencedWriter {
             _entered: entered,
             _pinned: self.syncs.pin(&[region]),
         };
-        let must_read = need.strict
-            && (self.terms.has_unasked_owner(region.partition)
-                || self.has_siblings(region, &writing.task));
         let authoritative = self
             .terms
             .authoritative_in(view, region)
-            .filter(|_| slots_filled.is_ok() && !must_read && self.core.may_give_dots());
+            .filter(|_| slots_filled.is_ok() && self.core.may_give_dots());
         let Some(term) = authoritative else {
             return Started::Later(Box::pin(self.clone().write_after_asking(writing, router())));
         };
@@ -289,9 +276,6 @@ impl UnfencedWriter {
             Ok(Err(why)) => return too_few(why),
             Err(_) => return too_few(WriteError::SlowTakeover),
         };
-        if has_script && let Err(why) = Box::pin(self.pull_for_script(&writing)).await {
-            return too_few(why);
-        }
         let Some(guard) = router
             .lock(writing.region, &writing.task, writing.deadline)
             .await
@@ -354,7 +338,7 @@ impl UnfencedWriter {
     }
 
     /// Waits until the whole partition has been pulled from peers, because a script's keys are not known in advance. After a
-    /// timeout, a script with a sloppy quorum runs on the local rows.
+    /// timeout, the script runs on the local rows.
     async fn await_authority(&self, writing: &Writing) {
         let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
         if self.core.view.load().is_proxy(writing.region) {
@@ -372,18 +356,8 @@ impl UnfencedWriter {
         }
     }
 
-    /// Pulls a region's missing writes from its owners before a script runs with a strict quorum. The whole region is needed,
-    /// because the script may read undeclared keys. Call this after claiming the term.
-    async fn pull_for_script(&self, writing: &Writing) -> Result<(), CatchUpError> {
-        if !writing.need.strict || self.terms.is_authoritative_in(writing.region) {
-            return Ok(());
-        }
-        let pulled = timeout_at(writing.deadline, self.syncs.catch_up(&[writing.region])).await;
-        pulled.unwrap_or(Err(CatchUpError::TooMuch))
-    }
-
     /// Obtains and returns a term later than `deposed`. Then reads the write's rows from the owners that granted the term, and
-    /// from the extra nodes in `also`. With a sloppy quorum, the reachable replicas suffice.
+    /// from the extra nodes in `also`. The reachable replicas suffice.
     pub(super) async fn take_over(
         &self,
         writing: &Writing,
@@ -414,44 +388,24 @@ impl UnfencedWriter {
         also: &[NodeId],
     ) -> Result<(Term, Vetted), WriteError> {
         let region = writing.region;
-        let strict = writing.need.strict;
         trace::note(Step::Claims(region.partition));
-        let others = self.others_to_read_in(region);
+        let write = self.core.quorums.write_of(region.db);
+        let others = self.terms.others_to_read(region, write.into());
         let granted_term = self
             .terms
-            .granted_term(region, others, strict)
+            .granted_term(region, others)
             .await
             .ok_or(WriteError::Rival)?;
         let asking = self.peers_to_read(&granted_term, others, writing, also);
-        if strict && asking.candidates.len() < asking.others {
-            return Err(WriteError::FewGrants {
-                have: asking.candidates.len(),
-                need: others,
-            });
-        }
-        let granted = &granted_term.granted;
-        if strict && !self.terms.binds_pending_owners(region.partition, granted) {
-            return Err(WriteError::FewPendingGrants);
-        }
         let rows = rows_of(region, &writing.task);
         let (responders, vetted) = self.reader.merge_from_peers(region, &rows, &asking).await?;
         if responders.len() >= asking.others {
-            if strict && !self.remove_deposed(region, &rows).await? {
-                return Err(WriteError::WritersUnknown);
-            }
             return Ok((granted_term.term, vetted));
         }
-        // Too few of the owners that granted the term have responded. Forget their grants, so that a retry can request the term
-        // from other owners.
+        // Too few of the owners that granted the term have responded. Forget their grants, so that the next write can request the
+        // term from other owners.
         self.terms.let_go(region.partition, granted_term.term);
-        if strict {
-            Err(WriteError::FewAnswers {
-                have: responders.len(),
-                need: asking.others,
-            })
-        } else {
-            Ok((granted_term.term, Vetted::default()))
-        }
+        Ok((granted_term.term, Vetted::default()))
     }
 
     /// Returns the replicas to read before a write is evaluated: the owners that granted the term, then, in a sloppy quorum, the
@@ -468,7 +422,7 @@ impl UnfencedWriter {
         let region = writing.region;
         let mut granted = self.terms.live_of(region.partition, granted_term);
         granted.retain(|node| view.ring.owners_of(region).contains(node) && !also.contains(node));
-        let mut others = also.len() + others.saturating_sub(also.len());
+        let others = also.len() + others.saturating_sub(also.len());
         candidates.extend(granted);
         if !writing.need.strict {
             let replica_slots = view.replica_slots(region);
@@ -480,18 +434,16 @@ impl UnfencedWriter {
                 .filter(|node| *node != view.me && !candidates.contains(node))
                 .collect();
             candidates.extend(more);
-            others = others.min(candidates.len());
         }
-        self.asking(others, candidates, false)
+        self.asking(others.min(candidates.len()), candidates)
     }
 
     /// Returns the options of the quorum read that precedes a write, which needs responses from `others` of the `candidates`.
-    fn asking(&self, others: usize, candidates: Nodes, repairs: bool) -> Asking {
+    fn asking(&self, others: usize, candidates: Nodes) -> Asking {
         Asking {
             others,
             candidates,
             timeout: READ_BEFORE_WRITE.of(self.core.timeout),
-            repairs,
         }
     }
 
@@ -513,14 +465,9 @@ impl UnfencedWriter {
         let under = Under {
             term: Some(term),
             stand_ins_check: !writing.need.strict,
-            exact: self.is_exact(writing),
         };
         let mut noted = Noted::default();
         let replicate = |delta, conditional| {
-            let delta = Delta {
-                answered: writing.task.idempotency_id.map(former_scripts::tag),
-                ..delta
-            };
             self.replicator
                 .start_fan_out(replica_slots, delta, under, conditional)
         };

@@ -81,9 +81,6 @@ struct PartitionTerm {
     caught_up: bool,
     /// Owners that have not granted this node's term since they last became live. They may know of a later term.
     unasked: Nodes,
-    /// When an owner of the partition last became live. If that was after this node requested its term, a strict write first asks
-    /// that owner to grant the term.
-    came_up: Option<Instant>,
     /// The number of large writes whose data replicas may still be fetching from this node.
     slow_writes: usize,
 }
@@ -268,8 +265,7 @@ impl HeldTerms {
             None => true,
         };
         let wanting: Vec<Partition> = partitions.iter().copied().filter(wanting).collect();
-        self.claim_once(&wanting, |_, _| false, Duration::ZERO)
-            .await;
+        self.claim_once(&wanting, |_, _| false).await;
         partitions
             .iter()
             .filter_map(|partition| Some((*partition, self.held(*partition)?)))
@@ -295,8 +291,7 @@ impl HeldTerms {
             self.adopt(partition, spent);
             self.with(partition, |place| place.claimed.take_if(|it| *it <= spent));
         }
-        self.claim_once(&wanting, |_, by| !by.is_empty(), Duration::ZERO)
-            .await;
+        self.claim_once(&wanting, |_, by| !by.is_empty()).await;
         spent.iter().filter_map(usable).collect()
     }
 
@@ -309,7 +304,6 @@ impl HeldTerms {
             .filter(|at| ring.owners(*at).contains(&node))
         {
             self.with(partition, |place| {
-                place.came_up = Some(Instant::now());
                 if let Some(granted_term) = &mut place.granted_term {
                     granted_term.granted.retain(|granter| *granter != node);
                 }
@@ -318,19 +312,6 @@ impl HeldTerms {
                 }
             });
         }
-    }
-
-    /// Returns whether an owner has become reachable that was never asked to grant this node's term. A strict write asks it
-    /// first: if that owner revealed a later term only in response to the write, the write's outcome could be unknown.
-    pub(super) fn has_unasked_owner(&self, partition: Partition) -> bool {
-        let came_up_since = |place: &mut PartitionTerm| {
-            let asked = place
-                .granted_term
-                .as_ref()
-                .map(|granted_term| granted_term.asked);
-            !place.unasked.is_empty() && place.came_up >= asked
-        };
-        self.with(partition, came_up_since).unwrap_or(false)
     }
 
     /// For each partition whose latest term belongs to this node, sends that term to the next coordinator. If that node was still
@@ -374,9 +355,7 @@ impl HeldTerms {
             return;
         }
         let claims: BTreeSet<(Partition, Term)> = doubted.values().flatten().copied().collect();
-        let claimed = self
-            .ask_for_grants(doubted, |_| false, Duration::ZERO)
-            .await;
+        let claimed = self.ask_for_grants(doubted, |_| false).await;
         for (partition, term) in claims {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
             self.with(partition, |place| place.grant(term, granted));
@@ -384,25 +363,13 @@ impl HeldTerms {
     }
 
     /// Returns this node's term for a region, claiming one if needed. `others` is how many other owners should grant it; a term
-    /// with fewer grants may be returned, and suits only a sloppy quorum. If `strict` is set, also waits briefly for the
-    /// [remaining owners](HeldTerms::has_unasked_owner).
-    pub(super) async fn granted_term(
-        &self,
-        region: Region,
-        others: usize,
-        strict: bool,
-    ) -> Option<GrantedTerm> {
+    /// with fewer grants may be returned.
+    pub(super) async fn granted_term(&self, region: Region, others: usize) -> Option<GrantedTerm> {
         let partition = region.partition;
-        let grace = if strict {
-            CLAIM_GRACE.of(self.core.timeout)
-        } else {
-            Duration::ZERO
-        };
         let suffice = |granted: &[NodeId]| self.owners_among(region, granted) >= others;
         let _turn = self.turns.get(usize::from(partition.0))?.lock().await;
         for tried in 0..TRIES {
             if let Some(granted_term) = self.held(partition)
-                && !(strict && self.has_unasked_owner(partition))
                 && (suffice(&self.live_of(partition, &granted_term))
                     && self.binds_pending_owners(partition, &granted_term.granted)
                     || self.was_asked_for(partition, &granted_term))
@@ -414,7 +381,7 @@ impl HeldTerms {
             let enough = |_, by: &Nodes| {
                 !by.is_empty() && suffice(by) && self.binds_pending_owners(partition, by)
             };
-            if !self.claim_once(&[partition], enough, grace).await {
+            if !self.claim_once(&[partition], enough).await {
                 return self.held(partition);
             }
             self.step_back(tried).await;
@@ -467,7 +434,7 @@ impl HeldTerms {
         term: Term,
     ) -> bool {
         let claim = Claims::from([(peer, vec![(partition, term)])]);
-        let claimed = self.ask_for_grants(claim, |_| false, Duration::ZERO).await;
+        let claimed = self.ask_for_grants(claim, |_| false).await;
         claimed.granted.contains_key(&partition)
     }
 
@@ -490,7 +457,7 @@ impl HeldTerms {
                 .filter(|held| held.0.partition == at)
                 .all(|held| confirmed(held, by))
         };
-        let claimed = self.ask_owners(&claims, enough, Duration::ZERO).await;
+        let claimed = self.ask_owners(&claims, enough).await;
         let nobody = Nodes::new();
         let holds = |held: &&(Region, Term, usize)| {
             let by = claimed.granted.get(&held.0.partition).unwrap_or(&nobody);
@@ -512,13 +479,12 @@ impl HeldTerms {
     }
 
     /// Sends the owners one request to grant a term for each partition: the term that this node holds, or else a new one. Waits
-    /// for all responses, but at most `grace` longer once `enough` is true for every partition's granting nodes. Returns whether
+    /// for all responses, or until `enough` is true for every partition's granting nodes. Returns whether
     /// an owner knew a later term.
     async fn claim_once(
         &self,
         partitions: &[Partition],
         enough: impl Fn(Partition, &Nodes) -> bool,
-        grace: Duration,
     ) -> bool {
         self.await_former_coordinators(partitions).await;
         let claims: Vec<(Partition, Term)> = partitions
@@ -543,7 +509,7 @@ impl HeldTerms {
         // Like every other owner, this node may accept the new term only after the read leases that it gave to an earlier
         // coordinator have expired.
         let own_grant = self.given_leases.outlast(&claims);
-        let (claimed, ()) = join(self.ask_owners(&claims, enough, grace), own_grant).await;
+        let (claimed, ()) = join(self.ask_owners(&claims, enough), own_grant).await;
         if self.core.replica.committer().wait(ticket).await.is_err() {
             return false;
         }
@@ -580,7 +546,6 @@ impl HeldTerms {
         &self,
         claims: &[(Partition, Term)],
         enough: impl Fn(Partition, &Nodes) -> bool,
-        grace: Duration,
     ) -> Claimed {
         let mut by_peer = Claims::new();
         for claim in claims {
@@ -596,16 +561,14 @@ impl HeldTerms {
                 .iter()
                 .all(|(at, _)| enough(*at, claimed.granted.get(at).unwrap_or(&nobody)))
         };
-        self.ask_for_grants(by_peer, has_enough, grace).await
+        self.ask_for_grants(by_peer, has_enough).await
     }
 
-    /// Asks each peer to grant the terms listed for it, and collects the responses. Once `has_enough` returns true, waits at most
-    /// `grace` for the remaining peers.
+    /// Asks each peer to grant the terms listed for it, and collects the responses until `has_enough` returns true.
     async fn ask_for_grants(
         &self,
         by_peer: Claims,
         has_enough: impl Fn(&Claimed) -> bool,
-        grace: Duration,
     ) -> Claimed {
         let mut asked: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
         for (peer, claims) in by_peer {
@@ -616,16 +579,8 @@ impl HeldTerms {
             asked.push(Box::pin(async move { (peer, claims, call.await) }));
         }
         let mut claimed = Claimed::default();
-        let mut deadline = Instant::now() + CLAIM.of(self.core.timeout);
-        let mut waits = true;
-        loop {
-            if waits && has_enough(&claimed) {
-                if grace.is_zero() {
-                    break;
-                }
-                deadline = deadline.min(Instant::now() + grace);
-                waits = false;
-            }
+        let deadline = Instant::now() + CLAIM.of(self.core.timeout);
+        while !has_enough(&claimed) {
             match timeout_at(deadline, asked.next()).await {
                 Ok(Some((peer, claims, Ok(Response::Terms(terms))))) => {
                     self.take_grants(&mut claimed, peer, &claims, &terms)

@@ -1,8 +1,7 @@
 //! Confirms the results of writes that changed nothing, or failed because of the data that they read. Such a write sends no
 //! delta, so a deposed coordinator would not learn of the later term, and could reply from stale data.
 //!
-//! A strict write replies only after W owners have stored the versions that it read, and the term is then confirmed. A sloppy
-//! write needs only the confirmed term; if the owners are down, it reads from W replicas instead.
+//! Such a write replies once its term is confirmed. If the owners are down, it reads from W replicas instead.
 
 use std::sync::Arc;
 
@@ -30,18 +29,18 @@ const REPEATS_AT_ONCE: u32 = 8;
 const MAX_REPEATS: u32 = 64;
 
 /// Returns whether peers must confirm the result of a write that changed nothing. They must if the result depends on stored data,
-/// which may be stale here, and the quorum is strict or larger than one.
+/// which may be stale here, and the quorum is larger than one.
 fn needs_peers(need: Need, answer: &Answer) -> bool {
     let is_about_rows = matches!(
         answer,
         Ok(_) | Err(CommandError::Refused(_) | CommandError::Hindered(Obstacle::NoGroup, _))
     );
-    is_about_rows && (need.strict || need.replicas > 1)
+    is_about_rows && need.replicas > 1
 }
 
 impl UnfencedWriter {
     /// Replies to a write that changed nothing. Its result may be based on stale data, so the reply waits until [peers confirm
-    /// it](UnfencedWriter::found), unless it needs no peers or this is a sloppy write covered by read leases.
+    /// it](UnfencedWriter::found), unless it needs no peers or is covered by read leases.
     pub(super) fn start_found(
         self: Arc<Self>,
         view: &ClusterView,
@@ -51,16 +50,15 @@ impl UnfencedWriter {
         router: impl FnOnce() -> Router,
     ) -> Started {
         let Writing { region, need, .. } = writing;
-        if !needs_peers(need, &answer) || !need.strict && self.leases.hold_and_renew(view, region) {
+        if !needs_peers(need, &answer) || self.leases.hold_and_renew(view, region) {
             Started::Done(self.answer_unchanged(&writing, answer))
         } else {
             Started::Later(Box::pin(self.found(writing, answer, term, router())))
         }
     }
 
-    /// Replies to a write command that changed nothing. Its reply may depend on data that is not replicated yet, so under a
-    /// strict quorum it waits until W replicas have that data. If they have newer data, for example because this node's disk was
-    /// rolled back unnoticed, the command is evaluated again.
+    /// Replies to a write command that changed nothing. If its term cannot be confirmed and replicas have newer
+    /// data, the command is evaluated again.
     pub(super) async fn found(
         self: Arc<Self>,
         mut writing: Writing,
@@ -73,15 +71,13 @@ impl UnfencedWriter {
             return self.answer_unchanged(&writing, answer);
         }
         let before = self.known_of(region, &writing.task);
-        if !need.strict {
-            if self.is_confirmed(region, term).await {
-                return self.answer_unchanged(&writing, answer);
-            }
-            // If the term has changed, evaluate the command again. Do so only once: with sloppy quorums, two coordinators could
-            // keep deposing each other.
-            if writing.repeats == 0 && self.core.replica.terms().latest(region.partition) != term {
-                return self.decide_again(writing, router).await;
-            }
+        if self.is_confirmed(region, term).await {
+            return self.answer_unchanged(&writing, answer);
+        }
+        // If the term has changed, evaluate the command again. Do so only once: with sloppy quorums, two coordinators could
+        // keep deposing each other.
+        if writing.repeats == 0 && self.core.replica.terms().latest(region.partition) != term {
+            return self.decide_again(writing, router).await;
         }
         if let Err(error) = self
             .core
@@ -97,11 +93,6 @@ impl UnfencedWriter {
             if let Err(finished) = self.find_on(side, region, need, &writing.task).await {
                 return finished;
             }
-        }
-        // Confirm the term only after reading from the replicas. Any later coordinator then takes over after that read, and so
-        // pulls the versions that this command saw before it serves reads under a lease.
-        if need.strict && !self.is_confirmed(region, term).await {
-            return self.decide_again(writing, router).await;
         }
         // Run the command again if its rows have changed since it was evaluated. Do so at most once, since concurrent writes
         // could keep changing them.
@@ -176,7 +167,7 @@ impl UnfencedWriter {
         } else {
             replicas.saturating_sub(have)
         };
-        let asking = self.asking(others, candidates, need.strict);
+        let asking = self.asking(others, candidates);
         match self.reader.merge_from_peers(region, &rows, &asking).await {
             Ok((responders, _)) if responders.len() >= others => Ok(()),
             Ok((responders, _)) => Err(too_few(format!(

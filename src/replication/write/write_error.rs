@@ -26,14 +26,8 @@ pub(crate) enum WriteError {
 
     #[error("another node coordinates this key at the same time as this node")]
     Rival,
-    #[error("{have} of {need} other replicas accepted this node as coordinator")]
-    FewGrants { have: usize, need: usize },
-    #[error("too few of this key's future owners accepted this node as coordinator")]
-    FewPendingGrants,
     #[error("{have} of {need} other replicas answered")]
     FewAnswers { have: usize, need: usize },
-    #[error("too few other replicas reported which coordinator wrote the current value")]
-    WritersUnknown,
     #[error(
         "the other replicas took too long to answer while this node was taking over as coordinator"
     )]
@@ -47,8 +41,6 @@ pub(crate) enum WriteError {
         need: usize,
         zones: ZoneCount,
     },
-    #[error("the write was overwritten before it was acknowledged")]
-    Replaced,
     #[error("the unacknowledged write could not be rolled back: its version no longer exists")]
     NothingToWithdraw,
 

@@ -2,7 +2,6 @@
 //! outstanding.
 
 use super::Connection;
-use crate::cluster::TRACKING;
 use crate::commands::core::spec::Flags;
 use crate::commands::{Session, Spec};
 use crate::node::Node;
@@ -38,7 +37,7 @@ impl Connection {
 
 /// Updates the session's `CLIENT TRACKING` state before its next request.
 #[cold]
-pub(super) fn prepare_tracking(session: &mut Session, node: &Node, spec: Option<&'static Spec>) {
+pub(super) fn prepare_tracking(session: &mut Session, spec: Option<&'static Spec>) {
     let Some(tracking) = &mut session.tracking else {
         return;
     };
@@ -46,10 +45,9 @@ pub(super) fn prepare_tracking(session: &mut Session, node: &Node, spec: Option<
     // `CLIENT` commands do not count.
     tracking.caching &= !tracking.is_caching_spent || session.multi.is_some();
     tracking.is_caching_spent = spec.is_none_or(|it| it.container != "CLIENT");
-    tracking.is_supported = node.coordinator.view().load().all_can(TRACKING);
     // Tag a write with its client id only for `NOLOOP` or a blocking command: the tag prevents batching with other clients.
     let is_marked = spec.is_some_and(|it| {
         !it.flags.has(Flags::READONLY) && (tracking.options.no_loop || it.waits.is_some())
     });
-    session.quorum.writer = (is_marked && tracking.is_supported).then(|| tracking.options.writer());
+    session.quorum.writer = is_marked.then(|| tracking.options.writer());
 }

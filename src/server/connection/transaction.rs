@@ -11,7 +11,7 @@ use super::{Called, Connection, Running, credit};
 use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
-use crate::cluster::{NUMBERED_MESSAGES, OUTCOMES};
+use crate::cluster::NUMBERED_MESSAGES;
 use crate::commands::core::caching::TrackingMode;
 use crate::commands::core::errors::miscounted;
 use crate::commands::core::handling::{InMulti, InScript, Mark};
@@ -559,12 +559,7 @@ fn fits_a_draft(queue: &[Queued]) -> bool {
 
 /// Returns the region that contains all keys, if its coordinator can run the commands atomically.
 fn region_of_all(node: &Node, queue: &[Queued]) -> Option<Region> {
-    let view = node.coordinator.view().load();
-    // A 0.2.0 node cannot copy a key within an atomic transaction.
-    let all_copy = || view.nodes.keys().all(|node| view.can(*node, OUTCOMES));
-    let fits =
-        |queued: &Queued| queued.names_its_keys() && (queued.spec.in_draft.is_none() || all_copy());
-    if !data_of(queue).all(fits) {
+    if !data_of(queue).all(Queued::names_its_keys) {
         return None;
     }
     node.coordinator

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::base::lanes::Lanes;
-use crate::commands::core::spec::{Across, Combine, Handler};
+use crate::commands::core::spec::{Combine, Handler, KeyByKey};
 use crate::commands::{Spec, everything, place};
 use crate::metrics::{BUCKETS_US, COUNTS_ANYTHING, bucket_of};
 use crate::resp::Reply;
@@ -153,7 +153,7 @@ impl Stats {
         match reply {
             Reply::Bulk(_) => counts.hits.add(1),
             Reply::Nil => counts.misses.add(1),
-            Reply::Array(values) if spec.across == Across::Split(Combine::Interleave) => {
+            Reply::Array(values) if spec.key_by_key == KeyByKey::Split(Combine::Interleave) => {
                 let misses = values.iter().filter(|value| **value == Reply::Nil).count() as u64;
                 counts.misses.add(misses);
                 counts.hits.add(values.len() as u64 - misses);

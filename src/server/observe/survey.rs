@@ -67,8 +67,6 @@ pub(crate) enum NoReport {
 pub struct Own {
     /// The node's `INFO` fields, by name.
     pub(crate) info: BTreeMap<String, String>,
-    /// The protocol feature bits that the node announces.
-    pub features: u64,
     pub settings: BTreeMap<String, String>,
     /// The node's view of its peers.
     pub(crate) peers: Vec<Peer>,
@@ -139,8 +137,6 @@ impl Own {
             _ => BTreeMap::new(),
         };
         let is_itself = |node: &&Reply| text(field(node, "myself")) == "true";
-        let itself = items(members).iter().find(is_itself);
-        let features = itself.and_then(|node| int(field(node, "features")));
         let others = items(members).iter().filter(|node| !is_itself(node));
         let peers = others.map(|node| Peer {
             name: text(field(node, "name")),
@@ -150,19 +146,14 @@ impl Own {
         let info = text(info).lines().filter_map(pair).collect();
         Own {
             info,
-            features: features.unwrap_or(0).cast_unsigned(),
             settings,
             peers: peers.collect(),
             hot_keys: Vec::new(),
         }
     }
 
-    /// Returns the node's version. Release 0.2.0 reports itself as 0.1.0, and is recognized by its feature bits.
     pub fn version(&self) -> &str {
-        match self.text("redynamo_version") {
-            "0.1.0" if is_supported(self.features) => "0.2.0",
-            version => version,
-        }
+        self.text("redynamo_version")
     }
 
     /// Returns the node's version, with its Git commit if reported.
@@ -183,7 +174,7 @@ impl Own {
         self.text(name).parse().unwrap_or(0.0)
     }
 
-    /// Whether the node has caught up with its reachable peers. Version 0.2.0 reports only readiness, which is used instead.
+    /// Whether the node has caught up with its reachable peers.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.is("caught_up") || self.is("ready")
     }

@@ -38,13 +38,6 @@ impl BackupFormat {
         }
     }
 
-    fn pack(self, frame: &[u8]) -> Cow<'_, [u8]> {
-        match self {
-            BackupFormat::Plain => frame.into(),
-            BackupFormat::Compressed => lz4::compress_prepend_size(frame).into(),
-        }
-    }
-
     fn unpack(self, stored: Vec<u8>) -> Option<Vec<u8>> {
         if self == BackupFormat::Plain {
             return Some(stored);
@@ -92,18 +85,16 @@ impl FileSummary {
 
 pub(crate) struct BackupWriter {
     file: Box<dyn Upload>,
-    format: BackupFormat,
     frames: u64,
     summary: FileSummary,
 }
 
 impl BackupWriter {
     /// Writes the backup header to an empty file.
-    pub(crate) fn new(mut file: Box<dyn Upload>, format: BackupFormat) -> io::Result<BackupWriter> {
-        file.write_all(format.magic())?;
+    pub(crate) fn new(mut file: Box<dyn Upload>) -> io::Result<BackupWriter> {
+        file.write_all(BackupFormat::Compressed.magic())?;
         Ok(BackupWriter {
             file,
-            format,
             frames: 0,
             summary: FileSummary::default(),
         })
@@ -120,7 +111,7 @@ impl BackupWriter {
                 "a frame is too long for a backup file",
             )
         };
-        let stored = self.format.pack(frame);
+        let stored = lz4::compress_prepend_size(frame);
         let len = u32::try_from(stored.len())
             .ok()
             .filter(|len| frame.len().max(*len as usize) <= MAX_FRAME_BYTES)
@@ -299,7 +290,6 @@ mod tests {
             BackupDirectory::new(root.to_owned())
                 .create("nightly", "a.backup")
                 .unwrap(),
-            BackupFormat::Compressed,
         )
         .unwrap()
     }

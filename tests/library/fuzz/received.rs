@@ -9,7 +9,7 @@ use redynamo::cluster::FEATURES;
 use redynamo::commands::core::session::Quorum;
 use redynamo::peer::frame::{put_frame, take_frame};
 use redynamo::peer::handshake::HandshakeStep;
-use redynamo::peer::{CommandRequest, IdempotencyId, Request, Response};
+use redynamo::peer::{CommandRequest, Request, Response};
 
 use super::engine::{Target, outcome};
 
@@ -63,17 +63,12 @@ fn read<T>(
 fn fuzzed_peer_requests_round_trip_or_are_rejected() {
     let mut execute = BytesMut::new();
     let args = vec![Bytes::from("SET"), Bytes::from("k"), Bytes::from("v")];
-    let idempotency_id = Some(IdempotencyId {
-        number: 7,
-        again: true,
-    });
     Request::Command(CommandRequest::Execute {
         step: Default::default(),
         hops: 1,
         db: Db(2),
         quorum: Quorum::default(),
         args,
-        idempotency_id,
         until_ms: Some(9),
     })
     .put(FEATURES, &mut execute);

@@ -191,12 +191,6 @@ fn answers(survey: &Survey) -> Vec<Finding> {
 }
 
 fn quorums(survey: &Survey) -> Vec<Finding> {
-    if survey.availability().is_none() {
-        return vec![doubtful(
-            "nodes of 0.2.0 do not report whether keys have their quorums".to_owned(),
-            "upgrade them",
-        )];
-    }
     let finding = |(node, own): (&SurveyedNode, &Own)| {
         let available = own.availability()?;
         if available.readable.min(available.writable) == KeyShare::All && !available.needs_stand_ins
@@ -580,7 +574,6 @@ pub(crate) mod tests {
                  keys_readable:all keys_writable:all failures_tolerated:1 \
                  maxclients:10000 open_files_limit:100000 oldest_unverified_seconds:5 redynamo_version:0.1.0",
             ),
-            features: 0x7f,
             settings: pairs("write-quorum:2 max-clock-skew-ms:500"),
             peers: names
                 .iter()
@@ -699,7 +692,7 @@ pub(crate) mod tests {
                 "'write-quorum' differs: \"1\" at node-2; \"2\" at node-1, node-3",
             ),
             (
-                |all| own(all).features = 0x1fff,
+                |all| says(all, "redynamo_version", "0.2.0"),
                 "versions differ: \"0.1.0\" at node-1, node-3; \"0.2.0\" at node-2",
             ),
             (

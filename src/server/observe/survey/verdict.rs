@@ -4,7 +4,7 @@ use super::{Own, Survey};
 use crate::replication::availability::{Availability, KeyShare};
 
 impl Own {
-    /// Returns the availability that the node reports; `None` for a 0.2.0 node.
+    /// Returns the availability that the node reports, if its report has one.
     pub(crate) fn availability(&self) -> Option<Availability> {
         Some(Availability {
             serves: self.text("not_serving").is_empty(),
