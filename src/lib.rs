@@ -38,6 +38,7 @@ pub mod cli;
 pub mod cluster;
 pub mod commands;
 pub mod config;
+pub mod coordinator;
 pub mod env;
 pub mod log;
 pub mod lua;

@@ -16,8 +16,8 @@ use super::{Refusal, help, raw_words, take_value};
 use crate::base::crc64;
 use crate::base::timeouts::cli::EXPORT_SILENCE_TIMEOUT;
 use crate::commands::node::follow::ANY_VERSION;
+use crate::coordinator::export::ExportSummary;
 use crate::rdb::write::RdbVersion;
-use crate::replication::export::ExportSummary;
 use crate::server::observe::survey::status::bytes;
 
 const STDOUT: &str = "-";

@@ -34,6 +34,7 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | NUMBERED_MESSAGES
     | DEMOTIONS
     | LISTINGS
+    | SCANS_OF_REGIONS
     | INTERNAL_STEPS;
 
 /// Feature bit: the node takes part in backups of one moment ([`WriteBackup`](crate::peer::FetchRequest::WriteBackup)).

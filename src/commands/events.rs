@@ -149,7 +149,7 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     let mut events = Vec::new();
     // Reads change nothing. In a script, the draft still lists the previous write's changes, which must not be reported a second
     // time.
-    if matches!(call.spec.run, Handler::Read(_)) {
+    if matches!(call.spec.in_step(), Handler::Read(_)) {
         return events;
     }
     for became in draft.working_set().changed_since() {

@@ -51,3 +51,12 @@ impl KeyFilter {
         pattern.is_none_or(|pattern| glob::matches(pattern, key))
     }
 }
+
+/// How a step can empty a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Flush {
+    /// The row source deletes all stored rows with range tombstones when the step commits.
+    AtCommit,
+    /// The step has not locked all of the database, and must delete the keys that it can list.
+    ByListing,
+}

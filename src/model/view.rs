@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::compact::CompactLimits;
 use super::draft::DraftContext;
 use super::image::Image;
-use super::key_list::{KeyPage, PageRequest};
+use super::key_list::{Flush, KeyPage, PageRequest};
 use super::key_reader::{KeyReader, PAGE, RowPage, has_expired_part};
 use super::rank;
 use super::row::RowKey;
@@ -19,8 +19,7 @@ use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
 use crate::causality::context::{Context, Sealer};
 use crate::causality::expiry::Deadline;
-use crate::causality::text::Paged;
-use crate::causality::text::TextError;
+use crate::causality::text::{Paged, TextError};
 use crate::causality::{Cell, Clock, Moment, Text};
 use crate::memory::{Budget, NO_MEMORY, NoHeadroom};
 
@@ -165,6 +164,11 @@ pub trait RowSource {
     /// Counts the keys of a database, including expired ones that are not deleted yet. `None` as for [`Self::list_keys`].
     fn count_keys(&mut self, _db: Db) -> Result<Option<u64>, Fault> {
         Ok(None)
+    }
+
+    /// Has the step delete all stored rows of a database, if it can. This cannot be undone short of discarding the draft.
+    fn flush(&mut self, _db: Db) -> Result<Flush, Fault> {
+        Ok(Flush::ByListing)
     }
 
     /// Returns the regions that were locked or read, in order of first access.

@@ -27,10 +27,10 @@ use crate::base::id::{ActorId, NodeId, Partition, Region};
 use crate::cluster::ClusterView;
 use crate::env::blocking;
 use crate::replica::Intake;
-use crate::replication::GrantedTerm;
-use crate::replication::quorum::to_meet_all;
+use crate::replication::leadership::term::GrantedTerm;
 use crate::replication::repair::sync::SyncError;
-use crate::replication::repair::throttle::Work;
+use crate::replication::shared::quorum::to_meet_all;
+use crate::replication::shared::throttle::Work;
 use crate::replication::step::takeover;
 
 /// How long the catch-up loop waits before it retries or checks for new work.
@@ -226,7 +226,7 @@ impl CatchUp {
                     continue;
                 }
                 if !self.trusts_itself()
-                    && !takeover::inherit(&self.core.coordinator.steps(), peer, &partitions).await
+                    && !takeover::inherit(self.core.coordinator.steps(), peer, &partitions).await
                 {
                     away.insert(peer);
                     continue;

@@ -19,7 +19,7 @@ use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::Delta;
 use crate::peer::{DeltaRequest, PeerRefusal, Request, Response, SyncRequest};
-use crate::replication::repair::throttle::Work;
+use crate::replication::shared::throttle::Work;
 
 /// The interval between checks for data to hand off.
 const PAUSE: Duration = Duration::from_millis(250);

@@ -18,7 +18,7 @@ use crate::cluster::view::OwnershipEpoch;
 use crate::cluster::{Member, MemberState, Membership, Placement, ProposalError, Subject};
 use crate::metrics;
 use crate::replication::repair::sync::{Brought, Pulled};
-use crate::replication::repair::throttle::Work;
+use crate::replication::shared::throttle::Work;
 use crate::replication::step::takeover;
 use crate::ring::Layout;
 
@@ -374,7 +374,7 @@ impl LayoutChanges {
     async fn pull_from(&self, owner: NodeId, partitions: &[Partition]) -> Pulled {
         let coordinator = &self.core.coordinator;
         let syncs = coordinator.syncs();
-        let has_intents = takeover::inherit(&coordinator.steps(), owner, partitions).await;
+        let has_intents = takeover::inherit(coordinator.steps(), owner, partitions).await;
         let mut pulled = syncs.sync_with(owner, partitions, Work::Repair).await;
         pulled.votes &= has_intents;
         if pulled.votes && !pulled.partitions.is_empty() {

@@ -13,7 +13,7 @@ use crate::env::blocking;
 use crate::model::Fault;
 use crate::peer::{LargeRequest, Request};
 use crate::replica::Intake;
-use crate::replication::repair::throttle::INTERVAL;
+use crate::replication::shared::throttle::INTERVAL;
 use crate::storage::MAX_PAGE_BYTES;
 
 const REAP_PAUSE: Duration = Duration::from_millis(100);

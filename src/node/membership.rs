@@ -470,7 +470,7 @@ impl Members {
         self.revoke_authority(&old, &view);
         self.core.coordinator.steps().follow(&old, &view);
         self.core.coordinator.leases().follow(&old, &view);
-        self.core.coordinator.swap(view);
+        self.core.coordinator.set_view(view);
         if is_missed || is_reranked {
             // Ping at once, to tell peers which members are demoted, and which this node cannot reach. Otherwise they may keep
             // sending it commands to relay to those members.

@@ -58,9 +58,10 @@ use crate::base::id::NodeId;
 use crate::cluster::view::OwnershipEpoch;
 use crate::cluster::{ClusterView, Demotions, Health, Member, Membership};
 use crate::config::StrictDatabases;
+use crate::coordinator::Coordinator;
 use crate::env::Env;
 use crate::replica::Replica;
-use crate::replication::{Coordinator, Quorums};
+use crate::replication::Quorums;
 
 /// The settings that a node starts with.
 #[derive(Debug, Clone)]

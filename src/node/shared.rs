@@ -12,13 +12,13 @@ use super::NodeOptions;
 use super::resign::Resignation;
 use crate::base::id::{NodeId, Partition, Region};
 use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
+use crate::coordinator::Coordinator;
 use crate::env::Env;
 use crate::peer::{Request, Response};
 use crate::replica::{Intake, Replica};
-use crate::replication::Coordinator;
+use crate::replication::leadership::term::HeldTerms;
 use crate::replication::repair::sync::Pulled;
-use crate::replication::repair::throttle::Work;
-use crate::replication::write::term::HeldTerms;
+use crate::replication::shared::throttle::Work;
 use crate::storage::Space;
 
 /// The state that every part of a node may use, and the signals by which they wake each other.

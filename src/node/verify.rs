@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::shared::NodeCore;
 use crate::base::id::{NodeId, Partition};
-use crate::replication::repair::throttle::Work;
+use crate::replication::shared::throttle::Work;
 
 /// How many times per anti-entropy period the scheduler checks for comparisons that are due.
 const STEPS: u32 = 8;

@@ -466,6 +466,19 @@ impl ApplyPath<'_> {
         region: Region,
         clear: &Clock,
     ) -> Result<Ticket, Fault> {
+        self.hide_in_memory(state, region, clear)?;
+        let ticket = self.write_record(state, region)?;
+        state.hidden_until = Some(ticket);
+        Ok(ticket)
+    }
+
+    /// Adds `clear` to a region's range tombstone. The caller stores the region's record before it unlocks the region.
+    fn hide_in_memory(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        clear: &Clock,
+    ) -> Result<(), Fault> {
         self.observer.note_region(region);
         self.taps
             .note_clear(region, || self.reader.stored_rows(region));
@@ -477,9 +490,7 @@ impl ApplyPath<'_> {
         all.join(clear);
         state.syncs_in_flight.note_gone(clear);
         state.set_clear(Some(all));
-        let ticket = self.write_record(state, region)?;
-        state.hidden_until = Some(ticket);
-        Ok(ticket)
+        Ok(())
     }
 
     fn row_update(

@@ -270,6 +270,11 @@ impl RegionState {
                 ),
             }
         }
+        self.restore_clear(clear);
+    }
+
+    /// Sets the range tombstone without checks, to undo a change that was not submitted.
+    pub(crate) fn restore_clear(&mut self, clear: Option<Clock>) {
         self.under = clear.as_ref().map_or(0, |clear| {
             let mut raw = Vec::new();
             clear.put(&mut raw);

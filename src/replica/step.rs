@@ -63,6 +63,7 @@ pub(crate) struct StepCommit {
     pub(crate) last: (Region, Dot),
     /// Pass this to [`Committer::wait`](crate::storage::Committer::wait) to wait until the step is stored.
     pub(crate) ticket: Ticket,
+    pub(crate) has_flushed: bool,
 }
 
 /// Evaluates steps over the rows of several regions.
@@ -124,7 +125,9 @@ impl StepEvaluator<'_> {
         self.holding(scope, None, |held| {
             loop {
                 let (answer, changes) = self.evaluate(held, (db, databases, now()), &mut change)?;
-                if changes.is_empty() {
+                if !held.flushed.is_empty() {
+                    held.hold_flushed()?;
+                } else if changes.is_empty() {
                     return Ok((answer, None));
                 }
                 self.admit_step(held, &changes)?;
@@ -188,7 +191,7 @@ impl StepEvaluator<'_> {
             }
             regions.extend(held.states.keys());
             if held.needs_locks {
-                demand.length = Length::Any;
+                (demand.length, demand.keys) = (Length::Any, &KeySet::all);
             }
             drop(held);
             if let Some(region) = contended {
@@ -235,7 +238,9 @@ impl StepEvaluator<'_> {
         let mut drafts: Vec<RegionDraft> = Vec::with_capacity(changes.len());
         let mut last = None;
         for (region, state) in &mut held.states {
-            if let Some((changed, counter)) = changes.remove(region) {
+            let is_flushed = held.flushed.contains(&region.db) && !state.clock.is_empty();
+            let unchanged = || is_flushed.then(|| (Default::default(), state.counter));
+            if let Some((changed, counter)) = changes.remove(region).or_else(unchanged) {
                 state.effort.begin_commit();
                 last = Some((*region, state.dot(counter)));
                 drafts.push((&mut **state, *region, (changed, counter)));
@@ -245,8 +250,13 @@ impl StepEvaluator<'_> {
             changes.is_empty(),
             "a transaction changed a region that it has not locked"
         );
-        let ticket = self.apply_path.commit_together(drafts)?;
-        Ok(last.map(|last| StepCommit { last, ticket }))
+        let ticket = self.apply_path.commit_together(drafts, &held.flushed)?;
+        let has_flushed = !held.flushed.is_empty();
+        Ok(last.map(|last| StepCommit {
+            last,
+            ticket,
+            has_flushed,
+        }))
     }
 }
 

@@ -8,8 +8,8 @@ use super::Server;
 use crate::base::id::{Db, NodeId};
 use crate::commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
 use crate::commands::{Call, CommandError, Session};
+use crate::coordinator::access::Access;
 use crate::peer::{Response, ServerRequest};
-use crate::replication::access::Access;
 use crate::storage::{StoreError, Ticket};
 
 impl Server {

@@ -15,7 +15,7 @@ use crate::commands::core::session::ClientMode;
 use crate::config::{BackupConfig, Config};
 use crate::node::{BackupHost, BackupInventory, Listing, Node};
 use crate::replication::Finished;
-use crate::replication::multi_key::scan::ScanScope;
+use crate::replication::step::scanner::ScanScope;
 use crate::resp::Reply;
 
 impl Server {

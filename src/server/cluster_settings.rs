@@ -25,7 +25,7 @@ use crate::commands::events::Classes;
 use crate::config::{ClusterValues, Config, Fsync, Reload, SettingRecord, SettingText, Settings};
 use crate::node::{CurrentNode, Node};
 use crate::peer::{Response, ServerRequest};
-use crate::replication::repair::throttle::Rules;
+use crate::replication::shared::throttle::Rules;
 use crate::storage::{Change, Space, Store, StoreError, SyncPolicy};
 
 /// The storage key of the settings in [`Space::Node`].

@@ -19,11 +19,12 @@ use crate::commands::core::spec::{ClusterCall, Flags, Handler};
 use crate::commands::node::debug;
 use crate::commands::transactions::{WatchedKey, aborted};
 use crate::commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find};
+use crate::coordinator::Coordinator;
 use crate::memory::{HEADROOM, NoHeadroom};
 use crate::node::Node;
-use crate::replication::pipeline::Pipeline;
-use crate::replication::trace::{Trace, shown};
-use crate::replication::{ConnectionWrites, Coordinator, Finished, Started, Task};
+use crate::replication::routing::pipeline::Pipeline;
+use crate::replication::shared::trace::{Trace, shown};
+use crate::replication::{ConnectionWrites, Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 
 impl Server {

@@ -331,7 +331,7 @@ pub(super) fn client_facts(client: &Client) -> ClientFacts {
 mod tests {
     use super::*;
     use crate::commands::find;
-    use crate::replication::repair::throttle::ThrottleReason;
+    use crate::replication::shared::throttle::ThrottleReason;
     use crate::server::testing::{run, server, server_and_store};
     use crate::storage::SyncPolicy;
 

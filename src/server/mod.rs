@@ -19,7 +19,6 @@ pub(crate) mod admin;
 mod backup;
 pub mod clients;
 mod cluster_settings;
-mod command_by_command;
 pub mod connection;
 pub(crate) mod dispatch;
 pub(crate) mod file_limit;
@@ -37,6 +36,7 @@ pub(crate) mod observe;
 mod operate;
 mod pause;
 pub mod pubsub;
+mod questions;
 mod rdb_file;
 pub(crate) mod readiness;
 mod removal_loss;
@@ -62,13 +62,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::config::Settings;
+use crate::coordinator::tracking::TrackingTable;
 use crate::node::{CurrentNode, Node};
-use crate::replication::tracking::TrackingTable;
 use crate::tls::Tls;
 
 use self::clients::Clients;
 use self::cluster_settings::ClusterSettings;
-use self::command_by_command::FallbackScripts;
 use self::handover::Handover;
 use self::logins::Logins;
 use self::observe::hot::HotKeys;
@@ -117,7 +116,6 @@ pub struct Server {
     pubsub: Arc<PubSub>,
     /// The clients that use client-side caching, and their tracked keys.
     tracking: Arc<TrackingTable>,
-    fallback_scripts: FallbackScripts,
     stats: Stats,
     slow: Arc<SlowLog>,
     hot: HotKeys,
@@ -189,7 +187,6 @@ impl Server {
             migrate_links: migrate::LinkPool::default(),
             pubsub,
             tracking,
-            fallback_scripts: FallbackScripts::default(),
             stats: Stats::new(),
             slow,
             hot: HotKeys::default(),

@@ -19,7 +19,7 @@ use crate::commands::dynamo::operate::{FailoverRequest, OperatorRequest, SyncSco
 use crate::metrics::REPAIRED_ROWS;
 use crate::node::{BackupError, Failover, FailoverError, Node, Occasion, Unverified};
 use crate::replica::HintStats;
-use crate::replication::trace::shown;
+use crate::replication::shared::trace::shown;
 use crate::resp::Reply;
 
 impl Server {

@@ -27,10 +27,10 @@ use crate::commands::core::session::{ClientMode, Subscription};
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::{Call, Session};
 use crate::config::{OutputLimit, Settings};
+use crate::coordinator::pubsub::publish::Audience;
+use crate::coordinator::pubsub::subscriber_counts::{SubscriberCounts, topic};
 use crate::memory::{HEADROOM, STEP};
 use crate::peer::Topic;
-use crate::replication::pubsub::publish::Audience;
-use crate::replication::pubsub::subscriber_counts::{SubscriberCounts, topic};
 use crate::resp::Reply;
 
 /// The memory overhead of a queued message.

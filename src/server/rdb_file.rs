@@ -8,9 +8,9 @@ use crate::base::crc64;
 use crate::base::version::redis_version;
 use crate::commands::node::follow::Follower;
 use crate::commands::node::info::OWN_VERSION;
+use crate::coordinator::Coordinator;
+use crate::coordinator::export::{Export, ExportError, ExportSummary, Round};
 use crate::rdb::write::{END, RdbVersion, put_aux, put_header, put_library};
-use crate::replication::Coordinator;
-use crate::replication::export::{Export, ExportError, ExportSummary, Round};
 
 /// An RDB file that is read in pieces.
 pub(super) struct RdbFile<'a> {

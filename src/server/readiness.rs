@@ -13,7 +13,7 @@ use crate::base::timeouts::replication::PROBE_WAIT;
 use crate::cluster::view::Standing;
 use crate::cluster::{FreeSpaceLevel, MemberState, Subject};
 use crate::node::Node;
-use crate::replication::availability::Availability;
+use crate::replication::routing::availability::Availability;
 use crate::replication::{Finished, Started};
 use crate::resp::Reply;
 

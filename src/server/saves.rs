@@ -14,9 +14,9 @@ use super::spreading::sync_store;
 use crate::commands::CommandError;
 use crate::commands::core::facts::SaveFacts;
 use crate::commands::node::follow::Follower;
+use crate::coordinator::export::{Export, ExportError};
 use crate::node::Node;
-use crate::replication::export::{Export, ExportError};
-use crate::replication::multi_key::scan::ScanScope;
+use crate::replication::step::scanner::ScanScope;
 use crate::storage::capacity::DiskCapacity;
 
 const IN_PROGRESS: &str = "ERR Background save already in progress";

@@ -1,10 +1,4 @@
-//! Runs a script for a client, as one atomic step over any keys if the cluster supports that.
-//!
-//! If the cluster does not support atomic steps across regions, a script is still atomic when all its keys are in one region. A
-//! script that declares no keys is routed by the first key that it uses.
-//!
-//! A script that cannot run atomically runs on this node, [command by command](super::command_by_command). If an atomic run needs
-//! keys that it cannot access, its changes are discarded and the script restarts command by command.
+//! Runs a script for a client, as one atomic step over any keys. A script that declares no keys is routed by the first that it uses.
 
 use std::sync::Arc;
 
@@ -13,26 +7,28 @@ use bytes::Bytes;
 use super::Server;
 use super::tracking::lists_reads;
 use crate::base::limits::MAX_KEY_BYTES;
+use crate::commands::core::errors::check_key_length;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Handler;
 use crate::commands::script_host::verify::{forbidden, may_call, verify};
 use crate::commands::scripting::ScriptCall;
-use crate::commands::{Call, Session, Spec};
+use crate::commands::{Call, CommandError, Session, Spec};
+use crate::coordinator::scripts::read_keys;
+use crate::coordinator::scripts::script::{self, ResolvedScript};
 use crate::lua::{self, Called, Overseer, ScriptHost};
 use crate::node::Node;
-use crate::replication::scripts::script::{self, ResolvedScript, needs_more, wants_more};
-use crate::replication::scripts::{read_keys, running};
+use crate::replication::shared::running_scripts;
 use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 
 /// A client's call of a script or function, with everything needed to run it.
-pub(super) struct Calling {
-    pub(crate) server: Arc<Server>,
-    pub(crate) node: Arc<Node>,
-    pub(crate) found: ResolvedScript,
-    pub(crate) args: Arguments,
-    pub(crate) called: ScriptCall,
-    pub(crate) quorum: Quorum,
+struct Calling {
+    server: Arc<Server>,
+    node: Arc<Node>,
+    found: ResolvedScript,
+    args: Arguments,
+    called: ScriptCall,
+    quorum: Quorum,
 }
 
 impl Server {
@@ -126,18 +122,25 @@ impl Calling {
         self.args.get(self.called.keys.end..).unwrap_or_default()
     }
 
-    pub(super) fn read_only(&self) -> bool {
+    fn read_only(&self) -> bool {
         self.called.read_only || self.found.permissions.no_writes
     }
 
     /// Returns the name of the invoking command, such as `EVAL`.
-    pub(super) fn command(&self) -> &[u8] {
+    fn command(&self) -> &[u8] {
         self.args.first().map_or(&[], |name| name)
     }
 
-    /// The error if the script's flags forbid this call.
+    /// The error if the script's flags forbid this call, or if a key is too long.
     fn refusal(&self, session: &Session) -> Option<Reply> {
-        forbidden(self.found.permissions, self.called.read_only, session.mode)
+        let too_long = || {
+            self.keys()
+                .iter()
+                .try_for_each(check_key_length)
+                .err()
+                .map(CommandError::into_reply)
+        };
+        forbidden(self.found.permissions, self.called.read_only, session.mode).or_else(too_long)
     }
 
     async fn run(self, session: Session) -> Finished {
@@ -149,36 +152,36 @@ impl Calling {
         if let Some(refused) = self.refusal(session) {
             return Started::Done(refused.into());
         }
-        if self.keys().iter().any(|key| key.len() > MAX_KEY_BYTES) {
-            return Started::Done(
-                Reply::error(format!("ERR key is longer than {MAX_KEY_BYTES} bytes")).into(),
-            );
-        }
-        let takes_steps = self.node.coordinator.multi_key().takes_steps(self.quorum);
-        if takes_steps
-            && (!self.keys().is_empty() || self.node.coordinator.view().load().is_alone())
-        {
-            let place = self.keys().first().cloned();
-            return self.start_step(session, place);
-        }
-        let place = match self.keys() {
-            [] => match self.first_key(session) {
-                Ok(place) => place,
-                Err(reply) => return Started::Done(reply.into()),
-            },
-            [first, ..] => {
-                let keys = self.keys().iter().map(|key| (session.db, key));
-                self.node
-                    .coordinator
-                    .one_region(keys)
-                    .map(|_| first.clone())
+        let coordinator = self.node.coordinator.clone();
+        let place = match self.keys().first() {
+            None if self.quorum.report || !coordinator.view().load().is_alone() => {
+                match self.first_key(session) {
+                    Ok(place) => place,
+                    Err(reply) => return Started::Done(reply.into()),
+                }
             }
+            first => first.cloned(),
         };
-        match place {
-            place if takes_steps => self.start_step(session, place),
-            Some(place) => self.start_held(session, &place),
-            None => self.start_command_by_command(session.clone()),
-        }
+        let place = place.unwrap_or_default();
+        let started = match coordinator.start_step(self.task(session, &place), session.mode) {
+            Started::Done(finished) if !finished.needs_more() => {
+                return Started::Done(self.for_client(session, finished));
+            }
+            Started::Committed(finished, ticket) => {
+                return Started::Committed(self.for_client(session, finished), ticket);
+            }
+            started => started,
+        };
+        let session = session.clone();
+        Started::Later(Box::pin(async move {
+            let mut finished = coordinator.finish(started).await;
+            if finished.needs_more() {
+                let task = self.task(&session, &place);
+                finished =
+                    Box::pin(self.server.run_with_questions(&self.node, &session, task)).await;
+            }
+            self.for_client(&session, finished)
+        }))
     }
 
     /// Finds the first key of a script that declares none; `None` if its first command has no key.
@@ -193,7 +196,7 @@ impl Calling {
         probe.found.ok_or(reply)
     }
 
-    pub(super) fn run_with(&self, host: &mut dyn ScriptHost, overseer: Arc<dyn Overseer>) -> Reply {
+    fn run_with(&self, host: &mut dyn ScriptHost, overseer: Arc<dyn Overseer>) -> Reply {
         let (program, function) = (&self.found.program, &self.found.function);
         let (keys, args) = (self.keys(), self.rest());
         lua::run(
@@ -209,7 +212,7 @@ impl Calling {
     }
 
     /// Registers the script as running, without locking any data.
-    pub(super) fn begin(&self) -> running::RunGuard {
+    fn begin(&self) -> running_scripts::RunGuard {
         let (program, function) = (&self.found.program, &self.found.function);
         let name = function.as_ref().unwrap_or(&program.sha).clone();
         let coordinator = &self.node.coordinator;
@@ -244,51 +247,6 @@ impl Calling {
         task
     }
 
-    /// Starts the script as an atomic step that may use any keys, at the coordinator of the routing key `place`.
-    fn start_step(self, session: &Session, place: Option<Bytes>) -> Started {
-        let task = self.task(session, &place.unwrap_or_default());
-        let started = self
-            .node
-            .coordinator
-            .multi_key()
-            .start_step(task, session.mode, needs_more);
-        self.unless_it_wants_more(session, started)
-    }
-
-    /// Starts the script atomically within one region: the one that contains the routing key `place`.
-    fn start_held(self, session: &Session, place: &Bytes) -> Started {
-        let started = self.node.coordinator.start(self.task(session, place));
-        self.unless_it_wants_more(session, started)
-    }
-
-    /// Returns the result of a script's atomic run. If that run was aborted because it needed a region outside its draft, reruns
-    /// the script non-atomically, command by command.
-    fn unless_it_wants_more(self, session: &Session, started: Started) -> Started {
-        match started {
-            Started::Done(finished) if wants_more(&finished) => {
-                self.start_command_by_command(session.clone())
-            }
-            Started::Later(later) => {
-                let session = session.clone();
-                Started::Later(Box::pin(async move {
-                    match later.await {
-                        finished if wants_more(&finished) => {
-                            let node = self.node.clone();
-                            node.coordinator
-                                .finish(self.start_command_by_command(session))
-                                .await
-                        }
-                        finished => self.for_client(&session, finished),
-                    }
-                }))
-            }
-            Started::Done(finished) => Started::Done(self.for_client(session, finished)),
-            Started::Committed(finished, ticket) => {
-                Started::Committed(self.for_client(session, finished), ticket)
-            }
-        }
-    }
-
     /// Strips the list of keys read from a script's result, and registers those keys for `CLIENT TRACKING`.
     fn for_client(&self, session: &Session, mut finished: Finished) -> Finished {
         if lists_reads(session, self.quorum) {
@@ -309,7 +267,11 @@ impl ScriptHost for FirstKeyProbe<'_> {
     fn call(&mut self, args: Arguments) -> Called {
         match verify(&args, self.read_only) {
             Ok(spec) => {
-                let first = Call { spec, args: &args }.keys().next().cloned();
+                let first = Call { spec, args: &args }
+                    .keys()
+                    .next()
+                    .filter(|key| check_key_length(key).is_ok())
+                    .cloned();
                 self.found = Some(first);
                 Called::Ended
             }

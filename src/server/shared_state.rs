@@ -18,10 +18,10 @@ use super::spreading::{ask_peers, live_peers};
 use super::users::Accounts;
 use crate::base::id::NodeId;
 use crate::commands::core::host::{Pause, PauseScope};
+use crate::coordinator::pubsub::publish::Audience;
 use crate::node::CurrentNode;
 use crate::peer::{Response, ServerRequest};
 use crate::replication::Started;
-use crate::replication::pubsub::publish::Audience;
 use crate::resp::Reply;
 use crate::storage::{Store, StoreError};
 

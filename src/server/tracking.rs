@@ -1,4 +1,4 @@
-//! The server's side of [client-side caching](crate::replication::tracking): registers clients and the keys that they read, and
+//! The server's side of [client-side caching](crate::coordinator::tracking): registers clients and the keys that they read, and
 //! queues invalidations for their connections.
 
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use crate::commands::core::caching::TrackingOptions;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Flags, Handler};
 use crate::commands::{Call, Session};
+use crate::coordinator::tracking::{HoldBack, Invalidation, InvalidationQueue};
 use crate::node::Node;
 use crate::replication::Started;
-use crate::replication::tracking::{HoldBack, Invalidation, InvalidationQueue};
 use crate::resp::{Protocol, Reply, encode};
 
 /// The invalidations queued for a connection. They are encoded only when written, since the protocol may change until then.

@@ -17,9 +17,9 @@ use crate::cluster::Membership;
 use crate::commands::core::operator::{Restore, RestoredNames, Return};
 use crate::commands::node::follow::Follower;
 use crate::config::{BackupConfig, SharedLocation};
+use crate::coordinator::export::{Export, ExportError};
 use crate::node::{BackupHost, Occasion};
-use crate::replication::export::{Export, ExportError};
-use crate::replication::multi_key::scan::ScanScope;
+use crate::replication::step::scanner::ScanScope;
 
 const POLL: Duration = Duration::from_millis(5);
 

@@ -22,10 +22,11 @@ use crate::commands::core::session::{ClientMode, Quorum, Session};
 use crate::commands::core::spec::Handler;
 use crate::commands::core::waiting::BlockTimeout;
 use crate::commands::{self, Call};
+use crate::coordinator::Coordinator;
+use crate::coordinator::blocking::waiting;
 use crate::env::Env;
-use crate::replication::blocking::waiting;
-use crate::replication::pipeline::Pipeline;
-use crate::replication::{Coordinator, Finished, Task};
+use crate::replication::routing::pipeline::Pipeline;
+use crate::replication::{Finished, Task};
 use crate::resp::{Arguments, Reply};
 
 /// How long a client waits for an answer.

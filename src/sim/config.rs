@@ -9,7 +9,7 @@ use crate::base::rng::Rng;
 use crate::config::StrictDatabases;
 use crate::model::TextSizes;
 use crate::node::NodeOptions;
-use crate::replication::repair::throttle::Rules;
+use crate::replication::shared::throttle::Rules;
 use crate::ring::{Partitions, Replicas};
 use crate::storage::SyncPolicy;
 

@@ -10,7 +10,7 @@ use crate::causality::text::{LargeText, Patch};
 use crate::model::Delta;
 use crate::node::Node;
 use crate::peer::{DeltaRequest, LargeRequest, Request};
-use crate::replication::large::Versions;
+use crate::replication::shared::large::Versions;
 
 /// Reports the deltas in an outgoing request to the oracle.
 pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, request: &Request) {

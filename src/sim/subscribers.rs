@@ -10,9 +10,9 @@ use crate::base::id::Db;
 use crate::commands::Call;
 use crate::commands::core::session::Subscription;
 use crate::commands::node::pubsub::{Listening, News};
+use crate::coordinator::pubsub::publish::Audience;
+use crate::coordinator::pubsub::subscriber_counts::{SubscriberCounts, topic};
 use crate::peer::CountUpdate;
-use crate::replication::pubsub::publish::Audience;
-use crate::replication::pubsub::subscriber_counts::{SubscriberCounts, topic};
 use crate::resp::Reply;
 
 const CHANNEL: Bytes = Bytes::from_static(b"channel");

@@ -28,7 +28,7 @@ use crate::cluster::{DemotionPhase, FEATURES, Layouts, Member, MemberState, Memb
 use crate::env::Env;
 use crate::node::{Failover, MEMBERSHIP_KEY, Node};
 use crate::replica::{Options, Replica};
-use crate::replication::repair::throttle::Rules;
+use crate::replication::shared::throttle::Rules;
 use crate::ring::{Replicas, plan};
 use crate::storage::{Space, Store, SyncPolicy};
 

@@ -20,13 +20,14 @@ use redynamo::commands::core::caching::{TrackingMode, TrackingOptions, WriterId}
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::commands::core::spec::ClusterCall;
 use redynamo::commands::resolve;
+use redynamo::coordinator::Coordinator;
+use redynamo::coordinator::scripts::{read_keys, script};
+use redynamo::coordinator::tracking::{HoldBack, Invalidation, TrackingTable};
 use redynamo::env::{CallError, Env};
 use redynamo::lua::Program;
 use redynamo::node::NodeOptions;
 use redynamo::peer::{ClientRequest, Request, Response};
-use redynamo::replication::scripts::{read_keys, script};
-use redynamo::replication::tracking::{HoldBack, Invalidation, TrackingTable};
-use redynamo::replication::{Coordinator, Task};
+use redynamo::replication::Task;
 use redynamo::resp::{Arguments, Reply};
 use redynamo::sim::config::Faults;
 use redynamo::sim::layouts::Operators;

@@ -6,7 +6,7 @@ use redynamo::base::id::{Db, Partition, Region};
 use redynamo::causality::expiry::Deadline;
 use redynamo::model::{Delta, Fault, Ttl};
 use redynamo::node::LayoutRequest;
-use redynamo::replication::repair::throttle::Rules;
+use redynamo::replication::shared::throttle::Rules;
 use redynamo::resp::Reply;
 use redynamo::sim::World;
 use redynamo::sim::net::Cut;

@@ -2,7 +2,8 @@
 //! [`serializable`](super::serializable).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,9 +14,9 @@ use redynamo::commands::core::outcome::CommandOutcome;
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::commands::core::spec::ClusterCall;
 use redynamo::commands::resolve;
+use redynamo::coordinator::scripts::script;
 use redynamo::env::Env;
 use redynamo::lua::Program;
-use redynamo::replication::scripts::script;
 use redynamo::replication::{Started, Task};
 use redynamo::resp::{Arguments, Reply};
 use tokio::sync::oneshot;

@@ -11,7 +11,7 @@ use redynamo::commands::resolve;
 use redynamo::model::RowKey;
 use redynamo::node::NodeOptions;
 use redynamo::replication::Task;
-use redynamo::replication::trace::Trace;
+use redynamo::replication::shared::trace::Trace;
 use redynamo::resp::{Arguments, Reply};
 use redynamo::ring::Partitions;
 use redynamo::sim::clients::ask;

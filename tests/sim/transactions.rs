@@ -9,7 +9,7 @@ use redynamo::base::rng::Rng;
 use redynamo::commands::core::session::Quorum;
 use redynamo::config::StrictDatabases;
 use redynamo::env::Env;
-use redynamo::replication::scripts::transaction;
+use redynamo::replication::shared::transaction;
 use redynamo::resp::Reply;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;

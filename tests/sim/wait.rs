@@ -10,7 +10,7 @@ use redynamo::commands::core::spec::ClusterCall;
 use redynamo::commands::resolve;
 use redynamo::node::Node;
 use redynamo::peer::{Action, Request, StepRequest};
-use redynamo::replication::repair::throttle::Work;
+use redynamo::replication::shared::throttle::Work;
 use redynamo::replication::{ConnectionWrites, Task};
 use redynamo::resp::{Arguments, Reply};
 use redynamo::sim::SimConfig;

@@ -312,7 +312,7 @@ fn the_read_write_and_step_modules_do_not_use_the_coordinator_type() {
 #[test]
 fn the_lint_detects_forbidden_uses_of_the_coordinator_type() {
     for (file, text, violations) in [
-        ("write/a", "use crate::replication::Coordinator;", 1),
+        ("write/a", "use crate::coordinator::Coordinator;", 1),
         ("read", "fn f(_: &Coordinator) {}", 1),
         ("read", "f(CoordinatorCore, Role::Coordinator)", 0),
         ("step/a", "fn f(_: &Arc<Coordinator>) {}", 1),

@@ -10,6 +10,7 @@ use super::handling::Mark;
 use super::known_error::KnownError;
 use super::outcome::{CommandOutcome, Obstacle};
 use super::spec::Spec;
+use crate::base::limits::MAX_KEY_BYTES;
 use crate::memory::NoHeadroom;
 use crate::model::{Fault, IncrError};
 use crate::resp::Reply;
@@ -206,6 +207,13 @@ pub(crate) fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
 /// Returns the error for a wrong argument count. For a subcommand, `name` is `container|sub`.
 pub(crate) fn wrong_arity(name: &str) -> CommandError {
     format!("ERR {}", KnownError::WrongArity.text(name.to_lowercase())).into()
+}
+
+pub(crate) fn check_key_length(key: &Bytes) -> Result<(), CommandError> {
+    if key.len() > MAX_KEY_BYTES {
+        return Err(format!("ERR key is longer than {MAX_KEY_BYTES} bytes").into());
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -17,6 +17,11 @@ pub enum Mark {
     Bookkeeping,
     /// The command accesses every key of the selected database, or of those that it names.
     UsesAllKeys,
+    /// The command uses stored keys although it has no handler for a draft, so a transaction must not defer it: see
+    /// [`Questions`](super::questions::Questions).
+    AskedWithinStep,
+    /// The reply depends only on the arguments.
+    Pure,
     /// The command reads or sets a key's idle time or access frequency.
     UsesAccessTime,
     /// The client supplies a causal context that selects the versions to replace.
@@ -77,7 +82,7 @@ pub(crate) enum InScript {
     PublishesToShard,
     /// `PING` and `ECHO`: returns the argument, or `PONG` if there is none.
     Echoes,
-    /// `TIME`: returns the current time, which does not advance during a single-partition script.
+    /// `TIME`: returns the current time, which does not advance during a script.
     Time,
     /// Switches the script to another database (`SELECT`). This works only if the script's draft can access that database.
     Selects,

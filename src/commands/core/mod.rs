@@ -17,6 +17,7 @@ pub(crate) mod modules;
 pub(crate) mod notify;
 pub mod operator;
 pub mod outcome;
+pub(crate) mod questions;
 pub mod requester;
 pub(crate) mod requests;
 pub mod session;

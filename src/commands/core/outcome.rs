@@ -41,7 +41,7 @@ pub enum Obstacle {
     NotBusy,
     /// The consumer group does not exist.
     NoGroup,
-    /// A command or script needs a region that its draft does not cover, and must be run again across regions.
+    /// A step needs more than this way of running it can give: other regions, a whole database, or answers of its client's node.
     OtherRegion,
     /// The command was forwarded for a term other than the coordinator's current one.
     OtherTerm,

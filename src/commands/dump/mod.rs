@@ -77,6 +77,8 @@ pub(super) const MIGRATE: Spec = Spec::new(
     &[KeySearch::At(3), KeySearch::AllAfter("KEYS", -2)],
 ))
 .access(&[&["RW", "access", "delete"]])
+.events(Events::Writes("del"))
+.mark(Mark::AskedWithinStep)
 .tips(&["nondeterministic_output"])
 .categories(DANGEROUS)
 .secrets(Secrets::Found(migrate::secrets));

@@ -70,7 +70,7 @@ pub(super) fn flushall(call: &Call, _: &Session) -> Asked {
 
 /// Checks the `SYNC` or `ASYNC` option. With either, keys vanish at once and their rows are deleted
 /// in the background.
-fn check_flush(call: &Call) -> Result<(), CommandError> {
+pub(crate) fn check_flush(call: &Call) -> Result<(), CommandError> {
     let mut rest = call.cursor(1);
     if !rest.take("ASYNC") {
         rest.take("SYNC");

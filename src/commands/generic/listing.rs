@@ -11,7 +11,7 @@ use crate::commands::core::spec::ClusterCall;
 use crate::model::key_list::{KeyFilter, KeyPage, PageRequest};
 use crate::model::{ReadText, RowSource, View};
 use crate::resp::Reply;
-use crate::ring::Token;
+use crate::ring::{Slot, Token};
 
 /// The number of neighbouring keys from which `RANDOMKEY` picks. Tokens are spread unevenly, so the key after a random token
 /// would be a biased choice.
@@ -103,4 +103,30 @@ fn list_from(
         next = rest;
     }
     Ok((found, next))
+}
+
+/// Lists up to `most` keys of a hash slot.
+pub(crate) fn keys_in_slot(
+    view: &mut View,
+    slot: Slot,
+    most: usize,
+) -> Result<Vec<Bytes>, CommandError> {
+    let (filter, now, last) = (
+        KeyFilter::of(view.db(), None),
+        view.now(),
+        Token::last_of(slot).raw(),
+    );
+    let (mut found, mut next) = (Vec::new(), Some(Token::first_of(slot).raw()));
+    while let Some(from) = next.filter(|from| *from <= last && found.len() < most) {
+        let (keys, rest) = list_from(
+            view.source(),
+            filter.clone(),
+            (from, found.len().max(CANDIDATES)),
+            now,
+        )?;
+        found.extend(keys.into_iter().filter(|it| it.0 <= last).map(|it| it.1));
+        next = rest;
+    }
+    found.truncate(most);
+    Ok(found)
 }

@@ -2,8 +2,9 @@
 
 pub(crate) mod copy;
 mod expire;
+mod flush;
 mod keyspace;
-mod listing;
+pub(crate) mod listing;
 pub(super) mod object;
 pub(crate) mod sort;
 pub mod swap;
@@ -175,6 +176,8 @@ pub const TABLE: &[Spec] = &[
         .categories(&["keyspace"])
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"]),
     server("FLUSHDB", "[ASYNC | SYNC]", keyspace::flushdb)
+        .in_draft(flush::flushdb)
+        .mark(Mark::UsesAllKeys)
         .doc(
             "Deletes all keys of the database.",
             "1.0.0",
@@ -184,6 +187,8 @@ pub const TABLE: &[Spec] = &[
         .categories(&["keyspace", "dangerous"])
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
     server("FLUSHALL", "[ASYNC | SYNC]", keyspace::flushall)
+        .in_draft(flush::flushall)
+        .mark(Mark::UsesAllKeys)
         .reach(Reach::AllDatabases)
         .doc(
             "Deletes all keys of all databases.",

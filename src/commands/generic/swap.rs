@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::copy::check_database;
+use super::flush::for_each_fetching;
 use super::listing::list_up_to;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
@@ -66,15 +67,9 @@ pub(super) fn swapdb(call: &Call, draft: &mut Draft) -> Answer {
             return Err(too_large());
         }
     }
-    let (mut moved, mut answer) = (SwapVolume::default(), Ok(Reply::ok()));
-    for key in keys {
-        match swap_key(draft, dbs, &key, &mut moved) {
-            // The key's rows must be fetched from another node. Keep going, so that all keys' rows are fetched in one batch.
-            Err(stopped @ CommandError::Fault(Fault::Stopped)) => answer = Err(stopped),
-            swapped => swapped?,
-        }
-    }
-    answer
+    let mut moved = SwapVolume::default();
+    for_each_fetching(keys, |key| swap_key(draft, dbs, &key, &mut moved))?;
+    Ok(Reply::ok())
 }
 
 fn swap_key(

@@ -12,6 +12,7 @@ use crate::commands::absent::instead_of;
 use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::facts::{ClusterFacts, ClusterNode};
+use crate::commands::core::handling::Mark;
 use crate::commands::core::host::Host;
 use crate::commands::core::operator::{FailoverRequest, OperatorRequest};
 use crate::commands::core::session::{ClientMode, Session};
@@ -73,7 +74,7 @@ static SUBCOMMANDS: &[Spec] = &[
             "O(N) where N is the number of failure reports",
         )
         .tips(VARIES),
-    swept("COUNTKEYSINSLOT", "slot", count_keys).doc(
+    swept("COUNTKEYSINSLOT", "slot", count_keys).mark(Mark::AskedWithinStep).doc(
         "Counts the keys of a slot; on cluster-port only.",
         "3.0.0",
         "O(1)",
@@ -103,7 +104,7 @@ static SUBCOMMANDS: &[Spec] = &[
         "3.0.0",
         "O(1)",
     ),
-    swept("GETKEYSINSLOT", "slot count", get_keys)
+    swept("GETKEYSINSLOT", "slot count", get_keys).mark(Mark::AskedWithinStep)
         .doc("Lists keys of a slot; on cluster-port only.", "3.0.0", "O(N) where N is the number of requested keys")
         .tips(VARIES),
     sub("HELP", "", help).flags(Flags::LOADING).doc(
@@ -112,7 +113,7 @@ static SUBCOMMANDS: &[Spec] = &[
         "O(1)",
     ),
     sub("INFO", "", info).doc("Describes the cluster; on cluster-port only.", "3.0.0", "O(1)").tips(VARIES),
-    sub("KEYSLOT", "key", key_slot).doc(
+    sub("KEYSLOT", "key", key_slot).mark(Mark::Pure).doc(
         "Returns the slot of a key.",
         "3.0.0",
         "O(N) where N is the number of bytes in the key",

@@ -97,15 +97,6 @@ fn waits(spec: &Spec, args: &[Bytes]) -> bool {
     false
 }
 
-/// The reply of `WAIT` or `WAITAOF` in a script. They do not block there, and no replica has the
-/// script's writes before it ends.
-pub(crate) fn unwaited(spec: &Spec) -> Option<Reply> {
-    match spec.in_script {
-        InScript::DoesNotWait(reply) => Some(reply()),
-        _ => None,
-    }
-}
-
 /// Implements `redis.acl_check_cmd`. Returns `None` for an unknown command or a wrong argument count.
 pub fn may_call(session: Option<&Session>, args: &[Bytes], db: Db) -> Option<bool> {
     let call = Call {

@@ -9,6 +9,7 @@ use crate::commands::core::handling::Mark;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Handler, KeySearch, Keys, PrefixOptions, Spec};
 use crate::commands::dynamo::{SINCE, first, sub, take_quorum};
+use crate::resp::Reply;
 
 pub(super) const WITH: Spec = sub(
     "WITH",
@@ -56,6 +57,29 @@ impl<'a> Prefixed<'a> {
             quorum,
             inner: Call { spec, args },
         })
+    }
+
+    /// Gives a reply the form that `REPORT` or `TRACE` asks for, within a script or transaction. No replica has answered by then.
+    pub(crate) fn reply_within_step(quorum: Quorum, mut reply: Reply) -> Reply {
+        let none = || Reply::Array(Vec::new());
+        if quorum.report && !reply.is_error() {
+            reply = Reply::map([
+                ("reply", reply),
+                ("needed", Reply::Int(0)),
+                ("answered", Reply::Int(0)),
+                ("owners", none()),
+                ("stand-ins", none()),
+                ("zones", none()),
+            ]);
+        }
+        if quorum.trace {
+            reply = Reply::map([
+                ("reply", reply),
+                ("took-us", Reply::Int(0)),
+                ("steps", none()),
+            ]);
+        }
+        reply
     }
 
     /// Unwraps a `DYNAMO.WITH` or `DYNAMO.TRACE` call. Returns `None` for other commands and for invalid calls.

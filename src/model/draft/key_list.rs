@@ -19,7 +19,12 @@ impl Draft<'_> {
         request: &PageRequest,
         now: u64,
     ) -> Result<Option<KeyPage>, Fault> {
-        let Some((mut keys, next)) = self.row_source.list_keys(request, now)? else {
+        let stored = if self.rows.has_flushed(request.filter.db) {
+            Some(KeyPage::default())
+        } else {
+            self.row_source.list_keys(request, now)?
+        };
+        let Some((mut keys, next)) = stored else {
             return Ok(None);
         };
         let filter = &request.filter;
@@ -41,7 +46,12 @@ impl Draft<'_> {
     }
 
     pub(super) fn count_with_changes(&mut self, db: Db) -> Result<Option<u64>, Fault> {
-        let Some(stored) = self.row_source.count_keys(db)? else {
+        let stored = if self.rows.has_flushed(db) {
+            Some(0)
+        } else {
+            self.row_source.count_keys(db)?
+        };
+        let Some(stored) = stored else {
             return Ok(None);
         };
         let changed = self.changed_keys(db, |_| true)?;

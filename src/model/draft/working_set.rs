@@ -10,6 +10,7 @@ mod savepoint;
 pub(crate) use self::savepoint::Became;
 use self::savepoint::Savepoint;
 use super::*;
+use crate::model::key_list::Flush;
 
 /// The rows of a draft, in the order in which they were loaded.
 #[derive(Default)]
@@ -22,6 +23,8 @@ pub(crate) struct WorkingSet {
     key_changes: BTreeMap<Bytes, KeyChanges>,
     /// Whether the draft has deleted a collection with a range tombstone.
     has_cleared: bool,
+    /// The databases that the draft has flushed. Their stored rows read as absent.
+    flushed: Vec<Db>,
     /// Whether the draft has undone the writes of an earlier attempt of the same command. If so, no collection is assumed to
     /// match its stored rows.
     withdrew: bool,
@@ -85,14 +88,9 @@ impl WorkingSet {
 
     /// Adds a loaded row to the draft, and returns its index.
     pub(super) fn place(&mut self, key: Bytes, cell: Arc<Cell>) -> usize {
-        if self.rows.len() >= FEW {
+        if self.rows.len() >= FEW || !self.places.is_empty() {
             if self.places.is_empty() {
-                self.places = self
-                    .rows
-                    .iter()
-                    .enumerate()
-                    .map(|(at, row)| (row.key.clone(), at))
-                    .collect();
+                self.index_places();
             }
             self.places.insert(key.clone(), self.rows.len());
         }
@@ -112,6 +110,15 @@ impl WorkingSet {
         at
     }
 
+    fn index_places(&mut self) {
+        self.places = self
+            .rows
+            .iter()
+            .map(|row| row.key.clone())
+            .zip(0..)
+            .collect();
+    }
+
     pub(super) fn place_of(&self, key: &Bytes) -> Option<usize> {
         if self.places.is_empty() {
             self.rows.iter().position(|row| row.key == *key)
@@ -122,7 +129,7 @@ impl WorkingSet {
 
     /// Returns whether the draft has changed no element of the key that `row` belongs to.
     pub(super) fn is_as_stored(&self, row: &[u8]) -> bool {
-        !self.withdrew && self.collections_of(row).is_none()
+        !self.withdrew && !self.is_flushed(row) && self.collections_of(row).is_none()
     }
 
     /// Returns the draft's changes to the key that `row` belongs to, sorted for scanning.
@@ -176,11 +183,12 @@ impl WorkingSet {
     /// Returns the mutable collection state of the key whose head row is at index `head_at`.
     pub(super) fn touch(&mut self, head_at: usize) -> &mut Collections {
         self.keep(head_at);
+        let cleared = self.is_flushed(&self.rows[head_at].key);
         let head = &mut self.rows[head_at];
         head.collections.get_or_insert_with(|| {
             let stored = head.before.summary().map(|summary| summary.parts.clone());
             Box::new(Collections {
-                cleared: false,
+                cleared,
                 parts: stored.unwrap_or_default(),
             })
         })
@@ -203,10 +211,20 @@ impl WorkingSet {
         heads.map(|head| &head.key)
     }
 
-    /// Returns whether the draft has deleted this row's collection with a range tombstone.
+    /// Returns whether the draft has deleted this row's collection or database with a range tombstone.
     #[inline]
     pub(super) fn is_cleared(&self, row: &[u8]) -> bool {
         self.has_cleared && self.collections_of(row).is_some_and(|it| it.cleared)
+            || self.is_flushed(row)
+    }
+
+    pub(super) fn has_flushed(&self, db: Db) -> bool {
+        self.flushed.contains(&db)
+    }
+
+    #[inline]
+    fn is_flushed(&self, row: &[u8]) -> bool {
+        self.flushed.iter().any(|db| row.first() == Some(&db.0))
     }
 }
 
@@ -220,6 +238,28 @@ impl RowEditor<'_> {
             self.set.edit(at, self.scope).withdraw(change);
         }
         Ok(())
+    }
+
+    /// Empties a database if the row source can. The draft then forgets its own changes there, and reuses their dots.
+    pub(crate) fn flush(&mut self, db: Db) -> Result<Flush, Fault> {
+        if !self.set.has_flushed(db) {
+            if self.row_source.flush(db)? == Flush::ByListing {
+                return Ok(Flush::ByListing);
+            }
+            self.set.flushed.push(db);
+        }
+        self.set.rows.retain(|row| {
+            let stays = row.key.first() != Some(&db.0);
+            if !stays {
+                self.scope.context_for(&row.key).counter -= row.made.len() as u64;
+            }
+            stays
+        });
+        // These refer to rows by their positions.
+        self.set.key_changes.clear();
+        self.set.index_places();
+        self.save();
+        Ok(Flush::AtCommit)
     }
 
     /// Returns the index of the key's head row in `rows`, loading the row if necessary.
@@ -251,13 +291,14 @@ impl RowEditor<'_> {
 
     /// Reads a row that is not in the draft yet.
     pub(super) fn load(&mut self, key: &Bytes) -> Result<Arc<Cell>, Fault> {
-        // Once this draft has deleted a collection, its stored rows read as empty.
-        if self.set.is_cleared(key) {
-            Ok(Arc::default())
-        } else {
-            self.scope.enter_region_of(self.row_source, key)?;
-            self.row_source.head(key)
+        // The rows that the draft has deleted with a range tombstone read as empty. A head row is still read, which locks its key.
+        let is_cleared = self.set.is_cleared(key);
+        if is_cleared && !RowKey::is_head(key) {
+            return Ok(Arc::default());
         }
+        self.scope.enter_region_of(self.row_source, key)?;
+        let cell = self.row_source.head(key)?;
+        Ok(if is_cleared { Arc::default() } else { cell })
     }
 
     pub(super) fn context_of(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {

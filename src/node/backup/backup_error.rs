@@ -6,10 +6,10 @@ use super::{BackupCoverage, BackupStage};
 use crate::base::codec::DecodeError;
 use crate::base::id::NodeId;
 use crate::commands::core::known_error::KnownError;
+use crate::coordinator::export::ExportError;
 use crate::env::CallError;
 use crate::model::Fault;
 use crate::peer::PeerRefusal;
-use crate::replication::export::ExportError;
 use crate::storage::StoreError;
 
 /// A backup or restore error. Operators see its text in a reply or in [`BackupStatus::error`](super::BackupStatus::error).

@@ -12,7 +12,7 @@ use super::{BackupError, Backups, Site};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
 use crate::peer::{FetchRequest, Response};
-use crate::replication::fetch::PartReader;
+use crate::replication::shared::fetch::PartReader;
 use crate::storage::backup::catalog::{CatalogEntry, DATA, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupReader, FramePosition};
 

@@ -12,8 +12,8 @@ use tokio::time::sleep;
 use super::{BackupError, BackupStage, Backups};
 use crate::base::id::NodeId;
 use crate::cluster::BACKUP_CUT;
+use crate::coordinator::export::{ClusterCut, ExportError, ReplicaCopy};
 use crate::peer::{FetchRequest, Response};
-use crate::replication::export::{ClusterCut, ExportError, ReplicaCopy};
 use crate::storage::backup::catalog::BackupCut;
 
 /// How often a node asks its peers whether they have finished their files.

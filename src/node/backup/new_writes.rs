@@ -14,18 +14,17 @@ use tokio::time::sleep;
 
 use super::frame::{Frame, Gathered};
 use super::{BackupError, BackupInventory, Backups, Site, read_frame};
-use crate::base::glob;
 use crate::base::id::{Db, NodeId, Region};
-use crate::base::timeouts;
+use crate::base::{glob, timeouts};
 use crate::causality::Cell;
 use crate::commands::acl::UserRecord;
 use crate::commands::core::operator::{Restore, Return};
+use crate::coordinator::scripts::functions::LIBRARIES_KEY;
 use crate::env::CallError;
 use crate::model::RowKey;
 use crate::peer::{FetchRequest, Response};
 use crate::replica::{Hiding, LeafRows, Snapshot};
-use crate::replication::fetch::{PartError, PartReader};
-use crate::replication::scripts::functions::LIBRARIES_KEY;
+use crate::replication::shared::fetch::{PartError, PartReader};
 use crate::ring::partition::Partitions;
 use crate::storage::backup::{BackupReader, FramePosition};
 

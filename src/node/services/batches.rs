@@ -22,7 +22,7 @@ use crate::peer::{
     Acknowledgement, ChangeBatch, DeltaRequest, Exception, PeerRefusal, PendingResponse, Request,
     Response,
 };
-use crate::replication::large::deltas;
+use crate::replication::routing::inbound_deltas;
 use crate::storage::Ticket;
 
 /// The number of deltas whose rows are prefetched together.
@@ -147,7 +147,7 @@ pub(super) fn may_apply_at_once(node: &Node, change: &Request) -> bool {
     let (region, coordinator) = (delta.region, &node.coordinator);
 
     node.replica().knows(region)
-        && deltas::is_small_and_unblocked(coordinator.transfers(), delta)
+        && inbound_deltas::is_small_and_unblocked(coordinator.transfers(), delta)
         && coordinator.scripts().running().holding(region).is_none()
 }
 

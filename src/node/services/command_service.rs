@@ -10,13 +10,14 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::base::kind::Kind;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::{CommandError, Spec};
+use crate::coordinator::{Coordinator, internal_command};
 use crate::node::Node;
 use crate::peer::response::{now, refuse, refused};
 use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Response};
-use crate::replication::key_by_key::element_export;
-use crate::replication::step::StepState;
-use crate::replication::trace::{Trace, fold};
-use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::replication::routing::key_by_key::element_export;
+use crate::replication::shared::task::StepState;
+use crate::replication::shared::trace::{Trace, fold};
+use crate::replication::{Finished, Started, Task};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) -> PendingResponse {
     match request {
@@ -52,7 +53,13 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
             from,
             count,
             of,
-        } => scan(node, region, from, count, of),
+        } => scan(node, vec![region], from, count, of),
+        CommandRequest::ScanRegions {
+            regions,
+            from,
+            count,
+            of,
+        } => scan(node, regions, from, count, of),
         CommandRequest::Tally(regions) => {
             let coordinator = node.coordinator.clone();
             async move {
@@ -97,7 +104,7 @@ fn is_too_late(node: &Node, until_ms: Option<u64>) -> bool {
 /// Looks up a forwarded command. Returns `None` if its name, arity or database is invalid on this node.
 fn find_command(node: &Node, db: Db, args: &[Bytes]) -> Option<&'static Spec> {
     let name = args.first().map(|name| &name[..]).unwrap_or_default();
-    let found = element_export::internal(name).or_else(|| crate::commands::resolve(args).ok());
+    let found = internal_command(name).or_else(|| crate::commands::resolve(args).ok());
     found.filter(|spec| {
         spec.allows(args.len()) && (db == Db::OWN || u16::from(db.0) < node.options.databases)
     })
@@ -150,19 +157,19 @@ fn respond(coordinator: &Coordinator, from: NodeId, mut finished: Finished) -> R
 
 fn scan(
     node: &Arc<Node>,
-    region: Region,
+    regions: Vec<Region>,
     from: u64,
     count: u32,
     of: Option<Kind>,
 ) -> PendingResponse {
-    if !node.replica().knows(region) {
+    if let Some(&region) = regions.iter().find(|it| !node.replica().knows(**it)) {
         return refuse(PeerRefusal::NoSuchRegion(region));
     }
     let coordinator = node.coordinator.clone();
     async move {
         match coordinator
             .scanner()
-            .page_here(region, from, count, of)
+            .page_here(&regions, from, count, of)
             .await
         {
             Ok((keys, next)) => Response::Keys { keys, next },

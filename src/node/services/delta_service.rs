@@ -12,13 +12,13 @@ use crate::model::Fault;
 use crate::node::Node;
 use crate::peer::{DeltaRequest, PeerRefusal, PendingResponse, Request, Response};
 use crate::replica::Applied;
-use crate::replication::large::deltas;
+use crate::replication::routing::inbound_deltas;
 use crate::storage::Ticket;
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> PendingResponse {
     match request {
         DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. } => {
-            deltas::receive(node, from, Request::Delta(request))
+            inbound_deltas::receive(node, from, Request::Delta(request))
         }
         DeltaRequest::Changes(batch) => batches::receive_batch(node, from, &batch),
         DeltaRequest::Delayed(number) => batches::answer_delayed(node, number),

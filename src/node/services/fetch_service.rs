@@ -9,11 +9,11 @@ use futures_util::future::FutureExt;
 use super::respond_blocking;
 use crate::base::id::NodeId;
 use crate::commands::dynamo::operate::names_backup;
+use crate::coordinator::export;
 use crate::node::Node;
 use crate::node::backup::{read_catalog, read_frame};
 use crate::peer::response::{now, refuse, refused};
 use crate::peer::{FetchRequest, PeerRefusal, PendingResponse, Response};
-use crate::replication::export;
 use crate::storage::backup::catalog::BackupCut;
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> PendingResponse {

@@ -35,7 +35,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> Pe
         let send = move |response: StepResponse| {
             transfers.to_answer(from, response.region(), Response::Step(Box::new(response)))
         };
-        return acceptor::answer(&node.coordinator.steps(), from, request)
+        return acceptor::answer(node.coordinator.steps(), from, request)
             .map(send)
             .boxed();
     };
@@ -117,7 +117,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
     }
     let coordinator = &node.coordinator;
     let applying = async {
-        match acceptor::deltas_of(&coordinator.steps(), &intent).await {
+        match acceptor::deltas_of(coordinator.steps(), &intent).await {
             Ok(deltas) => apply(&node, source, deltas).await,
             Err(_) => false,
         }
@@ -128,9 +128,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
         .filter(|body| body.large().is_some() && HEADROOM.is_limited())
     {
         _ if !committed => true,
-        _ if !intent.id.is_fenced() => {
-            Box::pin(sloppy::finish(&coordinator.steps(), &intent)).await
-        }
+        _ if !intent.id.is_fenced() => Box::pin(sloppy::finish(coordinator.steps(), &intent)).await,
         Some(body) => {
             Box::pin(
                 coordinator
@@ -144,7 +142,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
     };
     // An intent that could not be applied is kept and retried later.
     if is_done {
-        let _ = step::forget(&coordinator.steps(), &intent, committed);
+        let _ = step::forget(coordinator.steps(), &intent, committed);
     }
     node.concluding.0.lock().remove(&intent.id);
 }

@@ -6,7 +6,7 @@ use crate::base::id::NodeId;
 use crate::node::Node;
 use crate::peer::response::now;
 use crate::peer::{LargeRequest, PendingResponse, Response};
-use crate::replication::large::inbound;
+use crate::replication::routing::inbound;
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: LargeRequest) -> PendingResponse {
     match request {

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A request takes effect before [`Node::answer`] returns, in the order of arrival. The returned future only waits for the
-//! disk or for other nodes. The exception is [large work](crate::replication::large).
+//! disk or for other nodes. The exception is [large work](crate::replication::shared::large).
 
 pub(super) mod batches;
 mod client_service;
@@ -28,6 +28,7 @@ use futures_util::future::FutureExt;
 use tokio::time::Instant;
 
 use crate::base::id::{NodeId, Region};
+use crate::coordinator::Coordinator;
 use crate::env::blocking;
 use crate::metrics;
 use crate::model::Fault;
@@ -37,9 +38,8 @@ use crate::peer::{
     ClientRequest, ClusterRequest, CommandRequest, FetchRequest, LargeRequest, PeerRefusal,
     PendingResponse, Request, Response, SyncRequest, TermRequest,
 };
-use crate::replication::Coordinator;
-use crate::replication::large::inbound;
-use crate::replication::large::inbound::RequestHandler;
+use crate::replication::routing::Router;
+use crate::replication::routing::inbound::{self, RequestHandler};
 use crate::storage::Ticket;
 
 impl Node {
@@ -65,7 +65,7 @@ impl Node {
 }
 
 impl RequestHandler for Node {
-    fn coordinator(&self) -> &Arc<Coordinator> {
+    fn router(&self) -> &Arc<Router> {
         &self.coordinator
     }
 
@@ -133,6 +133,7 @@ fn answer_removed(node: &Node, request: &Request) -> Option<Response> {
         Request::Command(
             CommandRequest::Execute { .. }
             | CommandRequest::Scan { .. }
+            | CommandRequest::ScanRegions { .. }
             | CommandRequest::Tally(_)
             | CommandRequest::Clear { .. },
         ) => None,

@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::peer::response::{now, refuse, refused};
 use crate::peer::{PeerRefusal, PendingResponse, Response, SyncRequest};
 use crate::replica::{Described, described_row_count};
-use crate::replication::repair::throttle::{Work, to_read};
+use crate::replication::shared::throttle::{Work, to_read};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> PendingResponse {
     match request {

@@ -23,6 +23,13 @@ messages! {
             /// Restricts the scan to keys of this type.
             of: Option<Kind> as KindOrAny,
         },
+        /// Like `Scan`, for several regions of one database in ascending order.
+        95 => ScanRegions {
+            regions: Vec<Region>,
+            from: u64,
+            count: u32,
+            of: Option<Kind> as KindOrAny,
+        },
         /// Requests the total key counts of these regions.
         12 => Tally(regions: Vec<Region>),
         /// Registers a blocked client with the coordinator of its keys. The response arrives when the client can be served, and

@@ -1,4 +1,4 @@
-//! Requests that [fetch data in parts](crate::replication::fetch).
+//! Requests that [fetch data in parts](crate::replication::shared::fetch).
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Requests that announce [large messages](crate::replication::large), and report the progress of long operations.
+//! Requests that announce [large messages](crate::replication::shared::large), and report the progress of long operations.
 
 use crate::base::id::Region;
 use crate::causality::text::Loan;

@@ -3,9 +3,11 @@
 
 use super::ApplyPath;
 use super::storing::{COMMITTED_ROWS, STAGED};
-use crate::base::id::Region;
+use crate::base::id::{Db, Region};
 use crate::model::Fault;
 use crate::model::draft::RegionChanges;
+use crate::replica::region::record_key;
+use crate::storage::Space;
 
 use crate::replica::pages::PageChanges;
 use crate::replica::region::RegionState;
@@ -20,15 +22,54 @@ const MOST_STAGING_FACTOR: usize = 16;
 pub(in crate::replica) type RegionDraft<'s> = (&'s mut RegionState, Region, RegionChanges);
 
 impl ApplyPath<'_> {
-    /// Commits the changes of all regions atomically. On error, nothing changes.
+    /// Empties the regions of the `flushed` databases, and commits the changes of all regions, atomically. On error, nothing changes.
     pub(in crate::replica) fn commit_together(
         &self,
-        drafts: Vec<RegionDraft>,
+        mut drafts: Vec<RegionDraft>,
+        flushed: &[Db],
+    ) -> Result<Ticket, Fault> {
+        // New rows are encoded against the emptied region, so the tombstones take effect in memory before they are submitted.
+        let (mut records, mut former) = (Vec::new(), Vec::new());
+        let mut hide = |(at, (state, region, _)): (usize, &mut RegionDraft)| {
+            if flushed.contains(&region.db) && !state.clock.is_empty() {
+                former.push((at, state.clear.clone()));
+                let clear = state.clock.clone();
+                self.hide_in_memory(state, *region, &clear)?;
+                state.reset_derived();
+                records.push(Change::put(
+                    Space::Clocks,
+                    record_key(*region),
+                    state.record(),
+                ));
+            }
+            Ok(())
+        };
+        let hidden = drafts.iter_mut().enumerate().try_for_each(&mut hide);
+        let committed = hidden.and_then(|()| self.commit_after(records, &mut drafts));
+        for (at, clear) in former {
+            let (state, region, _) = &mut drafts[at];
+            match committed {
+                Ok(ticket) => state.hidden_until = Some(ticket),
+                Err(_) => {
+                    state.restore_clear(clear);
+                    state.is_miscounted |= self.rescan(state, *region).is_err();
+                }
+            }
+        }
+        committed
+    }
+
+    /// Submits `changes`, followed by those of the drafts.
+    fn commit_after(
+        &self,
+        mut changes: Vec<Change>,
+        drafts: &mut [RegionDraft],
     ) -> Result<Ticket, Fault> {
         let mut pages = PageChanges::default();
-        let mut changes = Vec::new();
         let mut regions = Vec::with_capacity(drafts.len());
-        for (state, region, (changed, counter)) in drafts {
+        for (state, region, draft) in drafts {
+            let (state, region, (changed, counter)) =
+                (&mut **state, *region, std::mem::take(draft));
             if counter > state.counter {
                 self.identity.cover(state.dot(counter).actor, counter)?;
             }

@@ -16,13 +16,12 @@ use crate::memory::Budget;
 use crate::model::compact::CompactLimits;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
-use crate::model::key_list::{KeyPage, PageRequest};
+use crate::model::key_list::{Flush, KeyPage, PageRequest};
 use crate::model::key_reader::{PAGE, RowPage};
 use crate::model::view::{CellScroll, KeyUsage, SharedFeatures};
 use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
 use crate::replica::cache::region_rows::RegionRows;
-use crate::replica::long_work::Access;
-use crate::replica::long_work::{Effort, ROW_BYTES, Stop};
+use crate::replica::long_work::{Access, Effort, ROW_BYTES, Stop};
 use crate::replica::region::RegionState;
 use crate::replica::{Demand, Length};
 use crate::ring::Token;
@@ -44,6 +43,8 @@ pub(super) struct HeldRegions<'a> {
     pub(crate) contended: Option<Region>,
     /// Whether the step reads a whole database. A reservation would not keep other commands from adding keys to it.
     pub(crate) needs_locks: bool,
+    /// The databases that the step empties before its other changes.
+    pub(crate) flushed: Vec<Db>,
 }
 
 impl<'a> HeldRegions<'a> {
@@ -69,6 +70,7 @@ impl<'a> HeldRegions<'a> {
             effort,
             contended: None,
             needs_locks: false,
+            flushed: Vec::new(),
         }
     }
 
@@ -153,12 +155,37 @@ impl<'a> HeldRegions<'a> {
         for partition in self.evaluator.partitions.iter() {
             self.hold(Region { db, partition })?;
         }
-        self.needs_locks = true;
-        if self.demand.length == Length::Long {
-            self.contended = self.entered.first().copied();
-            return Err(Fault::Stopped);
+        self.require_locks().map(|()| true)
+    }
+
+    /// Locks the regions of the flushed databases that have ever been used. Locking the others would allocate them.
+    pub(crate) fn hold_flushed(&mut self) -> Result<(), Fault> {
+        loop {
+            let (before, evaluator) = (self.states.len(), self.evaluator);
+            for region in evaluator.regions.all() {
+                if self.flushed.contains(&region.db) {
+                    self.hold(region)?;
+                }
+            }
+            // Until all were locked, another command could begin to use a further one.
+            if self.states.len() == before {
+                return self.require_locks();
+            }
         }
-        Ok(true)
+    }
+
+    /// Restarts the step unless it has its regions to itself: neither it nor a long command works on reserved keys.
+    fn require_locks(&mut self) -> Result<(), Fault> {
+        self.needs_locks = true;
+        let is_long = self.demand.length == Length::Long;
+        let mut states = self.states.iter();
+        match states.find(|(_, state)| is_long || state.reserved().is_some()) {
+            Some((region, _)) => {
+                self.contended = Some(*region);
+                Err(Fault::Stopped)
+            }
+            None => Ok(()),
+        }
     }
 
     fn state(&mut self, region: Region) -> Result<&Access<'a>, Fault> {
@@ -282,6 +309,14 @@ impl RowSource for HeldRegions<'_> {
         let is_held = self.hold_database(db)?;
         let states = self.states.iter().filter(|(region, _)| region.db == db);
         Ok(is_held.then(|| states.map(|(_, state)| state.tally().keys).sum()))
+    }
+
+    fn flush(&mut self, db: Db) -> Result<Flush, Fault> {
+        if self.used.is_some() {
+            return Ok(Flush::ByListing);
+        }
+        self.flushed.push(db);
+        Ok(Flush::AtCommit)
     }
 
     fn entered(&self) -> &[Region] {

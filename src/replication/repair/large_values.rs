@@ -1,19 +1,20 @@
 //! Checking large values, and fetching damaged ones from other owners. Anti-entropy cannot: it compares dots, not bytes.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::sync::{SyncError, Syncs};
-use super::throttle::Work;
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::metrics;
 use crate::model::Fault;
 use crate::model::text::parts_of;
 use crate::replica::Replica;
-use crate::replication::large::Transfers;
-use crate::replication::{Coordinator, CoordinatorCore};
+use crate::replication::CoordinatorCore;
+use crate::replication::shared::large::Transfers;
+use crate::replication::shared::throttle::Work;
 use crate::storage::DamagedPart;
 
 /// Which large values are checked for damage.
@@ -32,12 +33,16 @@ pub(crate) struct ValueScrubber<'a> {
     transfers: &'a Transfers,
 }
 
-impl Coordinator {
-    pub(crate) fn value_scrubber(&self) -> ValueScrubber<'_> {
+impl<'a> ValueScrubber<'a> {
+    pub(in crate::replication) fn new(
+        core: &'a Arc<CoordinatorCore>,
+        syncs: &'a Arc<Syncs>,
+        transfers: &'a Arc<Transfers>,
+    ) -> Self {
         ValueScrubber {
-            core: &self.core,
-            syncs: &self.syncs,
-            transfers: &self.transfers,
+            core,
+            syncs,
+            transfers,
         }
     }
 }

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 
-use super::throttle::Work;
 use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::base::timeouts::replication::PULL;
 use crate::causality::Dot;
@@ -23,10 +22,11 @@ use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
 use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::{Comparison, KeyRange, LeafRows, Pinned, Pulling, Snapshot, weigh};
-use crate::replication::large::{TransferError, Transfers};
-use crate::replication::lease::HeldLeases;
-use crate::replication::write::term::HeldTerms;
-use crate::replication::{CoordinatorCore, GrantedTerm};
+use crate::replication::CoordinatorCore;
+use crate::replication::leadership::lease::HeldLeases;
+use crate::replication::leadership::term::{GrantedTerm, HeldTerms};
+use crate::replication::shared::large::{TransferError, Transfers};
+use crate::replication::shared::throttle::Work;
 use crate::storage::StoreError;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 

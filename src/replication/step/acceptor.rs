@@ -18,13 +18,13 @@ use crate::model::intent::Intent;
 use crate::model::{Delta, Fault};
 use crate::peer::{Gathered, StepRequest, StepResponse};
 use crate::replica::{Rejection, Replica};
-use crate::replication::tracking::Attribution;
-use crate::replication::{MANY_ARGUMENTS, StepRouter};
+use crate::replication::MANY_ARGUMENTS;
+use crate::replication::shared::effects::Attribution;
 use crate::storage::Ticket;
 
 /// Handles a step request from a peer or this node. The request takes effect before this returns, unless large intent data must
 /// be fetched first, or an intent follows a [gap](gaps).
-pub(crate) fn answer(steps: &StepRouter<'_>, from: NodeId, mut request: StepRequest) -> Pending {
+pub(crate) fn answer(steps: &Arc<StepEngine>, from: NodeId, mut request: StepRequest) -> Pending {
     let intents = request.intents_mut();
     if !intents.iter().all(|intent| is_valid(steps, intent)) {
         return now(StepResponse::Declined);
@@ -40,7 +40,7 @@ pub(crate) fn answer(steps: &StepRouter<'_>, from: NodeId, mut request: StepRequ
     if is_whole && waiting.is_none() {
         return answer_whole(steps, from, request);
     }
-    let steps = steps.owned();
+    let steps = steps.clone();
     Box::pin(async move {
         let turn = OptionFuture::from(waiting).await.filter(|_| is_whole);
         if !is_whole && !calls::fetch(&steps, from, request.intents_mut()).await {
@@ -60,8 +60,8 @@ pub(super) fn is_valid(steps: &StepEngine, intent: &Intent) -> bool {
         .all(|part| steps.replica.knows(part.region))
 }
 
-fn answer_whole(steps: &StepRouter<'_>, from: NodeId, request: StepRequest) -> Pending {
-    let (replica, this) = (&steps.replica, steps.owned());
+fn answer_whole(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> Pending {
+    let (replica, this) = (&steps.replica, steps.clone());
     let is_divisible =
         matches!(request, StepRequest::AcceptNumbered { is_divisible, .. } if is_divisible);
     match request {
@@ -230,7 +230,7 @@ async fn gather(
 }
 
 async fn relay(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     (from, to): (NodeId, NodeId),
     request: bytes::Bytes,
 ) -> Option<StepResponse> {
@@ -267,7 +267,11 @@ pub(super) async fn apply(
         .chunks(16)
         .for_each(|some| steps.replica.reader().prefetch_deltas(some.iter()));
     for delta in deltas {
-        steps.scripts.running().until_released(delta.region).await;
+        steps
+            .core
+            .running_scripts
+            .until_released(delta.region)
+            .await;
         steps
             .transfers
             .await_keys(delta.region, || delta.keys())

@@ -9,9 +9,10 @@
 //!
 //! The runner first tries all locks at once. If one is taken, it releases the others and waits for them in node order.
 //!
-//! A step that lists or counts the keys of a database runs here too. It begins by locking all keys at every coordinator.
+//! A step that lists, counts or flushes a database runs here too. It begins by locking all keys at every coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -20,12 +21,14 @@ use tokio::time::Instant;
 use super::entry::{self, LOCKED, NO_TAKEOVER};
 use super::locks::Mode;
 use super::runner::{Ended, LockDeadline, Runner};
-use super::{flush, resend, round};
+use super::scanner::{ScanScope, is_asked};
+use super::{StepEngine, flush, listings, resend, round};
 use crate::base::id::{Db, NodeId, Region, Term};
 use crate::base::invariant::check;
 use crate::base::timeouts::replication::REMOTE_READS;
 use crate::causality::{Dot, Moment};
 use crate::commands::Answer;
+use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::memory::HEADROOM;
 use crate::metrics;
@@ -34,14 +37,13 @@ use crate::model::intent::{Part, delta_of, mark};
 use crate::model::{Draft, Fault, RowKey, RowSource, Visible};
 use crate::peer::{Action, Query};
 use crate::replica::ROW_BYTES;
-use crate::replication::large::ProgressGuard;
-use crate::replication::load::Entered;
-use crate::replication::multi_key::scan::{ScanScope, is_asked};
-use crate::replication::pubsub::events::Noted;
-use crate::replication::scripts::{script, transaction};
-use crate::replication::trace::{self, Step, Trace};
-use crate::replication::write::WriteError;
-use crate::replication::{Finished, Started, StepRouter, Task};
+use crate::replication::shared::effects::Noted;
+use crate::replication::shared::load::Entered;
+use crate::replication::shared::progress::ProgressGuard;
+use crate::replication::shared::trace::{self, Step, Trace};
+use crate::replication::shared::write_error::WriteError;
+use crate::replication::shared::{script_call, transaction};
+use crate::replication::{Finished, Started, Task};
 
 /// A step's memory use (draft, deltas and intents) as a multiple of the size of its rows.
 const MEMORY_FACTOR: usize = 8;
@@ -54,10 +56,10 @@ impl SpanningScripts {
     const COUNTED: usize = 16;
 
     fn note(&self, task: &Task) {
-        if !script::is(task.spec) {
+        if !task.is_script() {
             return;
         }
-        let (name, mut counts) = (script::name_of(&task.call()), self.0.lock());
+        let (name, mut counts) = (script_call::name_of(&task.call()), self.0.lock());
         if let Some(count) = counts.get_mut(&name) {
             *count += 1;
         } else if counts.len() < Self::COUNTED {
@@ -81,7 +83,7 @@ impl SpanningScripts {
 struct Plan {
     /// The head rows of the keys that the step uses.
     heads: BTreeSet<Bytes>,
-    /// The databases whose keys the step lists or counts.
+    /// The databases that the step lists, counts or flushes.
     databases: BTreeSet<Db>,
     mode: Mode,
     /// Whether to wait for locks instead of only trying them.
@@ -91,7 +93,7 @@ struct Plan {
 
 /// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `Run`.
 struct Run<'a> {
-    steps: &'a StepRouter<'a>,
+    steps: &'a Arc<StepEngine>,
     task: &'a Task,
     home: Region,
     plan: &'a mut Plan,
@@ -109,12 +111,12 @@ struct Evaluated {
 
 /// Runs a step to completion, even if its client disconnects.
 pub(in crate::replication) fn start(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     home: Region,
     task: Task,
     entered: Option<Entered>,
 ) -> Started {
-    let this = steps.owned();
+    let this = steps.clone();
     let work = Trace::within(Trace::current(), async move {
         let _entered = entered;
         run(&this, home, &task).await
@@ -122,9 +124,10 @@ pub(in crate::replication) fn start(
     Started::Later(steps.core.detached(work))
 }
 
-async fn run(steps: &StepRouter<'_>, home: Region, task: &Task) -> Finished {
+async fn run(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
     let deadline = task.deadline(&steps.core, Instant::now());
-    let mut heads: BTreeSet<Bytes> = entry::named_keys(task)
+    let mut heads: BTreeSet<Bytes> = task
+        .named_keys()
         .into_iter()
         .map(|(db, key)| RowKey::head(db, key))
         .collect();
@@ -134,7 +137,11 @@ async fn run(steps: &StepRouter<'_>, home: Region, task: &Task) -> Finished {
     let deadline = LockDeadline::new(deadline, task.until_ms.is_some());
     let mut plan = Plan {
         heads,
-        databases: transaction::databases_read_whole(task),
+        databases: task
+            .calls()
+            .filter(|(_, call)| call.spec.has(Mark::UsesAllKeys))
+            .map(|(db, _)| db)
+            .collect(),
         mode: entry::mode_of(task),
         waits: false,
         deadline,
@@ -189,10 +196,7 @@ impl Run<'_> {
             .iter()
             .map(|row| Query::Row { row: row.clone() })
             .collect();
-        let is_whole = !self.plan.databases.is_empty();
-        if is_whole {
-            Box::pin(self.lock_databases()).await?;
-        }
+        let is_whole = !self.plan.databases.is_empty() && Box::pin(self.lock_databases()).await?;
         self.read(named, self.plan.waits && !is_whole).await?;
         // Check the deadline only once the keys are locked. If the client times out with `UNKNOWN` after this check, its next
         // read waits for the locks, so the write cannot take effect after that read.
@@ -285,41 +289,51 @@ impl Run<'_> {
     }
 
     /// Locks all keys at the coordinators of the step's databases. For a client in cluster mode, a database consists of the slots
-    /// of the node that it asked.
-    async fn lock_databases(&mut self) -> Result<(), Ended> {
+    /// of the node that it asked. Returns false, and locks nothing, if stand-ins serve a part of them.
+    async fn lock_databases(&mut self) -> Result<bool, Ended> {
         let (steps, task) = (self.steps, self.task);
         let scope = if !task.step_options().one_database {
             ScanScope::Everywhere
-        } else if task.hops > 0 && entry::named_keys(task).is_empty() {
+        } else if task.hops > 0 && task.named_keys().is_empty() {
             return Err(Obstacle::OtherRegion.into());
         } else {
             ScanScope::OwnSlots
         };
-        let mut regions = Vec::new();
-        for partition in steps.replica.partitions().iter() {
+        let mut sources = BTreeMap::new();
+        for &db in &self.plan.databases {
+            sources.insert(
+                db,
+                steps
+                    .scanner()
+                    .sources(scope, db)
+                    .map_err(listings::ended)?,
+            );
+        }
+        let regions = Vec::from_iter(sources.values().flatten().map(|(region, _)| *region));
+        let has_owners = {
             let view = steps.core.view.load();
-            let of_partition = self
-                .plan
-                .databases
-                .iter()
-                .map(|&db| Region { db, partition });
-            for region in of_partition.filter(|_| is_asked(scope, &view, partition)) {
-                // Stand-ins cannot be locked.
-                if view.is_sole_everywhere()
-                    || !view.reaches_majority(region)
-                        && entry::may_go_unfenced(steps, region, task.quorum, false)
-                {
-                    return Err(Obstacle::OtherRegion.into());
-                }
-                regions.push(region);
+            if view.is_sole_everywhere() {
+                return Err(Obstacle::OtherRegion.into());
+            }
+            regions.iter().all(|it| {
+                view.reaches_majority(*it)
+                    || !entry::may_go_unfenced(steps, *it, task.quorum, false)
+            })
+        };
+        let runner = &mut self.runner;
+        if has_owners {
+            flush::lock_all(steps, runner, regions, &mut self.plan.deadline, None).await?;
+            // Read the regions that were ever written, at the nodes that hold their locks.
+            for (db, sources) in &mut sources {
+                let written = runner.rows.regions.keys().filter(|region| region.db == *db);
+                *sources = written
+                    .filter_map(|it| Some((*it, *runner.coordinators.get(it)?)))
+                    .collect();
             }
         }
-        let runner = &mut self.runner;
-        flush::lock_all(steps, runner, regions, &mut self.plan.deadline, None).await?;
-        let mut written = runner.coordinators.clone();
-        written.retain(|region, _| runner.rows.regions.contains_key(region));
-        runner.rows.listings.written = written;
-        Ok(())
+        runner.rows.listings.sources = sources;
+        runner.rows.listings.is_locked = has_owners && scope == ScanScope::Everywhere;
+        Ok(has_owners)
     }
 
     /// Sends each query to its key's coordinator, which locks the key and returns the rows.
@@ -425,6 +439,7 @@ impl Run<'_> {
             draft.finish_regions()
         } else {
             drop(draft);
+            self.runner.rows.listings.flushed.clear();
             steps.evaluator.discard(&mut self.noted);
             BTreeMap::new()
         };
@@ -433,6 +448,13 @@ impl Run<'_> {
             return Ok(None);
         }
         let answer = performed.and_then(|answer| answer);
+        for (region, (_, dots)) in &rows.regions {
+            if rows.listings.flushed.contains(&region.db) && !dots.clock.is_empty() {
+                changes
+                    .entry(*region)
+                    .or_insert_with(|| (Default::default(), dots.last.counter));
+            }
+        }
         // A forwarded write needs a part in its first key's region (`home`), even if it changes nothing there. If the reply is
         // lost, the forwarding node looks in that region to learn whether the step committed.
         // That part's intent also carries the step's messages.
@@ -494,19 +516,25 @@ impl Run<'_> {
                 "a step changes a key that it has not locked"
             );
             let dot = |counter| Dot::new(dots.last.actor, counter);
+            let mut delta = delta_of(region, dot(dots.last.counter + 1), &changed);
+            if self.runner.rows.listings.flushed.contains(&region.db) && !dots.clock.is_empty() {
+                delta.clear = Some(dots.clock.clone());
+                // Beside a range tombstone, `first` would name a dot that no version has.
+                delta.first.take_if(|_| !changed.is_empty());
+            }
             deltas.push((
                 Part {
                     region,
                     term: *term,
                     dot: dot(counter),
                 },
-                delta_of(region, dot(dots.last.counter + 1), &changed),
+                delta,
             ));
         }
         let noted = std::slice::from_mut(&mut self.noted);
         let messages = steps
             .publisher
-            .take_for_step(noted, &mut replies, || steps.next_number());
+            .take_for_step(noted, &mut replies, &|| steps.next_number());
         resend::put_reply(task, &answer, &mut replies);
         let mut packed = self
             .runner
@@ -518,7 +546,7 @@ impl Run<'_> {
         steps
             .publisher
             .publish_noted(std::mem::take(&mut self.noted));
-        let fed = steps.waiters.fed_heads(task, heads);
+        let fed = task.fed_heads(heads);
         self.runner
             .commit(&packed, &fed, task.spec.waits.is_some())
             .await?;

@@ -29,11 +29,11 @@ use crate::model::intent::{Intent, Part};
 use crate::model::{Delta, Fault, KeySet};
 use crate::peer::{DeltaRequest, Request, StepRequest, StepResponse};
 use crate::replica::Rejection;
-use crate::replication::pubsub::publish::MessageBatch;
-use crate::replication::trace::{self, Step};
-use crate::replication::write::WriteError;
-use crate::replication::write::fan_out::Nodes;
-use crate::replication::{Finished, Need, StepRouter};
+use crate::replication::shared::effects::MessageBatch;
+use crate::replication::shared::quorum::Nodes;
+use crate::replication::shared::trace::{self, Step};
+use crate::replication::shared::write_error::WriteError;
+use crate::replication::{Finished, Need};
 
 /// The steps that this node is replicating, keyed by their first part: the parts, and whether a majority has stored them.
 #[derive(Default)]
@@ -83,7 +83,7 @@ pub(super) enum Failure {
 /// Tracks whether the owners accept the parts of a step that this node coordinates. If it is dropped before the outcome is known,
 /// the next takeover decides whether those parts are accepted.
 pub(super) struct Ballot {
-    steps: StepRouter<'static>,
+    steps: Arc<StepEngine>,
     first: Option<Part>,
     proposals: Vec<Proposal>,
     is_undecided: bool,
@@ -166,7 +166,7 @@ pub(super) fn pack(
 /// Commits and applies a step that only this node coordinates. `deltas` must be sorted by part. `messages` are
 /// published before any owner learns of the commit, and so could take them for sent.
 pub(super) async fn commit(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     deltas: Vec<(Part, Delta)>,
     (replies, messages): (Bytes, MessageBatch),
     contents: Contents,
@@ -198,9 +198,9 @@ fn has_applied(steps: &StepEngine, intent: &Intent) -> bool {
 
 impl Ballot {
     /// Registers sorted parts as pending. Must be called before any other node learns of them.
-    pub(crate) fn open(steps: &StepRouter<'_>, parts: Vec<Part>) -> Ballot {
+    pub(crate) fn open(steps: &Arc<StepEngine>, parts: Vec<Part>) -> Ballot {
         Ballot {
-            steps: steps.owned(),
+            steps: steps.clone(),
             first: steps.ballots.open(parts),
             proposals: Vec::new(),
             is_undecided: false,
@@ -218,7 +218,7 @@ impl Ballot {
         &mut self,
         intents: Vec<(Intent, Vec<Delta>)>,
     ) -> Result<(), Failure> {
-        let steps = self.steps.owned();
+        let steps = self.steps.clone();
         for (intent, deltas) in intents {
             // If the local store rejects an intent, it is never sent, so the step can safely abort.
             let failure = match Proposal::begin(&steps, intent, deltas, self.contents.is_divisible)
@@ -316,7 +316,7 @@ impl Ballot {
     /// Waits until a committed step is stored on as many replicas as `quorum` requires. Returns the nodes that store the first of
     /// the step's intents.
     pub(crate) async fn reach(mut self, quorum: Quorum) -> Result<Nodes, WriteError> {
-        let (steps, mut copies) = (self.steps.owned(), Vec::new());
+        let (steps, mut copies) = (self.steps.clone(), Vec::new());
         for mut proposal in std::mem::take(&mut self.proposals) {
             let region = proposal.intent.id.region;
             let owners = proposal.view.ring.owner_count(region);
@@ -362,7 +362,7 @@ impl Drop for Ballot {
 impl Proposal {
     /// Stores an intent here, and sends it to the other owners.
     fn begin(
-        steps: &StepRouter<'_>,
+        steps: &Arc<StepEngine>,
         intent: Intent,
         deltas: Vec<Delta>,
         is_divisible: bool,
@@ -480,7 +480,7 @@ impl Proposal {
     }
 
     /// Sends the step's outcome to the owners that were sent its intent, except those still fetching a large intent.
-    fn announce(&self, steps: &StepRouter<'_>, committed: bool) {
+    fn announce(&self, steps: &Arc<StepEngine>, committed: bool) {
         let id = self.intent.id;
         for peer in &self.asked {
             if !self.intent.is_large() || self.answered.contains(peer) {
@@ -501,7 +501,7 @@ impl Proposal {
     /// store it in time. Otherwise resends the deltas, to stand-ins too, and returns the nodes that stored them.
     async fn reach(
         &mut self,
-        steps: &StepRouter<'_>,
+        steps: &Arc<StepEngine>,
         need: Need,
     ) -> Result<Option<Nodes>, WriteError> {
         let is_met = |it: &Proposal| {
@@ -558,7 +558,7 @@ impl Proposal {
 
     /// Awaits the remaining owners' responses to an intent in a background task. The task tells those owners the outcome of a
     /// large intent, and stores hints for owners that missed the intent.
-    fn finish(mut self, steps: &StepRouter<'_>, has_hints: bool) {
+    fn finish(mut self, steps: &Arc<StepEngine>, has_hints: bool) {
         let region = self.intent.id.region;
         let needs_hints = !has_hints && !self.view.ring.stand_ins_of(region).is_empty();
         if !needs_hints && !self.intent.is_large() {
@@ -573,7 +573,7 @@ impl Proposal {
         if entered.is_none() {
             steps.core.env.drop_aside(std::mem::take(&mut self.deltas));
         }
-        let steps = steps.owned();
+        let steps = steps.clone();
         steps.core.env.clone().spawn(Box::pin(async move {
             self.collect(&steps, steps.core.call_deadline(), |_| false)
                 .await;
@@ -585,7 +585,7 @@ impl Proposal {
         }));
     }
 
-    async fn leave_hints(self, steps: &StepRouter<'_>) {
+    async fn leave_hints(self, steps: &Arc<StepEngine>) {
         let (view, mut hints) = (steps.core.view.load_full(), Vec::new());
         for delta in self.deltas {
             let holders = self.view.holders(delta.region);

@@ -1,7 +1,8 @@
 //! Sends the peer requests of steps. A request to this node itself is handled without a message, and peers [fetch large intent
-//! data separately](crate::replication::large).
+//! data separately](crate::replication::shared::large).
 
 use std::future::ready;
+use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt};
 use tokio::time::{Instant, sleep};
@@ -15,13 +16,12 @@ use crate::metrics;
 use crate::model::intent::Intent;
 use crate::model::{Delta, Fault};
 use crate::peer::{Request, Response, StepRequest, StepResponse};
-use crate::replication::StepRouter;
 use crate::storage::{SyncPolicy, Ticket};
 
 pub type Pending = BoxFuture<'static, StepResponse>;
 
 /// Sends a request at once. A call that fails is answered with [`StepResponse::Declined`].
-pub(crate) fn call(steps: &StepRouter<'_>, node: NodeId, mut request: StepRequest) -> Pending {
+pub(crate) fn call(steps: &Arc<StepEngine>, node: NodeId, mut request: StepRequest) -> Pending {
     let view = steps.core.view.load();
     if node == view.me {
         return acceptor::answer(steps, node, request);
@@ -53,7 +53,7 @@ pub(crate) fn call(steps: &StepRouter<'_>, node: NodeId, mut request: StepReques
 
 /// Like [`call`], but waits only until `deadline`, and while the node is reachable.
 pub async fn ask(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     node: NodeId,
     request: StepRequest,
     deadline: Instant,

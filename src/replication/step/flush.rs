@@ -1,6 +1,7 @@
 //! `FLUSHDB` and `FLUSHALL` as one step, for which each coordinator locks all its keys.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use tokio::time::Instant;
 
@@ -15,13 +16,13 @@ use crate::commands::core::session::Quorum;
 use crate::model::Delta;
 use crate::model::intent::Part;
 use crate::peer::Action;
-use crate::replication::write::WriteError;
-use crate::replication::{Finished, StepRouter, Task};
+use crate::replication::shared::write_error::WriteError;
+use crate::replication::{Finished, Task};
 
 /// Deletes all keys in those `regions` that use the atomic step protocol, and leaves only the other regions in the list. Returns
 /// the dots of the range tombstones. `client` is the command, if it came from a client of this node.
 pub(crate) async fn clear(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     regions: &mut Vec<Region>,
     client: Option<&Task>,
 ) -> Result<Vec<(Region, Dot)>, Box<Finished>> {
@@ -111,7 +112,7 @@ pub(super) async fn lock_all(
 }
 
 async fn try_to_clear(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     regions: Vec<Region>,
     deadline: &mut LockDeadline,
     patient_until: Option<Instant>,

@@ -18,7 +18,6 @@ use crate::base::id::NodeId;
 use crate::base::timeouts::replication::SYNC_AFTER_GAP;
 use crate::cluster::SYNCED_STEPS;
 use crate::peer::{StepRequest, StepResponse};
-use crate::replication::StepRouter;
 
 /// The numbers of the intents that this node sends and receives, by peer.
 #[derive(Default)]
@@ -44,7 +43,7 @@ impl IntentNumbers {
 /// Notes that an intent has arrived. If it follows a gap, returns a future that resolves once its coordinator has synced the missed
 /// steps, or has failed to. An intent that `is_incomplete` is stored only after a transfer, and so leaves a gap itself.
 pub(super) fn wait_if_after_gap(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     from: NodeId,
     number: u64,
     is_incomplete: bool,
@@ -77,7 +76,7 @@ pub(super) fn wait_if_after_gap(
 
 /// Has `nodes` sync what they have stored so far, and returns whether all did. They may `delay` that, to share one sync among many
 /// steps. Nodes of 0.3.0 are not asked.
-pub(super) async fn sync_nodes(steps: &StepRouter<'_>, nodes: &[NodeId], delay: Duration) -> bool {
+pub(super) async fn sync_nodes(steps: &Arc<StepEngine>, nodes: &[NodeId], delay: Duration) -> bool {
     let (view, deadline) = (steps.core.view.load_full(), steps.core.call_deadline());
     let delay_ms = delay.as_millis() as u64;
     let able = nodes.iter().filter(|node| view.can(**node, SYNCED_STEPS));

@@ -6,15 +6,14 @@ use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
 
-use super::StepEngine;
 use super::entry::{self, LOCKED};
-use super::is_overdue;
 use super::locks::KeyIds;
+use super::{StepEngine, is_overdue};
 use crate::base::id::{Db, Region};
 use crate::cluster::ClusterView;
 use crate::model::intent::Intent;
-use crate::replication::scripts::{script, transaction};
-use crate::replication::{Started, StepRouter, Task};
+use crate::replication::shared::transaction;
+use crate::replication::{Started, Task};
 
 /// Returns whether steps may still be unfinished although the cluster has shrunk to this node.
 #[inline]
@@ -34,28 +33,19 @@ pub(crate) fn are_in(steps: &StepEngine, view: &ClusterView, region: Region) -> 
         && (concern(steps, |it| it == region) || steps.locks.has_doubts_in(region))
 }
 
-/// Starts a task once it is no longer [blocked](hold_up) by steps that were still running when atomic steps were disabled.
-pub fn wait(
-    steps: &StepRouter<'_>,
-    task: Task,
-    start: impl FnOnce(Task) -> Started + Send + 'static,
-) -> Started {
+/// Waits until a task is no longer [held up](hold_up). Returns false if its time is up first.
+pub(crate) async fn wait(steps: &StepEngine, task: &Task) -> bool {
     let deadline = task.deadline(&steps.core, Instant::now());
-    let steps = steps.owned();
-    Started::Later(Box::pin(async move {
-        let is_blocked = || hold_up(&steps, &steps.core.view.load(), &task);
-        let is_late = || is_overdue(&steps.core, deadline);
-        let locks = &steps.locks;
-        if !locks.wait_while(is_blocked, is_late).await {
-            return entry::timed_out(&task, LOCKED);
-        }
-        steps.core.finish(start(task)).await
-    }))
+    let is_blocked = || hold_up(steps, &steps.core.view.load(), task);
+    steps
+        .locks
+        .wait_while(is_blocked, || is_overdue(&steps.core, deadline))
+        .await
 }
 
 fn concern_task(steps: &StepEngine, task: &Task) -> bool {
     let (locks, partitions) = (&steps.locks, steps.replica.partitions());
-    if script::is(task.spec) || transaction::has_scripts(task) || transaction::uses_all_keys(task) {
+    if task.has_script() || task.uses_all_keys() {
         return concern(steps, |_| true) || locks.is_in_use();
     }
     let keys: KeyIds = entry::key_ids(task);

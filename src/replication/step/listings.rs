@@ -1,30 +1,35 @@
-//! The listings and counts of whole databases that a step has fetched from their coordinators, which it has all locked.
+//! What a step knows of whole databases: their listings and counts, fetched from their coordinators, and which it has flushed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
+use super::StepEngine;
 use super::runner::Ended;
+use super::scanner::{Sources, first_of};
+use super::sweep_error::SweepError;
 use crate::base::id::{Db, NodeId, Region};
 use crate::commands::core::outcome::Obstacle;
 use crate::memory::HEADROOM;
 use crate::model::Fault;
-use crate::model::key_list::{KeyFilter, KeyPage, PageRequest};
-use crate::replication::StepRouter;
-use crate::replication::multi_key::sweep_error::SweepError;
+use crate::model::key_list::{Flush, KeyFilter, KeyPage, PageRequest};
+use crate::replication::Finished;
 use crate::ring::Token;
 
-/// The most regions that are read concurrently.
-const REGIONS_AT_ONCE: usize = 32;
-/// The most keys that are requested from a region at once.
+/// The most keys that are requested from a node at once.
 const KEYS_AT_ONCE: usize = 2_000;
 /// The memory that a listed key takes besides its name.
 const KEY_BYTES: usize = 128;
 
 #[derive(Default)]
 pub(super) struct Listings {
-    /// The regions of the locked databases that were ever written, with their coordinators.
-    pub(super) written: BTreeMap<Region, NodeId>,
+    /// The regions that may have keys, with their coordinators, for each database that the step uses as a whole.
+    pub(super) sources: BTreeMap<Db, Vec<(Region, NodeId)>>,
+    /// Whether the step has locked all keys of those databases.
+    pub(super) is_locked: bool,
+    /// The databases that the last evaluation has flushed.
+    pub(super) flushed: BTreeSet<Db>,
     /// The fetched pages of each listing, by the token at which they start.
     pages: BTreeMap<KeyFilter, BTreeMap<u64, KeyPage>>,
     counts: BTreeMap<Db, u64>,
@@ -55,11 +60,7 @@ impl Listings {
             return Err(Fault::Stopped);
         };
         let rest = &keys[keys.partition_point(|(token, _)| *token < request.from)..];
-        let may_end = |at: &usize| Token::ORDER.may_split(rest[at - 1].0, rest[*at].0);
-        Ok(match (request.count.max(1)..rest.len()).find(may_end) {
-            Some(end) => (rest[..end].to_vec(), Some(rest[end].0)),
-            None => (rest.to_vec(), *next),
-        })
+        Ok(first_of((rest, *next), request.count))
     }
 
     /// Returns the fetched number of keys in a database. Otherwise notes it as missing, and stops the evaluation.
@@ -68,6 +69,19 @@ impl Listings {
             self.missing.insert(Missing::Count(db));
             Fault::Stopped
         })
+    }
+
+    pub(super) fn flush(&mut self, db: Db) -> Flush {
+        // If the database is not locked yet, the listing has it locked for the next evaluation.
+        if !(self.is_locked && self.sources.contains_key(&db)) {
+            return Flush::ByListing;
+        }
+        self.flushed.insert(db);
+        Flush::AtCommit
+    }
+
+    fn sources_of(&self, db: Db) -> &Sources {
+        self.sources.get(&db).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the databases of which the last evaluation lacked a page or the count.
@@ -82,7 +96,7 @@ impl Listings {
     /// Fetches what the last evaluation lacked. Reports progress in `home`, so that a long listing makes no command time out.
     pub(super) async fn fetch(
         &mut self,
-        steps: &StepRouter<'_>,
+        steps: &Arc<StepEngine>,
         home: Region,
     ) -> Result<(), Ended> {
         for missing in std::mem::take(&mut self.missing) {
@@ -93,11 +107,11 @@ impl Listings {
                     pages.insert(request.from, page);
                 }
                 Missing::Count(db) => {
-                    let mut shares = BTreeMap::<NodeId, Vec<Region>>::new();
-                    for (region, node) in self.written.iter().filter(|it| it.0.db == db) {
-                        shares.entry(*node).or_default().push(*region);
-                    }
-                    let tally = steps.scanner().tally_at(shares).await.map_err(ended)?;
+                    let tally = steps
+                        .scanner()
+                        .tally_at(self.sources_of(db))
+                        .await
+                        .map_err(ended)?;
                     self.counts.insert(db, tally.keys);
                 }
             }
@@ -107,7 +121,7 @@ impl Listings {
 
     async fn fetch_page(
         &self,
-        steps: &StepRouter<'_>,
+        steps: &Arc<StepEngine>,
         home: Region,
         PageRequest {
             filter,
@@ -115,55 +129,35 @@ impl Listings {
             count,
         }: &PageRequest,
     ) -> Result<KeyPage, Ended> {
-        let (scanner, partitions) = (steps.scanner(), steps.replica.partitions());
-        let start_in = |region: &Region| {
-            let tokens = partitions.tokens(region.partition)?;
-            (region.db == filter.db && tokens.end().raw() >= *from)
-                .then(|| tokens.start().raw().max(*from))
-        };
-        let unread = self.written.iter().rev();
-        let unread = unread.filter_map(|(region, node)| Some((start_in(region)?, *region, *node)));
-        // The lowest token is last.
-        let mut unread: Vec<_> = unread.collect();
-        let (mut found, mut growth, mut width) = (Vec::new(), HEADROOM.growth(), 1);
+        let (sources, wanted) = (
+            self.sources_of(filter.db),
+            ((*count).min(KEYS_AT_ONCE) as u32, filter.kind),
+        );
+        let (mut found, mut growth, mut next) = (Vec::new(), HEADROOM.growth(), Some(*from));
         let began = tokio::time::Instant::now();
-        while let Some(&(next, ..)) = unread.last() {
-            if found.len() >= *count {
-                found.sort();
-                let complete = found.partition_point(|(token, _)| *token < next);
-                if complete >= *count {
-                    found.truncate(complete);
-                    return Ok((found, Some(next)));
-                }
+        while let Some(from) = next.filter(|_| found.len() < *count) {
+            let (keys, rest) = steps
+                .scanner()
+                .page_from(sources, from, wanted)
+                .await
+                .map_err(ended)?;
+            for (token, key) in keys.into_iter().filter(|it| filter.admits_name(&it.1)) {
+                growth.keep(KEY_BYTES + key.len())?;
+                found.push((token, key));
             }
-            let asked = unread.split_off(unread.len().saturating_sub(width));
-            let wanted = ((*count).min(KEYS_AT_ONCE) as u32, filter.kind);
-            let pages = asked
-                .iter()
-                .map(|&(from, region, node)| scanner.page_at(node, region, from, wanted));
-            let pages = try_join_all(Vec::from_iter(pages)).await.map_err(ended)?;
-            for ((_, region, node), (keys, next)) in asked.into_iter().zip(pages) {
-                unread.extend(next.map(|from| (from, region, node)));
-                for (token, key) in keys.into_iter().filter(|it| filter.admits_name(&it.1)) {
-                    growth.keep(KEY_BYTES + key.len())?;
-                    found.push((token, key));
-                }
-            }
-            width = (2 * width).min(REGIONS_AT_ONCE);
+            next = rest;
             if steps.core.progress.is_worth_reporting(began.elapsed()) {
                 steps.core.progress.advance(home);
             }
         }
-        found.sort();
-        Ok((found, None))
+        Ok((found, next))
     }
 }
 
-/// Damaged data needs the detour to another owner, which only a listing outside a step can take.
-fn ended(error: SweepError) -> Ended {
-    if error.may_be_damage() {
-        Obstacle::OtherRegion.into()
-    } else {
-        Ended::Aborted
+/// Another try may succeed, unless no owner could read its data.
+pub(super) fn ended(error: SweepError) -> Ended {
+    match error {
+        SweepError::Fault(_) | SweepError::NoReplica => Ended::with(Finished::not_done(error)),
+        _ => Ended::Aborted,
     }
 }

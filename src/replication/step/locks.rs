@@ -276,7 +276,7 @@ impl Locks {
     }
 
     /// Returns whether one of `keys` was released although the outcome of an intent that writes it is unknown.
-    pub(super) fn was_released(&self, keys: &[KeyId]) -> bool {
+    pub(in crate::replication) fn was_released(&self, keys: &[KeyId]) -> bool {
         let table = self.table.lock();
         keys.iter().any(|key| table.has_key(&table.released, *key))
     }

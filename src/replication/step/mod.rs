@@ -10,41 +10,43 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | [`entry`] | chooses how a command runs at its coordinator |
+//! | [`entry`] | what a task needs before it can be a step: a quorum and its locks |
 //! | [`locks`] | key locks, and the queue that batches commands into rounds |
 //! | [`round`] | runs commands whose keys have one coordinator |
 //! | [`script_turns`] | limits how many slow scripts run at once |
 //! | [`across`], [`remote_rows`] | evaluate a step whose keys have several coordinators |
 //! | [`runner`], [`participant`] | two-phase commit across coordinators |
 //! | [`sloppy`] | keeps a step atomic when stand-ins replace owners |
-//! | [`flush`], [`listings`] | steps over whole databases |
+//! | [`flush`], [`listings`], [`scanner`] | flush, list and count whole databases |
 //! | [`ballot`], [`acceptor`] | replicate intents: the coordinator's side, and an owner's |
 //! | [`takeover`] | resolves the unfinished steps of earlier coordinators |
 //! | [`verdict`] | determines the outcome of a step from any node |
-//! | [`resend`] | retries a forwarded write after a failover without applying it twice |
-//! | [`leftovers`] | waits for open steps after steps are disabled |
+//! | [`resend`] | finds out whether a forwarded write has committed |
+//! | [`leftovers`] | waits for open steps after the cluster has shrunk to one node |
 //! | [`calls`] | sends the peer requests of steps |
 //!
-//! The [unfenced write path](super::write), which uses no intents, handles single-region commands whose quorum is below a
+//! The [unfenced write path](super::unfenced), which uses no intents, handles single-region commands whose quorum is below a
 //! majority or needs stand-ins.
 
 pub(crate) mod acceptor;
 pub(super) mod across;
 mod ballot;
 mod calls;
-pub(super) mod entry;
+pub(crate) mod entry;
 pub(super) mod flush;
 mod gaps;
 pub(super) mod leftovers;
 mod listings;
-pub(super) mod locks;
+pub(crate) mod locks;
 mod participant;
 mod remote_rows;
 pub(super) mod resend;
-mod round;
-mod runner;
+pub(in crate::replication) mod round;
+pub(in crate::replication) mod runner;
+pub(crate) mod scanner;
 mod script_turns;
 pub(crate) mod sloppy;
+pub(crate) mod sweep_error;
 pub(crate) mod takeover;
 pub(crate) mod verdict;
 
@@ -53,19 +55,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::time::{Duration, Instant};
 
-use super::blocking::waiting::Waiters;
-use super::large::Transfers;
-use super::lease::{GivenLeases, HeldLeases};
-use super::lost_copies::LostCopies;
-use super::pubsub::Publisher;
+use super::fan_out::Replicator;
+use super::leadership::lease::{GivenLeases, HeldLeases};
+use super::leadership::term::HeldTerms;
 use super::read::QuorumReader;
 use super::repair::sync::Syncs;
-use super::scripts::script::Scripts;
-use super::scripts::watched::Watched;
-use super::write::change::Evaluator;
-use super::write::fan_out::Replicator;
-use super::write::term::HeldTerms;
+use super::shared::evaluator::Evaluator;
+use super::shared::hooks::{BlockedClients, Subscribers};
+use super::shared::large::Transfers;
+use super::shared::lost_copies::LostCopies;
+use super::shared::watched::Watched;
 use super::{CoordinatorCore, Task};
+use crate::base::id::{Region, Term};
 use crate::base::timeouts::replication::{REPLIES_KEPT, REPLY_MARGIN, STEP};
 use crate::cluster::ClusterView;
 use crate::memory::Budget;
@@ -74,8 +75,7 @@ use crate::model::intent::{Intent, Part};
 use crate::peer::StepOptions;
 use crate::replica::Replica;
 
-/// The state of steps, and the components that they use. A function that may spawn a task or route a command takes a
-/// [`StepRouter`](super::StepRouter) instead.
+/// The state of steps, and the components that they use.
 pub(crate) struct StepEngine {
     core: Arc<CoordinatorCore>,
     replica: Arc<Replica>,
@@ -87,13 +87,12 @@ pub(crate) struct StepEngine {
     syncs: Arc<Syncs>,
     transfers: Arc<Transfers>,
     lost_copies: Arc<LostCopies>,
-    scripts: Arc<Scripts>,
     watched: Arc<Watched>,
-    waiters: Arc<Waiters>,
+    waiters: Arc<dyn BlockedClients>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
     replicator: Arc<Replicator>,
-    publisher: Arc<Publisher>,
+    publisher: Arc<dyn Subscribers>,
     locks: Arc<locks::Locks>,
     fences: takeover::Fences,
     ballots: ballot::Ballots,
@@ -124,13 +123,12 @@ impl StepEngine {
         syncs: &Arc<Syncs>,
         transfers: &Arc<Transfers>,
         lost_copies: &Arc<LostCopies>,
-        scripts: &Arc<Scripts>,
         watched: &Arc<Watched>,
-        waiters: &Arc<Waiters>,
+        waiters: &Arc<dyn BlockedClients>,
         reader: &Arc<QuorumReader>,
         evaluator: &Arc<Evaluator>,
         replicator: &Arc<Replicator>,
-        publisher: &Arc<Publisher>,
+        publisher: &Arc<dyn Subscribers>,
     ) -> StepEngine {
         StepEngine {
             core: core.clone(),
@@ -143,7 +141,6 @@ impl StepEngine {
             syncs: syncs.clone(),
             transfers: transfers.clone(),
             lost_copies: lost_copies.clone(),
-            scripts: scripts.clone(),
             watched: watched.clone(),
             waiters: waiters.clone(),
             reader: reader.clone(),
@@ -170,6 +167,16 @@ impl StepEngine {
         &self.watched
     }
 
+    pub(super) fn locks(&self) -> &Arc<locks::Locks> {
+        &self.locks
+    }
+
+    /// Returns the term under which this node has fenced `region`, and so may run its steps.
+    #[inline]
+    pub(super) fn fenced_term(&self, region: Region) -> Option<Term> {
+        self.fences.term(region)
+    }
+
     /// Returns whether this node is the runner of a two-phase commit that is in progress.
     pub(crate) fn runs_a_step(&self) -> bool {
         Arc::strong_count(&self.membership_holds) > 1
@@ -182,7 +189,7 @@ impl StepEngine {
     }
 
     /// Returns a new id for an attempt or a step.
-    fn next_number(&self) -> u64 {
+    pub(in crate::replication) fn next_number(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -238,67 +245,7 @@ pub(crate) fn forget(steps: &StepEngine, intent: &Intent, committed: bool) -> Re
     Ok(())
 }
 
-/// The step options and retry state of a [`Task`]. It is not allocated for a plain command's first try.
-#[derive(Debug, Clone, Default)]
-pub struct StepState {
-    /// The options that are forwarded with the task.
-    pub options: StepOptions,
-    /// The deadline for all retries, set when the task is first rerouted.
-    deadline: Option<Instant>,
-    reroutes: u32,
-    /// Whether the task cannot run in a local round: it needs a whole database, or a key in a region that this node has not taken
-    /// over as coordinator.
-    spans: bool,
-}
-
-impl StepState {
-    /// Returns a task's initial step state, or `None` if `options` are the defaults, which need no allocation.
-    pub fn of(options: StepOptions) -> Option<Box<StepState>> {
-        (options != StepOptions::default()).then(|| {
-            Box::new(StepState {
-                options,
-                ..StepState::default()
-            })
-        })
-    }
-}
-
-impl Task {
-    pub(super) fn step_options(&self) -> StepOptions {
-        self.step.as_ref().map(|it| it.options).unwrap_or_default()
-    }
-
-    pub(super) fn step_mut(&mut self) -> &mut StepState {
-        self.step.get_or_insert_default()
-    }
-
-    /// Returns the number of databases that the task's draft may switch to.
-    fn reachable_databases(&self, core: &CoordinatorCore) -> u16 {
-        if self.step_options().one_database {
-            0
-        } else {
-            core.databases
-        }
-    }
-
-    /// Returns the deadline of a wait that starts at `began`. For a forwarded command, it is early enough for the reply to arrive
-    /// before the forwarding node times out.
-    fn deadline(&self, core: &CoordinatorCore, began: Instant) -> Instant {
-        let own = self.step.as_ref().and_then(|it| it.deadline);
-        let own = own.unwrap_or(began + STEP.of(core.timeout));
-        self.until_ms.map_or(own, |until_ms| {
-            let left = Duration::from_millis(until_ms.saturating_sub(core.env.uptime_ms()));
-            own.min(
-                Instant::now()
-                    + left
-                        .min(STEP.of(core.timeout))
-                        .saturating_sub(REPLY_MARGIN.of(core.timeout)),
-            )
-        })
-    }
-}
-
 /// Returns whether `deadline` has passed. It is extended while a large command or transfer is making progress in any region.
-fn is_overdue(core: &CoordinatorCore, deadline: Instant) -> bool {
+pub(in crate::replication) fn is_overdue(core: &CoordinatorCore, deadline: Instant) -> bool {
     Instant::now() >= deadline && core.progress.later(None).is_none()
 }

@@ -5,6 +5,7 @@
 //! outcome itself.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt, try_join_all};
@@ -18,7 +19,7 @@ use super::calls::{Pending, ask};
 use super::locks::{Guard, KeyIds, Mode};
 use super::takeover::{self, Unfenced};
 use super::verdict::OutOfReach;
-use super::{entry, remote_rows, sloppy};
+use super::{StepEngine, entry, remote_rows, sloppy};
 use crate::base::id::{Db, NodeId, Region, Term};
 use crate::base::timeouts::replication::LIVENESS_CHECK;
 use crate::causality::{Dot, KeySummary};
@@ -28,9 +29,11 @@ use crate::model::intent::{Intent, KeyId, Part};
 use crate::model::{Fault, KeySet, RowKey, RowSource};
 use crate::peer::{Action, Found, Query, StepRequest, StepResponse};
 use crate::replica::{Intake, Pinned};
-use crate::replication::vetted::Vetted;
-use crate::replication::write::WriteError;
-use crate::replication::{Finished, StepRouter};
+use crate::replication::read::vetted::Vetted;
+use crate::replication::shared::hooks::FedKeys;
+use crate::replication::shared::write_error::WriteError;
+use crate::replication::{Finished, Started};
+use crate::resp::Reply;
 
 /// The node that drives a step's two-phase commit, and the id that it assigned to the step.
 type StepId = (NodeId, u64);
@@ -42,7 +45,7 @@ type ActionRequest = (Action, oneshot::Sender<StepResponse>);
 pub(super) struct Participants(Mutex<BTreeMap<StepId, mpsc::UnboundedSender<ActionRequest>>>);
 
 struct Participant {
-    steps: StepRouter<'static>,
+    steps: Arc<StepEngine>,
     /// The replication of the step's intents. It is declared before `guard` to be dropped first: if the outcome is unknown, this
     /// node must give up its terms before other commands can lock the keys.
     ballot: Option<Ballot>,
@@ -65,14 +68,14 @@ struct Participant {
 impl Participants {
     /// Passes a two-phase commit request to the task that serves step `id` on this node. The task's channel needs no size limit,
     /// because the runner awaits each response before it sends another request.
-    pub(super) fn act(&self, steps: &StepRouter<'_>, id: StepId, action: Action) -> Pending {
+    pub(super) fn act(&self, steps: &Arc<StepEngine>, id: StepId, action: Action) -> Pending {
         let mut all = self.0.lock();
         if matches!(action, Action::Lock { .. } | Action::TakeOver { .. }) && !all.contains_key(&id)
         {
             let (sender, requests) = mpsc::unbounded_channel();
             all.insert(id, sender);
             let participant = Participant {
-                steps: steps.owned(),
+                steps: steps.clone(),
                 ballot: None,
                 guard: None,
                 place: None,
@@ -104,7 +107,7 @@ impl Participants {
 
 impl Participant {
     async fn run(mut self, id: StepId, mut requests: mpsc::UnboundedReceiver<ActionRequest>) {
-        let steps = self.steps.owned();
+        let steps = self.steps.clone();
         while let Some((action, answer)) = next_request(&steps, id, &mut requests).await {
             let is_last = matches!(
                 action,
@@ -186,7 +189,7 @@ impl Participant {
             .iter()
             .for_each(|region| _ = takeover::term_or_begin(steps, *region));
         for &region in regions {
-            steps.scripts.running().wait_for(region).await?;
+            steps.core.running_scripts.wait_for(region).await?;
             let term = match takeover::await_own_fence(steps, region, deadline).await {
                 Ok(term) => term,
                 Err(Unfenced::NoMajority)
@@ -290,7 +293,7 @@ impl Participant {
 
     /// Locks the keys of the queries, and reads the requested rows.
     async fn read(&mut self, queries: &[Query], waits: bool) -> Result<StepResponse, CommandError> {
-        let steps = self.steps.owned();
+        let steps = self.steps.clone();
         let (replica, deadline) = (&steps.replica, steps.core.call_deadline());
         let Some(keys) = queries
             .iter()
@@ -480,10 +483,14 @@ impl Participant {
         ballot.conclude(true).await;
         self.unlock();
         let reached = ballot.reach(quorum).await;
-        self.steps.waiters.serve_heads(fed, blocking).await;
+        let (waiters, done) = (self.steps.waiters.clone(), Started::Done(Reply::Nil.into()));
+        self.steps
+            .core
+            .finish(waiters.serve_before_reply(FedKeys::Heads(fed), blocking, done))
+            .await;
         if self.mode == Mode::Everything {
             // Wake the clients that are blocked on a deleted consumer group.
-            self.steps.waiters.repair_queues().await;
+            self.steps.waiters.clone().recheck().await;
         }
         reached.map_or_else(|why| failed(ballot::unknown(&why)), |_| StepResponse::Done)
     }
@@ -503,7 +510,7 @@ impl Participant {
 /// Waits for the runner's next request, and periodically asks the runner whether the step is still running. Returns `None` if it
 /// is not, or if the runner does not respond.
 async fn next_request(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     (runner, step): StepId,
     requests: &mut mpsc::UnboundedReceiver<ActionRequest>,
 ) -> Option<ActionRequest> {

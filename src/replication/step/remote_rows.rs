@@ -19,7 +19,7 @@ use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Dot, Moment, Text};
 use crate::model::compact::CompactLimits;
 use crate::model::intent::DotSource;
-use crate::model::key_list::{KeyPage, PageRequest};
+use crate::model::key_list::{Flush, KeyPage, PageRequest};
 use crate::model::key_reader::RowPage;
 use crate::model::rank::{RankedRows, has_place};
 use crate::model::row::after;
@@ -104,6 +104,7 @@ impl RemoteRows {
     /// commands pick the same random elements each time.
     pub(crate) fn rewind(&mut self, seed: u64, arguments: usize) {
         self.rng = Rng::new(seed);
+        self.listings.flushed.clear();
         self.evaluations += 1;
         self.cost += ROUND_TRIP + arguments;
         self.guesses = GUESSES + 4 * (arguments + self.rows.len() + self.known.len());
@@ -407,6 +408,10 @@ impl RowSource for RemoteRows {
 
     fn count_keys(&mut self, db: Db) -> Result<Option<u64>, Fault> {
         self.listings.count(db).map(Some)
+    }
+
+    fn flush(&mut self, db: Db) -> Result<Flush, Fault> {
+        Ok(self.listings.flush(db))
     }
 
     fn chance(&mut self) -> u64 {

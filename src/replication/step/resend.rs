@@ -1,12 +1,7 @@
-//! Resends forwarded writes safely, so that clients see a failover only as a delay. See rule 19 (attempts).
-//!
-//! ```text
-//! attempt ─▶ no response ─▶ a later term fences the region ─▶ ask the owners ─▶ committed: return the stored reply
-//!    ▲                                                                      └─▶ a majority knows of no such step
-//!    └──────────────────────────────────────────────────────────────────────────────┘
-//! ```
+//! Finds out whether a forwarded write has committed after its response was lost. See rule 19 (attempts).
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -29,14 +24,10 @@ use crate::commands::{Answer, CommandError};
 use crate::metrics;
 use crate::model::intent::{Intent, Part, replies_in, reply_to};
 use crate::peer::{Attempt, StepRequest, StepResponse};
-use crate::replication::scripts::transaction;
-use crate::replication::write::fan_out::Nodes;
-use crate::replication::{Finished, StepRouter, Task};
+use crate::replication::shared::quorum::Nodes;
+use crate::replication::shared::transaction;
+use crate::replication::{Finished, Task};
 use crate::resp::Reply;
-
-/// The maximum size of a forwarded command that can be retried after a failover without being applied twice. Larger commands are
-/// excluded because the protocol transfers a command a second time whenever the sender's term is outdated.
-const COMMAND_BYTES: usize = 8 << 20;
 
 /// The largest reply that is stored for recovery after a failover.
 const REPLY_BYTES: usize = 256 << 10;
@@ -171,7 +162,7 @@ pub(super) fn put_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
 
 /// Refuses a forwarded write whose sender assumed the wrong coordinator term. The reply carries `term`: the current term, or
 /// `None` if the write would run unfenced.
-pub(super) fn other_term(term: Option<Term>) -> Finished {
+pub(in crate::replication) fn other_term(term: Option<Term>) -> Finished {
     let reply = Reply::bulk_or_nil(term.map(|term| term.to_bytes()));
     Finished {
         outcome: CommandOutcome::NotDone(Obstacle::OtherTerm),
@@ -193,167 +184,10 @@ pub(super) fn recall_here(steps: &StepEngine, attempt: u64) -> StepResponse {
     }
 }
 
-/// Forwards a client's command, and resends it as long as it is certain to have had no effect.
-pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut Task) -> Finished {
-    let (mut began, mut is_fenced, mut was_late) = (None, true, false);
-    // The term learned from the coordinator's last refusal. The next attempt uses it even if the local store has failed to record
-    // it.
-    let mut learned = Term::NONE;
-    let (mut deadline, mut has_failed) = (None, false);
-    for tried in 0u32.. {
-        if tried > 0 && !task.allows_retry(has_failed) {
-            return Finished::abandoned();
-        }
-        if task.step_options().any_keys && runs_here(steps, region, task, was_late) {
-            if transaction::is_batch(task.spec) && task.spec.flags.has(Flags::WRITE) {
-                // Have the pipeline route its commands anew, so that blocked clients are served between them.
-                return CommandError::from(Obstacle::OtherRegion).into();
-            }
-            task.step_mut().options.attempt = None;
-            let started = across::start(steps, region, task.clone(), None);
-            return Box::pin(steps.core.finish(started)).await;
-        }
-        let (view, sent) = (steps.core.view.load_full(), Instant::now());
-        let began = *began.get_or_insert(sent);
-        is_fenced = is_fenced && is_fenced_write(steps, &view, region, task);
-        let attempt = (is_fenced && can_be_recalled(&view, task)).then(|| Attempt {
-            number: steps.next_number(),
-            term: steps.replica.terms().latest(region.partition).max(learned),
-        });
-        if attempt != task.step_options().attempt {
-            task.step_mut().options.attempt = attempt;
-        }
-        let finished = steps.send(region, task).await;
-        has_failed |= matches!(
-            finished.outcome,
-            SILENT | CommandOutcome::NotDone(Obstacle::TooLate)
-        );
-        // A coordinator that has lost its majority cannot learn the outcome, but its successor can.
-        let is_failover_due = || has_majority_without_coordinator(steps, &view, region, task);
-        let outcome = match finished.outcome {
-            CommandOutcome::Unknown(_) if attempt.is_some() && is_failover_due() => SILENT,
-            outcome => outcome,
-        };
-        match (outcome, attempt) {
-            (CommandOutcome::NotDone(Obstacle::OtherTerm), Some(attempt)) => match finished.reply {
-                Reply::Bulk(term) => {
-                    learned = Box::pin(agree_on_term(steps, region, attempt, term)).await
-                }
-                _ => is_fenced = false,
-            },
-            (CommandOutcome::NotDone(Obstacle::TooLate), _) => was_late = true,
-            (SILENT, Some(attempt)) => {
-                match Box::pin(recall(steps, &view, region, attempt, sent)).await {
-                    Some(Some((dots, reply)))
-                        if promises_only_its_commit(steps, &view, region, task) =>
-                    {
-                        // The connection's later commands are as late as a resent one would be.
-                        task.allows_retry(true);
-                        return Finished::done(reply, dots);
-                    }
-                    Some(None) => {
-                        metrics::RESENT_COMMANDS.increment();
-                        was_late |= sent.elapsed() > NESTED_CALL.of(steps.core.timeout);
-                    }
-                    recalled => {
-                        metrics::UNKNOWN_OUTCOMES.increment();
-                        if recalled.is_none() {
-                            Box::pin(outlast(steps, task, sent)).await;
-                        }
-                        return finished;
-                    }
-                }
-            }
-            (SILENT, None) if is_fenced => {
-                Box::pin(outlast(steps, task, sent)).await;
-                return finished;
-            }
-            _ => return finished,
-        }
-        if let Some(tried) = tried.checked_sub(2) {
-            let deadline = deadline
-                .get_or_insert_with(|| LockDeadline::new(task.deadline(&steps.core, began), true));
-            if !deadline.allows_retry(&steps.core) {
-                break;
-            }
-            Box::pin(steps.terms.step_back(tried)).await;
-        }
-    }
-    Finished::not_done("the coordinator of these keys could not run the command in time")
-}
-
-/// Returns whether owners that this node reaches could serve a task without the node that coordinated it in the view `then`.
-fn has_majority_without_coordinator(
-    steps: &StepEngine,
-    then: &ClusterView,
-    region: Region,
-    task: &Task,
-) -> bool {
-    let (view, former) = (steps.core.view.load(), then.coordinator(region.partition));
-    let is_well = |node| {
-        let standing = view.nodes.get(&node);
-        Some(node) != former && standing.is_some_and(|it| it.live && it.health == Health::WELL)
-    };
-    let partitions = steps.replica.partitions();
-    let mut regions = entry::key_ids(task)
-        .into_iter()
-        .map(|it| it.region(partitions));
-    view.has_demotions()
-        && promises_only_its_commit(steps, &view, region, task)
-        && view.is_majority(region, is_well)
-        && regions.all(|it| view.has_majority(it))
-}
-
-/// Returns whether this node should run a step although another node coordinates its first key. It does if it coordinates any of
-/// the keys, which saves a hop. It may also run a step that timed out on the other node (`was_late`), because here the step can
-/// wait for as long as its lock queue advances.
-fn runs_here(steps: &StepEngine, home: Region, task: &Task, was_late: bool) -> bool {
-    let view = steps.core.view.load();
-    let is_own = |(db, key): &(_, &Bytes)| {
-        view.coordinator(steps.core.region_of(*db, key).partition) == Some(view.me)
-    };
-    let is_apart = |partition| view.coordinator(partition) != view.coordinator(home.partition);
-    view.is_member(view.me)
-        && (entry::named_keys(task).iter().any(is_own)
-            || was_late && view.ring.partitions().iter().any(is_apart))
-}
-
-fn is_fenced_write(steps: &StepEngine, view: &ClusterView, region: Region, task: &Task) -> bool {
-    matches!(task.spec.in_step(), Handler::Write(_))
-        && !view.is_sole_everywhere()
-        && !entry::is_weak(&steps.core, view, region, task.quorum, false)
-}
-
-fn can_be_recalled(view: &ClusterView, task: &Task) -> bool {
-    view.is_member(view.me) && task.args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES
-}
-
-/// Returns whether knowing that a write has committed is enough to acknowledge it. It is not if W exceeds a majority of the
-/// owners, or if the client asked for a quorum report (`REPORT`).
-fn promises_only_its_commit(
-    steps: &StepEngine,
-    view: &ClusterView,
-    region: Region,
-    task: &Task,
-) -> bool {
-    let owners = view.ring.owner_count(region);
-    !task.quorum.report
-        && !steps
-            .core
-            .quorums
-            .write(task, owners)
-            .exceeds_majority(owners)
-}
-
-/// Waits until a forwarded write's start deadline has passed, so that it cannot start after its client gets `UNKNOWN`.
-async fn outlast(steps: &StepEngine, task: &Task, sent: Instant) {
-    sleep_until(sent + steps.core.timeout + steps.core.timeout_for(&task.args) + STEP_POLL).await;
-}
-
 /// Handles a write refused for naming the [wrong term](other_term). Adopts the coordinator's term if it is later, and otherwise
 /// makes the coordinator claim a new one. Returns the term for the next attempt.
-async fn agree_on_term(
-    steps: &StepRouter<'_>,
+pub(in crate::replication) async fn agree_on_term(
+    steps: &Arc<StepEngine>,
     region: Region,
     attempt: Attempt,
     named: Bytes,
@@ -370,7 +204,7 @@ async fn agree_on_term(
     }
 }
 
-async fn supersede(steps: &StepRouter<'_>, region: Region, term: Term) -> bool {
+async fn supersede(steps: &Arc<StepEngine>, region: Region, term: Term) -> bool {
     let Some(node) = steps.core.view.load().coordinator(region.partition) else {
         return false;
     };
@@ -385,8 +219,8 @@ async fn supersede(steps: &StepRouter<'_>, region: Region, term: Term) -> bool {
 /// `Some(Some((dots, reply)))` if it did.
 type Recalled = Option<Option<(StepDots, Reply)>>;
 
-async fn recall(
-    steps: &StepRouter<'_>,
+pub(in crate::replication) async fn recall(
+    steps: &Arc<StepEngine>,
     then: &ClusterView,
     region: Region,
     attempt: Attempt,
@@ -411,7 +245,7 @@ async fn recall(
 
 /// Asks the owners whether an attempt committed. Returns `None` if the caller should ask again.
 async fn ask_owners(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     then: &ClusterView,
     region: Region,
     attempt: Attempt,

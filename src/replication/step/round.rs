@@ -2,6 +2,7 @@
 
 use std::cell::{LazyCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
@@ -26,12 +27,13 @@ use crate::metrics;
 use crate::model::intent::{KeyId, Part};
 use crate::model::{Delta, Draft, Fault, KeySet, View};
 use crate::replica::{Demand, Length, StepScope};
-use crate::replication::large::ProgressGuard;
-use crate::replication::load::Entered;
-use crate::replication::pubsub::events::Noted;
-use crate::replication::scripts::{script, transaction};
-use crate::replication::trace::{self, Step, Trace};
-use crate::replication::{Finished, MANY_ARGUMENTS, Started, StepRouter, Task};
+use crate::replication::shared::effects::Noted;
+use crate::replication::shared::hooks::FedKeys;
+use crate::replication::shared::load::Entered;
+use crate::replication::shared::progress::ProgressGuard;
+use crate::replication::shared::trace::{self, Step, Trace};
+use crate::replication::shared::transaction::{self, Queue};
+use crate::replication::{Finished, MANY_ARGUMENTS, Started, Task};
 use crate::resp::Reply;
 
 /// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
@@ -57,8 +59,15 @@ pub(super) struct Job {
     /// wait for its turn as long as it takes.
     is_in_time: bool,
     trace: Option<Trace>,
-    done: oneshot::Sender<Started>,
+    done: oneshot::Sender<JobEnd>,
     _entered: Entered,
+}
+
+/// How a command has left its round.
+pub(in crate::replication) enum JobEnd {
+    Ran(Started),
+    /// The task, which was submitted at this time, had no effect and must be routed again.
+    Displaced(Box<Task>, Instant),
 }
 
 /// A batch of commands that share their key locks and commit as one step.
@@ -100,18 +109,17 @@ impl From<Fault> for Dropped {
 }
 
 /// Queues a command to run in a round (a batch of commands that commit together) once its keys can be locked.
-pub(super) fn submit(
-    steps: &StepRouter<'_>,
+pub(in crate::replication) fn submit(
+    steps: &Arc<StepEngine>,
     view: &ClusterView,
     home: Region,
     task: Task,
     keys: KeyIds,
     entered: Entered,
-) -> Started {
+) -> oneshot::Receiver<JobEnd> {
     let (done, started) = oneshot::channel();
     let trace = Trace::current();
-    let is_internal =
-        task.spec.name.starts_with('.') && !script::is(task.spec) && !transaction::is(task.spec);
+    let is_internal = task.spec.name.starts_with('.') && task.is_command();
     let class = (
         task.db,
         view.group(home.partition),
@@ -120,10 +128,10 @@ pub(super) fn submit(
     );
     let job = Job {
         class: (trace.is_none() && steps.script_turns.may_share(&task)).then_some(class),
-        has_script: script::is(task.spec) || transaction::has_scripts(&task),
+        has_script: task.has_script(),
         needs_stored_rows: is_internal
             || task.spec.group == Group::Dynamo
-            || transaction::watches(&task),
+            || task.queue().is_some_and(Queue::has_watches),
         bytes: task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum(),
         began: Instant::now(),
         is_in_time: false,
@@ -135,25 +143,19 @@ pub(super) fn submit(
         done,
     };
     enqueue(steps, Waiter::Job(Box::new(job)), false);
-    Started::Later(Box::pin(async move {
-        match started.await {
-            Ok(Started::Done(finished)) => finished,
-            Ok(Started::Later(later)) => later.await,
-            _ => Finished::unknown("this node is stopping"),
-        }
-    }))
+    started
 }
 
 /// Queues a lock request, at the front if `first` is set.
-pub(super) fn enqueue(steps: &StepRouter<'_>, waiter: Waiter, first: bool) {
+pub(super) fn enqueue(steps: &Arc<StepEngine>, waiter: Waiter, first: bool) {
     if steps.locks.enqueue(waiter, first) {
-        steps.core.env.spawn(Box::pin(dispatch(steps.owned())));
+        steps.core.env.spawn(Box::pin(dispatch(steps.clone())));
     }
 }
 
 /// Returns jobs to the front of the lock queue.
 fn requeue(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     jobs: impl IntoIterator<Item = Box<Job>, IntoIter: DoubleEndedIterator>,
 ) {
     for mut job in jobs.into_iter().rev() {
@@ -166,13 +168,13 @@ fn requeue(
 }
 
 /// Grants key locks to queued commands, batching them into rounds, until no lock request is waiting.
-async fn dispatch(steps: StepRouter<'static>) {
+async fn dispatch(steps: Arc<StepEngine>) {
     let locks = &steps.locks;
     let partitions = steps.replica.partitions();
     let busy = |job: &Job| {
         steps
-            .scripts
-            .running()
+            .core
+            .running_scripts
             .busy_in(|region| job.keys.iter().any(|key| key.region(partitions) == region))
     };
     loop {
@@ -197,7 +199,7 @@ async fn dispatch(steps: StepRouter<'static>) {
         }
         let mut rounds = pass.rounds.into_iter().map(|round| {
             let trace = round.jobs.first().and_then(|job| job.trace.clone());
-            Trace::within(trace, round.run(steps.owned()))
+            Trace::within(trace, round.run(steps.clone()))
         });
         // If this task is about to exit, it runs the last round itself, which saves waking a thread.
         let own = (!pass.goes_on).then(|| rounds.next_back());
@@ -213,7 +215,7 @@ async fn dispatch(steps: StepRouter<'static>) {
 
 /// The fast path for an atomic multi-key read, which takes no key locks and asks no peer. Returns `None` unless the keys are
 /// unlocked, and this node is the sole owner of their regions or holds read leases on them.
-pub(super) fn read_at_once(
+pub(in crate::replication) fn read_at_once(
     steps: &StepEngine,
     view: &ClusterView,
     task: &Task,
@@ -284,23 +286,17 @@ pub(super) fn perform(
             noted.events.extend(steps.publisher.misses_of(task, view));
             read(&call, view)
         }),
-        Handler::Write(write) => steps.evaluator.unless_damaged(task.spec, || {
+        Handler::Write(_) => steps.evaluator.unless_damaged(task, || {
             draft.in_database(task.db, |draft| {
                 steps
                     .evaluator
-                    .change_watched(&call, write, draft, noted, digest_offset)
+                    .change_watched(task, draft, noted, digest_offset)
             })
         }),
         _ => Err(Obstacle::OtherRegion.into()),
     };
     match answer {
-        Err(error)
-            if script::is(task.spec)
-                || transaction::is(task.spec)
-                || matches!(error, CommandError::Fault(_)) =>
-        {
-            Err(error)
-        }
+        Err(error) if !task.is_command() || matches!(error, CommandError::Fault(_)) => Err(error),
         answer => Ok(answer.inspect_err(|_| draft.editor().go_back())),
     }
 }
@@ -320,23 +316,25 @@ pub(super) fn finished_with(task: &Task, answer: Answer) -> Finished {
 
 impl Job {
     fn end(self, started: Started) {
-        drop(self.done.send(started));
+        drop(self.done.send(JobEnd::Ran(started)));
     }
 
-    /// Routes the job's command again, to its current coordinator.
-    fn reroute(self, steps: &StepRouter<'_>) {
-        drop(self.done.send(entry::reroute(steps, self.task, self.began)));
+    fn displace(self) {
+        drop(
+            self.done
+                .send(JobEnd::Displaced(Box::new(self.task), self.began)),
+        );
     }
 
     /// Returns whether the keys of each single command of the job have the same owners.
     fn has_no_spanning_command(&self, steps: &StepEngine, view: &ClusterView) -> bool {
-        if !transaction::is_batch(self.task.spec) {
+        if !self.task.is_batch() {
             let partitions = steps.replica.partitions();
             let regions = self.keys.iter().map(|key| key.region(partitions));
             return have_same_owners(view, regions);
         }
-        transaction::calls_of(&self.task).iter().all(|(db, call)| {
-            have_same_owners(view, call.keys().map(|key| steps.core.region_of(*db, key)))
+        self.task.calls().all(|(db, call)| {
+            have_same_owners(view, call.keys().map(|key| steps.core.region_of(db, key)))
         })
     }
 
@@ -399,7 +397,7 @@ impl Round {
         self.jobs.push(job);
     }
 
-    async fn run(mut self, steps: StepRouter<'static>) {
+    async fn run(mut self, steps: Arc<StepEngine>) {
         trace::note(Step::Locked);
         self.in_progress = note_if_large(&steps, &self.jobs);
         let (mut noted, mut turn) = (Vec::new(), None);
@@ -443,10 +441,10 @@ impl Round {
             // The job may need a whole database, which a round cannot lock.
             if error.outcome() == CommandOutcome::NotDone(Obstacle::OtherRegion)
                 && job.task.step_options().any_keys
-                && !transaction::is_batch(job.task.spec)
+                && !job.task.is_batch()
             {
                 job.task.step_mut().spans = true;
-                job.reroute(&steps);
+                job.displace();
             } else {
                 job.end(Started::Done(error.into()));
             }
@@ -455,7 +453,7 @@ impl Round {
 
     /// Retries this round's commands. Those whose regions this node still coordinates return to the front of the lock queue; the
     /// others are routed again.
-    fn start_over(self, steps: &StepRouter<'_>) {
+    fn start_over(self, steps: &Arc<StepEngine>) {
         let mut staying = Vec::new();
         let partitions = steps.replica.partitions();
         let is_fenced = |key: &KeyId| steps.fences.term(key.region(partitions)).is_some();
@@ -465,12 +463,12 @@ impl Round {
                 .term(job.home)
                 .is_some_and(|term| job.may_run_under(term));
             if !is_at_home {
-                job.reroute(steps);
+                job.displace();
             } else if job.keys.iter().all(is_fenced) {
                 staying.push(job);
             } else {
                 job.task.step_mut().spans = true;
-                job.reroute(steps);
+                job.displace();
             }
         }
         requeue(steps, staying);
@@ -568,7 +566,7 @@ impl Round {
 
     async fn commit(
         self,
-        steps: &StepRouter<'_>,
+        steps: &Arc<StepEngine>,
         evaluated: Evaluated,
         deltas: Vec<(Part, Delta)>,
         mut noted: Vec<Noted>,
@@ -600,11 +598,11 @@ impl Round {
             let (mut replies, mut commands) = (BytesMut::new(), 0);
             let messages = steps
                 .publisher
-                .take_for_step(&mut noted, &mut replies, || steps.next_number());
+                .take_for_step(&mut noted, &mut replies, &|| steps.next_number());
             for (job, answer) in self.jobs.iter().zip(&evaluated.answers) {
                 resend::put_reply(&job.task, answer, &mut replies);
                 commands += match answer {
-                    Ok(Reply::Array(all)) if transaction::is_batch(job.task.spec) => all.len(),
+                    Ok(Reply::Array(all)) if job.task.is_batch() => all.len(),
                     _ => 1,
                 };
             }
@@ -631,7 +629,7 @@ impl Round {
             .for_each(|noted| steps.evaluator.discard(noted));
         for job in self.jobs {
             match (&failure, job.task.spec.in_step()) {
-                (Failure::Aborted, _) | (_, Handler::Read(_)) => job.reroute(steps),
+                (Failure::Aborted, _) | (_, Handler::Read(_)) => job.displace(),
                 (Failure::Fault(fault), _) => {
                     job.end(Started::Done(CommandError::from(fault.clone()).into()))
                 }
@@ -651,7 +649,7 @@ impl Round {
     /// Releases the locks of a committed round, waits for the write quorum, and replies to the round's commands.
     async fn reply(
         self,
-        steps: &StepRouter<'_>,
+        steps: &Arc<StepEngine>,
         evaluated: Evaluated,
         parts: &[Part],
         ballot: Option<Ballot>,
@@ -701,7 +699,7 @@ impl Round {
                 Err(why) => ballot::unknown(why),
             };
             let mut started = Started::Done(finished);
-            if steps.waiters.queues().any() {
+            if steps.waiters.any() {
                 // Select the changed keys whose blocked clients this command must wake. A single-key command selects only its own
                 // key. A script may use keys that it does not declare, so it selects all that the round changed, as does a
                 // multi-key command.
@@ -711,7 +709,14 @@ impl Round {
                         || KeyId::of_row(head).as_ref() == job.keys.first()
                 };
                 let heads = evaluated.heads.iter().filter(is_own).cloned().collect();
-                started = steps.waiters.serving_changed(&job.task, heads, started);
+                let (fed, is_blocking) = (
+                    FedKeys::Heads(job.task.fed_heads(heads)),
+                    job.task.spec.waits.is_some(),
+                );
+                started = steps
+                    .waiters
+                    .clone()
+                    .serve_before_reply(fed, is_blocking, started);
             }
             job.end(started);
         }

@@ -5,6 +5,7 @@
 //! all participants have prepared, whatever becomes of the runner.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 use super::calls::{ask, call};
 use super::remote_rows::RemoteRows;
 use super::sloppy::SloppyParts;
-use super::{ballot, is_overdue, verdict};
+use super::{StepEngine, ballot, is_overdue, verdict};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP};
 use crate::causality::Dot;
@@ -24,9 +25,9 @@ use crate::commands::core::session::Quorum;
 use crate::model::intent::{DotSource, Part};
 use crate::model::{Delta, RowKey};
 use crate::peer::{Action, StepRequest, StepResponse};
-use crate::replication::trace::{self, Step};
-use crate::replication::write::WriteError;
-use crate::replication::{CoordinatorCore, Finished, StepRouter};
+use crate::replication::shared::trace::{self, Step};
+use crate::replication::shared::write_error::WriteError;
+use crate::replication::{CoordinatorCore, Finished};
 
 /// The maximum number of tries after the original deadline. Without it, failing steps could extend each other's deadlines
 /// forever, since each looks like progress to the others.
@@ -52,7 +53,7 @@ impl Running {
 
 /// One try at a step. When it is dropped, the participants release their locks.
 pub(super) struct Runner<'a> {
-    steps: &'a StepRouter<'a>,
+    steps: &'a Arc<StepEngine>,
     quorum: Quorum,
     pub(crate) number: u64,
     /// The rows received from the participants.
@@ -63,7 +64,7 @@ pub(super) struct Runner<'a> {
 }
 
 /// When a step stops waiting for its locks.
-pub(super) struct LockDeadline {
+pub(in crate::replication) struct LockDeadline {
     pub(crate) at: Instant,
     /// Whether the deadline was set by the node that forwarded the command, and so cannot be extended. Other deadlines are
     /// extended as long as the lock queue advances.
@@ -127,7 +128,7 @@ pub(super) struct Packed {
 }
 
 impl<'a> Runner<'a> {
-    pub(crate) fn new(steps: &'a StepRouter<'a>, quorum: Quorum) -> Runner<'a> {
+    pub(crate) fn new(steps: &'a Arc<StepEngine>, quorum: Quorum) -> Runner<'a> {
         let number = steps.next_number();
         steps.running.begin(number);
         Runner {

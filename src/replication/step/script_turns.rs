@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::id::Region;
 use crate::base::timeouts::replication::{LIVENESS_CHECK, SHARED_SCRIPT};
-use crate::replication::scripts::script;
+use crate::replication::shared::script_call;
 use crate::replication::{CoordinatorCore, Task};
 
 /// The most scripts that run at once without being known as quick.
@@ -37,7 +37,9 @@ impl Default for ScriptTurns {
 
 impl ScriptTurns {
     fn place_of(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
-        let hash = script::is(task.spec).then(|| xxh3_64(&script::name_of(&task.call())))?;
+        let hash = task
+            .is_script()
+            .then(|| xxh3_64(&script_call::name_of(&task.call())))?;
         Some((self.quick.get(hash as usize % self.quick.len())?, hash))
     }
 

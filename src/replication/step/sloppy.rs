@@ -6,15 +6,15 @@
 //! idempotent.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::StepEngine;
-use super::acceptor;
 use super::calls::{self, ask, call};
+use super::{StepEngine, acceptor};
 use crate::base::id::{NodeId, Region};
 use crate::base::invariant::enforce;
 use crate::base::timeouts::replication::NESTED_CALL;
@@ -23,10 +23,9 @@ use crate::metrics;
 use crate::model::intent::{Intent, Part};
 use crate::model::{Delta, Fault};
 use crate::peer::{StepRequest, StepResponse};
-use crate::replication::StepRouter;
-use crate::replication::vetted::Vetted;
-use crate::replication::write::fan_out::Nodes;
-use crate::replication::write::{WriteError, check_quorum};
+use crate::replication::read::vetted::Vetted;
+use crate::replication::shared::quorum::{Nodes, check_quorum};
+use crate::replication::shared::write_error::WriteError;
 
 /// The parts of a step that must use a sloppy quorum, because a majority of their regions' owners is unreachable. They are stored
 /// together as one intent.
@@ -82,7 +81,7 @@ impl SloppyParts {
     /// failure could leave the step half applied.
     pub(crate) async fn store(
         &mut self,
-        steps: &StepRouter<'_>,
+        steps: &Arc<StepEngine>,
         quorum: Quorum,
     ) -> Result<(), WriteError> {
         let region = self.intent.id.region;
@@ -113,7 +112,7 @@ impl SloppyParts {
     /// whether all writes have reached `quorum`.
     pub(crate) async fn deliver(
         &self,
-        steps: &StepRouter<'_>,
+        steps: &Arc<StepEngine>,
         receiver: impl Fn(Region) -> Option<NodeId>,
         quorum: Quorum,
     ) -> bool {
@@ -176,7 +175,7 @@ pub(crate) fn release_if_stuck(steps: &StepEngine, intent: &Intent) {
 }
 
 /// Delivers a committed intent that the node running its step failed to deliver. Returns whether it may be removed.
-pub(crate) async fn finish(steps: &StepRouter<'_>, intent: &Intent) -> bool {
+pub(crate) async fn finish(steps: &Arc<StepEngine>, intent: &Intent) -> bool {
     let mut parts = SloppyParts::new(steps, intent.clone());
     let receiver = |region: Region| steps.core.view.load().coordinator(region.partition);
     parts.store(steps, Quorum::PLAIN).await.is_ok()
@@ -185,7 +184,7 @@ pub(crate) async fn finish(steps: &StepRouter<'_>, intent: &Intent) -> bool {
 
 /// Applies a committed intent's deltas, and replicates them to a sloppy quorum ([`StepRequest::Deliver`]).
 pub(super) async fn receive(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     intent: &Intent,
     regions: &[Region],
     quorum: Quorum,
@@ -220,7 +219,7 @@ pub(super) async fn receive(
 
 /// Reads these keys from a sloppy quorum, and merges their versions locally.
 pub(super) async fn merge_sloppy(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     (region, heads): (Region, &[Bytes]),
     quorum: Quorum,
     writes: bool,

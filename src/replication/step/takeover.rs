@@ -24,17 +24,16 @@ use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::{check, enforce};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
-use crate::cluster::INTERNAL_STEPS;
-use crate::cluster::{ClusterView, WATCHES};
+use crate::cluster::{ClusterView, INTERNAL_STEPS, WATCHES};
 use crate::metrics;
 use crate::model::KeySet;
 use crate::model::intent::{Fence, Intent};
 use crate::peer::{Gathered, StepRequest, StepResponse};
 use crate::replica::Intake;
-use crate::replication::repair::throttle::Work;
-use crate::replication::trace::{self, Step};
-use crate::replication::write::fan_out::Nodes;
-use crate::replication::{CoordinatorCore, StepRouter};
+use crate::replication::CoordinatorCore;
+use crate::replication::shared::quorum::Nodes;
+use crate::replication::shared::throttle::Work;
+use crate::replication::shared::trace::{self, Step};
 
 /// The number of regions pulled from one peer concurrently.
 const SIDE_BY_SIDE: usize = 16;
@@ -54,7 +53,7 @@ pub(super) struct Fences {
 
 /// Why this node could not take over a region as its coordinator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unfenced {
+pub(in crate::replication) enum Unfenced {
     /// Another node coordinates the region.
     Moved,
     /// Too few owners are reachable, or this node cannot act as an owner.
@@ -152,8 +151,8 @@ fn is_possible(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
 /// Waits until this node has taken over a region as coordinator, retrying until `deadline` while `is_wanted` is true. Fails at
 /// once if no majority of the owners is available, except that with `insists` it keeps waiting for a short time after the cluster
 /// view has changed. A node that `is_invited` by the coordinator needs no pre-vote.
-pub(super) async fn await_fence(
-    steps: &StepRouter<'_>,
+pub(in crate::replication) async fn await_fence(
+    steps: &Arc<StepEngine>,
     region: Region,
     (deadline, insists): (Instant, bool),
     is_invited: bool,
@@ -191,7 +190,7 @@ pub(super) async fn await_fence(
 
 /// Waits until this node has [taken over](await_fence) a region. Gives up if its view names another coordinator.
 pub(super) async fn await_own_fence(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     region: Region,
     deadline: Instant,
 ) -> Result<Term, Unfenced> {
@@ -201,7 +200,7 @@ pub(super) async fn await_own_fence(
 
 /// Waits until all committed steps of earlier terms are applied, in those regions that this node can fence. Returns false on
 /// timeout.
-pub(crate) async fn await_settled(steps: &StepRouter<'_>, regions: &[Region]) -> bool {
+pub(crate) async fn await_settled(steps: &Arc<StepEngine>, regions: &[Region]) -> bool {
     let deadline = Instant::now() + STEP.of(steps.core.timeout);
     let locks = &steps.locks;
     let has_leftovers = |at: &Region| leftovers::are_in(steps, &steps.core.view.load(), *at);
@@ -253,7 +252,7 @@ pub(crate) fn settled_terms(steps: &StepEngine, regions: &[Region]) -> Option<Ve
 
 /// Returns the term under which this node has fenced `region`. If there is none, returns `None`, and starts a takeover if this
 /// node is the region's coordinator.
-pub(crate) fn term_or_begin(steps: &StepRouter<'_>, region: Region) -> Option<Term> {
+pub(crate) fn term_or_begin(steps: &Arc<StepEngine>, region: Region) -> Option<Term> {
     let (term, view) = (steps.fences.term(region), steps.core.view.load());
     if term.is_none()
         && view.coordinator(region.partition) == Some(view.me)
@@ -285,10 +284,10 @@ pub(crate) async fn confirm(steps: &StepEngine, terms: &[(Region, Term)]) -> boo
 }
 
 /// Fences a region with a term later than `term`, so that no further write can commit under `term`.
-pub(super) async fn supersede(steps: &StepRouter<'_>, region: Region, term: Term) -> bool {
+pub(super) async fn supersede(steps: &Arc<StepEngine>, region: Region, term: Term) -> bool {
     // Refuse while a script runs in the region. A new term would abort the script, and it may be the forwarded command whose
     // outcome the requesting peer awaits.
-    if steps.scripts.running().holding(region).is_some() {
+    if steps.core.running_scripts.holding(region).is_some() {
         return false;
     }
     steps.terms.adopt(region.partition, term);
@@ -304,7 +303,7 @@ pub(super) async fn supersede(steps: &StepRouter<'_>, region: Region, term: Term
 
 /// Copies a peer's fences and intents to this node, a new or recovering owner. Call before pulling that peer's rows.
 pub(crate) async fn inherit(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     peer: NodeId,
     partitions: &[Partition],
 ) -> bool {
@@ -320,11 +319,11 @@ pub(crate) async fn inherit(
 
 /// Waits asynchronously while a slow script or a long command holds a region.
 pub(super) async fn await_region(steps: &StepEngine, region: Region) {
-    steps.scripts.running().until_released(region).await;
+    steps.core.running_scripts.until_released(region).await;
     steps.transfers.await_keys(region, KeySet::all).await;
 }
 
-fn begin(steps: &StepRouter<'_>, view: &ClusterView, region: Region, is_invited: bool) {
+fn begin(steps: &Arc<StepEngine>, view: &ClusterView, region: Region, is_invited: bool) {
     let group = (region.db, view.group(region.partition));
     if !steps.core.may_give_dots()
         || steps.given_leases.may_have_forgotten()
@@ -332,7 +331,7 @@ fn begin(steps: &StepRouter<'_>, view: &ClusterView, region: Region, is_invited:
     {
         return;
     }
-    let steps = steps.owned();
+    let steps = steps.clone();
     steps.core.env.clone().spawn(Box::pin(async move {
         let fences = &steps.fences;
         if take_over(&steps, region, is_invited).await.is_none() {
@@ -347,7 +346,7 @@ fn begin(steps: &StepRouter<'_>, view: &ClusterView, region: Region, is_invited:
 
 /// Claims a term for the region `wanted` and fences it. Also does so for the other regions of that database that this node
 /// coordinates, that have the same owners, and that still need a fence.
-async fn take_over(steps: &StepRouter<'_>, wanted: Region, is_invited: bool) -> Option<()> {
+async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) -> Option<()> {
     let (view, actor) = (steps.core.view.load_full(), steps.replica.actor());
     let (fences, log) = (&steps.fences, steps.replica.intents());
     let region = |partition| Region {
@@ -359,7 +358,7 @@ async fn take_over(steps: &StepRouter<'_>, wanted: Region, is_invited: bool) -> 
             || view.coordinator(*at) == Some(view.me)
                 && view.group(*at) == view.group(wanted.partition))
             && fences.term(region(*at)).is_none()
-            && steps.scripts.running().holding(region(*at)).is_none()
+            && steps.core.running_scripts.holding(region(*at)).is_none()
     };
     // Find the term of each region's existing fence, so that it is not reused. Two fences of the same term could disagree about
     // which parts are accepted.
@@ -419,7 +418,7 @@ async fn take_over(steps: &StepRouter<'_>, wanted: Region, is_invited: bool) -> 
 
 /// Pulls fences, intents and rows from the owners. Returns the regions that were pulled from a majority, with their terms.
 async fn gather_from_majority(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     view: &ClusterView,
     wanted: Region,
     claims: Vec<(Partition, Term)>,
@@ -478,7 +477,12 @@ async fn gather_from_majority(
 }
 
 /// Copies a peer's watches, which this node lacks if it has missed writes or is a new owner. See rule 24 (watches).
-async fn adopt_watches(steps: &StepRouter<'_>, peer: NodeId, db: Db, claims: &[(Partition, Term)]) {
+async fn adopt_watches(
+    steps: &Arc<StepEngine>,
+    peer: NodeId,
+    db: Db,
+    claims: &[(Partition, Term)],
+) {
     if !steps.core.view.load().can(peer, WATCHES) {
         return;
     }
@@ -498,7 +502,7 @@ async fn adopt_watches(steps: &StepRouter<'_>, peer: NodeId, db: Db, claims: &[(
 
 /// Asks a peer to grant the terms in `claims`, and merges the peer's fences and intents into the local ones.
 async fn gather(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     peer: NodeId,
     db: Option<Db>,
     claims: Vec<(Partition, Term)>,
@@ -583,7 +587,7 @@ async fn decide(
 }
 
 async fn store_on_majority(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     view: &ClusterView,
     wanted: Region,
     fences: &[(Region, Fence)],

@@ -5,6 +5,7 @@
 //! clock, and that of earlier terms' parts from its fence. See rule 17 (intents).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
@@ -15,10 +16,10 @@ use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP_POLL};
 use crate::model::intent::Part;
 use crate::peer::{PartState, StepRequest, StepResponse};
-use crate::replication::{CoordinatorCore, StepRouter};
+use crate::replication::CoordinatorCore;
 
 /// Returns whether the step with these parts has committed; `None` if that is not yet known.
-pub async fn outcome(steps: &StepRouter<'_>, parts: &[Part]) -> Option<bool> {
+pub async fn outcome(steps: &Arc<StepEngine>, parts: &[Part]) -> Option<bool> {
     if parts.iter().any(|part| is_applied(steps, part)) {
         return Some(true);
     }
@@ -58,7 +59,7 @@ pub async fn outcome(steps: &StepRouter<'_>, parts: &[Part]) -> Option<bool> {
 /// Polls [`outcome`] until it is known whether the step has committed. Returns `None` if `deadline` passes, or if one of the
 /// step's regions has no reachable majority of owners.
 pub(super) async fn await_outcome(
-    steps: &StepRouter<'_>,
+    steps: &Arc<StepEngine>,
     parts: &[Part],
     deadline: Instant,
 ) -> Option<bool> {
@@ -113,7 +114,7 @@ fn is_cut_off(core: &CoordinatorCore, parts: &[Part]) -> bool {
 
 /// Returns the state of a step's `parts`, which this node coordinates: already applied, accepted by a majority of owners,
 /// rejected, or still undecided.
-pub(super) async fn judge(steps: &StepRouter<'_>, parts: &[Part]) -> PartState {
+pub(super) async fn judge(steps: &Arc<StepEngine>, parts: &[Part]) -> PartState {
     let (deadline, mut verdict) = (
         Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout),
         PartState::Chosen,
@@ -135,7 +136,7 @@ fn judge_one(steps: &StepEngine, part: &Part) -> Option<PartState> {
     // Read `ballots` before the clock and the fence. A part leaves `ballots` only after its deltas are applied or its fence is
     // given up, so the opposite order could miss a part that commits meanwhile.
     let is_chosen = steps.ballots.is_chosen(part);
-    if steps.scripts.running().holding(part.region).is_some() {
+    if steps.core.running_scripts.holding(part.region).is_some() {
         return None;
     }
     if steps.replica.has(part.region, part.dot) {
@@ -160,6 +161,6 @@ fn judge_one(steps: &StepEngine, part: &Part) -> Option<PartState> {
 }
 
 fn is_applied(steps: &StepEngine, part: &Part) -> bool {
-    steps.scripts.running().holding(part.region).is_none()
+    steps.core.running_scripts.holding(part.region).is_none()
         && steps.replica.has(part.region, part.dot)
 }

@@ -1,5 +1,5 @@
 //! Throttles writes to the rate of eviction. Commands that may add data wait for a [byte
-//! allowance](crate::replication::write_credit), and are refused while eviction cannot free space.
+//! allowance](crate::coordinator::write_credit), and are refused while eviction cannot free space.
 
 use crate::commands::core::errors::DATA_FULL;
 use crate::commands::core::spec::{Flags, Handler};

@@ -29,7 +29,7 @@ use crate::memory::{HEADROOM, Share};
 use crate::metrics;
 use crate::node::Node;
 use crate::replication::Finished;
-use crate::replication::large::long_replies::{count, read_on};
+use crate::replication::shared::large::long_replies::{count, read_on};
 use crate::resp::{Long, Protocol, Reply};
 use crate::server::clients::Unread;
 use crate::server::listener::close_and_drain;

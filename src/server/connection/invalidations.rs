@@ -4,8 +4,8 @@
 use super::Connection;
 use crate::commands::core::spec::Flags;
 use crate::commands::{Session, Spec};
+use crate::coordinator::tracking::HoldBack;
 use crate::node::Node;
-use crate::replication::tracking::HoldBack;
 
 impl Connection {
     /// Appends the invalidations that have arrived to the output.

@@ -1,8 +1,7 @@
 //! Transactions: queues commands after `MULTI`, and runs them at `EXEC`.
 //!
-//! If the cluster supports atomic steps, or all keys are in one region, the commands on keys run as one atomic command. That command
-//! also publishes the transaction's messages. Other commands without keys (`PING`, `SELECT`, `WAIT`) run afterwards on this node.
-//! Otherwise all commands run in order, like a pipeline.
+//! The commands on keys run as one step, which also publishes the transaction's messages. Other commands (`PING`, `SELECT`, `WAIT`)
+//! run afterwards on this node. They run first if they decide what the step may do, as a login or a `SCRIPT LOAD` does.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,26 +12,24 @@ use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
 use crate::cluster::NUMBERED_MESSAGES;
 use crate::commands::core::caching::TrackingMode;
-use crate::commands::core::errors::miscounted;
+use crate::commands::core::errors::{check_key_length, miscounted};
 use crate::commands::core::handling::{InMulti, InScript, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Group, Handler};
+use crate::commands::node::debug;
 use crate::commands::node::pubsub::News;
 use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
-use crate::commands::{Call, CommandError, Session, Spec};
+use crate::commands::{Call, CommandError, Prefixed, Session, Spec};
+use crate::coordinator::scripts::read_keys;
 use crate::memory::HEADROOM;
 use crate::node::Node;
-use crate::replication::pipeline::Pipeline;
-use crate::replication::scripts::script::{needs_more, wants_more};
-use crate::replication::scripts::{read_keys, transaction};
+use crate::replication::routing::pipeline::Pipeline;
+use crate::replication::shared::transaction;
 use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 use crate::server::tracking::lists_reads;
 use crate::storage::Ticket;
-
-/// The maximum number of commands that collect in a pipeline when a transaction cannot run as one step.
-const PIPELINED: usize = 1000;
 
 /// The memory overhead of a command queued by `MULTI`, excluding its arguments.
 const QUEUED_BYTES: u64 = 64;
@@ -45,10 +42,19 @@ pub(super) struct Queued {
     args: Arguments,
     /// The database in which the queued command will run.
     db: Db,
-    /// For a script or a message: the internal command that stands for it, or the error if the script is refused or unknown.
-    held: Option<Result<Arguments, Reply>>,
-    /// Whether the user lost permission for the command after it was queued. Only this command then fails.
-    denied: bool,
+    /// The options of a `DYNAMO.WITH` or `DYNAMO.TRACE` that stood before the command.
+    prefix: Quorum,
+    role: Role,
+}
+
+/// When a queued command runs.
+enum Role {
+    /// After the step. So does a command whose user has lost the permission for it, and only it then fails.
+    Deferred,
+    /// Within the step; a script or a message as this internal command.
+    InStep(Option<Arguments>),
+    /// It has run or was refused already.
+    Answered(Reply),
 }
 
 impl Queued {
@@ -59,39 +65,20 @@ impl Queued {
         }
     }
 
-    /// Returns whether the command reads or writes stored data. `DEBUG` is excluded, because the connection must first be checked
-    /// against `enable-debug-command`.
-    fn is_data(&self) -> bool {
-        let uses_rows = matches!(self.spec.in_step(), Handler::Read(_) | Handler::Write(_));
-        !self.denied
-            && (matches!(self.held, Some(Ok(_))) || uses_rows && !self.spec.has(Mark::Debugs))
+    fn uses_keys(&self) -> bool {
+        let spec = Prefixed::of(&self.call()).map_or(self.spec, |it| it.inner.spec);
+        matches!(
+            spec.in_step(),
+            Handler::Read(_) | Handler::Write(_) | Handler::Script(_)
+        ) || spec.has(Mark::AskedWithinStep)
     }
 
-    /// Returns whether the command has key arguments and reads no undeclared keys.
-    fn names_its_keys(&self) -> bool {
-        let call = self.call();
-        !call.reads_undeclared_keys() && call.keys().next().is_some()
-    }
-
-    fn data(&self) -> &Arguments {
-        match &self.held {
-            Some(Ok(held)) => held,
-            _ => &self.args,
+    /// Returns the arguments with which the command is part of the step, if it is.
+    fn in_step(&self) -> Option<&Arguments> {
+        match &self.role {
+            Role::InStep(internal) => Some(internal.as_ref().unwrap_or(&self.args)),
+            _ => None,
         }
-    }
-
-    /// Whether the command accesses no key, and so can be deferred until the transaction's data commands have run.
-    fn can_wait(&self) -> bool {
-        self.denied
-            || match self.spec.run {
-                Handler::Session(_) | Handler::Node(_) => true,
-                Handler::Script(_) => matches!(self.held, Some(Err(_))),
-                Handler::Cluster(_) => {
-                    matches!(self.spec.group, Group::Scripting | Group::PubSub)
-                        || matches!(self.spec.in_script, InScript::DoesNotWait(_))
-                }
-                _ => false,
-            }
     }
 
     /// Whether the command authenticates (`AUTH`, `HELLO … AUTH`) or changes ACL users.
@@ -104,21 +91,9 @@ impl Queued {
         self.spec.has(Mark::ChangesUsers) || self.spec.flags.has(Flags::NO_AUTH) && says_auth()
     }
 
-    fn calls_script(&self) -> bool {
-        self.held.is_some() && matches!(self.spec.run, Handler::Script(_))
-    }
-
     /// Whether the command is a subcommand of `SCRIPT` or `FUNCTION`.
     fn manages_scripts(&self) -> bool {
         self.spec.group == Group::Scripting && matches!(self.spec.run, Handler::Cluster(_))
-    }
-
-    fn keys(&self) -> impl Iterator<Item = (Db, &bytes::Bytes)> {
-        let positions = self.spec.keys.positions(&self.args);
-        positions
-            .into_iter()
-            .filter_map(|at| self.args.get(at))
-            .map(|key| (self.db, key))
     }
 }
 
@@ -229,8 +204,8 @@ impl Connection {
             spec,
             args,
             db,
-            held: None,
-            denied: false,
+            prefix: Quorum::PLAIN,
+            role: Role::Deferred,
         });
         let queued = Finished::reply(Reply::status("QUEUED"));
         self.take_answer(queued, None, Running::unwatched(None, *began), began);
@@ -265,37 +240,125 @@ impl Connection {
             Box::pin(self.server.wait_out_pause(node, &self.client, &runs)).await;
         }
         node.replica().keep_up().await;
-        let mut queue = self.placed(queue);
+        let queue = self.placed(queue);
         running.metered = self.server.key_costs.begin(queue.iter().map(Queued::call));
         queue.iter().for_each(|queued| {
             self.server
                 .show(&self.session, queued.db, queued.spec, &queued.args)
         });
         self.show(Some(spec), args);
+        let (finished, ticket) = self.run_transaction(node, queue, &watched).await;
+        self.take_answer(finished, ticket, running, began);
+    }
+
+    async fn run_transaction(
+        &mut self,
+        node: &Arc<Node>,
+        mut queue: Vec<Queued>,
+        watched: &[WatchedKey],
+    ) -> (Finished, Option<Ticket>) {
+        let (db, early) = (self.session.db, count_early(&queue));
+        if early > 0 {
+            match node
+                .coordinator
+                .is_unchanged(self.session.quorum, watched)
+                .await
+            {
+                Ok(true) => {}
+                Ok(false) => return (Reply::NilArray.into(), None),
+                Err(failed) => return (failed, None),
+            }
+        }
+        let publishes =
+            publishes_in_step(&queue) && node.coordinator.view().load().all_can(NUMBERED_MESSAGES);
+        let (mut selected, mut quorum) = (db, self.session.quorum);
+        for (at, queued) in queue.iter_mut().enumerate() {
+            self.refresh();
+            queued.db = selected;
+            if self.session.may(&queued.call(), selected).is_ok() {
+                selected = self.db_after(queued);
+                queued.role = self.role_of(node, queued, publishes).await;
+                quorum = node
+                    .coordinator
+                    .quorums()
+                    .raised(queued.db, quorum, queued.prefix);
+            }
+            if at < early && matches!(queued.role, Role::Deferred) {
+                queued.role = Role::Answered(self.run_queued(node, queued).await);
+            }
+        }
         if self.session.tracking.is_some() {
             self.track_queued(node, &queue);
         }
-        self.hold_scripts(node, &mut queue).await;
-        let is_step = node
-            .coordinator
-            .multi_key()
-            .takes_steps(self.session.quorum);
-        let publishes = queue.iter().any(|it| it.spec.group == Group::PubSub);
-        if publishes && is_step && node.coordinator.view().load().all_can(NUMBERED_MESSAGES) {
-            hold_messages(&mut queue);
+        let (data, ticket) = self.run_step(node, (db, quorum), &queue, watched).await;
+        if !matches!(data.reply, Reply::Array(_)) {
+            self.session.db = db;
         }
-        let mut at_once = self.run_at_once(node, &queue, &watched, is_step).await;
-        // If a 0.2.0 node has joined meanwhile, retry as a single-region transaction, which is still atomic.
-        if is_step && !self.is_alone && at_once.as_ref().is_some_and(|(data, _)| wants_more(data)) {
-            at_once = self.run_at_once(node, &queue, &watched, false).await;
+        (self.with_local_replies(node, queue, data).await, ticket)
+    }
+
+    /// Decides when a permitted command runs, and takes off its prefix if it is part of the step.
+    async fn role_of(&mut self, node: &Arc<Node>, queued: &mut Queued, publishes: bool) -> Role {
+        if !queued.uses_keys() {
+            let news = News::of(&queued.call()).filter(|_| publishes);
+            return news.map_or(Role::Deferred, |it| {
+                Role::InStep(Some(transaction::publishing(it)))
+            });
         }
-        let (finished, ticket) = match at_once {
-            Some((data, ticket)) if !wants_more(&data) => {
-                (self.with_local_replies(node, queue, data).await, ticket)
+        if let Some(Prefixed { quorum, inner }) = Prefixed::of(&queued.call()) {
+            (queued.prefix, queued.spec, queued.args) =
+                (quorum, inner.spec, inner.args.iter().cloned().collect());
+        }
+        let call = queued.call();
+        let checked = debug::admits(call.spec, &self.session, &*self.server)
+            .and_then(|()| call.keys().try_for_each(check_key_length));
+        let script = checked.and_then(|()| match call.spec.run {
+            Handler::Script(parse) => parse(&call).map(Some),
+            _ => Ok(None),
+        });
+        let internal = match script {
+            Ok(None) => Ok(None),
+            Ok(Some(called)) => {
+                let session = Session {
+                    db: queued.db,
+                    ..self.session.clone()
+                };
+                self.server
+                    .held_script(node, &session, called, &queued.args)
+                    .await
+                    .map(Some)
             }
-            _ => self.exec_in_order(node, queue, watched).await,
+            Err(error) => Err(error.into_reply()),
         };
-        self.take_answer(finished, ticket, running, began);
+        internal
+            .inspect_err(|_| self.server.stats.ran(call.spec, Duration::ZERO, true))
+            .map_or_else(Role::Answered, Role::InStep)
+    }
+
+    /// Runs the transaction's step. Its reply is an array unless it had no effect, or its outcome is unknown.
+    async fn run_step(
+        &mut self,
+        node: &Arc<Node>,
+        (db, quorum): (Db, Quorum),
+        queue: &[Queued],
+        watched: &[WatchedKey],
+    ) -> (Finished, Option<Ticket>) {
+        let commands = || queue.iter().filter_map(|it| Some((it.db, it.in_step()?)));
+        if commands().next().is_none() && watched.is_empty() {
+            return (Reply::Array(Vec::new()).into(), None);
+        }
+        let session = &self.session;
+        let task = || Task {
+            requester: session.requester.clone(),
+            ..transaction::task(db, quorum, watched, commands())
+        };
+        match finished(node.coordinator.start_step(task(), session.mode)).await {
+            (data, _) if data.needs_more() => (
+                Box::pin(self.server.run_with_questions(node, session, task())).await,
+                None,
+            ),
+            done => done,
+        }
     }
 
     /// Registers the queued commands for `CLIENT TRACKING`.
@@ -306,7 +369,7 @@ impl Connection {
         {
             tracking.caching = tracking.options.mode == TrackingMode::OptIn;
         }
-        for Queued { spec, args, .. } in queue.iter().filter(|it| !it.denied) {
+        for Queued { spec, args, .. } in queue.iter().filter(|it| it.in_step().is_some()) {
             self.server.track(
                 node,
                 &self.session,
@@ -316,33 +379,11 @@ impl Connection {
         }
     }
 
-    /// Looks up the code of each script or function that the transaction calls, and stores it, or the error, with the queued
-    /// command.
-    async fn hold_scripts(&mut self, node: &Arc<Node>, queue: &mut [Queued]) {
-        for queued in queue.iter_mut().filter(|queued| !queued.denied) {
-            let (spec, args) = (queued.spec, &queued.args);
-            let Handler::Script(parse) = spec.run else {
-                continue;
-            };
-            let session = Session {
-                db: queued.db,
-                ..self.session.clone()
-            };
-            queued.held = Some(match parse(&Call { spec, args }) {
-                Ok(called) => self.server.held_script(node, &session, called, args).await,
-                Err(error) => Err(error.into_reply()),
-            });
-        }
-    }
-
-    /// Determines the database in which each queued command will run, following any `SELECT` in the transaction. Also checks ACL
-    /// permissions again, since they may have changed after the command was queued.
-    fn placed(&mut self, mut queue: Vec<Queued>) -> Vec<Queued> {
-        self.refresh();
+    /// Determines the database in which each queued command will run, following any `SELECT` in the transaction.
+    fn placed(&self, mut queue: Vec<Queued>) -> Vec<Queued> {
         let mut db = self.session.db;
         for queued in &mut queue {
             queued.db = db;
-            queued.denied = self.session.may(&queued.call(), db).is_err();
             db = self.db_after(queued);
         }
         queue
@@ -350,10 +391,7 @@ impl Connection {
 
     /// Returns the selected database after `queued` has run. Only a valid `SELECT` changes it.
     fn db_after(&self, queued: &Queued) -> Db {
-        if !queued.spec.has(Mark::SelectsDb)
-            || queued.denied
-            || self.session.mode == ClientMode::Cluster
-        {
+        if !queued.spec.has(Mark::SelectsDb) || self.session.mode == ClientMode::Cluster {
             return queued.db;
         }
         let chosen = queued
@@ -365,38 +403,6 @@ impl Connection {
             .map_or(queued.db, Db)
     }
 
-    /// Runs a transaction's data commands as one atomic command, or returns `None` if they cannot run atomically.
-    async fn run_at_once(
-        &mut self,
-        node: &Arc<Node>,
-        queue: &[Queued],
-        watched: &[WatchedKey],
-        is_step: bool,
-    ) -> Option<(Finished, Option<Ticket>)> {
-        if !fits_a_draft(queue) {
-            return None;
-        }
-        let (coordinator, quorum) = (&node.coordinator, self.session.quorum);
-        let data = || data_of(queue).map(|queued| (queued.db, queued.data()));
-        let task_of = |db, watched| Task {
-            requester: self.session.requester.clone(),
-            ..transaction::task(db, quorum, watched, data())
-        };
-        if is_step && (data().next().is_some() || !watched.is_empty()) {
-            let (task, mode) = (task_of(self.session.db, watched), self.session.mode);
-            return Some(
-                finished(coordinator.multi_key().start_step(task, mode, needs_more)).await,
-            );
-        }
-        let region = region_of_all(node, queue)?;
-        let lies_there = |key: &WatchedKey| coordinator.region_of(key.db, &key.key) == region;
-        let (inside, outside): (Vec<_>, Vec<_>) = watched.iter().cloned().partition(lies_there);
-        if let Some(finished) = changed(node, quorum, &outside).await {
-            return Some((finished, None));
-        }
-        Some(finished(coordinator.start(task_of(region.db, &inside))).await)
-    }
-
     /// Runs the transaction's keyless commands, and merges their replies with those of the data commands in queue order.
     async fn with_local_replies(
         &mut self,
@@ -404,26 +410,21 @@ impl Connection {
         queue: Vec<Queued>,
         data: Finished,
     ) -> Finished {
-        let Reply::Array(mut replies) = data.reply else {
+        let Reply::Array(replies) = data.reply else {
             return data;
         };
         // Record the transaction's writes first, so that a `WAIT` in the same transaction includes them.
         self.wrote.note(&data.wrote, self.is_alone);
-        if lists_reads(&self.session, self.session.quorum) {
-            for (_, reply) in data_of(&queue)
-                .zip(&mut replies)
-                .filter(|(it, _)| it.calls_script())
-            {
-                let result = std::mem::replace(reply, Reply::Nil);
-                *reply = read_keys::detach(result, &self.server.tracking, self.session.id);
-            }
-        }
+        let lists_reads = lists_reads(&self.session, self.session.quorum);
         let tracked = self.session.tracking.as_ref().map(|it| it.options.clone());
         let mut replies = replies.into_iter();
         let mut all = Vec::with_capacity(queue.len());
         for queued in queue {
-            all.push(if queued.is_data() {
-                let reply = replies.next().unwrap_or(Reply::Nil);
+            all.push(if queued.in_step().is_some() {
+                let mut reply = replies.next().unwrap_or(Reply::Nil);
+                if lists_reads && matches!(queued.spec.run, Handler::Script(_)) {
+                    reply = read_keys::detach(reply, &self.server.tracking, self.session.id);
+                }
                 // A `CLIENT TRACKING` inside `MULTI` runs after the transaction's data commands, so the keys that they read were
                 // not tracked. Invalidate the client's whole cache.
                 if let Some(now) = &self.session.tracking
@@ -436,12 +437,11 @@ impl Connection {
                 self.server
                     .stats
                     .ran(queued.spec, Duration::ZERO, reply.is_error());
+                Prefixed::reply_within_step(queued.prefix, reply)
+            } else if let Role::Answered(reply) = queued.role {
                 reply
-            } else if let Some(Err(refused)) = queued.held {
-                self.server.stats.ran(queued.spec, Duration::ZERO, true);
-                refused
             } else {
-                self.run_queued(node, queued).await.0.reply
+                self.run_queued(node, &queued).await
             });
         }
         Finished {
@@ -450,129 +450,54 @@ impl Connection {
         }
     }
 
-    /// Runs the queued commands in order, like a pipeline.
-    async fn exec_in_order(
-        &mut self,
-        node: &Arc<Node>,
-        queue: Vec<Queued>,
-        watched: Vec<WatchedKey>,
-    ) -> (Finished, Option<Ticket>) {
-        if let Some(finished) = changed(node, self.session.quorum, &watched).await {
-            return (finished, None);
-        }
-        let specs = Vec::from_iter(queue.iter().map(|queued| queued.spec));
-        let (mut replies, mut last) = (Vec::with_capacity(queue.len()), None);
-        let mut pipeline = Pipeline::default();
-        for Queued { spec, args, .. } in queue {
-            let is_pipelined = !self.is_alone
-                && self.session.tracking.is_none()
-                && Pipeline::takes(&Call { spec, args: &args });
-            if !is_pipelined || pipeline.len() >= PIPELINED {
-                self.collect(node, &mut pipeline, &mut replies).await;
-            }
-            node.replica().keep_up().await;
-            let (server, session) = (&self.server, &mut self.session);
-            let result = if is_pipelined {
-                server
-                    .start_pipelined(node, session, (spec, args), &mut pipeline)
-                    .0
-            } else {
-                let (started, _) = server.start(node, session, Ok(spec), args, &self.wrote);
-                let (result, ticket) = finished(started).await;
-                last = last.max(ticket);
-                Some(result)
-            };
-            result.into_iter().for_each(|it| pipeline.add_finished(it));
-        }
-        self.collect(node, &mut pipeline, &mut replies).await;
-        for (spec, reply) in specs.into_iter().zip(&replies) {
-            self.server
-                .stats
-                .ran(spec, Duration::ZERO, reply.is_error());
-        }
-        (Finished::done(Reply::Array(replies), None), last)
-    }
-
-    /// Runs the commands in `pipeline`, and appends their replies to `replies`.
-    async fn collect(&mut self, node: &Node, pipeline: &mut Pipeline, replies: &mut Vec<Reply>) {
-        for finished in pipeline.run(&node.coordinator).await {
-            self.wrote.note(&finished.wrote, self.is_alone);
-            let is_remote = !self.is_alone;
-            replies.push(
-                if is_remote {
-                    finished.gathered().await
-                } else {
-                    finished
-                }
-                .reply,
-            );
-        }
-    }
-
-    async fn run_queued(&mut self, node: &Arc<Node>, queued: Queued) -> (Finished, Option<Ticket>) {
+    async fn run_queued(&mut self, node: &Arc<Node>, queued: &Queued) -> Reply {
         let (spec, began) = (queued.spec, Instant::now());
-        let (started, _) =
-            self.server
-                .start(node, &mut self.session, Ok(spec), queued.args, &self.wrote);
-        let (finished, ticket) = finished(started).await;
+        let (started, _) = self.server.start(
+            node,
+            &mut self.session,
+            Ok(spec),
+            queued.args.clone(),
+            &self.wrote,
+        );
+        let (finished, _) = finished(started).await;
         self.wrote.note(&finished.wrote, self.is_alone);
         self.server
             .stats
             .ran(spec, began.elapsed(), finished.reply.is_error());
-        (finished, ticket)
+        finished.reply
     }
 }
 
-fn data_of(queue: &[Queued]) -> impl Iterator<Item = &Queued> {
-    queue.iter().filter(|queued| queued.is_data())
+/// Returns whether the transaction's messages are part of its step, so that subscribers receive them in the order of the writes.
+/// They stay apart if there is no step, or if they must keep their place among subscriptions.
+fn publishes_in_step(queue: &[Queued]) -> bool {
+    let mut of_pubsub = queue
+        .iter()
+        .filter(|it| it.spec.group == Group::PubSub)
+        .peekable();
+    of_pubsub.peek().is_some()
+        && of_pubsub.all(|it| News::of(&it.call()).is_some())
+        && queue.iter().any(Queued::uses_keys)
 }
 
-/// Makes the transaction's messages part of its step, so that subscribers receive them in the order of the writes. They stay apart
-/// if there is no step, or if they must keep their place among subscriptions or logins.
-fn hold_messages(queue: &mut [Queued]) {
-    let is_in_the_way = |it: &Queued| {
-        it.changes_rights() || it.spec.group == Group::PubSub && News::of(&it.call()).is_none()
+/// Returns the length of the part of the queue whose commands without keys run before the step. The step's permissions are checked,
+/// and its scripts looked up, before it runs. So it must follow the logins and the changes of users and scripts that precede a part
+/// of it.
+fn count_early(queue: &[Queued]) -> usize {
+    let through_last = |decides: fn(&Queued) -> bool, depends: fn(&Queued) -> bool| {
+        let last = queue.iter().rposition(depends).unwrap_or(0);
+        queue[..last]
+            .iter()
+            .rposition(decides)
+            .map_or(0, |at| at + 1)
     };
-    if data_of(queue).next().is_none() || queue.iter().any(is_in_the_way) {
-        return;
-    }
-    for queued in queue.iter_mut().filter(|it| !it.denied) {
-        if let Some(news) = News::of(&queued.call()) {
-            queued.held = Some(Ok(transaction::publishing(news)));
-        }
-    }
-}
-
-/// Returns whether the transaction can run atomically: each command is a data command, or can be deferred until those have run.
-fn fits_a_draft(queue: &[Queued]) -> bool {
-    let fits = |queued: &Queued| {
-        queued.is_data() && queued.keys().all(|(_, key)| key.len() <= MAX_KEY_BYTES)
-    };
-    let from_first = |is: fn(&Queued) -> bool| queue.iter().skip_while(move |queued| !is(queued));
-    // An atomic transaction checks permissions and looks up scripts before any of its commands runs. It therefore cannot contain
-    // a data command after a login or ACL change, or a script call after a command that manages scripts.
-    queue.iter().all(|queued| queued.can_wait() || fits(queued))
-        && !from_first(Queued::changes_rights)
-            .any(|queued| queued.is_data() || queued.calls_script())
-        && !from_first(Queued::manages_scripts).any(Queued::calls_script)
-}
-
-/// Returns the region that contains all keys, if its coordinator can run the commands atomically.
-fn region_of_all(node: &Node, queue: &[Queued]) -> Option<Region> {
-    if !data_of(queue).all(Queued::names_its_keys) {
-        return None;
-    }
-    node.coordinator
-        .one_region(data_of(queue).flat_map(Queued::keys))
-}
-
-/// Returns the reply of `EXEC` if a watched key has changed or cannot be checked.
-async fn changed(node: &Node, quorum: Quorum, watched: &[WatchedKey]) -> Option<Finished> {
-    match node.coordinator.is_unchanged(quorum, watched).await {
-        Ok(true) => None,
-        Ok(false) => Some(Reply::NilArray.into()),
-        Err(finished) => Some(finished),
-    }
+    let of_rights = through_last(Queued::changes_rights, |it| {
+        it.uses_keys() || News::of(&it.call()).is_some()
+    });
+    let of_scripts = through_last(Queued::manages_scripts, |it| {
+        matches!(it.spec.run, Handler::Script(_) | Handler::Prefix(_))
+    });
+    of_rights.max(of_scripts)
 }
 
 /// Awaits a started command. Returns its result, and the commit that its reply must wait for.

@@ -22,10 +22,10 @@ use crate::base::timeouts::server::FOLLOWER_TIMEOUT;
 use crate::commands::core::session::ClientMode;
 use crate::commands::node::follow::Follower;
 use crate::commands::{Call, Session, find};
+use crate::coordinator::Coordinator;
+use crate::coordinator::export::{Export, ExportError, ExportSummary};
 use crate::rdb::write::functions_payload;
-use crate::replication::Coordinator;
-use crate::replication::export::{Export, ExportError, ExportSummary};
-use crate::replication::multi_key::scan::ScanScope;
+use crate::replication::step::scanner::ScanScope;
 use crate::resp::{Decoder, Limits, Protocol, Reply, encode, encode_command};
 use crate::tls::Stream;
 

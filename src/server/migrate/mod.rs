@@ -14,8 +14,9 @@ use super::Server;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::dump::migrate::Migration;
 use crate::config::Requirement;
-use crate::replication::migrate::Dumped;
-use crate::replication::{Coordinator, Finished, Started, Task, Wrote};
+use crate::coordinator::Coordinator;
+use crate::coordinator::migrate::Dumped;
+use crate::replication::{Finished, Started, Task, Wrote};
 use crate::resp::{Reply, encode_command};
 
 /// The number of keys that are held in memory at once.
@@ -48,7 +49,7 @@ impl From<Finished> for MigrateError {
 }
 
 /// One call of `MIGRATE`.
-struct Transfer {
+pub(super) struct Transfer {
     server: Arc<Server>,
     coordinator: Arc<Coordinator>,
     task: Task,
@@ -67,15 +68,7 @@ impl Server {
         task: Task,
         migration: Migration,
     ) -> Started {
-        let mut transfer = Transfer {
-            server: self.clone(),
-            coordinator: coordinator.clone(),
-            task,
-            migration,
-            link: None,
-            refused: None,
-            wrote: Wrote::default(),
-        };
+        let mut transfer = Transfer::new(self, coordinator, task, migration);
         Started::Later(coordinator.detached(async move {
             let result = transfer.run().await;
             let outcome = match result {
@@ -92,6 +85,51 @@ impl Server {
 }
 
 impl Transfer {
+    pub(super) fn new(
+        server: &Arc<Server>,
+        coordinator: &Arc<Coordinator>,
+        task: Task,
+        migration: Migration,
+    ) -> Transfer {
+        Transfer {
+            server: server.clone(),
+            coordinator: coordinator.clone(),
+            task,
+            migration,
+            link: None,
+            refused: None,
+            wrote: Wrote::default(),
+        }
+    }
+
+    /// Sends keys that a step has dumped, and deletes none. Those that are `resent` replace their copies. Returns the reply of
+    /// `MIGRATE`, and the keys that the target has accepted.
+    pub(super) async fn send_only(
+        mut self,
+        new: Vec<Dumped>,
+        resent: Vec<Dumped>,
+    ) -> (Reply, Vec<Bytes>) {
+        let mut accepted = Vec::new();
+        let sending = async {
+            for (mut dumps, replace) in [(new, self.migration.replace), (resent, true)] {
+                while !dumps.is_empty() {
+                    let batch = dumps.split_off(dumps.len().saturating_sub(BATCH));
+                    accepted.extend(
+                        self.restore(batch, replace)
+                            .await?
+                            .into_iter()
+                            .map(|it| it.key),
+                    );
+                }
+            }
+            self.finish()
+        };
+        let reply = sending
+            .await
+            .unwrap_or_else(|error| Reply::error(error.to_string()));
+        (reply, accepted)
+    }
+
     async fn run(&mut self) -> Result<Reply, MigrateError> {
         for batch in std::mem::take(&mut self.migration.keys).chunks(BATCH) {
             let mut changed = self
@@ -104,6 +142,10 @@ impl Transfer {
                 self.refused.get_or_insert(MigrateError::Changing);
             }
         }
+        self.finish()
+    }
+
+    fn finish(&mut self) -> Result<Reply, MigrateError> {
         let Some(link) = self.link.take() else {
             return Ok(Reply::status("NOKEY"));
         };

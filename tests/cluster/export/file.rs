@@ -1,14 +1,13 @@
 //! Exports to RDB files.
 
-use std::fs;
 use std::io::Write;
 use std::net::{Shutdown, TcpListener};
 use std::path::Path;
 use std::process::Output;
-use std::thread;
+use std::{fs, thread};
 
 use bytes::BytesMut;
-use redynamo::replication::export::ExportSummary;
+use redynamo::coordinator::export::ExportSummary;
 use redynamo::resp::{Protocol, encode};
 
 use super::data::{LIBRARY, PATIENT, Writer, assert_same, let_expire};

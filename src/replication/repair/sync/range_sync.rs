@@ -10,7 +10,7 @@ use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::{Comparison, Next, Snapshot, described_row_count};
-use crate::replication::repair::throttle::{Work, to_read};
+use crate::replication::shared::throttle::{Work, to_read};
 
 impl Syncs {
     /// Runs `comparison` against a peer, and merges all differing rows.

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::verdict::served_keys;
 use super::{NoReport, Own, Survey, SurveyedNode};
-use crate::replication::availability::KeyShare;
+use crate::replication::routing::availability::KeyShare;
 use crate::storage::DAMAGE_HELP;
 
 /// Settings that have to be the same on every node.

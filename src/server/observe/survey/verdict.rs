@@ -1,7 +1,7 @@
 //! The first line of `status` and `doctor`: whether keys can be read and written, and how many more nodes may fail.
 
 use super::{Own, Survey};
-use crate::replication::availability::{Availability, KeyShare};
+use crate::replication::routing::availability::{Availability, KeyShare};
 
 impl Own {
     /// Returns the availability that the node reports, if its report has one.

@@ -1,0 +1,16 @@
+//! How a script or transaction gets the replies to commands that cannot run on a draft, such as `INFO`.
+
+use super::call::Call;
+use super::errors::Answer;
+use crate::model::Draft;
+
+/// Answers a step's questions to its client's node. An evaluation cannot wait, so it may fail with
+/// [`OtherRegion`](super::outcome::Obstacle::OtherRegion), and is then repeated once the answers are known.
+pub(crate) trait Questions: Send + Sync {
+    fn begin_evaluation(&self);
+
+    fn answer(&self, call: &Call, draft: &mut Draft) -> Answer;
+
+    /// Returns whether an answer in this evaluation was only a guess. The evaluation must then have no effect.
+    fn has_guessed(&self) -> bool;
+}

@@ -1,0 +1,274 @@
+//! Runs a script atomically, collecting its writes in one draft.
+//!
+//! The draft's regions stay locked while the script runs. The script sees its own writes, other clients see no partial state, and
+//! all writes commit together. As in Redis, a script error keeps the earlier writes.
+//!
+//! A script may use any key that the draft covers, declared or not. Commands that cannot run on a draft are
+//! [`Questions`] to the node.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::base::id::Db;
+use crate::base::limits::MAX_KEY_BYTES;
+use crate::base::num::parse_i64;
+use crate::commands::core::errors::{DATA_FULL, check_key_length};
+use crate::commands::core::handling::InScript;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::questions::Questions;
+use crate::commands::core::spec::{Flags, Handler};
+use crate::commands::node::pubsub::News;
+use crate::commands::{Answer, Call, CommandError, Prefixed};
+use crate::lua::{self, Called, Overseer, Program, ScriptHost};
+use crate::model::{Draft, Fault};
+use crate::resp::{Arguments, Reply};
+
+use super::verify::{Caller, may_call, verify};
+
+/// The rights and callbacks of a running script.
+pub struct Around<'a> {
+    /// The client whose rights apply; `None` for unrestricted access.
+    pub(crate) caller: Option<Caller<'a>>,
+    /// Whether the node has reached its data limit. If so, the script's first write is rejected if it adds data.
+    pub(crate) is_full: bool,
+    /// Decides when the script must stop.
+    pub(crate) overseer: Arc<dyn Overseer>,
+    /// Called after every command, even one that failed or accessed no rows.
+    pub(crate) ran: &'a mut dyn FnMut(&Call, &Draft),
+    /// Called after each successful data command and before the next one, so that the callback can inspect that command's changes
+    /// in the draft.
+    pub(crate) note: &'a mut dyn FnMut(&Call, &mut Draft),
+    /// Publishes a message from the script, and returns the number of receivers.
+    pub(crate) publish: &'a mut dyn FnMut(News) -> usize,
+    pub(crate) questions: Option<&'a dyn Questions>,
+}
+
+/// Why a script was aborted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum End {
+    /// The script uses a key outside the draft's regions, or has asked a question whose answer is not known yet.
+    Elsewhere,
+    /// The script ran out of memory.
+    Outgrown,
+    /// Reading a streamed reply failed with this error.
+    Unread(Bytes),
+    /// Rows could not be read or changed.
+    Fault(Fault),
+}
+
+/// The script or function to run, with its arguments.
+#[derive(Clone, Copy)]
+pub struct What<'a> {
+    /// The script, or the library of a function.
+    pub(crate) program: &'a Program,
+    /// The function's name; `None` for a script.
+    pub(crate) function: Option<&'a Bytes>,
+    pub keys: &'a [Bytes],
+    /// The arguments after the keys.
+    pub args: &'a [Bytes],
+    pub read_only: bool,
+}
+
+/// Runs a script, collecting its writes in `draft`.
+///
+/// # Errors
+/// Fails on a storage fault, if the script was stopped, or if it needs a region outside the draft ([`Obstacle::OtherRegion`]).
+/// The caller must then discard the draft.
+pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
+    // Restore the selected database afterwards, so that a `SELECT` in the script does not affect the caller.
+    draft.in_database(draft.db(), |draft| run_selecting(what, draft, around))
+}
+
+fn run_selecting(what: &What, draft: &mut Draft, around: Around) -> Answer {
+    let (
+        overseer,
+        What {
+            program,
+            function,
+            keys,
+            args,
+            read_only,
+        },
+    ) = (around.overseer.clone(), *what);
+    let mut host = DraftHost {
+        draft,
+        around,
+        read_only,
+        end: None,
+    };
+    let reply = lua::run(
+        &lua::ScriptInput {
+            program,
+            function,
+            keys,
+            args,
+            overseer: overseer.clone(),
+        },
+        &mut host,
+    );
+    match host.end {
+        // Fail if the script was asked to stop, even if it finished before noticing the request.
+        None => match overseer.must_end() {
+            Some(why) => Err(format!("ERR {why}").into()),
+            None => Ok(reply),
+        },
+        Some(End::Elsewhere) => Err(Obstacle::OtherRegion.into()),
+        Some(End::Outgrown) => Err(lua::OUTGROWN.into()),
+        Some(End::Unread(why)) => Err(String::from_utf8_lossy(&why).into_owned().into()),
+        Some(End::Fault(fault)) => Err(CommandError::Fault(fault)),
+    }
+}
+
+/// Reads the streamed parts of a reply into memory. Can fail on memory exhaustion or damaged data.
+fn read_whole(reply: Reply) -> Result<Reply, Bytes> {
+    match reply {
+        Reply::Long(long) => match long.whole() {
+            Reply::Error(why) => Err(why),
+            whole => Ok(whole),
+        },
+        Reply::Named(pairs) => {
+            let whole = |(name, value)| read_whole(value).map(|value| (name, value));
+            pairs
+                .into_iter()
+                .map(whole)
+                .collect::<Result<_, _>>()
+                .map(Reply::Named)
+        }
+        reply => Ok(reply),
+    }
+}
+
+struct DraftHost<'a, 'd, 'h> {
+    draft: &'a mut Draft<'h>,
+    around: Around<'d>,
+    read_only: bool,
+    end: Option<End>,
+}
+
+impl DraftHost<'_, '_, '_> {
+    fn ended(&mut self, why: End) -> Called {
+        self.end = Some(why);
+        Called::Ended
+    }
+
+    fn covers(&self, call: &Call) -> bool {
+        let covers = |key: &Bytes| self.draft.scope().covers(key);
+        let names_its_keys = || !call.reads_undeclared_keys() && call.keys().next().is_some();
+        self.draft.scope().covers_all() || names_its_keys() && call.keys().all(covers)
+    }
+
+    /// Runs a command that a script calls and that accesses no keys, such as `PUBLISH` or `TIME`. Returns `None` if it is
+    /// a question to the node.
+    fn plain(&mut self, call: &Call) -> Option<Reply> {
+        match call.spec.in_script {
+            InScript::Publishes | InScript::PublishesToShard => {
+                Some(Reply::Int((self.around.publish)(News::of(call)?) as i64))
+            }
+            InScript::DoesNotWait(reply) => Some(reply()),
+            InScript::Echoes if call.args.len() == 1 => Some(Reply::status("PONG")),
+            InScript::Echoes => Some(Reply::Bulk(call.arg(1).clone())),
+            // The time is frozen while a script runs.
+            InScript::Time => {
+                let now = self.draft.now();
+                Some(Reply::array(
+                    [now / 1000, now % 1000 * 1000].map(|part| Reply::bulk(part.to_string())),
+                ))
+            }
+            InScript::Selects => {
+                let chosen = parse_i64(call.arg(1)).and_then(|db| u8::try_from(db).ok());
+                self.draft.select(Db(chosen?)).then(Reply::ok)
+            }
+            InScript::Runs | InScript::RefusesBlock => None,
+        }
+    }
+}
+
+impl ScriptHost for DraftHost<'_, '_, '_> {
+    fn call(&mut self, args: Arguments) -> Called {
+        let spec = match verify(&args, self.read_only) {
+            Ok(spec) => spec,
+            Err(refused) => return Called::Answered(refused),
+        };
+        let call = Call { spec, args: &args };
+        if let Some(Err(refused)) = self
+            .around
+            .caller
+            .map(|caller| caller.may(&call, self.draft.db()))
+        {
+            return Called::Answered(refused);
+        }
+        if let Err(refused) = call.keys().try_for_each(check_key_length) {
+            return Called::Answered(refused.into_reply());
+        }
+        if self.around.is_full && spec.flags.has(Flags::DENYOOM) {
+            return Called::Answered(Reply::error(DATA_FULL));
+        }
+        // After the first write, ignore the data limit, so that the script is not stopped halfway.
+        self.around.is_full &= !spec.flags.has(Flags::WRITE);
+        let answer = match spec.in_step() {
+            Handler::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),
+            Handler::Write(write) if self.covers(&call) => {
+                self.draft.editor().save();
+                write(&call, self.draft)
+            }
+            _ => match self.plain(&call) {
+                Some(reply) => {
+                    (self.around.ran)(&call, self.draft);
+                    return Called::Answered(reply);
+                }
+                None => match self.around.questions {
+                    Some(questions) => {
+                        self.draft.editor().save();
+                        questions.answer(&call, self.draft)
+                    }
+                    None => return self.ended(End::Elsewhere),
+                },
+            },
+        };
+        // The node has confirmed that the step's quorum is as high as the prefix demands.
+        if answer.is_ok()
+            && let Some(Prefixed { quorum, inner }) = Prefixed::of(&call)
+        {
+            return match self.call(inner.args.iter().cloned().collect()) {
+                Called::Answered(reply) => {
+                    Called::Answered(Prefixed::reply_within_step(quorum, reply))
+                }
+                ended => ended,
+            };
+        }
+        let reply = match answer {
+            Ok(reply) => {
+                (self.around.note)(&call, self.draft);
+                match read_whole(reply) {
+                    Ok(reply) => reply,
+                    Err(why) => return self.ended(End::Unread(why)),
+                }
+            }
+            Err(CommandError::Fault(fault)) => return self.ended(End::Fault(fault)),
+            Err(CommandError::Hindered(Obstacle::OtherRegion, _)) => {
+                return self.ended(End::Elsewhere);
+            }
+            Err(refused) => {
+                if let Handler::Write(_) = spec.in_step() {
+                    self.draft.editor().go_back();
+                }
+                refused.into_reply()
+            }
+        };
+        (self.around.ran)(&call, self.draft);
+        Called::Answered(reply)
+    }
+
+    fn note_outgrown(&mut self) {
+        self.end.get_or_insert(End::Outgrown);
+    }
+
+    fn may_call(&mut self, args: &Arguments) -> Option<bool> {
+        may_call(
+            self.around.caller.map(|caller| caller.session),
+            args,
+            self.draft.db(),
+        )
+    }
+}

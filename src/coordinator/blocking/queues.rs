@@ -1,0 +1,396 @@
+//! FIFO queues of blocked clients, kept at the coordinator of their keys. When a key changes, the first client is woken and
+//! retries its command (a **turn**). It then leaves the queue, or waits again at the same position.
+//!
+//! This module has only the data structures. [`waiting`](super::waiting) wakes the clients and retries their commands.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use crate::base::id::{Db, NodeId};
+use crate::base::kind::Kind;
+use crate::peer::Awaited;
+
+/// Identifies a blocked client: the node to which it is connected, and an id assigned by that node.
+pub(crate) type WaiterId = (NodeId, u64);
+
+/// The database and key on which a client blocks, and the type that the key must hold to wake it. With `None` as the type, any
+/// change wakes it.
+pub(crate) type Wanted = (Db, Bytes, Option<Kind>);
+
+/// A special key index in a wake-up, which makes the blocked client retry all its keys.
+pub(crate) const ALL: u64 = u64::MAX;
+
+#[derive(Default)]
+pub(crate) struct Queues {
+    state: Mutex<State>,
+    /// Whether any client is blocked. Usually none is, and a write then costs only one atomic load here.
+    any: AtomicBool,
+    /// Notified when keys may have changed coordinator.
+    pub(in crate::coordinator) moved: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    queues: BTreeMap<Wanted, Queue>,
+    waiters: BTreeMap<WaiterId, Arc<Waiter>>,
+    /// The last queue position that was assigned.
+    last: u64,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// The blocked clients, by queue position.
+    waiters: BTreeMap<u64, Arc<Waiter>>,
+    /// Held by the task that wakes this queue's clients.
+    serving: Arc<tokio::sync::Mutex<()>>,
+    /// Whether the key has changed since clients were last woken.
+    stirred: bool,
+    /// A fingerprint of the key's contents when its blocked clients were last woken, if ever.
+    seen: Option<Bytes>,
+}
+
+/// A blocked client and its position in the queues of its keys.
+pub(crate) struct Waiter {
+    who: WaiterId,
+    place: u64,
+    db: Db,
+    keys: Vec<Bytes>,
+    kind: Option<Kind>,
+    question: Option<u128>,
+    turn: Mutex<Turn>,
+    /// Notified when the woken client has retried its command.
+    back: Notify,
+}
+
+enum Turn {
+    /// The client waits to be woken.
+    Awaited(oneshot::Sender<u64>),
+    /// The client was woken, and is retrying its command.
+    Taken,
+    /// The client was woken again during its retry, and must then retry the key with this index.
+    Owed(u64),
+}
+
+impl Queues {
+    /// Queues a client for its keys, keeping its position if it has one. The receiver yields the index of the key to retry, or
+    /// closes if the client is removed from the queue.
+    pub(crate) fn enter(&self, who: WaiterId, awaited: Awaited) -> oneshot::Receiver<u64> {
+        let (sender, receiver) = oneshot::channel();
+        let mut state = self.state.lock();
+        if let Some(waiter) = state.waiters.get(&who) {
+            waiter.wait_on(sender);
+            return receiver;
+        }
+        let Awaited {
+            db,
+            keys,
+            kind,
+            again,
+            question,
+            ..
+        } = awaited;
+        state.last += 1;
+        // A client that lost its queue position may have missed a wake-up, so it retries immediately.
+        let turn = if again {
+            wake(sender, ALL)
+        } else {
+            Turn::Awaited(sender)
+        };
+        let place = state.last;
+        let turn = Mutex::new(turn);
+        let waiter = Arc::new(Waiter {
+            who,
+            place,
+            db,
+            keys,
+            kind,
+            question,
+            turn,
+            back: Notify::new(),
+        });
+        for key in &waiter.keys {
+            let queue = state.queues.entry((db, key.clone(), kind)).or_default();
+            queue.waiters.insert(place, waiter.clone());
+        }
+        state.waiters.insert(who, waiter);
+        self.any.store(true, Ordering::SeqCst);
+        receiver
+    }
+
+    /// Takes a client out of all queues.
+    pub(crate) fn leave(&self, who: WaiterId) {
+        let mut state = self.state.lock();
+        let Some(waiter) = state.waiters.remove(&who) else {
+            return;
+        };
+        for key in &waiter.keys {
+            let wanted = (waiter.db, key.clone(), waiter.kind);
+            if let Some(queue) = state.queues.get_mut(&wanted) {
+                queue.waiters.remove(&waiter.place);
+                if queue.waiters.is_empty() {
+                    state.queues.remove(&wanted);
+                }
+            }
+        }
+        self.any.store(!state.waiters.is_empty(), Ordering::SeqCst);
+        // Wake the tasks that wait for this client (one per key), and leave a permit for a task that is about to wait.
+        waiter.back.notify_waiters();
+        waiter.back.notify_one();
+    }
+
+    /// Empties all queues, which notifies every blocked client that it must queue again.
+    pub(crate) fn close(&self) {
+        *self.state.lock() = State::default();
+        self.any.store(false, Ordering::SeqCst);
+        self.moved.notify_waiters();
+    }
+
+    /// Notifies blocked clients that keys may have changed coordinator.
+    pub(crate) fn note_move(&self) {
+        self.moved.notify_waiters();
+    }
+
+    pub(crate) fn any(&self) -> bool {
+        self.any.load(Ordering::SeqCst)
+    }
+
+    /// Returns the ids of a key's queues of blocked clients: one per data type that clients wait for.
+    pub(crate) fn of_key(&self, db: Db, key: &Bytes) -> Vec<Wanted> {
+        let state = self.state.lock();
+        let first = (db, key.clone(), None);
+        let queues = state
+            .queues
+            .range(first..)
+            .take_while(|((of, name, _), _)| *of == db && name == key);
+        queues.map(|(wanted, _)| wanted.clone()).collect()
+    }
+
+    /// Returns the id of each queue of blocked clients, with a fingerprint of its key's contents at the last wake-up.
+    pub(crate) fn all(&self) -> Vec<(Wanted, Option<Bytes>)> {
+        self.state
+            .lock()
+            .queues
+            .iter()
+            .map(|(wanted, queue)| (wanted.clone(), queue.seen.clone()))
+            .collect()
+    }
+
+    /// Returns the number of keys with blocked clients, and how many of those have a client that is also unblocked if the key is
+    /// deleted, as in `XREADGROUP`.
+    pub(crate) fn key_counts(&self) -> (u64, u64) {
+        let state = self.state.lock();
+        let keys: BTreeSet<(Db, &Bytes)> =
+            state.queues.keys().map(|(db, key, _)| (*db, key)).collect();
+        let going = state
+            .queues
+            .keys()
+            .filter(|(_, _, kind)| kind.is_none())
+            .count();
+        (keys.len() as u64, going as u64)
+    }
+
+    pub(crate) fn waiters(&self) -> Vec<WaiterId> {
+        self.state.lock().waiters.keys().copied().collect()
+    }
+
+    /// Marks a key as changed. Returns the lock to hold while waking its clients.
+    pub(super) fn stir(&self, wanted: &Wanted) -> Option<Arc<tokio::sync::Mutex<()>>> {
+        let mut state = self.state.lock();
+        let queue = state.queues.get_mut(wanted)?;
+        queue.stirred = true;
+        Some(queue.serving.clone())
+    }
+
+    /// Returns whether a key has changed since its blocked clients were last woken, and resets that flag. Also stores `seen`, the
+    /// fingerprint of the key's current contents.
+    pub(super) fn take_stirred(&self, wanted: &Wanted, seen: Bytes) -> bool {
+        let mut state = self.state.lock();
+        state.queues.get_mut(wanted).is_some_and(|queue| {
+            queue.seen = Some(seen);
+            std::mem::take(&mut queue.stirred)
+        })
+    }
+
+    /// Returns whether the key was marked as changed since its blocked clients were last woken.
+    pub(super) fn is_stirred(&self, wanted: &Wanted) -> bool {
+        self.state
+            .lock()
+            .queues
+            .get(wanted)
+            .is_some_and(|queue| queue.stirred)
+    }
+
+    /// Returns the next blocked client after queue position `behind`. Skips clients whose command has just found no data for
+    /// another client; `in_vain` holds the hashes of those commands.
+    pub(in crate::coordinator) fn next(
+        &self,
+        wanted: &Wanted,
+        behind: u64,
+        in_vain: &BTreeSet<u128>,
+    ) -> Option<Arc<Waiter>> {
+        let state = self.state.lock();
+        let mut waiters = state
+            .queues
+            .get(wanted)?
+            .waiters
+            .range((Bound::Excluded(behind), Bound::Unbounded));
+        waiters
+            .find(|(_, it)| {
+                it.question
+                    .is_none_or(|question| !in_vain.contains(&question))
+            })
+            .map(|(_, waiter)| waiter.clone())
+    }
+}
+
+impl Waiter {
+    /// Returns the queue position; later clients have greater numbers.
+    pub(super) fn place(&self) -> u64 {
+        self.place
+    }
+
+    pub(super) fn who(&self) -> WaiterId {
+        self.who
+    }
+
+    /// Wakes the client to retry its command on `key`.
+    pub(in crate::coordinator) fn call(&self, key: &Bytes) {
+        let at = self.keys.iter().position(|known| known == key).unwrap_or(0) as u64;
+        let mut turn = self.turn.lock();
+        *turn = match std::mem::replace(&mut *turn, Turn::Taken) {
+            Turn::Awaited(sender) => wake(sender, at),
+            Turn::Owed(other) if other != at => Turn::Owed(ALL),
+            Turn::Taken | Turn::Owed(_) => Turn::Owed(at),
+        };
+    }
+
+    /// Returns the hash of the client's wait condition if its retry found no data and it is blocked again. Other clients with the
+    /// same hash would find none either, and need not be woken.
+    pub(super) fn asked_in_vain(&self) -> Option<u128> {
+        self.question
+            .filter(|_| matches!(*self.turn.lock(), Turn::Awaited(_)))
+    }
+
+    /// Waits until the woken client has retried its command.
+    pub(super) async fn back(&self) {
+        self.back.notified().await;
+    }
+
+    fn wait_on(&self, sender: oneshot::Sender<u64>) {
+        let mut turn = self.turn.lock();
+        *turn = match *turn {
+            Turn::Owed(at) => wake(sender, at),
+            _ => Turn::Awaited(sender),
+        };
+        self.back.notify_one();
+    }
+}
+
+fn wake(sender: oneshot::Sender<u64>, key: u64) -> Turn {
+    // Sending fails if the client has stopped waiting. It then never retries its command, and is dequeued after a timeout.
+    let _ = sender.send(key);
+    Turn::Taken
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+
+    fn awaited(keys: &[&'static str], again: bool) -> Awaited {
+        let keys = keys
+            .iter()
+            .map(|key| Bytes::from_static(key.as_bytes()))
+            .collect();
+        Awaited {
+            waiter: 0,
+            db: Db(0),
+            keys,
+            kind: Some(Kind::List),
+            again,
+            question: None,
+        }
+    }
+
+    fn wanted(key: &'static str) -> Wanted {
+        (Db(0), key.into(), Some(Kind::List))
+    }
+
+    #[test]
+    fn blocked_clients_are_queued_in_arrival_order() {
+        let queues = Queues::default();
+        let mut first = queues.enter((NODE, 7), awaited(&["a", "b"], false));
+        let _second = queues.enter((NODE, 3), awaited(&["b"], false));
+        let _third = queues.enter(
+            (NODE, 4),
+            Awaited {
+                kind: None,
+                ..awaited(&["b"], false)
+            },
+        );
+        assert_eq!(queues.key_counts(), (2, 1));
+        queues.leave((NODE, 4));
+        let next = queues.next(&wanted("b"), 0, &BTreeSet::new()).unwrap();
+        assert_eq!(next.who(), (NODE, 7));
+        next.call(&"b".into());
+        assert_eq!(first.try_recv(), Ok(1), "the turn of its second key");
+        assert_eq!(
+            queues
+                .next(&wanted("b"), next.place(), &BTreeSet::new())
+                .unwrap()
+                .who(),
+            (NODE, 3)
+        );
+        queues.leave((NODE, 7));
+        assert!(
+            queues.next(&wanted("a"), 0, &BTreeSet::new()).is_none()
+                && queues.of_key(Db(0), &"a".into()).is_empty()
+        );
+        queues.leave((NODE, 3));
+        assert!(!queues.any() && queues.all().is_empty());
+    }
+
+    #[test]
+    fn a_wake_up_during_a_retry_is_not_lost() {
+        let queues = Queues::default();
+        let mut turn = queues.enter((NODE, 1), awaited(&["a"], false));
+        let waiter = queues.next(&wanted("a"), 0, &BTreeSet::new()).unwrap();
+        waiter.call(&"a".into());
+        waiter.call(&"a".into());
+        assert_eq!(turn.try_recv(), Ok(0));
+        let mut turn = queues.enter((NODE, 1), awaited(&["a"], true));
+        assert_eq!(turn.try_recv(), Ok(0), "the second turn");
+        let mut turn = queues.enter((NODE, 1), awaited(&["a"], true));
+        assert!(turn.try_recv().is_err(), "and no third");
+        assert_eq!(
+            queues
+                .next(&wanted("a"), 0, &BTreeSet::new())
+                .unwrap()
+                .place(),
+            waiter.place(),
+            "it has kept its place"
+        );
+    }
+
+    #[test]
+    fn a_blocked_client_that_re_registers_is_woken_at_once_if_its_queue_entry_is_gone() {
+        let queues = Queues::default();
+        assert_eq!(
+            queues.enter((NODE, 1), awaited(&["a"], true)).try_recv(),
+            Ok(ALL)
+        );
+        assert!(
+            queues
+                .enter((NODE, 1), awaited(&["a"], true))
+                .try_recv()
+                .is_err()
+        );
+    }
+}

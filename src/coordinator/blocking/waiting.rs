@@ -1,0 +1,487 @@
+//! Blocking commands (`BLPOP`, `XREAD BLOCK`), which wait until any node writes data to one of their keys.
+//!
+//! ```text
+//! the client's node                     the key's coordinator
+//! finds no data ─── Await ────────────▶ queues the client
+//! tries once more                       a write changes the key; before replying to it,
+//! retries the command ◀─── wake-up ──── wakes the queued clients one by one
+//!   data ─── Leave ───────────────────▶ removes the client
+//!   no data ─── Await ────────────────▶ keeps the client's position
+//! ```
+//!
+//! **Waiting consumes nothing.** Data is taken only by an ordinary command, with its usual
+//! guarantees. So nothing is popped for a client that has left or is unreachable, and a dying
+//! coordinator cannot lose an element silently.
+//!
+//! Lost wake-ups are repaired. If the coordinator fails or changes, the client queues at the new one and retries. A woken client
+//! that does not respond in time loses its position, and retries when it queues again. Twice a second, each coordinator also
+//! checks whether awaited keys have changed since the last wake-up. A blocked client needs no thread and no messages.
+//!
+//! Popping at the coordinator would save a message, but lose the element if either node failed meanwhile. The reply to a write
+//! waits until the blocked clients have retried (250 ms at most), so the writer then sees the list as it would in Redis.
+
+use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::queues::{ALL, Queues, WaiterId, Wanted};
+use crate::base::id::{Db, NodeId, Region};
+use crate::base::timeouts::replication::{BLOCKED_TURN, REQUEUE_BACKOFF};
+use crate::causality::Cell;
+use crate::cluster::ClusterView;
+use crate::commands::Call;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
+use crate::commands::core::waiting::Waits;
+use crate::coordinator::Coordinator;
+use crate::coordinator::scripts::script;
+use crate::env::Env;
+use crate::model::RowKey;
+use crate::model::key_reader::kind_of_head;
+use crate::peer::{Awaited, CommandRequest, Request, Response};
+use crate::replica::fingerprint;
+use crate::replication::shared::hooks::{BlockedClients, FedKeys};
+use crate::replication::shared::transaction;
+use crate::replication::{CoordinatorCore, Finished, Started, Task};
+use crate::resp::Reply;
+
+/// Queues blocked clients and wakes them.
+pub(crate) struct Waiters {
+    core: Arc<CoordinatorCore>,
+    /// In its own `Arc`, so that blocked clients can hold the queues without keeping the replica open.
+    queues: Arc<Queues>,
+}
+
+impl Waiters {
+    pub(in crate::coordinator) fn new(core: &Arc<CoordinatorCore>) -> Arc<Waiters> {
+        Arc::new(Waiters {
+            core: core.clone(),
+            queues: Arc::default(),
+        })
+    }
+
+    fn wanted_of(&self, heads: Vec<Bytes>) -> Vec<Wanted> {
+        let keys = heads
+            .into_iter()
+            .filter_map(|head| RowKey::decode(head).ok());
+        keys.flat_map(|row| self.queues.of_key(row.db, &row.key))
+            .collect()
+    }
+
+    /// Starts a task that wakes the clients blocked on the `wanted` keys. The returned future resolves when they have retried
+    /// their commands, or after `BLOCKED_TURN`. If another task is already waking a key's clients, the key is skipped unless
+    /// `patient` is set.
+    fn serve(
+        self: &Arc<Self>,
+        wanted: Vec<Wanted>,
+        patient: bool,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let (done, served) = oneshot::channel::<()>();
+        let this = self.clone();
+        self.core.env().spawn(Box::pin(async move {
+            for wanted in wanted {
+                this.serve_queue(&wanted, patient).await;
+            }
+            drop(done);
+        }));
+        async move { drop(timeout(BLOCKED_TURN, served).await) }
+    }
+
+    async fn serve_queue(&self, wanted: &Wanted, patient: bool) {
+        let Some(serving) = self.queues.stir(wanted) else {
+            return;
+        };
+        loop {
+            let held = if patient {
+                serving.lock().await
+            } else {
+                match serving.try_lock() {
+                    Ok(held) => held,
+                    Err(_) => return,
+                }
+            };
+            while self.queues.take_stirred(wanted, self.seen_of(wanted)) {
+                self.give_turns(wanted).await;
+            }
+            drop(held);
+            // Check again after unlocking. Another task may have changed the key, found the lock taken, and left it to this task
+            // to wake the clients.
+            if !self.queues.is_stirred(wanted) {
+                return;
+            }
+        }
+    }
+
+    /// Wakes the clients blocked on a key one at a time, in queue order, so that each can retry its command. Stops when the key
+    /// no longer holds the type that they wait for.
+    async fn give_turns(&self, wanted: &Wanted) {
+        let (db, key, kind) = wanted;
+        let (mut behind, mut in_vain) = (0, BTreeSet::new());
+        while kind.is_none()
+            || kind_of_head(&self.head_of(*db, key), self.core.env().now_ms()) == *kind
+        {
+            let Some(waiter) = self.queues.next(wanted, behind, &in_vain) else {
+                return;
+            };
+            behind = waiter.place();
+            waiter.call(key);
+            if timeout(BLOCKED_TURN, waiter.back()).await.is_err() {
+                self.queues.leave(waiter.who());
+            }
+            in_vain.extend(waiter.asked_in_vain());
+        }
+    }
+
+    fn head_of(&self, db: Db, key: &Bytes) -> Arc<Cell> {
+        self.core
+            .replica()
+            .reader()
+            .cell(self.core.region_of(db, key), &RowKey::head(db, key))
+            .unwrap_or_default()
+    }
+
+    fn seen_of(&self, (db, key, _): &Wanted) -> Bytes {
+        fingerprint(&self.head_of(*db, key), self.core.env().now_ms(), 0)
+    }
+
+    /// Wakes clients whose keys changed without a wake-up, and removes the clients of nodes that are down. Call about twice a
+    /// second.
+    pub(crate) async fn repair_queues(self: &Arc<Self>) {
+        if !self.queues.any() {
+            return;
+        }
+        let view = self.core.view().load_full();
+        let lost = self
+            .queues
+            .waiters()
+            .into_iter()
+            .filter(|(node, _)| !view.is_live(*node));
+        lost.for_each(|who| self.queues.leave(who));
+        let changed = self
+            .queues
+            .all()
+            .into_iter()
+            .filter(|(wanted, seen)| *seen != Some(self.seen_of(wanted)));
+        let changed: Vec<Wanted> = changed.map(|(wanted, _)| wanted).collect();
+        if !changed.is_empty() {
+            self.serve(changed, true).await;
+        }
+    }
+
+    /// Queues the client for all keys that its command waits for.
+    fn take_places(&self, task: &Task, waits: &Waits) -> Places {
+        let call = task.call();
+        let view = self.core.view().load();
+        let mut places = Vec::<Place>::new();
+        let waiter = self.core.env().random();
+        let question = waits.question.map(|of| of(&call));
+        for at in (waits.keys)(&call) {
+            let key = call.arg(at);
+            let node = self.queue_of(&view, self.core.region_of(task.db, key));
+            let known = places
+                .iter()
+                .position(|place| place.node == node)
+                .unwrap_or_else(|| {
+                    let here = (node == view.me).then(|| self.queues.clone());
+                    let awaited = Awaited {
+                        waiter,
+                        db: task.db,
+                        keys: Vec::new(),
+                        kind: waits.kind,
+                        again: false,
+                        question,
+                    };
+                    places.push(Place {
+                        node,
+                        me: view.me,
+                        here,
+                        env: self.core.env().clone(),
+                        awaited,
+                        positions: Vec::new(),
+                        turn: std::future::pending().boxed(),
+                    });
+                    places.len() - 1
+                });
+            places[known].awaited.keys.push(key.clone());
+            places[known].positions.push(at);
+        }
+        places.iter_mut().for_each(Place::wait);
+        Places(places)
+    }
+
+    /// Returns whether the client is still queued at the current coordinators of its keys.
+    fn are_right(&self, places: &Places) -> bool {
+        let view = self.core.view().load();
+        places.0.iter().all(|place| {
+            let Awaited { db, keys, .. } = &place.awaited;
+            let mut regions = keys.iter().map(|key| self.core.region_of(*db, key));
+            regions.all(|region| self.queue_of(&view, region) == place.node)
+        })
+    }
+
+    /// Returns the node that queues clients for a region: its coordinator or, if that is unreachable from here, a node that sees
+    /// the region's changes.
+    fn queue_of(&self, view: &ClusterView, region: Region) -> NodeId {
+        view.coordinator(region.partition)
+            .map_or(view.me, |node| view.way_to(node))
+    }
+
+    /// Returns the queues of the keys that this node coordinates.
+    pub(crate) fn queues(&self) -> &Queues {
+        &self.queues
+    }
+}
+
+impl Drop for Waiters {
+    fn drop(&mut self) {
+        self.queues.close();
+    }
+}
+
+/// A blocked client's queue entries, one per coordinator of its keys.
+struct Places(Vec<Place>);
+
+struct Place {
+    node: NodeId,
+    me: NodeId,
+    /// This node's queues of blocked clients; `None` if the client is queued at another node.
+    here: Option<Arc<Queues>>,
+    env: Arc<dyn Env>,
+    awaited: Awaited,
+    /// The index of each key in the command's arguments.
+    positions: Vec<usize>,
+    /// Resolves when the blocked client is woken, with the index of the key to retry. Yields `None` if the coordinator has
+    /// dropped the client from its queue or cannot be reached.
+    turn: BoxFuture<'static, Option<u64>>,
+}
+
+impl Place {
+    fn who(&self) -> WaiterId {
+        (self.me, self.awaited.waiter)
+    }
+
+    /// Registers for the next wake-up.
+    fn wait(&mut self) {
+        self.turn = match &self.here {
+            Some(queues) => queues
+                .enter(self.who(), self.awaited.clone())
+                .map(Result::ok)
+                .boxed(),
+            None => {
+                let call = self.env.call(
+                    self.node,
+                    &Request::Command(CommandRequest::Await(self.awaited.clone())),
+                );
+                call.map(|answer| match answer {
+                    Ok(Response::Number(key)) => Some(key),
+                    _ => None,
+                })
+                .boxed()
+            }
+        };
+        self.awaited.again = true;
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        match &self.here {
+            Some(queues) => queues.leave(self.who()),
+            None => drop(self.env.call(
+                self.node,
+                &Request::Command(CommandRequest::Leave(self.awaited.waiter)),
+            )),
+        }
+    }
+}
+
+impl Places {
+    /// Waits until a coordinator wakes the blocked client. Returns the index of that coordinator's `Place` and, if only one key
+    /// is to be retried, that key's argument index. Returns `None` if a coordinator has dropped the client from its queue or
+    /// cannot be reached.
+    async fn turn(&mut self) -> Option<(usize, Option<usize>)> {
+        let turn = poll_fn(|context| {
+            for (at, place) in self.0.iter_mut().enumerate() {
+                if let Poll::Ready(turn) = place.turn.poll_unpin(context) {
+                    return Poll::Ready((at, turn));
+                }
+            }
+            Poll::Pending
+        });
+        let (at, turn) = turn.await;
+        let key = usize::try_from(turn?).ok().filter(|_| turn != Some(ALL));
+        Some((
+            at,
+            key.and_then(|key| self.0[at].positions.get(key).copied()),
+        ))
+    }
+}
+
+/// The result of one attempt at a blocking command.
+enum Tried {
+    /// The command has a reply for the client.
+    Found(Finished),
+    /// The keys had no data.
+    Nothing,
+    /// No node could run the command.
+    Unreached,
+}
+
+async fn try_command(coordinator: Arc<Coordinator>, task: Task) -> Tried {
+    let finished = coordinator.run(task).await;
+    match finished.outcome {
+        _ if is_nothing(&finished.reply) => Tried::Nothing,
+        CommandOutcome::NotDone(
+            Obstacle::NoReplicas | Obstacle::Unavailable | Obstacle::TooLate,
+        ) => Tried::Unreached,
+        _ => Tried::Found(finished),
+    }
+}
+
+/// Returns whether a blocking command's reply means that it found no data.
+pub(crate) fn is_nothing(reply: &Reply) -> bool {
+    matches!(reply, Reply::Nil | Reply::NilArray | Reply::NotYet(_))
+}
+
+/// Returns the task with which to retry a blocking command that found no data. Arguments such as `$` in `XREAD` are replaced by
+/// their values at the first attempt, so that a retry sees the data added since.
+pub(crate) fn from_then_on(task: Task, reply: Reply) -> Task {
+    match reply {
+        Reply::NotYet(args) => Task {
+            args: args.into_iter().collect(),
+            ..task
+        },
+        _ => task,
+    }
+}
+
+/// Blocks a command such as `BLPOP` until it finds data or `ended` resolves. `ended` is not polled while data may be on its way
+/// to the client, because cancelling then could lose a popped element. `current` returns this node's `Coordinator`, which may be
+/// replaced during the wait.
+pub async fn wait<E>(
+    current: impl Fn() -> Arc<Coordinator>,
+    task: Task,
+    ended: impl Future<Output = E>,
+) -> Result<Finished, E> {
+    let Some(waits) = task.spec.waits else {
+        return Ok(current().run(task).await);
+    };
+    let mut ended = pin!(ended);
+    let mut pause = REQUEUE_BACKOFF.0;
+    let period = (waits.retry_after)(&task.call());
+    let next_retry = || OptionFuture::from(period.map(sleep));
+    let mut retry = pin!(next_retry());
+    loop {
+        let coordinator = current();
+        let queues = coordinator.waiters.queues.clone();
+        let mut places = coordinator.waiters.take_places(&task, waits);
+        // Try the command again: data that arrived just before the client was queued would not wake it.
+        let mut tried = try_command(coordinator, task.clone()).await;
+        loop {
+            match tried {
+                Tried::Found(finished) => return Ok(finished),
+                Tried::Unreached => break,
+                Tried::Nothing => {}
+            }
+            let turn = tokio::select! {
+                biased;
+                end = &mut ended => return Err(end),
+                turn = next_turn(&current, &queues, &mut places) => turn,
+                Some(()) = &mut retry => {
+                    tried = try_command(current(), task.clone()).await;
+                    retry.set(next_retry());
+                    continue;
+                }
+            };
+            let Some((place, key)) = turn else { break };
+            let mut woken = task.clone();
+            if let Some(key) = key {
+                woken.args = (waits.alone)(&task.call(), key);
+            }
+            tried = try_command(current(), woken).await;
+            if matches!(tried, Tried::Nothing) {
+                places.0[place].wait();
+                pause = REQUEUE_BACKOFF.0;
+            }
+        }
+        drop(places);
+        tokio::select! {
+            biased;
+            end = &mut ended => return Err(end),
+            () = sleep(pause) => pause = (pause * 2).min(REQUEUE_BACKOFF.1),
+        }
+    }
+}
+
+/// Waits until the blocked client is woken. Returns `None` if it loses its queue position or a key changes coordinator.
+async fn next_turn(
+    current: &impl Fn() -> Arc<Coordinator>,
+    queues: &Queues,
+    places: &mut Places,
+) -> Option<(usize, Option<usize>)> {
+    loop {
+        let mut moved = pin!(queues.moved.notified());
+        moved.as_mut().enable();
+        if !current().waiters.are_right(places) {
+            return None;
+        }
+        tokio::select! {
+            biased;
+            turn = places.turn() => return turn,
+            () = moved => {}
+        }
+    }
+}
+
+impl BlockedClients for Waiters {
+    fn any(&self) -> bool {
+        self.queues.any()
+    }
+
+    fn is_awaited(&self, db: Db, call: &Call) -> bool {
+        self.queues.any()
+            && call
+                .keys()
+                .any(|key| !self.queues.of_key(db, key).is_empty())
+    }
+
+    fn serve_before_reply(self: Arc<Self>, fed: FedKeys, waits: bool, started: Started) -> Started {
+        let wanted = match fed {
+            FedKeys::Heads(heads) => self.wanted_of(heads),
+            FedKeys::AllIn(region) => {
+                let all = self.queues.all().into_iter().map(|(wanted, _)| wanted);
+                all.filter(|(db, key, _)| self.core.region_of(*db, key) == region)
+                    .collect()
+            }
+        };
+        if wanted.is_empty() {
+            return started;
+        }
+        let this = self.clone();
+        Started::Later(match started {
+            Started::Done(finished) => Box::pin(self.serve(wanted, !waits).map(|()| finished)),
+            Started::Committed(finished, ticket) => {
+                let served = self.serve(wanted, !waits);
+                Box::pin(async move {
+                    served.await;
+                    this.core.committed(finished, ticket).await
+                })
+            }
+            Started::Later(later) => Box::pin(async move {
+                let finished = later.await;
+                this.serve(wanted, !waits).await;
+                finished
+            }),
+        })
+    }
+
+    fn recheck(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move { self.repair_queues().await })
+    }
+}

@@ -1,0 +1,220 @@
+//! Commands that involve many partitions or nodes without naming their keys, such as `SCAN`, `FLUSHDB` and `WAIT`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::Coordinator;
+use crate::base::id::{Db, NodeId, Region};
+use crate::causality::Dot;
+use crate::cluster::ClusterView;
+use crate::commands::core::session::ClientMode;
+use crate::commands::core::spec::{ClusterCall, Flags};
+use crate::model::RowKey;
+use crate::replication::routing::start::REPORT_OF_SEVERAL;
+use crate::replication::shared::wrote::ConnectionWrites;
+use crate::replication::step::entry;
+use crate::replication::step::scanner::ScanScope;
+use crate::replication::{Finished, Started, Task};
+use crate::resp::Reply;
+use crate::ring::{MemberRole, Token};
+
+impl Coordinator {
+    /// Starts a client's command that involves many partitions or nodes: as one step if it can be one, and otherwise as a
+    /// [sweep](Coordinator::sweep).
+    pub fn start_cluster_call(
+        self: &Arc<Self>,
+        mode: ClientMode,
+        call: ClusterCall,
+        task: Task,
+        wrote: ConnectionWrites,
+    ) -> Started {
+        let scope = match mode {
+            ClientMode::Standalone => ScanScope::Everywhere,
+            ClientMode::Cluster => ScanScope::OwnSlots,
+        };
+        let is_step = match call {
+            ClusterCall::CopyTo { .. } | ClusterCall::Move { .. } | ClusterCall::Swap(_) => true,
+            ClusterCall::Keys(_) | ClusterCall::DbSize | ClusterCall::RandomKey => {
+                !self.reads_unfenced(&self.view().load(), &task)
+            }
+            // A page of a scan, for one, promises nothing that needs a lock.
+            _ => false,
+        };
+        if is_step {
+            return self.start_step(task, mode);
+        }
+        let (this, writes) = (self.clone(), task.spec.flags.has(Flags::WRITE));
+        let sweeping = async move { this.sweep_in(scope, call, task, wrote).await };
+        Started::Later(if writes {
+            self.detached(sweeping)
+        } else {
+            Box::pin(sweeping)
+        })
+    }
+
+    /// Runs a command that involves many partitions or nodes. `wrote` lists the connection's writes, for `WAIT`.
+    pub async fn sweep(
+        self: &Arc<Self>,
+        call: ClusterCall,
+        task: Task,
+        wrote: ConnectionWrites,
+    ) -> Finished {
+        self.sweep_in(ScanScope::Everywhere, call, task, wrote)
+            .await
+    }
+
+    /// Runs a call that concerns many partitions, limited to those of `scope`.
+    async fn sweep_in(
+        self: &Arc<Self>,
+        scope: ScanScope,
+        call: ClusterCall,
+        task: Task,
+        wrote: ConnectionWrites,
+    ) -> Finished {
+        let db = task.db;
+        if task.quorum.report {
+            return Reply::error(REPORT_OF_SEVERAL).into();
+        }
+        let scanner = self.scanner();
+        let reply = match call {
+            ClusterCall::Scan {
+                cursor,
+                pattern,
+                kind,
+                count,
+            } => scanner.scan(scope, db, cursor, pattern, kind, count).await,
+            ClusterCall::Keys(pattern) => scanner.keys(scope, db, &pattern).await,
+            ClusterCall::DbSize => scanner
+                .count(scope, db)
+                .await
+                .map(|keys| Reply::Int(keys as i64)),
+            ClusterCall::RandomKey => scanner.random_key(scope, db).await,
+            ClusterCall::Flush(which) => {
+                let _flushing = self.tracking.flushing();
+                if self.view().load().is_sole_everywhere() {
+                    return self
+                        .finish(self.start_step(task, ClientMode::Standalone))
+                        .await;
+                }
+                return self.clearer().flush(scope, which, &task).await;
+            }
+            // The connection's task handles these commands itself.
+            ClusterCall::Watch(_) | ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => {
+                Ok(Reply::ok())
+            }
+            ClusterCall::Migrate(_) => {
+                return Finished::not_done(
+                    "this command connects to another server and requires a client connection",
+                );
+            }
+            ClusterCall::Status | ClusterCall::Ready | ClusterCall::Save => {
+                return Finished::not_done("this command is available only on a client connection");
+            }
+            ClusterCall::Listening(asked) if scope == ScanScope::OwnSlots => {
+                Ok(asked.combine(vec![self.publisher.listening_here(&asked)]))
+            }
+            ClusterCall::Listening(asked) => Ok(self.publisher.listening(&asked).await),
+            ClusterCall::Scripts(asked) => return self.script_catalog().about_scripts(asked).await,
+            ClusterCall::CountInSlot(slot) => scanner
+                .keys_in_slot(db, slot, usize::MAX)
+                .await
+                .map(|keys| Reply::Int(keys.len() as i64)),
+            ClusterCall::KeysInSlot { slot, count } => scanner
+                .keys_in_slot(db, slot, count)
+                .await
+                .map(|keys| Reply::array(keys.into_iter().map(Reply::Bulk))),
+            ClusterCall::Where(key) => Ok(self.where_is(db, &key).await),
+            ClusterCall::CopyTo { .. } | ClusterCall::Move { .. } | ClusterCall::Swap(_) => {
+                return self
+                    .finish(self.start_step(task, ClientMode::Standalone))
+                    .await;
+            }
+            ClusterCall::Wait {
+                replicas,
+                timeout_ms,
+            } => Ok(self
+                .copy_counter()
+                .wait((db, &wrote), replicas, timeout_ms)
+                .await),
+            ClusterCall::WaitAof {
+                local,
+                replicas,
+                timeout_ms,
+            } => Ok(self
+                .copy_counter()
+                .wait_aof((db, &wrote), local, replicas, timeout_ms)
+                .await),
+        };
+        reply.map_or_else(Finished::not_done, Finished::reply)
+    }
+
+    /// Returns whether any part of the task's database is read without a majority of its owners, and so without a lock.
+    fn reads_unfenced(&self, view: &ClusterView, task: &Task) -> bool {
+        !view.is_sole_everywhere()
+            && view.ring.partitions().iter().any(|partition| {
+                let (steps, db) = (self.steps(), task.db);
+                let region = Region { db, partition };
+                entry::is_weak(&self, view, region, task.quorum, true)
+                    || !view.reaches_majority(region)
+                        && (view.ring.owner_count(region) <= 2
+                            || entry::may_go_unfenced(steps, region, task.quorum, true))
+            })
+    }
+
+    /// Reports a key's placement: its preference list, which nodes are live, and the versions that each owner holds.
+    async fn where_is(&self, db: Db, key: &Bytes) -> Reply {
+        let region = self.region_of(db, key);
+        let token = Token::of(key);
+        let view = self.view().load_full();
+        let coordinator = view.coordinator(region.partition);
+        let nodes = view.ring.roles(region).map(|(node, role)| {
+            let view = view.clone();
+            async move {
+                let (role, held) = if role == MemberRole::Owner {
+                    ("owner", self.held_at(node, region, key).await)
+                } else {
+                    ("stand-in", None)
+                };
+                let standing = view.nodes.get(&node);
+                let name = standing.map_or(String::new(), |standing| standing.member.name.clone());
+                let addr = standing.map_or(String::new(), |standing| standing.member.client_addr());
+                let zone = standing.map_or(String::new(), |standing| standing.member.zone.clone());
+                Reply::map([
+                    ("node", Reply::bulk(node.to_string())),
+                    ("name", Reply::bulk(name)),
+                    ("address", Reply::bulk(addr)),
+                    ("zone", Reply::bulk(zone)),
+                    ("role", Reply::bulk(role)),
+                    ("live", Reply::Bool(view.is_live(node))),
+                    ("coordinator", Reply::Bool(coordinator == Some(node))),
+                    ("holds", held.map_or(Reply::Nil, Reply::Array)),
+                ])
+            }
+        });
+        let nodes = join_all(nodes).await;
+        Reply::map([
+            ("slot", Reply::Int(token.slot().number().into())),
+            ("token", Reply::bulk(token.raw().to_string())),
+            ("partition", Reply::Int(region.partition.0.into())),
+            ("nodes", Reply::Array(nodes)),
+        ])
+    }
+
+    /// Returns the dots of a key's versions on `node`; `None` if it does not respond.
+    async fn held_at(&self, node: NodeId, region: Region, key: &Bytes) -> Option<Vec<Reply>> {
+        let row = RowKey::head(region.db, key);
+        let shown = |dot: Dot| Reply::bulk(dot.to_string());
+        if node == self.view().load().me {
+            let cell = self.replica().reader().cell(region, &row).ok()?;
+            return Some(cell.dots().map(shown).collect());
+        }
+        let asking = self.syncs().ask_row(node, region, &row, Vec::new());
+        let mut held = timeout(self.timeout(), asking).await.ok()?.ok()?;
+        self.transfers().decline(node, &mut held);
+        let versions = held.rows.iter().flat_map(|(_, change)| &change.new);
+        Some(versions.map(|version| shown(version.dot)).collect())
+    }
+}

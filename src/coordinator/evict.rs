@@ -1,0 +1,93 @@
+//! Evicts keys. Each is deleted by an internal command, so it is locked, replicated and watched as with `DEL`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::task::yield_now;
+
+use super::Coordinator;
+use crate::commands::core::notify::Events;
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::{Group, Handler, Keys, Spec};
+use crate::commands::{Answer, Call};
+use crate::metrics;
+use crate::model::Draft;
+use crate::model::key_reader::written_ms;
+use crate::replica::Victim;
+use crate::replication::{Task, arguments};
+use crate::resp::Reply;
+
+/// The number of deletions to start before yielding to other tasks.
+const AT_ONCE: usize = 128;
+
+pub(super) static EVICT: Spec = Spec::new(
+    ".EVICT",
+    "key written volatile",
+    Group::Dynamo,
+    Handler::Write(evict),
+)
+.arity(4)
+.no_touch()
+.events(Events::Evicts)
+.keys(Keys::FIRST);
+
+/// Evicts a key. Replies 1 on success, and 0 if the key was gone or had expired. Replies nil and keeps the key if it was written,
+/// or its TTL was removed, after it was chosen for eviction.
+fn evict(call: &Call, draft: &mut Draft) -> Answer {
+    let (key, written, is_volatile) = (call.arg(1), call.int(2)?, call.int(3)? != 0);
+    let Some(deadline) = draft.deadline(key)? else {
+        draft.reap(key, |_| true)?;
+        return Ok(Reply::Int(0));
+    };
+    let head = draft.cell(key)?;
+    if written_ms(&head) > Some(written.unsigned_abs()) || is_volatile && deadline.ms().is_none() {
+        return Ok(Reply::Nil);
+    }
+    Ok(Reply::Int(draft.remove(key)?.into()))
+}
+
+impl Coordinator {
+    /// Evicts `victims`, and returns whether at least one of them no longer exists. Unless `insists` is set, skips keys that were
+    /// written after they were chosen for eviction.
+    pub(crate) async fn evict(
+        self: &Arc<Self>,
+        victims: &[Victim],
+        is_volatile: bool,
+        insists: bool,
+    ) -> bool {
+        let number = |number: i64| Bytes::from(number.to_string());
+        let mut deletions = Vec::with_capacity(victims.len());
+        for some in victims.chunks(AT_ONCE) {
+            for victim in some {
+                let written = if insists {
+                    i64::MAX
+                } else {
+                    victim.written_ms.cast_signed()
+                };
+                let args = arguments([
+                    EVICT.name.into(),
+                    victim.key.clone(),
+                    number(written),
+                    number(is_volatile.into()),
+                ]);
+                deletions.push(self.finish(self.start(Task::new(
+                    &EVICT,
+                    args,
+                    victim.db,
+                    Quorum::PLAIN,
+                ))));
+            }
+            yield_now().await;
+        }
+        let mut is_any_gone = false;
+        for (finished, victim) in join_all(deletions).await.into_iter().zip(victims) {
+            if let Reply::Int(evicted) = finished.reply {
+                metrics::EVICTED_KEYS.add(evicted.unsigned_abs());
+                self.replica().access_stats().forget(victim.db, &victim.key);
+                is_any_gone = true;
+            }
+        }
+        is_any_gone
+    }
+}

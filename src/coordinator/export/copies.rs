@@ -1,0 +1,101 @@
+//! A node's snapshot for a backup: a copy of every region that it stores, whether or not it coordinates the region.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::ExportError;
+use crate::base::id::Region;
+use crate::base::timeouts;
+use crate::causality::Clock;
+use crate::coordinator::Coordinator;
+use crate::env::blocking;
+use crate::replica::Copied;
+
+/// How often a replica checks whether it has applied the last steps before a cut.
+const POLL: Duration = Duration::from_millis(1);
+
+/// Point-in-time copies of all regions of this node. The store retains their data until they are dropped.
+pub(crate) struct ReplicaCopy {
+    /// The position among the copies that this node has taken, from 1. Cuts exclude each other, so all nodes copy for two cuts in
+    /// the same order.
+    pub(crate) serial: u64,
+    /// The regions that have any history, in ascending order.
+    pub(crate) regions: Vec<(Region, Copied)>,
+}
+
+impl ReplicaCopy {
+    /// Copies the regions one after the other. Only during a cut do the copies show one moment.
+    pub(crate) async fn take(coordinator: &Coordinator) -> Result<ReplicaCopy, ExportError> {
+        let serial = coordinator.feeds.begin_copy();
+        let replica = coordinator.replica().clone();
+        let copy = move || -> Result<ReplicaCopy, ExportError> {
+            let mut regions = Vec::new();
+            for region in replica.regions() {
+                let copied = replica.reader().copy_region(region)?;
+                regions.extend(copied.map(|copied| (region, copied)));
+            }
+            Ok(ReplicaCopy { serial, regions })
+        };
+        let copied = blocking(&**coordinator.env(), copy).await;
+        copied.ok_or(ExportError::Lost)?
+    }
+
+    /// Returns the serial number of the latest copy that this node has begun.
+    pub(crate) fn latest_serial(coordinator: &Coordinator) -> u64 {
+        coordinator.feeds.copies_begun()
+    }
+
+    /// Removes and returns the copy that this node took for the cut with this id.
+    pub(crate) fn of_cut(coordinator: &Coordinator, number: u64) -> Option<ReplicaCopy> {
+        coordinator.feeds.take_copy(number)
+    }
+
+    /// Returns the regions whose copy has every step of the region's clock in `clocks`.
+    pub(super) fn covering(&self, clocks: &[(Region, Clock)]) -> Vec<Region> {
+        let is_covered = |(region, clock): &&(Region, Clock)| {
+            let found = self.regions.binary_search_by_key(region, |it| it.0);
+            found.is_ok_and(|at| self.regions[at].1.known.clock.covers(clock))
+        };
+        clocks.iter().filter(is_covered).map(|it| it.0).collect()
+    }
+}
+
+/// Returns the clocks of those `regions` that have been written.
+pub(super) async fn clocks_of(
+    coordinator: &Coordinator,
+    regions: Vec<Region>,
+) -> Result<Vec<(Region, Clock)>, ExportError> {
+    let replica = coordinator.replica().clone();
+    let read = move || {
+        let clocks = regions.into_iter().map(|it| (it, replica.clock(it)));
+        clocks.filter(|(_, clock)| !clock.is_empty()).collect()
+    };
+    let clocks = blocking(&**coordinator.env(), read).await;
+    clocks.ok_or(ExportError::Lost)
+}
+
+/// Waits briefly until this node's own regions have reached the coordinators' `clocks`. An owner learns the outcome of a step a
+/// moment after its coordinator has applied it.
+pub(super) async fn await_clocks(coordinator: &Arc<Coordinator>, clocks: &[(Region, Clock)]) {
+    let deadline = Instant::now() + timeouts::node::replica_lag(coordinator.timeout());
+    let mut behind = clocks.to_vec();
+    behind.retain(|(region, _)| {
+        coordinator.replica().knows(*region) && coordinator.view().load().owns_region(*region)
+    });
+    loop {
+        let replica = coordinator.replica().clone();
+        let compare = move || {
+            behind.retain(|(region, clock)| !replica.reclaimer().covers(*region, clock));
+            behind
+        };
+        behind = blocking(&**coordinator.env(), compare)
+            .await
+            .unwrap_or_default();
+        if behind.is_empty() || Instant::now() >= deadline {
+            return;
+        }
+        sleep(POLL).await;
+    }
+}

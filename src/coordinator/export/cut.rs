@@ -1,0 +1,274 @@
+//! Cuts: snapshots of the whole cluster at one moment, from which exports and backups are made.
+//!
+//! ```text
+//! open a feed at each node ─▶ the coordinators hold their steps ─▶ all take snapshots ─▶ the coordinators resume, and confirm
+//! ```
+//!
+//! No step commits while every coordinator [holds](super::hold). The snapshots therefore contain only whole steps, and every step
+//! that was acknowledged before. If a coordinator fails or is replaced meanwhile, the cut is discarded and taken again.
+//!
+//! An export needs only the coordinators' snapshots. In a backup the other nodes take part too, so that it survives the loss of
+//! a file. Such a node is left out if it fails.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::{sleep, timeout};
+
+use super::{ExportError, hold, run_feed_step};
+use crate::base::id::{NodeId, Partition, Region};
+use crate::base::timeouts;
+use crate::base::wire::Wire;
+use crate::causality::Clock;
+use crate::commands::node::follow::Follower;
+use crate::coordinator::Coordinator;
+use crate::peer::{FeedPlan, FeedStep, FetchRequest, Response};
+use crate::replication::shared::fetch::{PartError, PartReader};
+use crate::replication::step::scanner::{ScanScope, is_asked};
+use crate::resp::Reply;
+
+/// The pauses between attempts, in milliseconds. Together they outlast the failover of a node that has just died.
+const PAUSES_MS: [u64; 6] = [250, 500, 750, 1_500, 2_500, 2_500];
+/// The number of pauses after which a cluster that lacks owners is no longer expected to regain them.
+const PAUSES_FOR_OWNERS: usize = 3;
+
+/// What a cut is taken for.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose<'a> {
+    Export(ScanScope, &'a Follower),
+    Backup,
+}
+
+/// The snapshots of a cut, which stay on their nodes. Dropping it releases them.
+pub(crate) struct ClusterCut {
+    coordinator: Arc<Coordinator>,
+    /// The id of the cut, and of its feed on each node.
+    pub(crate) number: u64,
+    /// The nodes that have a snapshot.
+    pub(crate) nodes: Vec<NodeId>,
+    /// For a backup: the distinct sets of nodes whose snapshots hold all steps of a region.
+    pub(crate) holders: Vec<Vec<NodeId>>,
+    /// The nodes that were asked to open a feed.
+    asked: Vec<NodeId>,
+}
+
+type Shares = BTreeMap<NodeId, Vec<Partition>>;
+
+impl Purpose<'_> {
+    fn scope(self) -> ScanScope {
+        match self {
+            Purpose::Export(scope, _) => scope,
+            Purpose::Backup => ScanScope::Everywhere,
+        }
+    }
+
+    fn open(self, partitions: Vec<Partition>) -> FeedStep {
+        match self {
+            Purpose::Export(_, wants) => FeedStep::Open(FeedPlan {
+                partitions,
+                version: wants.version,
+                snapshot: !wants.without_keys,
+                changes: !wants.snapshot_only,
+            }),
+            Purpose::Backup => FeedStep::OpenBackup(partitions),
+        }
+    }
+}
+
+impl ClusterCut {
+    /// Takes a cut in which every live node copies all its regions. Retries only while `is_wanted` is true.
+    pub(crate) async fn for_backup(
+        coordinator: &Arc<Coordinator>,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<ClusterCut, ExportError> {
+        ClusterCut::take(coordinator, Purpose::Backup, is_wanted).await
+    }
+
+    pub(super) async fn take(
+        coordinator: &Arc<Coordinator>,
+        purpose: Purpose<'_>,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<ClusterCut, ExportError> {
+        let mut tried = 0;
+        loop {
+            let error = match ClusterCut::try_take(coordinator, purpose).await {
+                Ok(cut) => return Ok(cut),
+                Err(error) => error,
+            };
+            tracing::debug!(%error, "a snapshot of the cluster failed");
+            let is_hopeless = tried >= PAUSES_FOR_OWNERS
+                && matches!(error, ExportError::Owners(_) | ExportError::TooMany);
+            let Some(pause) = PAUSES_MS.get(tried).filter(|_| !is_hopeless) else {
+                return Err(error);
+            };
+            sleep(Duration::from_millis(*pause)).await;
+            if !is_wanted() {
+                return Err(error);
+            }
+            tried += 1;
+        }
+    }
+
+    async fn try_take(
+        coordinator: &Arc<Coordinator>,
+        purpose: Purpose<'_>,
+    ) -> Result<ClusterCut, ExportError> {
+        let shares = shares_of(coordinator, purpose.scope())?;
+        let nodes: Vec<NodeId> = {
+            let view = coordinator.view().load();
+            let is_backup = matches!(purpose, Purpose::Backup);
+            let takes_part = |it: &NodeId| shares.contains_key(it) || is_backup && view.counts(*it);
+            view.nodes.keys().copied().filter(takes_part).collect()
+        };
+        let mut cut = ClusterCut {
+            coordinator: coordinator.clone(),
+            number: coordinator.env().random(),
+            asked: nodes.clone(),
+            nodes,
+            holders: Vec::new(),
+        };
+        let open = |node| purpose.open(shares.get(&node).cloned().unwrap_or_default());
+        cut.ask_each(&shares, coordinator.timeout(), open).await?;
+        // Lock the nodes in the same order as transactions do, to avoid deadlocks.
+        let mut held = Vec::new();
+        for node in shares.keys() {
+            held.push(cut.ask(*node, FeedStep::Hold).await?);
+        }
+        match purpose {
+            Purpose::Export(..) => cut.ask_all(FeedStep::Cut).await?,
+            Purpose::Backup => cut.copy_replicas(&shares, held).await?,
+        }
+        try_join_all(shares.keys().map(|node| cut.ask(*node, FeedStep::Release))).await?;
+        if shares_of(coordinator, purpose.scope())? != shares {
+            return Err(ExportError::LayoutChanged);
+        }
+        Ok(cut)
+    }
+
+    /// Has every node copy its regions, and works out which copies are up to date with the clocks in `held`, the coordinators'
+    /// replies to [`FeedStep::Hold`].
+    async fn copy_replicas(
+        &mut self,
+        shares: &Shares,
+        held: Vec<Reply>,
+    ) -> Result<(), ExportError> {
+        let mut clocks = Vec::new();
+        for reply in held {
+            clocks.extend(decoded::<Vec<(Region, Clock)>>(reply)?);
+        }
+        let limit = timeouts::node::replica_snapshot(self.coordinator.timeout());
+        let copy = |_| FeedStep::CutBackup(clocks.clone());
+        let replies = self.ask_each(shares, limit, copy).await?;
+        let mut holders: BTreeMap<Region, Vec<NodeId>> =
+            clocks.iter().map(|it| (it.0, Vec::new())).collect();
+        for (node, reply) in self.nodes.iter().zip(replies) {
+            for region in decoded::<Vec<Region>>(reply)? {
+                holders.entry(region).or_default().push(*node);
+            }
+        }
+        self.holders = Vec::from_iter(BTreeSet::from_iter(holders.into_values()));
+        Ok(())
+    }
+
+    /// Sends a step to all nodes, and returns the replies of those that remain in the cut. A peer that coordinates nothing is
+    /// left out if it fails, or takes longer than `limit`.
+    async fn ask_each(
+        &mut self,
+        shares: &Shares,
+        limit: Duration,
+        step: impl Fn(NodeId) -> FeedStep,
+    ) -> Result<Vec<Reply>, ExportError> {
+        let me = self.coordinator.view().load().me;
+        let asked = self.nodes.iter().map(|node| {
+            let is_needed = *node == me || shares.contains_key(node);
+            let asking = self.ask(*node, step(*node));
+            async move {
+                if is_needed {
+                    asking.await.map(Some)
+                } else {
+                    Ok(timeout(limit, asking).await.ok().and_then(Result::ok))
+                }
+            }
+        });
+        // Await all responses, even after an error, so that no node opens its feed after the request to close it.
+        let answers = join_all(asked.collect::<Vec<_>>()).await;
+        let answers = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let mut has_answered = answers.iter().map(Option::is_some);
+        self.nodes.retain(|_| has_answered.next() == Some(true));
+        Ok(answers.into_iter().flatten().collect())
+    }
+
+    pub(super) async fn ask_all(&self, step: FeedStep) -> Result<(), ExportError> {
+        let asked = self.nodes.iter().map(|node| self.ask(*node, step.clone()));
+        try_join_all(asked).await.map(drop)
+    }
+
+    pub(super) async fn ask(&self, node: NodeId, step: FeedStep) -> Result<Reply, ExportError> {
+        ask_feed(&self.coordinator, node, self.number, step).await
+    }
+}
+
+impl Drop for ClusterCut {
+    fn drop(&mut self) {
+        for node in self.asked.drain(..) {
+            let coordinator = self.coordinator.clone();
+            let number = self.number;
+            let close =
+                async move { drop(ask_feed(&coordinator, node, number, FeedStep::Close).await) };
+            self.coordinator.env().spawn(Box::pin(close));
+        }
+    }
+}
+
+fn decoded<T: Wire>(reply: Reply) -> Result<T, ExportError> {
+    match reply {
+        Reply::Bulk(bytes) => T::from_bytes(bytes).map_err(|_| ExportError::Lost),
+        _ => Err(ExportError::Lost),
+    }
+}
+
+/// Returns the partitions of `scope`, grouped by coordinator.
+fn shares_of(coordinator: &Coordinator, scope: ScanScope) -> Result<Shares, ExportError> {
+    let view = coordinator.view().load();
+    let mut shares = Shares::new();
+    let partitions = view.ring.partitions();
+    for partition in partitions.iter().filter(|at| is_asked(scope, &view, *at)) {
+        let mut regions = hold::regions_of(coordinator, partition);
+        let node = view
+            .coordinator(partition)
+            .filter(|_| regions.all(|region| hold::has_owners(coordinator, &view, region)))
+            .ok_or(ExportError::Owners(partition.0))?;
+        shares.entry(node).or_default().push(partition);
+    }
+    Ok(shares)
+}
+
+async fn ask_feed(
+    coordinator: &Arc<Coordinator>,
+    node: NodeId,
+    number: u64,
+    step: FeedStep,
+) -> Result<Reply, ExportError> {
+    if node == coordinator.view().load().me {
+        return run_feed_step(coordinator, number, step).await;
+    }
+    let reader = PartReader::new(coordinator.env(), node, timeouts::node::FEED_STEP);
+    match reader.next(FetchRequest::Feed { number, step }).await {
+        Ok(Response::Reply { reply, .. }) => Ok(reply),
+        Err(PartError::Refused(why)) => {
+            Err(ExportError::Refused(member_name(coordinator, node), why))
+        }
+        _ => Err(ExportError::Silent(member_name(coordinator, node))),
+    }
+}
+
+fn member_name(coordinator: &Coordinator, node: NodeId) -> String {
+    coordinator
+        .view()
+        .load()
+        .nodes
+        .get(&node)
+        .map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
+}

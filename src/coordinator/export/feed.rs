@@ -1,0 +1,354 @@
+//! A node's state for one cut. For an export, that is a snapshot of the partitions that it coordinates and then their changes,
+//! which the exporting node reads. For a backup, it is a [copy](super::copies) of its regions.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::copies::{self, ReplicaCopy};
+use super::hold::{Hold, check_owners, regions_of};
+use super::records::{Records, decode_row};
+use super::{CHUNK_BYTES, ExportError};
+use crate::base::id::{Partition, Region};
+use crate::base::timeouts;
+use crate::base::wire::Wire;
+use crate::causality::Clock;
+use crate::commands::dump::changes::Changes;
+use crate::coordinator::Coordinator;
+use crate::env::blocking;
+use crate::model::{Fault, View};
+use crate::peer::{FeedPlan, FeedStep};
+use crate::rdb::write::RdbVersion;
+use crate::replica::{Pinned, Tap};
+use crate::replication::CoordinatorCore;
+use crate::replication::shared::fetch::SourceTable;
+use crate::replication::shared::gate::Gate;
+use crate::replication::step::sloppy;
+use crate::resp::Reply;
+
+/// The maximum number of exports that a node serves at once. Each keeps the store from dropping old tables, and may buffer
+/// [`TAP_BYTES`] of changes.
+pub(super) const MAX_FEEDS: usize = 8;
+/// The memory limit for an export's unsent changes. It equals Redis' default output buffer limit for a replica.
+const TAP_BYTES: usize = 256 << 20;
+
+type FeedTable = SourceTable<Arc<Feed>, MAX_FEEDS>;
+
+/// The exports and backups to which this node is supplying a snapshot or changes (its feeds).
+#[derive(Default)]
+pub(crate) struct Feeds {
+    exports: FeedTable,
+    /// Backups have their own limit, so that Redis replicas cannot prevent them.
+    backups: FeedTable,
+    /// The number of times that this node has copied its regions for a backup.
+    copies: AtomicU64,
+}
+
+impl Feeds {
+    /// Counts a copy of this node's regions, and returns its serial number.
+    pub(super) fn begin_copy(&self) -> u64 {
+        self.copies.fetch_add(1, Ordering::SeqCst) + 1
+    }
+
+    pub(super) fn copies_begun(&self) -> u64 {
+        self.copies.load(Ordering::SeqCst)
+    }
+
+    fn table_of(&self, number: u64) -> &FeedTable {
+        match self.backups.last_used(number) {
+            Some(_) => &self.backups,
+            None => &self.exports,
+        }
+    }
+
+    pub(super) fn take_copy(&self, number: u64) -> Option<ReplicaCopy> {
+        self.backups.touch(number)?.copy.lock().take()
+    }
+}
+
+struct Feed {
+    /// What an export has requested; `None` for a backup.
+    plan: Option<FeedPlan>,
+    /// The regions that this node coordinates in the cut.
+    regions: Vec<Region>,
+    hold: Mutex<Option<Hold>>,
+    /// The data that remains to be exported. Lock it only on threads that may block.
+    output: Mutex<Output>,
+    copy: Mutex<Option<ReplicaCopy>>,
+    /// Keeps handoff from dropping a region before it is copied for a backup. The node that received the region may have copied
+    /// its own regions just before, in which case neither copy would contain it.
+    _pinned: Vec<Pinned>,
+}
+
+#[derive(Default)]
+struct Output {
+    /// A preliminary pass that computes the snapshot's length and RDB version, which must be sent before its data.
+    to_measure: Option<Records>,
+    to_send: Option<Records>,
+    tap: Option<Arc<Tap>>,
+    /// The changed regions that remain to be sent in the export's current pass.
+    round: Vec<Region>,
+    unsent: BytesMut,
+}
+
+/// Runs one operation on the feed with this id.
+pub(crate) async fn run_feed_step(
+    coordinator: &Arc<Coordinator>,
+    number: u64,
+    step: FeedStep,
+) -> Result<Reply, ExportError> {
+    let open = coordinator.feeds.table_of(number);
+    let feed = open
+        .with(number, |feed| feed.clone())
+        .ok_or(ExportError::Lost);
+    match step {
+        FeedStep::Open(plan) => {
+            open_feed(coordinator, number, plan.partitions.clone(), Some(plan)).await?;
+        }
+        FeedStep::OpenBackup(partitions) => {
+            open_feed(coordinator, number, partitions, None).await?;
+        }
+        FeedStep::Hold => return hold_writes(coordinator, &feed?).await,
+        FeedStep::Cut => return work_on(coordinator, feed?, Feed::cut).await,
+        FeedStep::CutBackup(clocks) => return copy_regions(coordinator, &feed?, &clocks).await,
+        FeedStep::Release => {
+            let hold = feed?.hold.lock().take();
+            hold.ok_or(ExportError::Slow)?.release(coordinator).await?;
+        }
+        FeedStep::Measure => return work_on(coordinator, feed?, |feed, _| feed.measure()).await,
+        FeedStep::Read => return work_on(coordinator, feed?, Feed::read).await,
+        FeedStep::Keep => {
+            let feed = open.touch(number).ok_or(ExportError::Lost)?;
+            // End the export if the store has failed, since an open snapshot prevents reopening the store.
+            coordinator.replica().intake().check_sound()?;
+            if feed.plan()?.changes {
+                check_owners(coordinator, &feed.regions)?;
+            }
+        }
+        FeedStep::Close => open.remove(number),
+    }
+    Ok(Reply::ok())
+}
+
+async fn open_feed(
+    coordinator: &Arc<Coordinator>,
+    number: u64,
+    partitions: Vec<Partition>,
+    plan: Option<FeedPlan>,
+) -> Result<(), ExportError> {
+    let mut regions = Vec::new();
+    for partition in partitions {
+        regions.extend(regions_of(coordinator, partition));
+    }
+    regions.sort_unstable();
+    Hold::prepare(coordinator, &regions).await?;
+    let (feeds, replica) = (&coordinator.feeds, coordinator.replica());
+    let (table, _pinned) = match plan {
+        Some(_) => (&feeds.exports, Vec::new()),
+        None => (
+            &feeds.backups,
+            replica.regions().map(|it| replica.pin(it)).collect(),
+        ),
+    };
+    let feed = Feed {
+        plan,
+        regions,
+        hold: Mutex::default(),
+        output: Mutex::default(),
+        copy: Mutex::default(),
+        _pinned,
+    };
+    if !table.insert(number, Arc::new(feed)) {
+        return Err(ExportError::TooMany);
+    }
+    coordinator.env().spawn(Box::pin(drop_when_abandoned(
+        Arc::downgrade(coordinator),
+        number,
+    )));
+    Ok(())
+}
+
+/// Pauses writes for the snapshot. For a backup, returns the clocks that the other owners have to reach.
+async fn hold_writes(
+    coordinator: &Arc<Coordinator>,
+    feed: &Arc<Feed>,
+) -> Result<Reply, ExportError> {
+    let hold = Hold::begin(coordinator, &feed.regions).await?;
+    *feed.hold.lock() = Some(hold);
+    // Even if the cut stalls, resume before the nodes that forwarded writes time out. A single node has none to consider.
+    if !coordinator.view().load().is_alone() {
+        let feed = Arc::downgrade(feed);
+        let longest = timeouts::node::cut_write_hold(coordinator.timeout());
+        coordinator.env().spawn(Box::pin(async move {
+            sleep(longest).await;
+            if let Some(feed) = feed.upgrade() {
+                feed.hold.lock().take();
+            }
+        }));
+    }
+    if feed.plan.is_some() {
+        return Ok(Reply::ok());
+    }
+    let clocks = copies::clocks_of(coordinator, feed.regions.clone()).await?;
+    Ok(Reply::Bulk(clocks.to_bytes()))
+}
+
+/// Takes this node's snapshot for a backup, and returns the regions in which it has reached the coordinators' `clocks`.
+async fn copy_regions(
+    coordinator: &Arc<Coordinator>,
+    feed: &Arc<Feed>,
+    clocks: &[(Region, Clock)],
+) -> Result<Reply, ExportError> {
+    if sloppy::is_delivering(coordinator.steps()) {
+        return Err(ExportError::Unsettled);
+    }
+    copies::await_clocks(coordinator, clocks).await;
+    let copy = ReplicaCopy::take(coordinator).await?;
+    check_owners(coordinator, &feed.regions)?;
+    let covered = copy.covering(clocks);
+    *feed.copy.lock() = Some(copy);
+    Ok(Reply::Bulk(covered.to_bytes()))
+}
+
+async fn work_on(
+    coordinator: &Arc<Coordinator>,
+    feed: Arc<Feed>,
+    work: fn(&Feed, &CoordinatorCore) -> Result<Reply, ExportError>,
+) -> Result<Reply, ExportError> {
+    let owned = coordinator.clone();
+    blocking(&**coordinator.env(), move || work(&feed, &owned))
+        .await
+        .ok_or(ExportError::Lost)?
+}
+
+async fn drop_when_abandoned(coordinator: Weak<Coordinator>, number: u64) {
+    loop {
+        sleep(timeouts::node::IDLE_FEED).await;
+        let Some(coordinator) = coordinator.upgrade() else {
+            return;
+        };
+        let open = coordinator.feeds.table_of(number);
+        let is_abandoned = |used: Instant| used.elapsed() >= timeouts::node::IDLE_FEED;
+        if open.last_used(number).is_none_or(is_abandoned) {
+            return open.remove(number);
+        }
+    }
+}
+
+impl Feed {
+    fn plan(&self) -> Result<&FeedPlan, ExportError> {
+        self.plan.as_ref().ok_or(ExportError::Lost)
+    }
+
+    fn cut(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
+        let (replica, plan) = (coordinator.replica(), self.plan()?);
+        let tap = plan
+            .changes
+            .then(|| replica.taps().open(&plan.partitions, TAP_BYTES));
+        let mut first = Vec::new();
+        let mut second = Vec::new();
+        for region in self.regions.iter().filter(|_| plan.snapshot) {
+            if let Some([one, other]) = replica
+                .reader()
+                .copy_region_twice(*region, tap.as_deref())?
+            {
+                first.push(one);
+                second.push(other);
+            }
+        }
+        // Check again that this node owns the regions: if one has moved since the export began, its snapshot could lack
+        // acknowledged writes.
+        check_owners(coordinator, &self.regions)?;
+        let now = coordinator.env().now_ms();
+        let records = |copies| Some(Records::new(copies, now, plan.version));
+        *self.output.lock() = Output {
+            to_measure: records(first),
+            to_send: records(second),
+            tap,
+            ..Output::default()
+        };
+        Ok(Reply::ok())
+    }
+
+    fn measure(&self) -> Result<Reply, ExportError> {
+        let mut output = self.output.lock();
+        let (_, ended) = output
+            .to_measure
+            .as_mut()
+            .ok_or(ExportError::Lost)?
+            .read()?;
+        Ok(output
+            .to_measure
+            .take_if(|_| ended)
+            .map_or(Reply::Nil, |records| records.summary.to_reply()))
+    }
+
+    /// Returns the export's next chunk, and whether it ends the snapshot or the current batch of changes.
+    fn read(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
+        let mut output = self.output.lock();
+        let (bytes, ended) = match &mut output.to_send {
+            Some(records) => records.read()?,
+            None => output.read_changes(coordinator, self.plan()?.version)?,
+        };
+        if ended {
+            output.to_send = None;
+        }
+        Ok(Reply::array([Reply::Bulk(bytes), Reply::Bool(ended)]))
+    }
+}
+
+impl Output {
+    fn read_changes(
+        &mut self,
+        coordinator: &CoordinatorCore,
+        version: Option<RdbVersion>,
+    ) -> Result<(Bytes, bool), ExportError> {
+        let tap = self.tap.as_deref().ok_or(ExportError::Lost)?;
+        if self.round.is_empty() && self.unsent.is_empty() {
+            self.round = tap.dirty_regions()?;
+        }
+        while self.unsent.len() < CHUNK_BYTES
+            && let Some(&region) = self.round.last()
+        {
+            let now = coordinator.env().now_ms();
+            match coordinator
+                .replica()
+                .view(region, now, |view| changes_of(view, tap, region, version))
+            {
+                // A script has locked the region. Leave the region in the list, so that its changes are read for the export's
+                // next chunk.
+                Err(ExportError::Fault(Fault::Busy(_))) => break,
+                changes => changes?.finish(region.db, &mut self.unsent),
+            }
+            self.round.pop();
+        }
+        let bytes = if self.unsent.len() > CHUNK_BYTES {
+            self.unsent.split_to(CHUNK_BYTES)
+        } else {
+            std::mem::take(&mut self.unsent)
+        };
+        Ok((
+            bytes.freeze(),
+            self.round.is_empty() && self.unsent.is_empty(),
+        ))
+    }
+}
+
+fn changes_of(
+    view: &mut View,
+    tap: &Tap,
+    region: Region,
+    version: Option<RdbVersion>,
+) -> Result<Changes, ExportError> {
+    // Read a dummy key to fail early if the region could not be locked. Failing after `tap.take` would lose the export's buffered
+    // changes.
+    view.cell(b"")?;
+    let mut changes = Changes::new(version);
+    for (head, dirty) in tap.take(region)? {
+        changes.add(view, &decode_row(&head)?.key, &dirty)?;
+    }
+    Ok(changes)
+}

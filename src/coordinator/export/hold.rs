@@ -1,0 +1,102 @@
+//! A coordinator's side of a [cut](super::cut): it pauses its steps, and vouches that its regions hold all that have committed.
+//!
+//! Locks alone do not show that. A step that a failed predecessor left undecided may be applied at another coordinator and not
+//! yet here, and a successor may be committing steps while this node believes that it holds them up.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::ExportError;
+use crate::base::id::{Db, Partition, Region, Term};
+use crate::cluster::ClusterView;
+use crate::coordinator::Coordinator;
+use crate::replication::CoordinatorCore;
+use crate::replication::repair::sync::CatchUpError;
+use crate::replication::shared::gate::Closed;
+use crate::replication::shared::quorum::to_meet_all;
+pub(crate) use crate::replication::step::locks::{Guard, KeyIds, Mode};
+use crate::replication::step::{entry, takeover};
+
+/// Pauses this node's commands while it exists.
+pub(super) struct Hold {
+    _closed: Closed,
+    _guard: Guard,
+    /// The terms under which this node had applied all committed steps when the pause began.
+    terms: Vec<(Region, Term)>,
+}
+
+impl Hold {
+    /// Takes the regions over and catches up, so that the pause need not wait for that.
+    pub(super) async fn prepare(
+        coordinator: &Arc<Coordinator>,
+        regions: &[Region],
+    ) -> Result<(), ExportError> {
+        check_owners(coordinator, regions)?;
+        if !takeover::await_settled(coordinator.steps(), regions).await {
+            return Err(CatchUpError::TooMuch.into());
+        }
+        Ok(coordinator.syncs().catch_up(regions).await?)
+    }
+
+    /// Waits for the running steps, and lets no new one begin.
+    pub(super) async fn begin(
+        coordinator: &Arc<Coordinator>,
+        regions: &[Region],
+    ) -> Result<Hold, ExportError> {
+        let (steps, deadline) = (coordinator.steps(), Instant::now() + coordinator.timeout());
+        let guard = entry::lock(&steps, KeyIds::new(), Mode::Everything, deadline).await;
+        Ok(Hold {
+            _guard: guard.ok_or(ExportError::Slow)?,
+            _closed: coordinator.gate().close(),
+            terms: takeover::settled_terms(&steps, regions).ok_or(ExportError::Unsettled)?,
+        })
+    }
+
+    /// Resumes commands. Fails unless this node has remained the coordinator of its regions throughout.
+    pub(super) async fn release(
+        mut self,
+        coordinator: &Arc<Coordinator>,
+    ) -> Result<(), ExportError> {
+        let terms = std::mem::take(&mut self.terms);
+        drop(self);
+        let is_confirmed = takeover::confirm(coordinator.steps(), &terms).await;
+        is_confirmed.then_some(()).ok_or(ExportError::Unsettled)
+    }
+}
+
+/// Returns a partition's region in each database of the clients.
+pub(super) fn regions_of(
+    core: &CoordinatorCore,
+    partition: Partition,
+) -> impl Iterator<Item = Region> + use<> {
+    (0..core.databases()).map(move |db| Region {
+        db: Db(db as u8),
+        partition,
+    })
+}
+
+/// Returns whether enough owners of a region are up to know all its acknowledged writes and committed steps. Stand-ins do not
+/// count, because they lack keys written before the outage.
+pub(super) fn has_owners(core: &CoordinatorCore, view: &ClusterView, region: Region) -> bool {
+    let owners = view.ring.owners_of(region);
+    let needed = match owners.len() {
+        // Every step is stored on both of two owners.
+        2 => to_meet_all(2, core.quorums().write_of(region.db).into()),
+        count => count / 2 + 1,
+    };
+    owners.iter().filter(|owner| view.counts(**owner)).count() >= needed
+}
+
+/// Fails unless this node owns each region, and enough of its owners are up.
+pub(super) fn check_owners(core: &CoordinatorCore, regions: &[Region]) -> Result<(), ExportError> {
+    core.replica().intake().check_sound()?;
+    let view = core.view().load();
+    let speaks_for = |region: Region| {
+        core.replica().knows(region) && view.owns_region(region) && has_owners(core, &view, region)
+    };
+    let lacking = regions.iter().find(|region| !speaks_for(**region));
+    lacking.map_or(Ok(()), |region| {
+        Err(ExportError::Owners(region.partition.0))
+    })
+}

@@ -1,0 +1,124 @@
+//! The source side of `MIGRATE`: a key is dumped at its coordinator, and later deleted there unless it has changed.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Coordinator;
+use crate::commands::core::spec::Spec;
+use crate::commands::dump::encode_whole;
+use crate::commands::{Answer, Call, CommandError};
+use crate::model::{Draft, View};
+use crate::replica::fingerprint;
+use crate::replication::routing::key_by_key::element_export;
+use crate::replication::shared::hooks::Subscribers;
+use crate::replication::{Finished, Task};
+use crate::resp::Reply;
+use crate::resp::parts::items;
+
+pub(super) static DUMP: Spec = element_export::read(".DUMP", "key", dump).arity(2);
+pub(super) static DELETE_IF: Spec =
+    element_export::write(".DELIF", "key fingerprint", delete_if).arity(3);
+
+/// A key serialized for `MIGRATE`.
+pub(crate) struct Dumped {
+    pub(crate) key: Bytes,
+    /// The value in `DUMP` format.
+    pub(crate) payload: Bytes,
+    /// The remaining time to live in milliseconds; 0 if the key does not expire.
+    pub(crate) ttl_ms: i64,
+    fingerprint: Bytes,
+}
+
+impl Coordinator {
+    /// Serializes a key; `None` if it does not exist.
+    pub(crate) async fn dump(
+        self: &Arc<Self>,
+        task: &Task,
+        key: Bytes,
+    ) -> Result<Option<Dumped>, Finished> {
+        let done = self
+            .key_by_key(task)
+            .run_named(task.db, &DUMP, vec![key.clone()])
+            .await?;
+        match items(&done.reply) {
+            [
+                Reply::Bulk(payload),
+                Reply::Int(ttl_ms),
+                Reply::Bulk(fingerprint),
+            ] => Ok(Some(Dumped {
+                key,
+                payload: payload.clone(),
+                ttl_ms: *ttl_ms,
+                fingerprint: fingerprint.clone(),
+            })),
+            _ if done.reply == Reply::Nil => Ok(None),
+            _ => Err(Finished::not_done(
+                "unexpected internal reply: a DUMP payload was expected",
+            )),
+        }
+    }
+
+    /// Deletes a dumped key. Returns `None` and keeps the key if it has changed since the dump.
+    pub(crate) async fn delete_dumped(
+        self: &Arc<Self>,
+        task: &Task,
+        dumped: &Dumped,
+    ) -> Result<Option<Finished>, Finished> {
+        let done = self
+            .key_by_key(task)
+            .run_named(
+                task.db,
+                &DELETE_IF,
+                vec![dumped.key.clone(), dumped.fingerprint.clone()],
+            )
+            .await;
+        let done = done.map_err(|_| {
+            Finished::unknown("a key was copied to the target and may still exist on this server")
+        })?;
+        if done.reply != Reply::Int(1) {
+            return Ok(None);
+        }
+        <dyn Subscribers>::notify_generic(&*self.publisher, task.db, "del", &dumped.key);
+        Ok(Some(done))
+    }
+}
+
+impl Dumped {
+    /// Serializes a key; `None` if it does not exist.
+    pub(crate) fn of(view: &mut View, key: &Bytes) -> Result<Option<Dumped>, CommandError> {
+        let (Some(encoded), now) = (encode_whole(view, key)?, view.now()) else {
+            return Ok(None);
+        };
+        let ttl_ms = encoded
+            .expires_ms
+            .map_or(0, |ms| ms.saturating_sub(now).max(1));
+        Ok(Some(Dumped {
+            key: key.clone(),
+            payload: encoded.value.payload(),
+            ttl_ms: ttl_ms.try_into().unwrap_or(i64::MAX),
+            fingerprint: fingerprint(&*view.cell(key)?, now, 0),
+        }))
+    }
+}
+
+/// `.DUMP key`: returns the key's `DUMP` payload, time to live and fingerprint.
+fn dump(call: &Call, view: &mut View) -> Answer {
+    let parts = |it: Dumped| {
+        [
+            Reply::Bulk(it.payload),
+            Reply::Int(it.ttl_ms),
+            Reply::Bulk(it.fingerprint),
+        ]
+    };
+    Ok(Dumped::of(view, call.arg(1))?
+        .map(parts)
+        .map_or(Reply::Nil, Reply::array))
+}
+
+/// `.DELIF key fingerprint`: deletes the key if its fingerprint matches. Returns 1 if it was deleted.
+fn delete_if(call: &Call, draft: &mut Draft) -> Answer {
+    let key = call.arg(1);
+    let is_unchanged = fingerprint(&*draft.cell(key)?, draft.now(), 0) == call.arg(2);
+    Ok(Reply::Int((is_unchanged && draft.remove(key)?).into()))
+}

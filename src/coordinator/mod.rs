@@ -1,0 +1,148 @@
+//! The features of Redis that are built on [replication](crate::replication): scripts, blocking commands, pub/sub, client-side
+//! caching, eviction and export. Replication reaches them only through its [`Hooks`].
+
+pub(crate) mod access;
+pub(crate) mod blocking;
+mod cluster_calls;
+mod evict;
+pub mod export;
+pub(crate) mod migrate;
+pub mod pubsub;
+mod restore_keys;
+pub mod scripts;
+pub mod tracking;
+pub(crate) mod write_credit;
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::blocking::waiting::Waiters;
+use self::pubsub::Publisher;
+use self::scripts::functions::Libraries;
+use self::scripts::runner::LuaRunner;
+use self::scripts::script::Scripts;
+use self::tracking::Tracking;
+use crate::cluster::ClusterView;
+use crate::commands::core::spec::Spec;
+use crate::env::Env;
+use crate::replica::Replica;
+use crate::replication::CoordinatorCore;
+use crate::replication::routing::Router;
+use crate::replication::routing::key_by_key::element_export;
+use crate::replication::shared::change_stream::ChangeStreams;
+use crate::replication::shared::hooks::Hooks;
+use crate::replication::shared::peer_latency::PeerLatencies;
+use crate::replication::shared::quorum::Quorums;
+use crate::replication::shared::{script_call, transaction};
+
+/// Runs the commands of a node. Dereferences to the [`Router`], which starts those that name their keys.
+pub struct Coordinator {
+    router: Arc<Router>,
+    scripts: Arc<Scripts>,
+    libraries: Libraries,
+    /// The clients that wait for keys that this node coordinates.
+    waiters: Arc<Waiters>,
+    publisher: Arc<Publisher>,
+    tracking: Arc<Tracking>,
+    /// This node's share of each running export: the snapshot and later changes of the regions that it coordinates.
+    feeds: export::Feeds,
+    /// The bytes that clients may write before they must wait for eviction.
+    credit: Arc<write_credit::WriteCredit>,
+    access: Arc<access::AccessSlot>,
+}
+
+impl Deref for Coordinator {
+    type Target = Arc<Router>;
+
+    fn deref(&self) -> &Arc<Router> {
+        &self.router
+    }
+}
+
+impl Coordinator {
+    pub fn new(
+        env: Arc<dyn Env>,
+        replica: Arc<Replica>,
+        view: ClusterView,
+        quorums: Quorums,
+        databases: u16,
+        timeout: Duration,
+    ) -> Self {
+        let peer_latencies = Arc::new(PeerLatencies::new(timeout));
+        let committer = replica.committer().clone();
+        let streams = ChangeStreams::new(env, committer, peer_latencies.clone(), timeout);
+        let tracking = Tracking::new(streams.clone(), replica.clone(), &view, timeout);
+        let core =
+            CoordinatorCore::new(streams.clone(), replica, view, quorums, databases, timeout);
+        let (publisher, waiters) = (Publisher::new(&core), Waiters::new(&core));
+        let (credit, access) = Default::default();
+        let hooks = Hooks {
+            scripts: LuaRunner::new(&core, &publisher, &credit, &access),
+            publisher: publisher.clone(),
+            waiters: waiters.clone(),
+            caches: tracking.clone(),
+        };
+        Coordinator {
+            scripts: Arc::new(Scripts::new(core.running_scripts())),
+            router: Arc::new(Router::new(core, streams, peer_latencies, hooks)),
+            libraries: Libraries::default(),
+            feeds: export::Feeds::default(),
+            waiters,
+            publisher,
+            tracking,
+            credit,
+            access,
+        }
+    }
+
+    pub fn set_view(&self, view: ClusterView) {
+        self.replace_view(view, |view| self.tracking.set_view(view));
+    }
+
+    /// Sets the byte limits for commands in progress, for deltas still replicating after their reply, and for the script cache.
+    pub(crate) fn limit_queues(&self, under_way: usize, behind: usize, scripts: usize) {
+        self.scripts.keep_at_most(scripts);
+        self.limit_load(under_way, behind);
+    }
+
+    pub fn tracking(&self) -> &Arc<Tracking> {
+        &self.tracking
+    }
+
+    pub(crate) fn credit(&self) -> &Arc<write_credit::WriteCredit> {
+        &self.credit
+    }
+
+    pub fn scripts(&self) -> &Arc<Scripts> {
+        &self.scripts
+    }
+
+    pub(crate) fn libraries(&self) -> &Libraries {
+        &self.libraries
+    }
+
+    pub(crate) fn waiters(&self) -> &Arc<Waiters> {
+        &self.waiters
+    }
+
+    pub(crate) fn publisher(&self) -> &Arc<Publisher> {
+        &self.publisher
+    }
+}
+
+/// Looks up a command that only peers may send.
+pub(crate) fn internal_command(name: &[u8]) -> Option<&'static Spec> {
+    let own = [
+        &transaction::EXEC,
+        &transaction::BATCH,
+        &transaction::READS,
+        &transaction::SEEN,
+        &script_call::EVAL,
+        &evict::EVICT,
+        &migrate::DUMP,
+        &migrate::DELETE_IF,
+    ];
+    let found = own.into_iter().find(|spec| spec.name.as_bytes() == name);
+    found.or_else(|| element_export::internal(name))
+}

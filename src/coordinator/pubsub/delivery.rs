@@ -1,0 +1,226 @@
+//! Carries messages to the other nodes, in order and once each, also across a broken link.
+//!
+//! The batches for a peer are numbered, sent at once, and kept until the peer confirms them. After a failure they are sent again.
+//! If too many have piled up, the oldest are dropped. The peer notices the gap and disconnects its subscribers, as Redis does with
+//! a subscriber that has fallen too far behind. So a subscriber that stays connected has missed nothing that a living node sent.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::base::id::NodeId;
+use crate::base::timeouts::replication::RESEND_MESSAGES;
+use crate::env::{CallError, Env};
+use crate::memory::HEADROOM;
+use crate::peer::{BatchPosition, ClientRequest, Request, Response};
+use crate::replication::CoordinatorCore;
+
+/// The memory overhead charged per batch.
+const BATCH_BYTES: usize = 256;
+
+/// The batches that peers have not confirmed.
+pub(super) struct Outboxes {
+    core: Arc<CoordinatorCore>,
+    peers: Mutex<BTreeMap<NodeId, Outbox>>,
+}
+
+struct Outbox {
+    peer: NodeId,
+    /// The run of the peer for which the batches are meant. Its subscribers end with it.
+    incarnation: u64,
+    /// The position of the first batch in `kept`.
+    position: BatchPosition,
+    kept: VecDeque<Bytes>,
+    bytes: usize,
+    /// The calls that are not answered yet, each with the number of its batch.
+    calls: VecDeque<(u64, BoxFuture<'static, Result<Response, CallError>>)>,
+    /// Whether a call has failed, and none has succeeded since. New batches are then only kept.
+    is_interrupted: bool,
+    has_task: bool,
+}
+
+impl Outboxes {
+    pub(super) fn new(core: &Arc<CoordinatorCore>) -> Arc<Outboxes> {
+        Arc::new(Outboxes {
+            core: core.clone(),
+            peers: Mutex::default(),
+        })
+    }
+
+    /// Sends a batch to a run of a peer. While the link is down, the batch is kept only if the peer `has_subscribers` for it.
+    pub(super) fn send(
+        self: &Arc<Self>,
+        (peer, incarnation): (NodeId, u64),
+        batch: &Bytes,
+        has_subscribers: impl FnOnce() -> bool,
+    ) {
+        let (env, mut peers) = (&**self.core.env(), self.peers.lock());
+        let new = || Outbox::new(peer, incarnation, env.random());
+        let outbox = peers.entry(peer).or_insert_with(new);
+        if outbox.incarnation < incarnation {
+            *outbox = new();
+        }
+        if outbox.is_interrupted && !has_subscribers() {
+            return;
+        }
+        outbox.push(env, batch.clone());
+        outbox.drop_oldest(HEADROOM.queue_limit());
+        if outbox.kept.is_empty() {
+            // Should the dropped batch not arrive, this empty one shows the gap.
+            outbox.push(env, Bytes::new());
+        }
+        if !std::mem::replace(&mut outbox.has_task, true) {
+            let confirming = self.clone().confirm(peer, outbox.position.series);
+            env.spawn(Box::pin(confirming));
+        }
+    }
+
+    /// Awaits the answers of a peer and resends batches, until all are confirmed or the outbox is gone.
+    async fn confirm(self: Arc<Self>, peer: NodeId, series: u64) {
+        let env = &**self.core.env();
+        while let Some((number, call)) = self.with(peer, series, Outbox::next_call).flatten() {
+            match call.await {
+                Ok(Response::Number(next)) if next > number => {
+                    self.with(peer, series, |it| it.note_confirmed(env, next));
+                }
+                _ => {
+                    self.with(peer, series, Outbox::interrupt);
+                    sleep(RESEND_MESSAGES).await;
+                    self.forget_ended_runs();
+                    self.with(peer, series, |it| it.send_from(env, 0..1));
+                }
+            }
+        }
+    }
+
+    fn with<T>(&self, peer: NodeId, series: u64, work: impl FnOnce(&mut Outbox) -> T) -> Option<T> {
+        let mut peers = self.peers.lock();
+        let outbox = peers.get_mut(&peer);
+        outbox.filter(|it| it.position.series == series).map(work)
+    }
+
+    /// Drops the outboxes of peers that have restarted or left.
+    fn forget_ended_runs(&self) {
+        let view = self.core.view().load();
+        self.peers.lock().retain(|peer, outbox| {
+            let standing = view.nodes.get(peer);
+            standing.is_some_and(|it| it.member.incarnation <= outbox.incarnation)
+        });
+    }
+}
+
+impl Outbox {
+    fn new(peer: NodeId, incarnation: u64, series: u64) -> Outbox {
+        Outbox {
+            peer,
+            incarnation,
+            position: BatchPosition {
+                series,
+                ..BatchPosition::default()
+            },
+            kept: VecDeque::new(),
+            bytes: 0,
+            calls: VecDeque::new(),
+            is_interrupted: false,
+            has_task: false,
+        }
+    }
+
+    fn push(&mut self, env: &dyn Env, batch: Bytes) {
+        self.bytes += BATCH_BYTES + batch.len();
+        self.kept.push_back(batch);
+        if !self.is_interrupted {
+            self.send_from(env, self.kept.len() - 1..self.kept.len());
+        }
+    }
+
+    /// Sends the batches at these indexes of `kept`.
+    fn send_from(&mut self, env: &dyn Env, indexes: std::ops::Range<usize>) {
+        for (at, batch) in indexes.filter_map(|at| Some((at, self.kept.get(at)?))) {
+            let number = self.position.oldest + at as u64;
+            let position = BatchPosition {
+                number,
+                ..self.position
+            };
+            let request = Request::Client(ClientRequest::Messages(position, batch.clone()));
+            self.calls
+                .push_back((number, env.call(self.peer, &request)));
+        }
+    }
+
+    fn pop(&mut self) -> bool {
+        let Some(batch) = self.kept.pop_front() else {
+            return false;
+        };
+        self.bytes -= BATCH_BYTES + batch.len();
+        self.position.oldest += 1;
+        true
+    }
+
+    fn drop_oldest(&mut self, most_bytes: usize) {
+        while self.bytes > most_bytes && self.pop() {}
+        // The answer to a later batch confirms the dropped ones too.
+        while (self.calls.front()).is_some_and(|(number, _)| *number < self.position.oldest) {
+            self.calls.pop_front();
+        }
+    }
+
+    fn next_call(&mut self) -> Option<(u64, BoxFuture<'static, Result<Response, CallError>>)> {
+        self.has_task = !self.calls.is_empty();
+        self.is_interrupted &= self.has_task;
+        self.calls.pop_front()
+    }
+
+    /// Notes that the peer has all batches before the one with the number `next`.
+    fn note_confirmed(&mut self, env: &dyn Env, next: u64) {
+        self.position.confirmed = self.position.confirmed.max(next);
+        while self.position.oldest < next && self.pop() {}
+        if std::mem::take(&mut self.is_interrupted) {
+            self.send_from(env, 0..self.kept.len());
+        }
+    }
+
+    fn interrupt(&mut self) {
+        self.is_interrupted = true;
+        self.calls.clear();
+    }
+}
+
+/// How far a peer's batches have been received.
+#[derive(Default)]
+pub(super) struct Received {
+    series: u64,
+    /// The number of the batch that is due.
+    pub(super) next: u64,
+}
+
+/// What to do with a batch that has arrived.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Arrival {
+    /// Whether the sender has dropped batches that never arrived.
+    pub(super) follows_loss: bool,
+    /// False for a repeated batch, and for one that has overtaken others. The sender repeats the latter.
+    pub(super) is_due: bool,
+}
+
+impl Received {
+    pub(super) fn note(&mut self, position: BatchPosition) -> Arrival {
+        if std::mem::replace(&mut self.series, position.series) != position.series {
+            self.next = position.confirmed;
+        }
+        let follows_loss = self.next < position.oldest && self.next < position.number;
+        if follows_loss {
+            self.next = position.oldest;
+        }
+        let is_due = position.number == self.next;
+        self.next = self.next.saturating_add(is_due.into());
+        Arrival {
+            follows_loss,
+            is_due,
+        }
+    }
+}

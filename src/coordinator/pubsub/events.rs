@@ -1,0 +1,95 @@
+//! Keyspace events. The coordinator of a change publishes them to the subscribers of all nodes.
+//!
+//! A step's events are published after it commits, and an unfenced write's once it is applied in local memory. So events are also
+//! published for an unfenced write that is later withdrawn because of a conflict.
+
+use std::sync::atomic::Ordering;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::MutexGuard;
+
+use super::Publisher;
+use crate::base::id::{Db, Region};
+use crate::base::timeouts::replication::PUBLISH_TURN;
+use crate::commands::events::{self, Classes, Event};
+use crate::commands::node::pubsub::News;
+use crate::metrics;
+use crate::model::{Draft, Fault, View};
+use crate::replication::Task;
+use crate::replication::shared::effects::{MessageBatch, ScriptLines};
+use crate::replication::shared::hooks::Subscribers;
+use crate::replication::shared::transaction;
+
+impl Publisher {
+    /// Appends an event's message for each channel that is enabled.
+    pub(super) fn add_messages_of(&self, event: Event, messages: &mut Vec<News>) {
+        let classes = self.classes();
+        if !classes.has(event.class) {
+            return;
+        }
+        let (db, name, key, fields) = (event.db, &event.name, &event.key, &event.fields);
+        let mut send = |kind: &str, of: &[u8], message| {
+            messages.push(News {
+                shard: false,
+                channel: channel(kind, db, of),
+                message,
+            });
+        };
+        if classes.has(Classes::KEYSPACE) {
+            send("keyspace", key, name.clone());
+        }
+        if classes.has(Classes::KEYEVENT) {
+            send("keyevent", name, key.clone());
+        }
+        if !classes.has_subkeys() || fields.is_empty() {
+            return;
+        }
+        let mut publish = |class, kind: &str, of: &[&[u8]], message: &[&[u8]]| {
+            if classes.has(class) {
+                send(kind, &of.concat(), message.concat().into());
+            }
+        };
+        let counted = |text: &[u8]| [format!("{}:", text.len()).as_bytes(), text].concat();
+        let list = Vec::from_iter(fields.iter().map(|field| counted(field))).join(&b',');
+        publish(
+            Classes::SUBKEYSPACE,
+            "subkeyspace",
+            &[key],
+            &[name, b"|", &list],
+        );
+        publish(
+            Classes::SUBKEYEVENT,
+            "subkeyevent",
+            &[name],
+            &[&counted(key), b"|", &list],
+        );
+        // A newline separates key and field in the channel name, so a key with a newline would be ambiguous.
+        if !key.contains(&b'\n') {
+            for field in fields {
+                publish(
+                    Classes::SUBKEYSPACE_ITEM,
+                    "subkeyspaceitem",
+                    &[key, b"\n", field],
+                    &[name],
+                );
+            }
+        }
+        publish(
+            Classes::SUBKEYSPACE_EVENT,
+            "subkeyspaceevent",
+            &[name, b"|", key],
+            &[&list],
+        );
+    }
+
+    pub(crate) fn set_classes(&self, classes: Classes) {
+        self.classes.store(classes.0, Ordering::Relaxed);
+    }
+}
+
+fn channel(kind: &str, db: Db, of: &[u8]) -> Bytes {
+    let mut name = BytesMut::with_capacity(kind.len() + of.len() + 10);
+    name.put_slice(format!("__{kind}@{}__:", db.0).as_bytes());
+    name.put_slice(of);
+    name.freeze()
+}

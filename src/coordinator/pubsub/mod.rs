@@ -1,0 +1,49 @@
+//! Delivers published messages and keyspace events to the subscribers of all nodes.
+
+mod delivery;
+pub mod events;
+pub(crate) mod monitors;
+mod of_steps;
+pub(crate) mod publish;
+pub(crate) mod subscriber_counts;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use self::delivery::{Outboxes, Received};
+use self::of_steps::StepsWithMessages;
+use self::publish::Audience;
+use crate::base::id::NodeId;
+use crate::memory::Budget;
+use crate::replication::CoordinatorCore;
+
+/// Sends messages, keyspace events and `MONITOR` lines to the subscribers of all nodes.
+pub(crate) struct Publisher {
+    core: Arc<CoordinatorCore>,
+    /// This node's subscribers.
+    audience: OnceLock<Arc<dyn Audience>>,
+    /// The classes of keyspace events that are published.
+    classes: AtomicU32,
+    /// The bytes of `MONITOR` lines that peers have not yet acknowledged.
+    unconfirmed_lines: Arc<Budget>,
+    outboxes: Arc<Outboxes>,
+    received: Mutex<BTreeMap<NodeId, Received>>,
+    steps: Mutex<StepsWithMessages>,
+}
+
+impl Publisher {
+    pub(super) fn new(core: &Arc<CoordinatorCore>) -> Arc<Self> {
+        Arc::new(Publisher {
+            core: core.clone(),
+            audience: OnceLock::new(),
+            classes: AtomicU32::default(),
+            unconfirmed_lines: Arc::default(),
+            outboxes: Outboxes::new(core),
+            received: Mutex::default(),
+            steps: Mutex::default(),
+        })
+    }
+}

@@ -1,0 +1,96 @@
+//! Sends `MONITOR` output to the nodes that have monitoring clients.
+//!
+//! The lines share peer connections with replication and must not starve it. So long lines are truncated, and lines are dropped
+//! while too many are unacknowledged.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::time::timeout;
+
+use super::Publisher;
+use crate::base::id::NodeId;
+use crate::base::timeouts::replication::MONITOR_LINES;
+use crate::memory::HEADROOM;
+use crate::peer::{Request, Response, ServerRequest};
+use crate::replication::shared::effects::LINE_BYTES;
+
+/// The longest line that is sent to a peer.
+const LONGEST: usize = 64 << 10;
+/// The maximum number of lines per request.
+const AT_ONCE: usize = 16;
+
+impl Publisher {
+    /// Shows lines to the monitors of all nodes.
+    pub(crate) fn show(&self, lines: &[Bytes]) {
+        let Some(audience) = self.audience.get() else {
+            return;
+        };
+        audience.show(lines);
+        let view = self.core.view().load();
+        for &peer in view.nodes.keys() {
+            if audience.subscribers().is_monitored_by(peer) && view.is_live(peer) {
+                lines
+                    .chunks(AT_ONCE)
+                    .for_each(|lines| self.send_lines(peer, lines));
+            }
+        }
+    }
+
+    fn send_lines(&self, peer: NodeId, lines: &[Bytes]) {
+        if self.unconfirmed_lines.used() >= HEADROOM.queue_limit() {
+            tracing::warn!(
+                "MONITOR on node {peer} misses commands: they run faster than this node can report them"
+            );
+            return;
+        }
+        let lines: Vec<Bytes> = lines.iter().map(shortened).collect();
+        let bytes = lines.iter().map(|line| LINE_BYTES + line.len()).sum();
+        let share = self.unconfirmed_lines.force(bytes);
+        let call = self
+            .core
+            .env()
+            .call(peer, &Request::Server(ServerRequest::Monitored { lines }));
+        self.core.env().spawn(Box::pin(async move {
+            let _ = call.await;
+            drop(share);
+        }));
+    }
+
+    /// Delays the response to a peer with monitors until it has received all earlier `MONITOR` lines. The lines use a separate
+    /// connection, so a client's next command could otherwise appear before the commands of its script.
+    pub(crate) fn after_lines(
+        self: &Arc<Self>,
+        peer: NodeId,
+        answer: BoxFuture<'static, Response>,
+    ) -> BoxFuture<'static, Response> {
+        let audience = self.audience.get();
+        if audience.is_none_or(|it| !it.subscribers().is_monitored_by(peer)) {
+            return answer;
+        }
+        let this = self.clone();
+        Box::pin(async move {
+            let response = answer.await;
+            if this.unconfirmed_lines.used() > 0 {
+                let last = Request::Server(ServerRequest::Monitored { lines: Vec::new() });
+                let _ = timeout(
+                    MONITOR_LINES.of(this.core.timeout()),
+                    this.core.env().call(peer, &last),
+                )
+                .await;
+            }
+            response
+        })
+    }
+}
+
+fn shortened(line: &Bytes) -> Bytes {
+    match line.split_at_checked(LONGEST) {
+        Some((kept, rest @ [_, ..])) => {
+            let note = format!("... ({} more bytes)\"", rest.len());
+            [kept, note.as_bytes()].concat().into()
+        }
+        _ => line.clone(),
+    }
+}

@@ -1,0 +1,217 @@
+//! Publishes messages: directly to local subscribers, and with one request to each other node, which [delivers](super::delivery)
+//! them to its own. They are also sent to members considered down, which may still be connected.
+//!
+//! Messages also go to nodes without subscribers, so delivery does not depend on the replicated [subscriber
+//! counts](super::subscriber_counts). `PUBSUB` queries all nodes.
+
+use std::cell::LazyCell;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use super::Publisher;
+use super::subscriber_counts::SubscriberCounts;
+use crate::base::id::{Db, NodeId};
+use crate::base::wire::{Wire, wire};
+use crate::cluster::NUMBERED_MESSAGES;
+use crate::commands::Call;
+use crate::commands::core::call::int_reply;
+use crate::commands::core::session::ClientMode;
+use crate::commands::events::{Classes, Event};
+use crate::commands::node::pubsub::{Listening, News};
+use crate::metrics;
+use crate::peer::{BatchPosition, ClientRequest, Request, Response};
+use crate::replication::shared::effects::{MessageBatch, Noted};
+use crate::replication::shared::hooks::Subscribers;
+use crate::resp::Reply;
+
+/// The number of messages at which a series of events is sent on, which bounds the size of a request.
+const EVENTS_AT_ONCE: usize = 64;
+
+/// The subscribers of this node.
+pub(crate) trait Audience: Send + Sync {
+    /// Delivers a message, and returns the number of receivers.
+    fn deliver(&self, news: &News) -> usize;
+
+    /// Disconnects all subscribers, because they may have missed messages.
+    fn disconnect_all(&self);
+
+    /// Returns how many subscribers a message would reach.
+    fn count(&self, news: &News) -> usize;
+
+    /// Returns the reply to a `PUBSUB` query.
+    fn listening(&self, asked: &Listening) -> Reply;
+
+    /// Returns the numbers of subscribers and monitors of all nodes.
+    fn subscribers(&self) -> &SubscriberCounts;
+
+    /// Returns the `MONITOR` line for a script's command, if any node has monitors.
+    fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes>;
+
+    /// Sends lines to this node's `MONITOR` clients.
+    fn show(&self, lines: &[Bytes]);
+}
+
+impl Publisher {
+    /// Registers this node's subscribers. Later calls have no effect, since a node belongs to one server.
+    pub(crate) fn set_audience(&self, audience: Arc<dyn Audience>) {
+        let _ = self.audience.set(audience);
+    }
+
+    /// Sends a message to the subscribers of all nodes without waiting. Returns the number of local receivers.
+    pub(crate) fn publish(&self, news: News) -> usize {
+        self.publish_batch(&MessageBatch {
+            news: vec![news],
+            ..MessageBatch::default()
+        })
+    }
+
+    /// Delivers a peer's batch of messages if it is due. Returns the number of the batch that is due afterwards.
+    pub(crate) fn receive(&self, from: NodeId, position: BatchPosition, batch: Bytes) -> u64 {
+        // Deliver under the lock, since requests on an old and a new connection may be handled at the same time.
+        let mut all = self.received.lock();
+        let received = all.entry(from).or_default();
+        let arrival = received.note(position);
+        if let Some(audience) = self.audience.get().filter(|_| arrival.follows_loss) {
+            tracing::warn!(
+                "Disconnecting all subscribers: node {from} could not keep its messages until this node received them"
+            );
+            audience.disconnect_all();
+        }
+        if arrival.is_due
+            && let Ok(batch) = MessageBatch::from_bytes(batch)
+        {
+            self.deliver_batch(from, &batch);
+        }
+        received.next
+    }
+
+    fn deliver_batch(&self, from: NodeId, batch: &MessageBatch) -> usize {
+        let from = (!batch.is_repeat).then_some(from);
+        let is_new = |id| self.steps.lock().note_arrival(from, id);
+        if !batch.step.is_none_or(is_new) {
+            return 0;
+        }
+        batch.news.iter().map(|news| self.deliver(news)).sum()
+    }
+
+    /// Returns how many subscribers of other nodes a message would reach.
+    pub(crate) fn receivers_elsewhere(&self, news: &News) -> usize {
+        let view = self.core.view().load();
+        let audience = self.audience.get().filter(|_| !view.is_alone());
+        audience.map_or(0, |it| it.subscribers().receivers(&view, news))
+    }
+
+    /// Delivers a message to local subscribers, and returns their number.
+    pub(crate) fn deliver(&self, news: &News) -> usize {
+        self.audience
+            .get()
+            .map_or(0, |audience| audience.deliver(news))
+    }
+
+    /// Returns the reply to a `PUBSUB` query for this node alone.
+    pub(crate) fn listening_here(&self, asked: &Listening) -> Reply {
+        self.audience
+            .get()
+            .map_or(Reply::Array(Vec::new()), |audience| {
+                audience.listening(asked)
+            })
+    }
+
+    /// Answers `PUBSUB NUMSUB` without waiting, from the counts that the peers have sent.
+    pub(crate) fn count_subscribers(&self, asked: &Listening, mode: ClientMode) -> Reply {
+        let mut answers = vec![self.listening_here(asked)];
+        if let (Listening::Numbers { shard, channels }, Some(audience), ClientMode::Standalone) =
+            (asked, self.audience.get(), mode)
+        {
+            let (counts, view) = (audience.subscribers(), self.core.view().load());
+            answers.push(Reply::array(
+                channels
+                    .iter()
+                    .map(|name| int_reply(counts.of_channel(&view, *shard, name))),
+            ));
+        }
+        asked.combine(answers)
+    }
+
+    /// Combines the replies of all live nodes to a `PUBSUB` query. Nodes that time out are omitted.
+    pub(in crate::coordinator) async fn listening(&self, asked: &Listening) -> Reply {
+        let here = self.listening_here(asked);
+        let request = Request::Client(ClientRequest::Listening(asked.clone()));
+        let answers = self.core.ask_all(&request).await.into_iter();
+        let answers = answers.filter_map(|answer| match answer {
+            Response::Reply { reply, .. } => Some(reply),
+            _ => None,
+        });
+        asked.combine([here].into_iter().chain(answers).collect())
+    }
+
+    /// Returns the `MONITOR` line for a script's command, if any node has monitors.
+    pub(crate) fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes> {
+        self.audience.get()?.line_of_script(db, call)
+    }
+}
+
+impl Subscribers for Publisher {
+    fn classes(&self) -> Classes {
+        Classes(self.classes.load(Ordering::Relaxed))
+    }
+
+    fn publish_noted(&self, noted: Noted) {
+        if noted.expired > 0 {
+            metrics::EXPIRED_KEYS.add(noted.expired as u64);
+        }
+        if !noted.monitored.lines.is_empty() {
+            self.show(&noted.monitored.lines);
+        }
+        self.notify(noted.events);
+        noted
+            .news
+            .into_iter()
+            .for_each(|news| _ = self.publish(news));
+    }
+
+    fn notify(&self, noted: Vec<Event>) {
+        let mut batch = MessageBatch::default();
+        for event in noted {
+            self.add_messages_of(event, &mut batch.news);
+            if batch.news.len() >= EVENTS_AT_ONCE {
+                self.publish_batch(&std::mem::take(&mut batch));
+            }
+        }
+        if !batch.news.is_empty() {
+            self.publish_batch(&batch);
+        }
+    }
+
+    fn receivers(&self, news: &News) -> usize {
+        let here = self.audience.get().map_or(0, |it| it.count(news));
+        here.saturating_add(self.receivers_elsewhere(news))
+    }
+
+    fn publish_batch(&self, batch: &MessageBatch) -> usize {
+        if batch.news.is_empty() {
+            return 0;
+        }
+        metrics::PUBLISHED.add(batch.news.len() as u64);
+        let view = self.core.view().load();
+        let here = self.deliver_batch(view.me, batch);
+        let encoded = LazyCell::new(|| batch.to_bytes());
+        for (&peer, standing) in view.nodes.iter().filter(|(id, _)| **id != view.me) {
+            if view.can(peer, NUMBERED_MESSAGES) {
+                let counts = self.audience.get().map(|it| it.subscribers());
+                let is_wanted = |news| counts.is_none_or(|it| it.receivers_on(peer, news) > 0);
+                let run = (peer, standing.member.incarnation);
+                let has_subscribers = || batch.news.iter().any(is_wanted);
+                self.outboxes.send(run, &encoded, has_subscribers);
+                continue;
+            }
+            for news in &batch.news {
+                let request = Request::Client(ClientRequest::Publish(news.clone()));
+                drop(self.core.env().call(peer, &request));
+            }
+        }
+        here
+    }
+}

@@ -1,0 +1,175 @@
+//! Restores the keys of a backup as new writes, so that earlier deletions do not hide them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Coordinator;
+use super::scripts::functions::LIBRARIES_KEY;
+use crate::base::id::Db;
+use crate::causality::{Cell, Clock, Moment, Stamp};
+use crate::commands::core::operator::RestoredNames;
+use crate::commands::core::session::Quorum;
+use crate::model::key_reader::{KeyReader, RowPage};
+use crate::model::{Fault, RowKey, RowSource, View, summarize};
+use crate::replication::routing::key_by_key::element_export::{self, internal};
+use crate::replication::{CoordinatorCore, Finished, Task, arguments};
+use crate::resp::Reply;
+
+impl Coordinator {
+    /// Restores a key from its backed-up rows, if it is missing or `replace` is set. Returns whether it was written; `None` if
+    /// the rows hold no live value.
+    ///
+    /// # Errors
+    /// Returns the result of the write that failed. A collection may then be partly restored.
+    pub(crate) async fn restore_key(
+        self: &Arc<Self>,
+        db: Db,
+        key: &Bytes,
+        rows: Vec<(Bytes, Cell)>,
+        replace: bool,
+    ) -> Result<Option<bool>, Finished> {
+        let (task, mut rows) = (task_in(db)?, BackedUpKey::of(rows));
+        let fallback = self.key_by_key(&task);
+        let read = rows.read(self, db, |view| Ok((view.holds(key)?, view.image(key)?)));
+        let (holds, image) = read.map_err(unreadable)?;
+        if holds.kind().is_none() {
+            return Ok(None);
+        }
+        // When restoring a collection over an existing key, let the first page of elements overwrite the key in one write.
+        // Deleting the key first would let readers find it missing.
+        let mut overwrites = replace && image.is_none();
+        if !overwrites {
+            let put = fallback.put_image(db, key, image.as_ref(), !replace);
+            if put.await?.reply != Reply::Int(1) {
+                return Ok(Some(false));
+            }
+        }
+        let mut from = Some(Bytes::new()).filter(|_| !holds.parts.is_empty());
+        let mut ends = element_export::text_of(holds.ends);
+        let flag = |is_set: bool| Bytes::from(if is_set { "1" } else { "0" });
+        while let Some(first) = from {
+            let (page, next) = rows
+                .read(self, db, |view| view.exported_elements(key, &first))
+                .map_err(unreadable)?;
+            from = next;
+            if page.is_empty() {
+                continue;
+            }
+            let head = [
+                key.clone(),
+                flag(std::mem::take(&mut overwrites)),
+                std::mem::replace(&mut ends, "-".into()),
+                flag(image.is_some()),
+            ];
+            let args = head
+                .into_iter()
+                .chain(page.iter().map(element_export::encode))
+                .collect();
+            fallback.run_internal(db, ".FILL", args).await?;
+        }
+        // The first write clears `overwrites`. If it is still set, nothing was written, because all backed-up elements of the key
+        // have expired.
+        Ok((!overwrites).then_some(true))
+    }
+
+    /// Restores function libraries from the backed-up rows of [`LIBRARIES_KEY`].
+    pub(crate) async fn restore_libraries(
+        self: &Arc<Self>,
+        rows: Vec<(Bytes, Cell)>,
+        replace: bool,
+    ) -> Result<RestoredNames, Finished> {
+        let mut rows = BackedUpKey::of(rows);
+        let (mut codes, mut from) = (Vec::new(), Some(Bytes::new()));
+        while let Some(first) = from {
+            let (page, next) = rows
+                .read(self, Db::OWN, |view| {
+                    view.exported_elements(LIBRARIES_KEY, &first)
+                })
+                .map_err(unreadable)?;
+            codes.extend(page.into_iter().map(|field| field.image.winner.0));
+            from = next;
+        }
+        self.libraries.restore_backup(self, &codes, replace).await
+    }
+}
+
+fn task_in(db: Db) -> Result<Task, Finished> {
+    let spec = internal(b".PUT").ok_or_else(|| {
+        Finished::not_done(
+            "an internal command is missing from the command table; this is a bug in redynamo",
+        )
+    })?;
+    Ok(Task::new(spec, arguments([]), db, Quorum::default()))
+}
+
+fn unreadable(fault: Fault) -> Finished {
+    Finished::not_done(fault.to_string())
+}
+
+/// The backed-up rows of one key.
+#[derive(Default)]
+struct BackedUpKey(BTreeMap<Bytes, Arc<Cell>>);
+
+impl BackedUpKey {
+    /// Calls `read` with a view of the rows at the present time.
+    fn read<T>(&mut self, core: &CoordinatorCore, db: Db, read: impl FnOnce(&mut View) -> T) -> T {
+        let now = core.env().now_ms();
+        let moment = Moment {
+            now,
+            stamp: Stamp::at(now),
+        };
+        read(&mut View::new(self, core.replica().sealer(), db, moment))
+    }
+
+    /// Builds a key from its replicated rows, recomputing its summary and index rows.
+    fn of(rows: Vec<(Bytes, Cell)>) -> BackedUpKey {
+        let mut key = BackedUpKey::default();
+        let Some(head) = rows.first().and_then(|(row, _)| RowKey::head_of(row)) else {
+            return key;
+        };
+        let mut cell = rows
+            .first()
+            .filter(|(row, _)| *row == head)
+            .map(|(_, cell)| cell.clone())
+            .unwrap_or_default();
+        let mut summary = summarize::recount(&cell, &cell);
+        for (row, cell) in rows.into_iter().filter(|(row, _)| *row != head) {
+            summarize::count_row(&mut summary, &row, &cell, |_, _| 0);
+            let index = RowKey::split(&row)
+                .and_then(|(tag, _)| summarize::index_of(&head, tag, &row, &cell));
+            key.0.extend(index.map(|(row, cell)| (row, Arc::new(cell))));
+            key.0.insert(row, Arc::new(cell));
+        }
+        cell.set_summary(Some(Box::new(summary)));
+        key.0.insert(head, Arc::new(cell));
+        key
+    }
+}
+
+impl RowSource for BackedUpKey {
+    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        Ok(self.0.get(row).cloned().unwrap_or_default())
+    }
+
+    fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+        let within = self.0.range(from.clone()..to.clone());
+        let rows: Vec<_> = within
+            .map(|(row, cell)| (row.clone(), cell.clone()))
+            .take(limit + 1)
+            .collect();
+        let next = rows.get(limit).map(|(row, _)| row.clone());
+        Ok((
+            rows.into_iter()
+                .take(limit)
+                .filter(|(row, _)| !RowKey::is_head(row))
+                .collect(),
+            next,
+        ))
+    }
+
+    fn clock(&self, _: &[u8]) -> Clock {
+        Clock::new()
+    }
+}

@@ -1,0 +1,526 @@
+//! Function libraries are stored as fields of one key in the cluster's internal database. Each node caches them, and reloads them
+//! when the cache is a second old or a peer reports a change.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::script::{OWN_QUORUM, ResolvedScript};
+use crate::base::glob;
+use crate::base::id::Db;
+use crate::base::timeouts::replication::{LIBRARIES_CACHED, LIBRARY_LOAD};
+use crate::commands::CommandError;
+use crate::commands::core::operator::RestoredNames;
+use crate::commands::dump::BAD_FOOTER;
+use crate::commands::scripting::functions::{AboutFunctions, Policy};
+use crate::coordinator::Coordinator;
+use crate::lua::functions::{Function, read_library};
+use crate::lua::{self, Overseer, Program};
+use crate::memory::HEADROOM;
+use crate::rdb::DumpPayload;
+use crate::rdb::write::functions_payload;
+use crate::replication::shared::transaction;
+use crate::replication::{Finished, arguments};
+use crate::resp::{Arguments, Reply};
+
+/// The key whose fields are the libraries. It cannot collide with scripts, whose keys are 40 hex digits.
+pub(crate) const LIBRARIES_KEY: &[u8] = b"functions";
+
+/// The RDB opcode that precedes each library in a dump.
+const OPCODE: u8 = 245;
+
+pub struct Library {
+    name: Bytes,
+    program: Arc<Program>,
+    functions: Vec<Function>,
+}
+
+impl Library {
+    /// Returns the approximate memory size.
+    fn bytes(&self) -> usize {
+        let of = |function: &Function| {
+            let description = function.description.as_ref().map_or(0, Bytes::len);
+            size_of::<Function>() + function.name.len() + description
+        };
+        self.program.text.len() + self.functions.iter().map(of).sum::<usize>()
+    }
+}
+
+/// The libraries that this node has read, by name.
+type Known = BTreeMap<Bytes, Arc<Library>>;
+
+/// A node's cache of the function libraries.
+#[derive(Default)]
+pub struct Libraries {
+    kept: Mutex<Kept>,
+    /// Serializes library loads on this node, so that each checks names and memory against the result of the previous one.
+    adding: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct Kept {
+    known: Arc<Known>,
+    /// When the libraries were read; `None` if the cache has been invalidated since.
+    read: Option<Instant>,
+    /// Counts invalidations, to detect one that races with a reload.
+    changes: u64,
+}
+
+impl Libraries {
+    /// Invalidates the cache, so that the next use reloads the libraries.
+    pub fn expire(&self) {
+        let mut kept = self.kept.lock();
+        kept.read = None;
+        kept.changes += 1;
+    }
+
+    /// Returns the cached function libraries, and how many times the cache has been invalidated. The count lets a reload detect a
+    /// concurrent invalidation.
+    fn known(&self) -> (Arc<Known>, u64) {
+        let kept = self.kept.lock();
+        (kept.known.clone(), kept.changes)
+    }
+
+    fn keep(&self, known: Arc<Known>, changes: u64) {
+        let mut kept = self.kept.lock();
+        kept.read = (kept.changes == changes).then(Instant::now);
+        kept.known = known;
+    }
+
+    /// Returns how many libraries and functions there are.
+    pub(crate) fn size(&self) -> (u64, u64) {
+        let (known, _) = self.known();
+        let functions: usize = known.values().map(|library| library.functions.len()).sum();
+        (known.len() as u64, functions as u64)
+    }
+
+    /// Returns whether a background reload is due. Only one caller gets true.
+    fn is_due(&self) -> bool {
+        let mut kept = self.kept.lock();
+        let due = kept
+            .read
+            .is_some_and(|read| read.elapsed() >= LIBRARIES_CACHED);
+        if due {
+            kept.read = Some(Instant::now());
+        }
+        due
+    }
+
+    /// Looks up a function, ignoring case. Returns `None` if the cache is invalid.
+    pub fn find(&self, name: &Bytes) -> Option<ResolvedScript> {
+        let known = {
+            let kept = self.kept.lock();
+            kept.read?;
+            kept.known.clone()
+        };
+        find(&known, name)
+    }
+}
+
+fn find(known: &Known, name: &Bytes) -> Option<ResolvedScript> {
+    known.values().find_map(|library| {
+        let function = library
+            .functions
+            .iter()
+            .find(|function| function.name.eq_ignore_ascii_case(name))?;
+        Some(ResolvedScript {
+            program: library.program.clone(),
+            function: Some(function.name.clone()),
+            permissions: function.permissions,
+        })
+    })
+}
+
+struct LoadTimeout(Instant);
+
+impl Overseer for LoadTimeout {
+    fn must_end(&self) -> Option<&'static str> {
+        (Instant::now() > self.0).then_some("Loading the function library took too long.")
+    }
+}
+
+fn command(args: &[&[u8]]) -> Arguments {
+    arguments(args.iter().map(|arg| Bytes::copy_from_slice(arg)))
+}
+
+fn load(code: &Bytes) -> Result<Library, CommandError> {
+    let (name, program) = read_library(code)?;
+    let functions = lua::load(
+        &program,
+        Arc::new(LoadTimeout(Instant::now() + LIBRARY_LOAD)),
+    )?;
+    Ok(Library {
+        name,
+        program: Arc::new(program),
+        functions,
+    })
+}
+
+/// Checks that a library fits within `maxmemory`, and that no other library uses its function names.
+fn fits(known: &Known, library: &Library) -> Result<(), Reply> {
+    let others = known.values().filter(|other| other.name != library.name);
+    let bytes: usize = others.clone().map(|other| other.bytes()).sum();
+    HEADROOM.check_kept(bytes + library.bytes())?;
+    match name_taken(known, library) {
+        Some(taken) => {
+            let name = String::from_utf8_lossy(&taken.name);
+            Err(Reply::error(format!("ERR Function {name} already exists")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns a function of another library whose name collides with a function in `library`.
+fn name_taken<'k>(known: &'k Known, library: &Library) -> Option<&'k Function> {
+    let others = known.values().filter(|other| other.name != library.name);
+    others.flat_map(|other| &other.functions).find(|other| {
+        library
+            .functions
+            .iter()
+            .any(|function| function.name.eq_ignore_ascii_case(&other.name))
+    })
+}
+
+fn exists(library: &Library) -> Reply {
+    Reply::error(format!(
+        "ERR Library '{}' already exists",
+        String::from_utf8_lossy(&library.name)
+    ))
+}
+
+impl Libraries {
+    /// Reloads the libraries and looks up a function.
+    pub(crate) async fn find_function(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        name: &Bytes,
+    ) -> Result<ResolvedScript, Reply> {
+        let known = self.read_libraries(coordinator).await;
+        find(&*known.map_err(|failed| failed.reply)?, name)
+            .ok_or_else(|| Reply::error("ERR Function not found"))
+    }
+
+    /// Returns the source code of all function libraries, ordered by library name. Returns `None` if they cannot be read, for
+    /// example because too few nodes respond.
+    pub(crate) async fn library_codes(&self, coordinator: &Arc<Coordinator>) -> Option<Vec<Bytes>> {
+        let known = self.read_libraries(coordinator).await.ok()?;
+        Some(
+            known
+                .values()
+                .map(|library| library.program.text.clone())
+                .collect(),
+        )
+    }
+
+    /// Reloads the libraries in the background if the cache is old.
+    pub(crate) fn refresh(&self, coordinator: &Arc<Coordinator>) {
+        if self.is_due() {
+            let shared = coordinator.clone();
+            coordinator.env().spawn(Box::pin(async move {
+                drop(shared.libraries.read_libraries(&shared).await)
+            }));
+        }
+    }
+
+    async fn read_libraries(&self, coordinator: &Arc<Coordinator>) -> Result<Arc<Known>, Finished> {
+        let (before, changes) = self.known();
+        let read = coordinator
+            .script_catalog()
+            .own(&[b"HGETALL", LIBRARIES_KEY])
+            .await;
+        let fields = match read.reply {
+            Reply::Map(fields) => fields,
+            Reply::Long(long) => match long.whole() {
+                Reply::Map(fields) => fields,
+                failed => return Err(failed.into()),
+            },
+            _ => return Err(read),
+        };
+        let mut known = Known::new();
+        for field in fields {
+            let (Reply::Bulk(name), Reply::Bulk(code)) = field else {
+                continue;
+            };
+            let same = before
+                .get(&name)
+                .filter(|library| library.program.text == code)
+                .cloned();
+            // Skip a stored library that fails to load on this node. Do not delete it, since it loaded on the node that stored
+            // it.
+            if let Some(library) = same.or_else(|| load(&code).ok().map(Arc::new)) {
+                known.insert(library.name.clone(), library);
+            }
+        }
+        let known = Arc::new(known);
+        self.keep(known.clone(), changes);
+        Ok(known)
+    }
+
+    /// Runs a `FUNCTION` subcommand.
+    pub(super) async fn about_functions(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        asked: AboutFunctions,
+    ) -> Finished {
+        let _turn = match asked {
+            AboutFunctions::Load { .. } | AboutFunctions::Restore { .. } => {
+                Some(self.adding.lock().await)
+            }
+            _ => None,
+        };
+        let known = match self.read_libraries(coordinator).await {
+            Ok(known) => known,
+            Err(failed) => return failed,
+        };
+        let done = match asked {
+            AboutFunctions::Load { code, replace } => {
+                self.load_library(coordinator, &known, &code, replace).await
+            }
+            AboutFunctions::Delete(name) if !known.contains_key(&name) => {
+                Err(Reply::error("ERR Library not found").into())
+            }
+            AboutFunctions::Delete(name) => {
+                self.change_libraries(coordinator, &[command(&[b"HDEL", LIBRARIES_KEY, &name])])
+                    .await
+            }
+            AboutFunctions::Flush => {
+                self.change_libraries(coordinator, &[command(&[b"DEL", LIBRARIES_KEY])])
+                    .await
+            }
+            AboutFunctions::List { pattern, with_code } => {
+                Ok(list(&known, pattern.as_ref(), with_code))
+            }
+            AboutFunctions::Stats => Ok(self.function_stats(coordinator, &known)),
+            AboutFunctions::Dump => Ok(Reply::Bulk(dump(&known))),
+            AboutFunctions::Restore { payload, policy } => {
+                self.restore(coordinator, Known::clone(&known), &payload, policy)
+                    .await
+            }
+        };
+        done.map_or_else(|failed| failed, Finished::reply)
+    }
+
+    /// Restores the function libraries of a backup. Unless `replace` is set, skips a library if its name, or the name of one of
+    /// its functions, is already in use.
+    pub(in crate::coordinator) async fn restore_backup(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        codes: &[Bytes],
+        replace: bool,
+    ) -> Result<RestoredNames, Finished> {
+        let _turn = self.adding.lock().await;
+        let known = self.read_libraries(coordinator).await?;
+        let (mut restored, mut wanted) = (RestoredNames::default(), Vec::new());
+        for code in codes {
+            let library = load(code)?;
+            let present = known.get(&library.name);
+            if present.is_some_and(|present| present.program.text == *code) {
+                continue;
+            }
+            if replace || present.is_none() && name_taken(&known, &library).is_none() {
+                restored.written += 1;
+                wanted.push(code.clone());
+            } else {
+                restored.skipped.push(library.name);
+            }
+        }
+        if !wanted.is_empty() {
+            let payload = functions_payload(wanted.iter());
+            self.restore(coordinator, Known::clone(&known), &payload, Policy::Replace)
+                .await?;
+        }
+        Ok(restored)
+    }
+
+    async fn load_library(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        known: &Known,
+        code: &Bytes,
+        replace: bool,
+    ) -> Result<Reply, Finished> {
+        let (name, _) = read_library(code).map_err(Reply::error)?;
+        if let Some(there) = known.get(&name).filter(|_| !replace) {
+            return Err(exists(there).into());
+        }
+        let library = load(code)?;
+        fits(known, &library)?;
+        self.change_libraries(
+            coordinator,
+            &[command(&[b"HSET", LIBRARIES_KEY, &name, code])],
+        )
+        .await?;
+        Ok(Reply::Bulk(name))
+    }
+
+    /// Runs `commands` on the libraries as one transaction, and invalidates the cache on all nodes.
+    async fn change_libraries(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        commands: &[Arguments],
+    ) -> Result<Reply, Finished> {
+        let change = transaction::task(
+            Db::OWN,
+            OWN_QUORUM,
+            &[],
+            commands.iter().map(|args| (Db::OWN, args)),
+        );
+        let done = Box::pin(coordinator.run(change)).await;
+        coordinator.script_catalog().forget_scripts(false).await;
+        match done.reply {
+            Reply::Array(replies) => replies
+                .into_iter()
+                .find(Reply::is_error)
+                .map_or(Ok(Reply::ok()), |error| {
+                    Err(Finished::done(error, done.wrote))
+                }),
+            _ => Err(done),
+        }
+    }
+
+    fn function_stats(&self, coordinator: &Coordinator, known: &Known) -> Reply {
+        let running = coordinator
+            .scripts
+            .running()
+            .function()
+            .map_or(Reply::Nil, |running| {
+                let called = [Bytes::from_static(b"fcall"), running.name.clone()]
+                    .into_iter()
+                    .chain(running.given.clone());
+                Reply::map([
+                    ("name", Reply::Bulk(running.name.clone())),
+                    ("command", Reply::array(called.map(Reply::Bulk))),
+                    (
+                        "duration_ms",
+                        Reply::Int(running.duration().as_millis() as i64),
+                    ),
+                ])
+            });
+        let functions: usize = known.values().map(|library| library.functions.len()).sum();
+        let lua = Reply::map([
+            ("libraries_count", Reply::Int(known.len() as i64)),
+            ("functions_count", Reply::Int(functions as i64)),
+        ]);
+        Reply::map([
+            ("running_script", running),
+            ("engines", Reply::map([("LUA", lua)])),
+        ])
+    }
+
+    async fn restore(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        mut known: Known,
+        payload: &Bytes,
+        policy: Policy,
+    ) -> Result<Reply, Finished> {
+        let codes = read_dump(payload)?;
+        let libraries: Vec<Library> = codes.iter().map(load).collect::<Result<_, _>>()?;
+        let mut changes = Vec::new();
+        if policy == Policy::Flush {
+            known.clear();
+            changes.push(command(&[b"DEL", LIBRARIES_KEY]));
+        }
+        for library in &libraries {
+            if policy == Policy::Append && known.contains_key(&library.name) {
+                let name = String::from_utf8_lossy(&library.name);
+                return Err(Reply::error(format!("ERR Library {name} already exists")).into());
+            }
+            known.remove(&library.name);
+        }
+        for library in libraries {
+            fits(&known, &library)?;
+            changes.push(command(&[
+                b"HSET",
+                LIBRARIES_KEY,
+                &library.name,
+                &library.program.text,
+            ]));
+            known.insert(library.name.clone(), Arc::new(library));
+        }
+        self.change_libraries(coordinator, &changes).await
+    }
+}
+
+fn list(known: &Known, pattern: Option<&Bytes>, with_code: bool) -> Reply {
+    let fitting = known
+        .values()
+        .filter(|library| pattern.is_none_or(|p| glob::matches_nocase(p, &library.name)));
+    Reply::array(fitting.map(|library| {
+        let functions = library.functions.iter().map(|function| {
+            let flags = function
+                .flags
+                .iter()
+                .map(|flag| Reply::status(flag))
+                .collect();
+            Reply::map([
+                ("name", Reply::Bulk(function.name.clone())),
+                (
+                    "description",
+                    Reply::bulk_or_nil(function.description.clone()),
+                ),
+                ("flags", Reply::Set(flags)),
+            ])
+        });
+        let shown = [
+            ("library_name", Reply::Bulk(library.name.clone())),
+            ("engine", Reply::bulk_static("LUA")),
+            ("functions", Reply::array(functions)),
+        ];
+        let code = with_code.then(|| ("library_code", Reply::Bulk(library.program.text.clone())));
+        Reply::map(shown.into_iter().chain(code))
+    }))
+}
+
+fn dump(known: &Known) -> Bytes {
+    functions_payload(known.values().map(|library| &library.program.text))
+}
+
+/// Parses a `FUNCTION DUMP` payload into the libraries' source code.
+fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, CommandError> {
+    const CUT: &str = "ERR failed loading the given functions payload";
+    let (body, _) = DumpPayload::verify(payload).map_err(|_| BAD_FOOTER)?;
+    let mut at = 0;
+    let mut codes = Vec::new();
+    while at < body.len() {
+        if body.get(at) != Some(&OPCODE) {
+            return Err("ERR given type is not a function".into());
+        }
+        let (text, next) = crate::rdb::read_string(body, at + 1).ok_or(CUT)?;
+        codes.push(text);
+        at = next;
+    }
+    Ok(codes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_function_dump_round_trips_and_a_corrupted_one_is_rejected() {
+        let code = |name: &str, more: usize| {
+            let text = format!(
+                "#!lua name={name}\nredis.register_function('{name}', function() end) --{}",
+                "x".repeat(more)
+            );
+            Bytes::from(text)
+        };
+        let codes = [code("a", 0), code("b", 100), code("c", 20_000)];
+        let known: Known = codes
+            .iter()
+            .map(|code| load(code).unwrap())
+            .map(|one| (one.name.clone(), one.into()))
+            .collect();
+        let dumped = dump(&known);
+        assert_eq!(read_dump(&dumped).unwrap(), codes);
+        for at in [0, 5, dumped.len() - 1] {
+            let mut wrong = dumped.to_vec();
+            wrong[at] ^= 1;
+            assert!(read_dump(&wrong.into()).is_err());
+        }
+    }
+}

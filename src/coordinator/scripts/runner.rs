@@ -1,0 +1,109 @@
+//! Runs a script over a draft, with the rights of its caller.
+
+use std::sync::{Arc, Weak};
+
+use super::script;
+use crate::commands::acl::{CallSite, Denial};
+use crate::commands::core::errors::Answer;
+use crate::commands::core::spec::Flags;
+use crate::commands::node::pubsub::News;
+use crate::commands::script_host::on_draft::Around;
+use crate::commands::script_host::verify::Caller;
+use crate::commands::{Call, Session};
+use crate::coordinator::access::AccessSlot;
+use crate::coordinator::pubsub::Publisher;
+use crate::coordinator::write_credit::WriteCredit;
+use crate::model::Draft;
+use crate::replication::CoordinatorCore;
+use crate::replication::shared::hooks::{ScriptContext, ScriptRunner, Subscribers};
+use crate::replication::shared::script_call;
+
+pub(in crate::coordinator) struct LuaRunner {
+    core: Arc<CoordinatorCore>,
+    publisher: Arc<Publisher>,
+    credit: Arc<WriteCredit>,
+    access: Arc<AccessSlot>,
+}
+
+impl LuaRunner {
+    pub(in crate::coordinator) fn new(
+        core: &Arc<CoordinatorCore>,
+        publisher: &Arc<Publisher>,
+        credit: &Arc<WriteCredit>,
+        access: &Arc<AccessSlot>,
+    ) -> Arc<LuaRunner> {
+        Arc::new(LuaRunner {
+            core: core.clone(),
+            publisher: publisher.clone(),
+            credit: credit.clone(),
+            access: access.clone(),
+        })
+    }
+}
+
+impl ScriptRunner for LuaRunner {
+    /// Lists the script among this node's running scripts meanwhile, so that `SCRIPT KILL` can find it.
+    fn run(&self, call: &Call, draft: &mut Draft, context: ScriptContext) -> Answer {
+        let ScriptContext {
+            note,
+            news,
+            monitored,
+            questions,
+        } = context;
+        let mut publish = |message: News| {
+            let count = self.publisher.receivers(&message);
+            news.push(message);
+            count
+        };
+        let is_function = call.arg(2).len() > 1;
+        let run = self.core.running_scripts().begin(
+            self.core.env(),
+            script_call::name_of(call),
+            call.args.get(script_call::COUNT_AT..).unwrap_or_default(),
+            is_function,
+        );
+        run.0.note_regions(draft.regions());
+        let mut ran = |call: &Call, draft: &Draft| {
+            run.0.note_regions(draft.regions());
+            if let Some(line) = self.publisher.line_of_script(draft.db(), call) {
+                monitored.push(line);
+            }
+            if draft.scope().covers_all() {
+                self.core.note_use(draft.db(), call, draft.now());
+            }
+        };
+        let mut note = |call: &Call, draft: &mut Draft| {
+            if call.spec.flags.has(Flags::WRITE) {
+                run.0.note_write();
+            }
+            note(call, draft);
+        };
+        let around = Around {
+            caller: None,
+            is_full: self.credit.is_full(),
+            overseer: run.0.clone(),
+            ran: &mut ran,
+            note: &mut note,
+            publish: &mut publish,
+            questions,
+        };
+        if let Some(caller) = script::code_and_caller(call).1
+            && let Some(access) = self.access.get().and_then(Weak::upgrade)
+            && let Some((session, command)) = Session::of_caller(caller, access.all_users())
+        {
+            let deny = |denial: &Denial| access.deny(&session, &command, denial, CallSite::Script);
+            return script::perform(
+                call,
+                draft,
+                Around {
+                    caller: Some(Caller {
+                        session: &session,
+                        deny: &deny,
+                    }),
+                    ..around
+                },
+            );
+        }
+        script::perform(call, draft, around)
+    }
+}

@@ -1,0 +1,689 @@
+//! Sends a write to a sloppy quorum. Owners apply the delta, and stand-ins also store it as a hint. The next stand-in in the
+//! preference list replaces a failed or slow replica (Dynamo paper, §4.6).
+//!
+//! ```text
+//! send to all ─▶ responses ─▶ a quorum has stored it: reply, and continue in the background
+//!                    ├─▶ failed, refused or late: the next stand-in stores a hint for that owner
+//!                    └─▶ deposed, or a conflict: see `resolve`
+//! ```
+//!
+//! A small delta is sent in the owner's [stream](super::shared::change_stream). Unless the stream is late, the fan-out needs
+//! no call, timer or task of its own.
+//!
+//! A slow owner and its stand-in may both get the delta, which is harmless: W counts distinct nodes. If the nodes that
+//! have it are in fewer than `write-zones` zones, a stand-in of a missing zone gets it too.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, FutureExt};
+use smallvec::SmallVec;
+use tokio::time::{Instant, timeout_at};
+
+use super::CoordinatorCore;
+use super::leadership::term::{HeldTerms, SlowWrite};
+use super::shared::change_stream::{ChangeStreams, Delivery, Receipt};
+use super::shared::large::Transfers;
+use super::shared::peer_latency::PeerLatencies;
+use super::shared::quorum::{Need, Nodes};
+use super::shared::trace::{self, Step};
+use super::shared::write_error::WriteError;
+use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::base::invariant::check;
+use crate::base::timeouts::replication::STAND_IN_AFTER;
+use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
+use crate::env::CallError;
+use crate::memory::{Budget, COUNTED_FROM, Share};
+use crate::metrics;
+use crate::model::Delta;
+use crate::peer::{DeltaRequest, Exception, Request, Response};
+use crate::storage::{CommitWait, Ticket};
+
+/// The maximum number of rows in a delta that is batched with others for replication. A larger delta is sent separately, so that
+/// it does not delay the batch.
+const STREAMED_ROWS: usize = 256;
+
+/// A replica's response to a delta. `Ok(None)` means that it was stored normally.
+type Ack = Result<Option<Exception>, CallError>;
+
+/// The source of a pending acknowledgement.
+enum Expected {
+    /// The response to a batch in the change stream.
+    Streamed(Receipt),
+    /// The response to a request that was sent individually, outside the change stream.
+    Called(Call),
+    /// The commit of the write to this node's own store.
+    Committed(Ticket, CommitWait),
+}
+
+/// The result of polling the pending acknowledgements.
+enum Polled {
+    /// The replica at this index of `pending` has responded.
+    Answer(usize, Ack),
+    /// No replica has responded yet. The caller needs no timer: it is woken when the batch that carries the write is acknowledged
+    /// or becomes overdue.
+    Timely,
+    /// No response yet. Nothing will wake the task when the response is overdue, so the caller must set a timer.
+    Unwatched,
+}
+
+/// The term and flags with which a delta is sent.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::replication) struct Under {
+    /// The coordinator's term, if it holds one.
+    pub(crate) term: Option<Term>,
+    /// Whether stand-ins check a conditional write for conflicting versions. Their rows are often stale, so they never check in a
+    /// strict quorum, and only once per write in a sloppy one.
+    pub(crate) stand_ins_check: bool,
+}
+
+impl Under {
+    /// Returns the options for a non-strict delta that stand-ins do not check for conflicts.
+    pub(crate) fn plain(term: Option<Term>) -> Under {
+        Under {
+            term,
+            stand_ins_check: false,
+        }
+    }
+}
+
+pub(in crate::replication) type Call = BoxFuture<'static, Result<Response, CallError>>;
+
+/// The state of replicating one delta.
+pub(in crate::replication) struct FanOut {
+    delta: Delta,
+    /// Large deltas are excluded from the peers' latency statistics.
+    is_large: bool,
+    /// A guard that delays a new coordinator's takeover while replicas fetch this large write and its client waits.
+    slow: Option<SlowWrite>,
+    conditional: bool,
+    stand_ins_check: bool,
+    /// The replicas that have not answered yet.
+    pending: SmallVec<[(ReplicaSlot, Expected); 3]>,
+    /// The nodes that were sent the delta or have it: none gets it twice.
+    used: Nodes,
+    /// The nodes that a stand-in has already replaced.
+    replaced: Nodes,
+    /// The replicas that have stored the delta.
+    stored: SmallVec<[ReplicaSlot; 4]>,
+    /// The numbers of current and pending owners: see [`ReplicaSlots::owners`].
+    owners: [usize; 2],
+    began: Instant,
+    /// The time at which stand-ins are used for the replicas that have not responded. Computed only once a timer is needed.
+    late_at: Option<Instant>,
+    hurried: bool,
+    /// The latest term that a replica reported when it found this coordinator deposed.
+    deposed: Option<Term>,
+    /// The replicas that reported versions concurrent with this write.
+    conflicts: Nodes,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::replication) enum FanOutResult {
+    /// A quorum has stored the delta.
+    Enough,
+    /// A replica reported a later term or a conflict.
+    Doubted,
+    /// No quorum was reached before the replicas or the time ran out.
+    Short,
+}
+
+/// Sends the deltas of writes to owners and stand-ins.
+pub(in crate::replication) struct Replicator {
+    core: Arc<CoordinatorCore>,
+    terms: Arc<HeldTerms>,
+    streams: Arc<ChangeStreams>,
+    transfers: Arc<Transfers>,
+    peer_latencies: Arc<PeerLatencies>,
+    behind: Arc<Budget>,
+}
+
+impl Replicator {
+    pub(crate) fn new(
+        core: &Arc<CoordinatorCore>,
+        terms: &Arc<HeldTerms>,
+        streams: &Arc<ChangeStreams>,
+        transfers: &Arc<Transfers>,
+        peer_latencies: &Arc<PeerLatencies>,
+        behind: &Arc<Budget>,
+    ) -> Arc<Self> {
+        Arc::new(Replicator {
+            core: core.clone(),
+            terms: terms.clone(),
+            streams: streams.clone(),
+            transfers: transfers.clone(),
+            peer_latencies: peer_latencies.clone(),
+            behind: behind.clone(),
+        })
+    }
+
+    /// Sends the delta to all other replicas; the requests are queued before this returns. If this node is a stand-in, it also
+    /// stores a hint.
+    pub(crate) fn start_fan_out(
+        &self,
+        replica_slots: &ReplicaSlots,
+        delta: Delta,
+        under: Under,
+        conditional: bool,
+    ) -> Box<FanOut> {
+        if let Some(owner) = self.replica_slot_here(replica_slots).stands_in_for {
+            // Ignore a failure to store the hint: the owner still receives the change when this stand-in hands off the region.
+            let _ = self
+                .core
+                .replica
+                .hints()
+                .keep_own(owner, &delta, self.core.env.now_ms());
+        }
+        let view = self.core.view.load();
+        // The term must be recorded before use, or this node could claim it again after a restart. See rule 7 (terms).
+        check!(
+            under.term <= Some(self.core.replica.terms().latest(delta.region.partition)),
+            "a write was sent under term {:?}, which this node has not stored",
+            under.term
+        );
+        let is_large = self.transfers.is_large(&delta);
+        let is_slow = is_large || delta.large_texts().next().is_some();
+        let is_small = !is_slow && delta.clear.is_none() && delta.rows.len() <= STREAMED_ROWS;
+        let slow = is_slow.then(|| self.terms.slow_write(delta.region.partition));
+        let mut request = Request::Delta(DeltaRequest::Apply {
+            delta,
+            term: under.term,
+            conditional,
+        });
+        let others = || replica_slots.iter().filter(|it| it.node != view.me);
+        let mut pending = SmallVec::new();
+        for owner in others().filter(|it| it.stands_in_for.is_none()) {
+            if let Request::Delta(DeltaRequest::Apply {
+                conditional: checks,
+                ..
+            }) = &mut request
+            {
+                // Only current owners check for conflicts, since any competing write reaches one of them. Pending owners may hold
+                // stale rows, and would report false conflicts.
+                *checks = conditional && owner.roles[0] != QuorumRole::Neither;
+            }
+            let expected = if is_small && self.core.sends_batches_to(&view, owner.node) {
+                Expected::Streamed(self.streams.send(owner.node, &request))
+            } else {
+                Expected::Called(self.transfers.call(owner.node, &request))
+            };
+            pending.push((*owner, expected));
+        }
+        let mut fan_out = Box::new(FanOut {
+            delta: delta_in(request),
+            is_large,
+            slow,
+            conditional,
+            stand_ins_check: conditional && under.stand_ins_check,
+            pending,
+            used: replica_slots.iter().map(|it| it.node).collect(),
+            replaced: SmallVec::new(),
+            stored: SmallVec::new(),
+            owners: replica_slots.owners,
+            began: Instant::now(),
+            late_at: None,
+            hurried: false,
+            deposed: None,
+            conflicts: SmallVec::new(),
+        });
+        trace::note(Step::Replicates(others().count()));
+        for replica_slot in others() {
+            if let Some(owner) = replica_slot.stands_in_for {
+                fan_out.keep(self, *replica_slot, owner);
+            }
+        }
+        fan_out
+    }
+
+    /// Sends a delta that has committed to all replica slots, and returns the nodes that have it once they meet `need`.
+    pub(crate) async fn copy_to_quorum(
+        self: &Arc<Self>,
+        delta: Delta,
+        need: Need,
+    ) -> Result<Nodes, WriteError> {
+        let replica_slots = self.core.view.load().replica_slots(delta.region);
+        let under = Under::plain(None);
+        let mut fan_out = self.start_fan_out(&replica_slots, delta, under, false);
+        self.commit_here(
+            &mut fan_out,
+            &replica_slots,
+            self.core.replica.committer().last(),
+        );
+        let copies = match fan_out
+            .await_acks(self, need, self.core.call_deadline())
+            .await
+        {
+            FanOutResult::Enough => Ok(fan_out.stored.iter().map(|it| it.node).collect()),
+            _ => Err(fan_out.shortfall(self, need)),
+        };
+        self.finish_fan_out(fan_out);
+        copies
+    }
+
+    /// Continues the fan-out after the reply, so that a replica that fails later still gets a
+    /// stand-in.
+    pub(crate) fn finish_fan_out(self: &Arc<Self>, mut fan_out: Box<FanOut>) {
+        fan_out.release_term();
+        // Do not keep a very large delta in memory. Anti-entropy repairs any replica that misses it.
+        if fan_out.is_large && fan_out.delta.weight() > COUNTED_FROM {
+            return self.core.env.drop_aside(fan_out);
+        }
+        let is_called = |it: &(_, Expected)| matches!(it.1, Expected::Called(_));
+        let view = self.core.view.load();
+        let has_stand_ins = !view.ring.stand_ins_of(fan_out.delta.region).is_empty();
+        // Await the remaining responses if a stand-in could replace a replica that fails. Also await those to requests sent
+        // outside a batch, because they are used to measure the peer's latency and health.
+        let is_watched = has_stand_ins || fan_out.pending.iter().any(is_called);
+        if is_watched
+            && !fan_out.pending.is_empty()
+            && let Some(entered) = self.behind.enter(fan_out.delta.weight())
+        {
+            self.clone().follow(fan_out, entered);
+        }
+    }
+
+    /// Collects a write's outstanding replica acknowledgements in the background. As long as all are responses to stream batches
+    /// that are not overdue, it waits with a callback, to save the cost of a task. Otherwise it spawns a task.
+    fn follow(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
+        let mut context = Context::from_waker(Waker::noop());
+        while fan_out.is_only_streamed() {
+            match fan_out.poll(&self, false, &mut context) {
+                Polled::Answer(at, ack) => fan_out.take(&self, at, ack),
+                Polled::Timely => {
+                    if let Some(receipt) = fan_out.first_receipt() {
+                        receipt.then(move || self.follow_once_more(fan_out, entered));
+                    }
+                    return;
+                }
+                Polled::Unwatched => break,
+            }
+        }
+        if !fan_out.pending.is_empty() {
+            self.follow_in_a_task(fan_out, entered);
+        }
+    }
+
+    /// Resumes collecting a write's acknowledgements, after the batch that carried it to a replica was acknowledged or became
+    /// overdue. For an overdue batch, a separate task continues the wait.
+    fn follow_once_more(self: Arc<Self>, fan_out: Box<FanOut>, entered: Share) {
+        let delivery = fan_out.first_receipt().map(|it| it.delivery(Waker::noop()));
+        match delivery {
+            Some(Delivery::Late) => self.follow_in_a_task(fan_out, entered),
+            _ => self.follow(fan_out, entered),
+        }
+    }
+
+    fn follow_in_a_task(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
+        self.core.env.clone().spawn(Box::pin(async move {
+            let deadline = fan_out.began + self.core.timeout;
+            // No client is waiting, so give slow replicas the full timeout before using stand-ins.
+            fan_out.hurried = true;
+            while let FanOutResult::Doubted = fan_out.await_acks(&self, Need::MORE, deadline).await
+            {
+                fan_out.acquit();
+            }
+            fan_out.hurry(&self);
+            drop(entered);
+        }));
+    }
+
+    /// Records in `fan_out` that this coordinator was deposed, if this node knows a term later than `term`. Call it after the
+    /// local commit, because until then a new coordinator may read this node's rows and miss the write.
+    pub(crate) fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
+        let known = self.core.replica.terms().latest(region.partition);
+        if known > term {
+            fan_out.depose(known);
+        }
+    }
+
+    /// Sends a delta to the other live owners, without a term and without waiting.
+    pub(crate) fn replicate(&self, delta: Delta) {
+        let peers = self.core.view.load().live_holders(delta.region);
+        let request = Request::Delta(DeltaRequest::Apply {
+            delta,
+            term: None,
+            conditional: false,
+        });
+        peers
+            .iter()
+            .for_each(|peer| drop(self.transfers.call(*peer, &request)));
+    }
+
+    fn replica_slot_here(&self, replica_slots: &[ReplicaSlot]) -> ReplicaSlot {
+        let me = self.core.view.load().me;
+        let none = ReplicaSlot {
+            node: me,
+            stands_in_for: None,
+            votes: false,
+            roles: [QuorumRole::Neither; 2],
+        };
+        replica_slots
+            .iter()
+            .copied()
+            .find(|replica_slot| replica_slot.node == me)
+            .unwrap_or(none)
+    }
+
+    /// Adds the local commit to a fan-out as this node's acknowledgement.
+    pub(crate) fn commit_here(&self, fan_out: &mut FanOut, slots: &[ReplicaSlot], ticket: Ticket) {
+        let replica_slot = self.replica_slot_here(slots);
+        let expected = Expected::Committed(ticket, CommitWait::default());
+        fan_out.used.push(replica_slot.node);
+        fan_out.pending.insert(0, (replica_slot, expected));
+    }
+}
+
+impl FanOut {
+    /// Waits until a quorum has stored the delta, or a replica reports a later term or a conflict.
+    pub(crate) async fn await_acks(
+        &mut self,
+        replicator: &Replicator,
+        need: Need,
+        mut deadline: Instant,
+    ) -> FanOutResult {
+        let (progress, region) = (&replicator.core.progress, Some(self.delta.region));
+        loop {
+            if self.deposed.is_some() || !self.conflicts.is_empty() {
+                return FanOutResult::Doubted;
+            }
+            let enough = need.is_met(self.owners, |side| self.have(side, need.strict));
+            if enough && (need.zones <= 1 || !self.reach_zones(replicator, need)) {
+                return FanOutResult::Enough;
+            }
+            if self.pending.is_empty() {
+                return FanOutResult::Short;
+            }
+            let awaits_commit = self.stored.len() + 1 >= need.replicas;
+            let timely = poll_fn(
+                |context| match self.poll(replicator, awaits_commit, context) {
+                    Polled::Answer(at, ack) => Poll::Ready(Some((at, ack))),
+                    Polled::Timely => Poll::Pending,
+                    Polled::Unwatched => Poll::Ready(None),
+                },
+            );
+            if let Some((at, ack)) = timely.await {
+                self.take(replicator, at, ack);
+                continue;
+            }
+            let until = if self.hurried {
+                deadline
+            } else {
+                self.late_at(replicator).min(deadline)
+            };
+            let answer = poll_fn(|context| match self.poll(replicator, true, context) {
+                Polled::Answer(at, ack) => Poll::Ready((at, ack)),
+                _ => Poll::Pending,
+            });
+            match Box::pin(timeout_at(until, answer)).await {
+                Ok((at, ack)) => self.take(replicator, at, ack),
+                Err(_) if until < deadline => match progress.later(region) {
+                    Some(later) if self.is_large => self.late_at = Some(later),
+                    _ => self.hurry(replicator),
+                },
+                Err(_) => match progress.later(region) {
+                    Some(later) => deadline = later,
+                    None => return FanOutResult::Short,
+                },
+            }
+        }
+    }
+
+    /// Polls for the next acknowledgement from a replica. Unless `awaits_commit` is set, this node's own commit is reported only
+    /// if it is already complete; waiting for it is left to the task that sends the batch of deltas.
+    fn poll(
+        &mut self,
+        replicator: &Replicator,
+        awaits_commit: bool,
+        context: &mut Context<'_>,
+    ) -> Polled {
+        let (committer, mut polled) = (replicator.core.replica.committer(), Polled::Unwatched);
+        for (at, (_, expected)) in self.pending.iter_mut().enumerate() {
+            let ack = match expected {
+                Expected::Streamed(receipt) => match receipt.delivery(context.waker()) {
+                    Delivery::Answered(ack) => Poll::Ready(ack),
+                    Delivery::Timely => {
+                        polled = Polled::Timely;
+                        Poll::Pending
+                    }
+                    Delivery::Late => Poll::Pending,
+                },
+                Expected::Called(call) => call.poll_unpin(context).map_ok(|it| Exception::of(&it)),
+                Expected::Committed(ticket, wait)
+                    if awaits_commit || *ticket <= committer.committed() =>
+                {
+                    let stored = committer.poll_committed(*ticket, wait, context);
+                    stored.map_ok(|()| None).map_err(|_| CallError::NoAnswer)
+                }
+                Expected::Committed(..) => Poll::Pending,
+            };
+            if let Poll::Ready(ack) = ack {
+                return Polled::Answer(at, ack);
+            }
+        }
+        polled
+    }
+
+    fn late_at(&mut self, replicator: &Replicator) -> Instant {
+        let peers = self.pending.iter();
+        let peers = peers.filter(|(_, expected)| !matches!(expected, Expected::Committed(..)));
+        let late = peers.map(|(it, _)| replicator.peer_latencies.give_up_after(it.node));
+        let late = late.max().unwrap_or(Duration::ZERO);
+        // Cap the wait, so that enough time remains to try a stand-in.
+        let most = STAND_IN_AFTER.of(replicator.core.timeout);
+        let late = if self.is_large { most } else { late.min(most) };
+        *self.late_at.get_or_insert(self.began + late)
+    }
+
+    fn is_only_streamed(&self) -> bool {
+        let mut expected = self.pending.iter().map(|(_, expected)| expected);
+        !expected.any(|expected| matches!(expected, Expected::Called(_)))
+    }
+
+    fn first_receipt(&self) -> Option<Receipt> {
+        self.pending.iter().find_map(|it| match &it.1 {
+            Expected::Streamed(receipt) => Some(receipt.clone()),
+            _ => None,
+        })
+    }
+
+    /// Returns whether too few zones have stored the delta. In a sloppy quorum, also sends it to a stand-in in each zone not yet
+    /// reached.
+    fn reach_zones(&mut self, replicator: &Replicator, need: Need) -> bool {
+        let view = replicator.core.view.load();
+        let region = self.delta.region;
+        if need.lacks_zones(&view, region, &self.stored).is_none() {
+            return false;
+        }
+        let pending = self.pending.iter().map(|(replica_slot, _)| replica_slot);
+        let sent: SmallVec<[ReplicaSlot; 8]> = self.stored.iter().chain(pending).copied().collect();
+        if !need.strict && need.lacks_zones(&view, region, &sent).is_some() {
+            let mut reached = view.zones_of(sent.iter().map(|replica_slot| replica_slot.node));
+            for owner in view
+                .holders(region)
+                .into_iter()
+                .filter(|owner| reached.insert(view.zone_of(*owner)))
+            {
+                let is_free = |node| !self.used.contains(&node);
+                if let Some(replica_slot) = view.stand_in_beside(region, owner, is_free) {
+                    self.keep(replicator, replica_slot, owner);
+                }
+            }
+        }
+        true
+    }
+
+    /// Counts the acknowledgements toward the quorum of the current owners (side 0) or pending owners (side 1).
+    pub(crate) fn have(&self, side: usize, strict: bool) -> usize {
+        self.stored
+            .iter()
+            .filter(|replica_slot| replica_slot.counts(side, strict))
+            .count()
+    }
+
+    /// Returns the error that describes the missed quorum.
+    pub(super) fn shortfall(&self, replicator: &Replicator, need: Need) -> WriteError {
+        let lacks = need.lacks_zones(
+            &replicator.core.view.load(),
+            self.delta.region,
+            &self.stored,
+        );
+        let (have, need) = (self.have(0, need.strict), need.replicas);
+        match lacks {
+            Some(zones) => WriteError::FewZoneAcks { have, need, zones },
+            None => WriteError::FewAcks { have, need },
+        }
+    }
+
+    pub(super) fn stored(&self) -> &[ReplicaSlot] {
+        &self.stored
+    }
+
+    /// Returns the replicas that have not answered yet.
+    pub(super) fn waited_for(&self) -> impl Iterator<Item = NodeId> {
+        self.pending
+            .iter()
+            .map(|(replica_slot, _)| replica_slot.node)
+    }
+
+    /// Drops the guard that delays a new coordinator's takeover while replicas fetch this large write. Call it once no client
+    /// waits for the write.
+    pub(super) fn release_term(&mut self) {
+        self.slow = None;
+    }
+
+    pub(super) fn took(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    pub(crate) fn delta(&self) -> &Delta {
+        &self.delta
+    }
+
+    /// Returns whether the write depends on data that its command read.
+    pub(super) fn is_conditional(&self) -> bool {
+        self.conditional
+    }
+
+    /// Returns the latest term known to have deposed this coordinator, if any.
+    pub(crate) fn deposed(&self) -> Option<Term> {
+        self.deposed
+    }
+
+    /// Records that a later term exists.
+    pub(super) fn depose(&mut self, term: Term) {
+        self.deposed = self.deposed.max(Some(term));
+    }
+
+    /// Returns the replicas that reported versions concurrent with this write.
+    pub(super) fn conflicts(&self) -> &[NodeId] {
+        &self.conflicts
+    }
+
+    /// Clears the replicas' reports of later terms and conflicts, so that waiting for acknowledgements can continue.
+    fn acquit(&mut self) {
+        self.deposed = None;
+        self.conflicts.clear();
+    }
+
+    /// Sends the delta to a stand-in, as a hint for `owner`.
+    fn keep(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot, owner: NodeId) {
+        metrics::HINTS_SENT.increment();
+        let request = Request::Delta(DeltaRequest::Keep {
+            owner,
+            delta: self.delta.clone(),
+            conditional: self.stand_ins_check,
+        });
+        let call = replicator.transfers.call(replica_slot.node, &request);
+        self.used.push(replica_slot.node);
+        self.pending.push((replica_slot, Expected::Called(call)));
+    }
+
+    /// Handles the response of the replica at index `at` of `pending`.
+    fn take(&mut self, replicator: &Replicator, at: usize, ack: Ack) {
+        let (replica_slot, expected) = self.pending.remove(at);
+        let node = replica_slot.node;
+        check!(
+            self.stored.iter().all(|it| it.node != node),
+            "node {node} counts twice towards a quorum"
+        );
+        if let Ok(Some(Exception::Delayed(number))) = ack {
+            let call = replicator
+                .core
+                .env
+                .call(node, &Request::Delta(DeltaRequest::Delayed(number)));
+            return self.pending.push((replica_slot, Expected::Called(call)));
+        }
+        if ack.is_ok() && matches!(expected, Expected::Called(_)) && !self.is_large {
+            replicator.peer_latencies.note(node, self.began.elapsed());
+        }
+        trace::note(match (ack, expected) {
+            (Ok(None), Expected::Committed(..)) => Step::Stored,
+            (Ok(None), _) => Step::Has(node, replica_slot.stands_in_for),
+            _ => Step::Refused(node),
+        });
+        match ack {
+            Ok(None) => self.stored.push(replica_slot),
+            Ok(Some(Exception::Deposed(term))) => self.depose(term),
+            Ok(Some(Exception::Conflict)) => self.conflicts.push(node),
+            Ok(Some(Exception::NonVoting)) => {
+                self.stored.push(ReplicaSlot {
+                    votes: false,
+                    ..replica_slot
+                });
+                // The replica stored the delta but reports that it does not count towards the quorum, so send the delta to a
+                // stand-in too. Skip this if that was known beforehand, because a stand-in was chosen then.
+                if replica_slot.votes {
+                    self.replace(replicator, replica_slot);
+                }
+            }
+            _ => self.replace(replicator, replica_slot),
+        }
+    }
+
+    /// Sends the delta to a stand-in for each replica that has not responded. Late responses still count.
+    fn hurry(&mut self, replicator: &Replicator) {
+        self.hurried = true;
+        let me = replicator.core.view.load().me;
+        let pending = self.pending.iter().map(|(replica_slot, _)| *replica_slot);
+        let late: SmallVec<[ReplicaSlot; 4]> = pending.filter(|it| it.node != me).collect();
+        for replica_slot in late {
+            self.replace(replicator, replica_slot);
+        }
+    }
+
+    /// Sends the delta to the next unused stand-in, as a hint for this replica slot's owner.
+    fn replace(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot) {
+        if self.replaced.contains(&replica_slot.node) {
+            return;
+        }
+        self.replaced.push(replica_slot.node);
+        let view = replicator.core.view.load();
+        let stand_ins = view.ring.stand_ins_of(self.delta.region);
+        if let Some(node) = stand_ins
+            .iter()
+            .copied()
+            .find(|node| view.counts(*node) && !self.used.contains(node))
+        {
+            self.keep(
+                replicator,
+                replica_slot.taken_by(node),
+                replica_slot.stands_in_for.unwrap_or(replica_slot.node),
+            );
+        }
+    }
+}
+
+fn delta_in(request: Request) -> Delta {
+    match request {
+        Request::Delta(DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. }) => {
+            delta
+        }
+        // Only `Apply` and `Keep` carry a delta. For any other request, return an empty placeholder.
+        _ => Delta::new(Region {
+            db: Db(0),
+            partition: Partition(0),
+        }),
+    }
+}

@@ -1,0 +1,662 @@
+//! Terms: which node coordinates a partition (see rule 7 (terms)).
+//!
+//! A coordinator obtains a term from N − W other owners, then reads from those same owners, then evaluates commands. These nodes
+//! intersect every write quorum, so the read sees all acknowledged writes, and an earlier coordinator's later writes are answered
+//! with "deposed". The order matters: a read before the claim would miss writes acknowledged in between.
+//!
+//! A [`GrantedTerm`] is a term with the owners that granted it. All commands of the partition use it until a later term becomes
+//! known; commands that arrive while it is being claimed wait for it. Once the coordinator has pulled the whole partition from
+//! those owners, it is *authoritative*, and evaluates commands without first reading from peers. Replies still need a
+//! [lease](super::lease) or a quorum.
+//!
+//! Only a node that considers itself the coordinator may claim a term, because every claim deposes the current holder. Where
+//! it can, it first asks in a [`pre_vote`] whether the owners agree. Other owners catch up without a claim.
+//!
+//! Owners and the coordinator check a delta's term after applying the delta. If they checked first, a new coordinator could
+//! obtain a later term and read between the check and the write, and would miss a write that is then acknowledged.
+//!
+//! Only current owners are read from: a former owner may have dropped the partition, and waiting for it would never
+//! end. How grants outlast a lost disk and a change of owners is in [`succession`].
+
+mod handover;
+mod pre_vote;
+mod succession;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::{BoxFuture, join};
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::time::{Instant, sleep, timeout_at};
+
+pub(in crate::replication) use self::handover::SlowWrite;
+use super::lease::GivenLeases;
+use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::base::invariant::check;
+use crate::base::timeouts::replication::{CLAIM, CLAIM_BACKOFF, CLAIM_GRACE};
+use crate::cluster::ClusterView;
+use crate::metrics;
+use crate::peer::{Request, Response, TermRequest};
+use crate::replication::CoordinatorCore;
+use crate::replication::shared::quorum::{Nodes, to_meet_all};
+use crate::ring::Ring;
+
+/// The maximum number of attempts to claim a term while other nodes compete for it.
+const TRIES: u32 = 4;
+
+/// A term of this node, and the owners that granted it.
+#[derive(Debug, Clone)]
+pub struct GrantedTerm {
+    pub term: Term,
+    /// The other owners that granted the term.
+    pub(crate) granted: Nodes,
+    /// When grants were last requested. `owners` lists the current and pending owners at that time.
+    asked: Instant,
+    owners: Nodes,
+}
+
+impl GrantedTerm {
+    fn new(term: Term, granted: Nodes) -> GrantedTerm {
+        GrantedTerm {
+            term,
+            granted,
+            asked: Instant::now(),
+            owners: Nodes::new(),
+        }
+    }
+}
+
+/// The state of this node's term for one partition.
+#[derive(Default)]
+struct PartitionTerm {
+    granted_term: Option<GrantedTerm>,
+    /// The last term that this node claimed. It is reused while no later term is known.
+    claimed: Option<Term>,
+    authoritative: bool,
+    caught_up: bool,
+    /// Owners that have not granted this node's term since they last became live. They may know of a later term.
+    unasked: Nodes,
+    /// The number of large writes whose data replicas may still be fetching from this node.
+    slow_writes: usize,
+}
+
+/// The terms to request from each peer.
+type Claims = BTreeMap<NodeId, Vec<(Partition, Term)>>;
+
+/// The result of one round of term claims.
+#[derive(Default)]
+struct Claimed {
+    granted: BTreeMap<Partition, Nodes>,
+    /// Whether a peer reported a later term.
+    refused: bool,
+}
+
+/// The terms that this node holds or claims, by partition.
+pub struct HeldTerms {
+    core: Arc<CoordinatorCore>,
+    given_leases: Arc<GivenLeases>,
+    places: Vec<Mutex<PartitionTerm>>,
+    /// One lock per partition, so that one command claims the term while the others wait.
+    turns: Vec<tokio::sync::Mutex<()>>,
+}
+
+impl HeldTerms {
+    pub(in crate::replication) fn new(
+        core: &Arc<CoordinatorCore>,
+        given_leases: &Arc<GivenLeases>,
+    ) -> Arc<HeldTerms> {
+        let partitions = core.replica.partitions().count();
+        Arc::new(HeldTerms {
+            core: core.clone(),
+            given_leases: given_leases.clone(),
+            places: (0..partitions).map(|_| Mutex::default()).collect(),
+            turns: (0..partitions)
+                .map(|_| tokio::sync::Mutex::default())
+                .collect(),
+        })
+    }
+
+    /// Returns whether this node may evaluate commands in its regions of `partition` without first reading from peers.
+    pub fn is_authoritative(&self, partition: Partition) -> bool {
+        self.authoritative(partition).is_some()
+    }
+
+    /// Returns whether this node may evaluate commands in a region without first reading from peers.
+    pub(crate) fn is_authoritative_in(&self, region: Region) -> bool {
+        self.authoritative_in(&self.core.view.load(), region)
+            .is_some()
+    }
+
+    /// Returns the term under which this node is authoritative for a region. Always `None` for a region that it does not own: it
+    /// coordinates that only until an owner is ready, and may drop the rows at any time.
+    pub(in crate::replication) fn authoritative_in(
+        &self,
+        view: &ClusterView,
+        region: Region,
+    ) -> Option<Term> {
+        self.authoritative(region.partition)
+            .filter(|_| view.owns_region(region))
+    }
+
+    /// Returns the term under which this node is authoritative for its regions of `partition`, if any.
+    pub(in crate::replication) fn authoritative(&self, partition: Partition) -> Option<Term> {
+        let term = self.with(partition, |place| {
+            place
+                .granted_term
+                .as_ref()
+                .filter(|_| place.authoritative)
+                .map(|granted_term| granted_term.term)
+        })??;
+        (self.core.replica.terms().latest(partition) == term).then_some(term)
+    }
+
+    /// Marks this node as authoritative for `partition`. The caller must have synced it from the owners after they granted the
+    /// term. The node gains no authority if a later term has become known, or if too few pending owners have granted the term.
+    pub(crate) fn set_authoritative(&self, partition: Partition, granted_term: &GrantedTerm) {
+        if self.binds_pending_owners(partition, &granted_term.granted) {
+            self.take_authority(partition, granted_term.term);
+        }
+    }
+
+    /// Marks this node as authoritative for `partition` without claiming a term. Only for a node that has no peers.
+    pub(crate) fn set_authoritative_alone(&self, partition: Partition) {
+        self.take_authority(partition, self.core.replica.terms().latest(partition));
+    }
+
+    fn take_authority(&self, partition: Partition, term: Term) {
+        check!(
+            term <= self.core.replica.terms().latest(partition),
+            "this node became coordinator under term {term}, which it has not stored"
+        );
+        self.with(partition, |place| {
+            let granted_term = place
+                .granted_term
+                .get_or_insert_with(|| GrantedTerm::new(term, Nodes::new()));
+            place.authoritative |= granted_term.term == term;
+            place.caught_up = true;
+        });
+        self.core.notify_standing();
+    }
+
+    /// Makes this node read from peers before it evaluates commands, because it may have missed writes.
+    pub fn revoke_authority(&self, partition: Partition) {
+        self.with(partition, |place| place.authoritative = false);
+    }
+
+    /// Returns whether this node has pulled `partition` from enough other owners since it last may have missed writes.
+    pub(crate) fn is_caught_up(&self, partition: Partition) -> bool {
+        self.with(partition, |place| place.caught_up)
+            .unwrap_or(false)
+    }
+
+    /// Records whether this node has caught up on `partition`. If it has not, it also ceases to be the partition's authoritative
+    /// coordinator.
+    pub(crate) fn set_caught_up(&self, partition: Partition, yes: bool) {
+        self.with(partition, |place| {
+            place.caught_up = yes;
+            place.authoritative &= yes;
+        });
+    }
+
+    /// Returns how many other owners a new coordinator must get its term and rows from, so as to intersect every write quorum: N
+    /// − W, plus one if this node does not count in quorums.
+    pub fn others_to_read(&self, region: Region, write: usize) -> usize {
+        let view = self.core.view.load();
+        let owners = view.ring.owner_count(region);
+        let owns = view.owns_region(region);
+        let here = owns && view.counts(view.me);
+        to_meet_all(owners, write)
+            .saturating_sub(here.into())
+            .min(owners.saturating_sub(owns.into()))
+    }
+
+    /// Returns the regions of `partition` whose quorums must be checked separately, each with its write quorum. One region
+    /// represents all databases with the default replication factor, and has their smallest W. Each database with its own factor
+    /// adds one more.
+    pub(crate) fn kinds(
+        &self,
+        view: &ClusterView,
+        partition: Partition,
+    ) -> SmallVec<[(Region, usize); 4]> {
+        let dbs_with_own_n = view.ring.dbs_with_own_n();
+        let quorums = &self.core.quorums;
+        let region = |db| Region { db, partition };
+        let rest = (region(Db::OWN), quorums.least_write(dbs_with_own_n));
+        let own = |db: &Db| (region(*db), usize::from(quorums.write_of(*db)).max(1));
+        let own = dbs_with_own_n.iter().map(own);
+        [rest].into_iter().chain(own).collect()
+    }
+
+    /// Returns whether this node and `others` together intersect every write quorum: `others` must include N − W owners of each
+    /// region of `partition` that this node owns.
+    pub(crate) fn is_enough(&self, partition: Partition, others: &[NodeId]) -> bool {
+        let view = self.core.view.load();
+        let mut kinds = self.kinds(&view, partition).into_iter();
+        let has_responded =
+            |(region, write)| !view.owns_region(region) || self.is_enough_of(region, write, others);
+        view.owns(partition) && kinds.all(has_responded)
+    }
+
+    /// Returns whether this node and `others` together include a member of every write quorum of `region`, so that reading from
+    /// them finds every acknowledged write.
+    pub(in crate::replication) fn is_enough_of(
+        &self,
+        region: Region,
+        write: usize,
+        others: &[NodeId],
+    ) -> bool {
+        self.owners_among(region, others) >= self.others_to_read(region, write)
+    }
+
+    /// Claims terms for partitions that this node is about to coordinate, and returns the terms held. Before
+    /// [`HeldTerms::set_authoritative`], the caller must pull from [enough](HeldTerms::is_enough) of the owners in
+    /// [`GrantedTerm::granted`].
+    pub async fn claim(&self, partitions: &[Partition]) -> BTreeMap<Partition, GrantedTerm> {
+        let wanting = |partition: &Partition| match self.held(*partition) {
+            Some(granted_term) => {
+                !self.is_enough(*partition, &self.live_of(*partition, &granted_term))
+                    || !self.binds_pending_owners(*partition, &granted_term.granted)
+            }
+            None => true,
+        };
+        let wanting: Vec<Partition> = partitions.iter().copied().filter(wanting).collect();
+        self.claim_once(&wanting, |_, _| false).await;
+        partitions
+            .iter()
+            .filter_map(|partition| Some((*partition, self.held(*partition)?)))
+            .collect()
+    }
+
+    /// For each partition in `spent`, returns a term that this node holds and that is later than the given one. Claims a new term
+    /// where necessary, if the owners that support this node are `enough`.
+    pub(in crate::replication) async fn claim_after(
+        &self,
+        spent: &[(Partition, Term)],
+        enough: impl Fn(Partition, &[NodeId]) -> bool,
+    ) -> Vec<(Partition, Term)> {
+        let me = self.core.view.load().me;
+        let usable = |&(partition, spent): &(Partition, Term)| {
+            let term = self.held(partition)?.term;
+            (term > spent && term.node == me).then_some((partition, term))
+        };
+        let wanting = spent.iter().filter(|it| usable(it).is_none());
+        let wanting: Vec<Partition> = wanting.map(|it| it.0).collect();
+        let wanting = self.pre_vote(&wanting, enough).await;
+        for &(partition, spent) in spent.iter().filter(|it| wanting.contains(&it.0)) {
+            self.adopt(partition, spent);
+            self.with(partition, |place| place.claimed.take_if(|it| *it <= spent));
+        }
+        self.claim_once(&wanting, |_, by| !by.is_empty()).await;
+        spent.iter().filter_map(usable).collect()
+    }
+
+    /// Stops counting `node`, which has just become reachable, among the owners that granted this node's terms. It may have
+    /// forgotten those grants, or granted a later term, and must be asked again.
+    pub(crate) fn doubt_grants_of(&self, node: NodeId, ring: &Ring) {
+        for partition in ring
+            .partitions()
+            .iter()
+            .filter(|at| ring.owners(*at).contains(&node))
+        {
+            self.with(partition, |place| {
+                if let Some(granted_term) = &mut place.granted_term {
+                    granted_term.granted.retain(|granter| *granter != node);
+                }
+                if !place.unasked.contains(&node) {
+                    place.unasked.push(node);
+                }
+            });
+        }
+    }
+
+    /// For each partition whose latest term belongs to this node, sends that term to the next coordinator. If that node was still
+    /// starting when the term was claimed, it would otherwise learn of the term only during its first write.
+    pub(crate) fn hand_over(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
+        let mut own = Claims::new();
+        for (partition, next) in partitions {
+            let term = self.core.replica.terms().latest(partition);
+            if term.node == self.core.view.load().me {
+                own.entry(next).or_default().push((partition, term));
+            }
+        }
+        for (next, terms) in own {
+            let request = Request::Term(TermRequest::Claim(terms));
+            drop(self.core.env.call(next, &request));
+        }
+    }
+
+    /// Asks the owners that came up after this node claimed its terms to grant those terms. Such an owner may have coordinated
+    /// under a later term while disconnected; without asking, this node would learn that only after making a write.
+    pub(crate) async fn resolve_doubts(&self, partitions: &[Partition]) {
+        let mut doubted = Claims::new();
+        for partition in partitions {
+            let unasked = self
+                .with(*partition, |place| place.unasked.clone())
+                .unwrap_or_default();
+            let Some(granted_term) = self.held(*partition).filter(|_| !unasked.is_empty()) else {
+                continue;
+            };
+            let view = self.core.view.load();
+            for peer in view.live_peers(*partition) {
+                if unasked.contains(&peer) && view.counts(peer) {
+                    doubted
+                        .entry(peer)
+                        .or_default()
+                        .push((*partition, granted_term.term));
+                }
+            }
+        }
+        if doubted.is_empty() {
+            return;
+        }
+        let claims: BTreeSet<(Partition, Term)> = doubted.values().flatten().copied().collect();
+        let claimed = self.ask_for_grants(doubted, |_| false).await;
+        for (partition, term) in claims {
+            let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
+            self.with(partition, |place| place.grant(term, granted));
+        }
+    }
+
+    /// Returns this node's term for a region, claiming one if needed. `others` is how many other owners should grant it; a term
+    /// with fewer grants may be returned.
+    pub(in crate::replication) async fn granted_term(
+        &self,
+        region: Region,
+        others: usize,
+    ) -> Option<GrantedTerm> {
+        let partition = region.partition;
+        let suffice = |granted: &[NodeId]| self.owners_among(region, granted) >= others;
+        let _turn = self.turns.get(usize::from(partition.0))?.lock().await;
+        for tried in 0..TRIES {
+            if let Some(granted_term) = self.held(partition)
+                && (suffice(&self.live_of(partition, &granted_term))
+                    && self.binds_pending_owners(partition, &granted_term.granted)
+                    || self.was_asked_for(partition, &granted_term))
+            {
+                return Some(granted_term);
+            }
+            // Wait for at least one owner's grant even if the quorum requires none, so that this node learns of a later term
+            // before it writes instead of afterwards.
+            let enough = |_, by: &Nodes| {
+                !by.is_empty() && suffice(by) && self.binds_pending_owners(partition, by)
+            };
+            if !self.claim_once(&[partition], enough).await {
+                return self.held(partition);
+            }
+            self.step_back(tried).await;
+        }
+        None
+    }
+
+    fn owners_among(&self, region: Region, nodes: &[NodeId]) -> usize {
+        let view = self.core.view.load();
+        nodes
+            .iter()
+            .filter(|node| view.ring.owners_of(region).contains(node))
+            .count()
+    }
+
+    /// Returns whether the partition's current owners were already asked to grant this term within the last peer timeout, so that
+    /// asking again is pointless.
+    fn was_asked_for(&self, partition: Partition, granted_term: &GrantedTerm) -> bool {
+        granted_term.asked.elapsed() < self.core.timeout
+            && granted_term.owners == self.core.view.load().sharers(partition)
+    }
+
+    /// Backs off briefly, so that another node's claim can finish.
+    pub(in crate::replication) async fn step_back(&self, tried: u32) {
+        let most = CLAIM_BACKOFF.as_micros() as u64 * (1 << tried.min(6));
+        sleep(Duration::from_micros(self.core.env.random() % most)).await;
+    }
+
+    /// Returns the term that this node holds, if no later one is known.
+    pub(in crate::replication) fn held(&self, partition: Partition) -> Option<GrantedTerm> {
+        let granted_term = self.with(partition, |place| place.granted_term.clone())??;
+        (self.core.replica.terms().latest(partition) == granted_term.term).then_some(granted_term)
+    }
+
+    /// Forgets which owners granted `term`, so that the next command must request grants again. Used when too few of those owners
+    /// respond.
+    pub(in crate::replication) fn let_go(&self, partition: Partition, term: Term) {
+        self.with(partition, |place| {
+            if place.granted_term.take_if(|it| it.term == term).is_some() {
+                place.authoritative = false;
+            }
+        });
+    }
+
+    /// Returns whether a peer confirms that it knows no later term than this one.
+    pub(in crate::replication) async fn is_latest_at(
+        &self,
+        peer: NodeId,
+        partition: Partition,
+        term: Term,
+    ) -> bool {
+        let claim = Claims::from([(peer, vec![(partition, term)])]);
+        let claimed = self.ask_for_grants(claim, |_| false).await;
+        claimed.granted.contains_key(&partition)
+    }
+
+    /// Returns the regions whose term too few owners confirm. Each entry of `held` has a region, its term, and the number of
+    /// confirmations needed.
+    pub(in crate::replication) async fn outlived(
+        &self,
+        held: &[(Region, Term, usize)],
+    ) -> Vec<Region> {
+        let claims: BTreeSet<(Partition, Term)> = held
+            .iter()
+            .map(|(at, term, _)| (at.partition, *term))
+            .collect();
+        let claims: Vec<(Partition, Term)> = claims.into_iter().collect();
+        let confirmed = |(region, _, others): &(Region, Term, usize), by: &Nodes| {
+            self.owners_among(*region, by) >= *others
+        };
+        let enough = |at, by: &Nodes| {
+            held.iter()
+                .filter(|held| held.0.partition == at)
+                .all(|held| confirmed(held, by))
+        };
+        let claimed = self.ask_owners(&claims, enough).await;
+        let nobody = Nodes::new();
+        let holds = |held: &&(Region, Term, usize)| {
+            let by = claimed.granted.get(&held.0.partition).unwrap_or(&nobody);
+            confirmed(held, by) && self.core.replica.terms().latest(held.0.partition) == held.1
+        };
+        held.iter()
+            .filter(|held| !holds(held))
+            .map(|(at, ..)| *at)
+            .collect()
+    }
+
+    /// Returns the nodes that granted `granted_term` and are still live owners of the partition. Owners added by a later layout
+    /// are not included, since they do not know the term.
+    pub(in crate::replication) fn live_of(
+        &self,
+        partition: Partition,
+        granted_term: &GrantedTerm,
+    ) -> Nodes {
+        let view = self.core.view.load();
+        let owns =
+            |node: &NodeId| view.is_live(*node) && view.ring.owners(partition).contains(node);
+        granted_term.granted.iter().copied().filter(owns).collect()
+    }
+
+    /// Sends the owners one request to grant a term for each partition: the term that this node holds, or else a new one. Waits
+    /// for all responses, or until `enough` is true for every partition's granting nodes. Returns whether
+    /// an owner knew a later term.
+    async fn claim_once(
+        &self,
+        partitions: &[Partition],
+        enough: impl Fn(Partition, &Nodes) -> bool,
+    ) -> bool {
+        self.await_former_coordinators(partitions).await;
+        let claims: Vec<(Partition, Term)> = partitions
+            .iter()
+            .map(|at| (*at, self.to_claim(*at)))
+            .collect();
+        if claims.is_empty() {
+            return false;
+        }
+        check!(
+            claims
+                .iter()
+                .all(|(_, term)| term.node == self.core.view.load().me),
+            "this node claimed another node's term"
+        );
+        let Ok((latest, ticket)) = self.core.replica.terms().grant(&claims) else {
+            return false;
+        };
+        let began = Instant::now();
+        let sharers = |at: &Partition| self.core.view.load().sharers(*at);
+        let owners: Vec<Nodes> = partitions.iter().map(sharers).collect();
+        // Like every other owner, this node may accept the new term only after the read leases that it gave to an earlier
+        // coordinator have expired.
+        let own_grant = self.given_leases.outlast(&claims);
+        let (claimed, ()) = join(self.ask_owners(&claims, enough), own_grant).await;
+        if self.core.replica.committer().wait(ticket).await.is_err() {
+            return false;
+        }
+        for ((partition, term), owners) in claims.into_iter().zip(owners) {
+            let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
+            self.with(partition, |place| {
+                place.grant(term, granted);
+                if let Some(granted_term) = &mut place.granted_term {
+                    granted_term.asked = began;
+                    granted_term.owners = owners;
+                }
+            });
+        }
+        claimed.refused
+            || latest
+                .iter()
+                .any(|(at, term)| self.core.replica.terms().latest(*at) != *term)
+    }
+
+    /// Returns the term to request from the owners: the one that this node last claimed if no later one is known, and otherwise a
+    /// new one.
+    fn to_claim(&self, partition: Partition) -> Term {
+        let known = self.core.replica.terms().latest(partition);
+        if self.with(partition, |place| place.claimed).flatten() == Some(known) {
+            return known;
+        }
+        metrics::TERMS_CLAIMED.increment();
+        let next = known.next(self.core.view.load().me);
+        self.with(partition, |place| place.claimed = Some(next));
+        next
+    }
+
+    async fn ask_owners(
+        &self,
+        claims: &[(Partition, Term)],
+        enough: impl Fn(Partition, &Nodes) -> bool,
+    ) -> Claimed {
+        let mut by_peer = Claims::new();
+        for claim in claims {
+            let view = self.core.view.load();
+            let is_asked = |id: &NodeId| *id != view.me && view.is_live(*id);
+            for peer in view.sharers(claim.0).into_iter().filter(is_asked) {
+                by_peer.entry(peer).or_default().push(*claim);
+            }
+        }
+        let nobody = Nodes::new();
+        let has_enough = |claimed: &Claimed| {
+            claims
+                .iter()
+                .all(|(at, _)| enough(*at, claimed.granted.get(at).unwrap_or(&nobody)))
+        };
+        self.ask_for_grants(by_peer, has_enough).await
+    }
+
+    /// Asks each peer to grant the terms listed for it, and collects the responses until `has_enough` returns true.
+    async fn ask_for_grants(
+        &self,
+        by_peer: Claims,
+        has_enough: impl Fn(&Claimed) -> bool,
+    ) -> Claimed {
+        let mut asked: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
+        for (peer, claims) in by_peer {
+            let call = self
+                .core
+                .env
+                .call(peer, &Request::Term(TermRequest::Claim(claims.clone())));
+            asked.push(Box::pin(async move { (peer, claims, call.await) }));
+        }
+        let mut claimed = Claimed::default();
+        let deadline = Instant::now() + CLAIM.of(self.core.timeout);
+        while !has_enough(&claimed) {
+            match timeout_at(deadline, asked.next()).await {
+                Ok(Some((peer, claims, Ok(Response::Terms(terms))))) => {
+                    self.take_grants(&mut claimed, peer, &claims, &terms)
+                }
+                Ok(Some(_)) => {}
+                Ok(None) | Err(_) => break,
+            }
+        }
+        claimed
+    }
+
+    fn take_grants(
+        &self,
+        claimed: &mut Claimed,
+        peer: NodeId,
+        claims: &[(Partition, Term)],
+        terms: &[(Partition, Term)],
+    ) {
+        for (partition, known) in terms {
+            let Some((_, term)) = claims.iter().find(|(at, _)| at == partition) else {
+                continue;
+            };
+            if known == term {
+                // `granted` must list only peers. This node's own vote for the term is added separately, and would count twice.
+                check!(
+                    peer != self.core.view.load().me,
+                    "this node was counted among the other nodes that granted term {term}"
+                );
+                claimed.granted.entry(*partition).or_default().push(peer);
+            } else if known > term {
+                claimed.refused = true;
+                self.adopt(*partition, *known);
+            }
+        }
+    }
+
+    /// Stores a term that a peer reported, if it is later than the known one.
+    pub(in crate::replication) fn adopt(&self, partition: Partition, term: Term) {
+        // Ignore a failure to store the term, since a peer will report the term again.
+        let _ = self.core.replica.terms().adopt(partition, term);
+    }
+
+    fn with<T>(
+        &self,
+        partition: Partition,
+        access: impl FnOnce(&mut PartitionTerm) -> T,
+    ) -> Option<T> {
+        self.places
+            .get(usize::from(partition.0))
+            .map(|place| access(&mut place.lock()))
+    }
+}
+
+impl PartitionTerm {
+    fn grant(&mut self, term: Term, by: Nodes) {
+        self.unasked.retain(|node| !by.contains(node));
+        match &mut self.granted_term {
+            Some(granted_term) if granted_term.term == term => {
+                by.into_iter().for_each(|node| {
+                    if !granted_term.granted.contains(&node) {
+                        granted_term.granted.push(node);
+                    }
+                });
+            }
+            Some(granted_term) if granted_term.term > term => {}
+            _ => {
+                self.granted_term = Some(GrantedTerm::new(term, by));
+                self.authoritative = false;
+            }
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Preserves a term's grants when a granting owner loses its disk or is replaced.
+//!
+//! An owner that grants a term promises to acknowledge no write under an earlier term. [`strict`](crate::replication::unfenced::strict) relies on
+//! this promise when it removes sibling values. So a new or recovering owner first learns the terms that were granted in its
+//! place, and a term claimed during an ownership change needs grants from both old and new owners.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::HeldTerms;
+use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::peer::{Request, Response, TermRequest};
+use crate::replication::shared::quorum::to_meet_all;
+
+impl HeldTerms {
+    /// Fetches and stores a peer's latest terms. Returns `Some(false)` if the peer is recovering from data loss, and `None` on
+    /// failure.
+    pub(crate) async fn learn_from(&self, peer: NodeId, partitions: &[Partition]) -> Option<bool> {
+        let claim_nothing = partitions.iter().map(|at| (*at, Term::NONE)).collect();
+        let call = self
+            .core
+            .env
+            .call(peer, &Request::Term(TermRequest::Claim(claim_nothing)));
+        match timeout(self.core.timeout, call).await.ok()?.ok()? {
+            Response::Terms(terms) => {
+                let (_, ticket) = self.core.replica.terms().grant(&terms).ok()?;
+                self.core.replica.committer().wait(ticket).await.ok()?;
+                Some(true)
+            }
+            Response::NonVoting => Some(false),
+            _ => None,
+        }
+    }
+
+    /// Fetches from `peers` the terms that this node may have granted before it lost data. Returns whether enough responded.
+    ///
+    /// Each term that this node granted is also known to N − W of the other N − 1 owners, so any W of them include one that knows
+    /// it. If W = N, no response is required: a coordinator then needs grants only to store a fence.
+    pub(crate) async fn recollect(&self, peers: &[NodeId], partitions: &[Partition]) -> bool {
+        let ask = |peer| async move { Some((peer, self.learn_from(peer, partitions).await?)) };
+        let answers = join_all(peers.iter().copied().map(ask)).await;
+        let reported: BTreeMap<NodeId, bool> = answers.into_iter().flatten().collect();
+        let view = self.core.view.load();
+        let is_enough = |owners: &[NodeId], write: usize| {
+            let is_awaited = |id: &NodeId| {
+                *id != view.me && view.nodes.contains_key(id) && !reported.contains_key(id)
+            };
+            let informants = owners.iter().filter(|id| reported.get(id) == Some(&true));
+            !owners.contains(&view.me)
+                || self.core.least_copies(owners.len(), write) >= owners.len()
+                || informants.count() >= write
+                || !owners.iter().any(is_awaited)
+        };
+        let mut regions = partitions.iter().flat_map(|at| self.regions_of(*at));
+        regions.all(|region| {
+            let write = self.core.quorums.write_of(region.db).into();
+            is_enough(view.ring.owners_of(region), write)
+                && is_enough(view.pending_owners(region), write)
+        })
+    }
+
+    /// Returns whether this node and `granted` intersect every write quorum of the partition's pending owners, if any.
+    pub(crate) fn binds_pending_owners(&self, partition: Partition, granted: &[NodeId]) -> bool {
+        let view = self.core.view.load();
+        let has_granted =
+            |id: &&NodeId| granted.contains(id) || **id == view.me && view.counts(view.me);
+        let is_bound = |(region, write)| {
+            // Ignore removed members, which cannot acknowledge writes.
+            let pending = view.pending_owners(region).iter();
+            let present = pending.filter(|id| view.nodes.contains_key(id));
+            present.clone().filter(has_granted).count() >= to_meet_all(present.count(), write)
+        };
+        !view.is_changing(partition) || self.kinds(&view, partition).into_iter().all(is_bound)
+    }
+
+    fn regions_of(&self, partition: Partition) -> impl Iterator<Item = Region> {
+        let databases = (0..self.core.databases).map(|db| Db(db as u8));
+        databases.map(move |db| Region { db, partition })
+    }
+}

@@ -1,0 +1,761 @@
+//! Quorum reads: query replicas until R have responded, merge their versions, evaluate the command, and repair stale replicas.
+//!
+//! A read takes one round trip. The query carries the row's local dots. The response lists the versions missing locally, the dots
+//! that were superseded, and the dots that the peer has not seen. If a replica is slow, the next one is queried too.
+//!
+//! A coordinator that holds [leases](super::leadership::lease) reads locally.
+//!
+//! A peer's response for a head row includes the digest of the key's elements. If that differs from the local digest, the
+//! differing elements are found by comparing digests of row ranges, and merged. Unlike in anti-entropy, the peer's clock is not
+//! merged.
+
+pub(super) mod vetted;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use smallvec::SmallVec;
+use tokio::time::error::Elapsed;
+use tokio::time::{Duration, Instant, timeout_at};
+
+use self::vetted::{Dots, Vetted};
+use super::leadership::lease::HeldLeases;
+use super::repair::sync::{SyncError, Syncs};
+use super::shared::change_stream::ChangeStreams;
+use super::shared::hooks::Subscribers;
+use super::shared::large::{Transfers, Versions};
+use super::shared::load::Entered;
+use super::shared::lost_copies::LostCopies;
+use super::shared::peer_latency::PeerLatencies;
+use super::shared::quorum::{Need, Nodes};
+use super::shared::trace::{self, Step};
+use super::shared::transaction;
+use super::shared::watched::Watched;
+use super::{CoordinatorCore, Finished, Started, Task, fan_out};
+use crate::base::id::{NodeId, Region};
+use crate::causality::cell::texts_of;
+use crate::causality::{Cell, Dot, RowAnswer, Text, Version};
+use crate::cluster::ClusterView;
+use crate::cluster::view::ReplicaSlot;
+use crate::commands::{Answer, Call};
+use crate::memory::Budget;
+use crate::metrics;
+use crate::model::{Delta, Fault, RowKey, View};
+use crate::peer::{DeltaRequest, Request, Response, RowQuestion};
+use crate::replica::Demand;
+use crate::resp::Reply;
+
+/// The largest collection, in rows, that a read repairs if this node already has all acknowledged writes. Larger ones are left to
+/// anti-entropy.
+const LEVELLED: u64 = 16_384;
+
+/// The error for a command whose rows receive new versions faster than peers can be queried about them.
+const KEEPS_CHANGING: &str = "other nodes keep changing this key";
+
+/// A command that changes nothing.
+pub(in crate::replication) type ReadCommand = fn(&Call, &mut View) -> Answer;
+
+/// One peer's results for the queried rows; `None` if the peer failed or does not vote.
+type PeerAnswers = (NodeId, Option<Vec<Answered>>);
+
+/// A peer's result for a row, and the local digest of the key's elements at the time of the query.
+type Answered = (RowAnswer, u128);
+
+/// Row keys with a peer's result for each.
+struct AnsweredRows<'a>(&'a [Bytes], &'a mut [Answered]);
+
+impl Versions for AnsweredRows<'_> {
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
+        self.0
+            .iter()
+            .zip(&mut *self.1)
+            .flat_map(|(row, (answer, _))| {
+                texts_of(&mut answer.change.new).map(move |(dot, text)| (row, dot, text))
+            })
+    }
+}
+
+fn has_large(versions: &[Version]) -> bool {
+    versions
+        .iter()
+        .any(|version| version.payload.text().and_then(Text::large).is_some())
+}
+
+/// The state of a quorum query in progress.
+struct Question<'a> {
+    region: Region,
+    rows: &'a [Bytes],
+    asked: FuturesUnordered<BoxFuture<'a, PeerAnswers>>,
+    /// Peers whose responses are merged and count toward the quorum.
+    responders: Nodes,
+    /// Peers that have not answered, and when each was asked.
+    pending: SmallVec<[(NodeId, Instant); 4]>,
+    /// Peers to ask in place of failed or slow ones.
+    left: std::slice::Iter<'a, NodeId>,
+    /// Peers that were asked because others were slow.
+    hedges: Nodes,
+    /// The last dot that this node issued before the query began.
+    last_own: Dot,
+    vetted: Vetted,
+}
+
+impl Question<'_> {
+    fn note_brought(&mut self, peer: NodeId, answers: &[Answered]) {
+        let brought = answers.iter().flat_map(|(answer, _)| &answer.change.new);
+        self.vetted.note(peer, brought.map(|version| version.dot));
+    }
+}
+
+/// The parameters of a quorum read: the peers to query, the number that must respond, and the timeout.
+pub(in crate::replication) struct Asking {
+    /// The number of peers that must respond.
+    pub others: usize,
+    /// The peers in order of preference. As many as must respond are queried first; the rest replace failed or slow ones.
+    pub candidates: Nodes,
+    /// The timeout of the whole query.
+    pub timeout: Duration,
+}
+
+/// The result of merging a peer's response.
+struct Merged {
+    /// The head rows of keys whose element digests differ at the peer.
+    differing: Vec<Bytes>,
+    /// The head rows of collections that differ at the peer and have more than [`LEVELLED`] rows. Their repair may be left to
+    /// anti-entropy.
+    large: Vec<Bytes>,
+}
+
+/// Coordinates reads of one region's keys. A read is served locally if this node alone is a quorum or holds read leases.
+/// Otherwise it queries a quorum, and repairs stale replicas.
+pub(in crate::replication) struct QuorumReader {
+    core: Arc<CoordinatorCore>,
+    load: Arc<Budget>,
+    leases: Arc<HeldLeases>,
+    syncs: Arc<Syncs>,
+    streams: Arc<ChangeStreams>,
+    transfers: Arc<Transfers>,
+    peer_latencies: Arc<PeerLatencies>,
+    watched: Arc<Watched>,
+    publisher: Arc<dyn Subscribers>,
+    lost_copies: Arc<LostCopies>,
+}
+
+impl QuorumReader {
+    #[expect(clippy::too_many_arguments)]
+    pub(crate) fn new(
+        core: &Arc<CoordinatorCore>,
+        load: &Arc<Budget>,
+        leases: &Arc<HeldLeases>,
+        syncs: &Arc<Syncs>,
+        streams: &Arc<ChangeStreams>,
+        transfers: &Arc<Transfers>,
+        peer_latencies: &Arc<PeerLatencies>,
+        watched: &Arc<Watched>,
+        publisher: &Arc<dyn Subscribers>,
+        lost_copies: &Arc<LostCopies>,
+    ) -> Arc<Self> {
+        Arc::new(QuorumReader {
+            core: core.clone(),
+            load: load.clone(),
+            leases: leases.clone(),
+            syncs: syncs.clone(),
+            streams: streams.clone(),
+            transfers: transfers.clone(),
+            peer_latencies: peer_latencies.clone(),
+            watched: watched.clone(),
+            publisher: publisher.clone(),
+            lost_copies: lost_copies.clone(),
+        })
+    }
+
+    pub(in crate::replication) fn start_read(
+        self: &Arc<Self>,
+        view: &ClusterView,
+        region: Region,
+        task: Task,
+        command: ReadCommand,
+    ) -> Started {
+        if view.is_sole(region) && view.counts(view.me) {
+            return self.read_alone(view, region, &task, command);
+        }
+        if let Some(finished) = self.read_if_leased(view, region, &task, command) {
+            return Started::Done(finished);
+        }
+        let need = self.core.quorums.read(&task, view.ring.owner_count(region));
+        let (here, asking) = self.to_read(view, region, need);
+        if asking.others == 0 {
+            return self.read_alone(view, region, &task, command);
+        }
+        let entered = match Entered::admit(&self.load, view, &task.args) {
+            Ok(entered) => entered,
+            Err(overloaded) => return Started::Done(overloaded),
+        };
+        let this = self.clone();
+        Started::Later(Box::pin(async move {
+            let _entered = entered;
+            let _pinned = this.syncs.pin(&[region]);
+            let rows = rows_of(region, &task);
+            let began = Instant::now();
+            let was_sound = this.core.replica.intake().check_sound().is_ok();
+            let (responders, finished) = loop {
+                let (responders, vetted) = match this.merge_from_peers(region, &rows, &asking).await
+                {
+                    Ok(responders) => responders,
+                    Err(fault) => return Finished::not_done(fault),
+                };
+                // Fail the read if the local store failed meanwhile. Peers sent only the versions that this node lacked, and the
+                // failure may have lost some that it held only in memory.
+                let why = if was_sound && this.core.replica.intake().check_sound().is_err() {
+                    "the store of this node has just failed".to_owned()
+                } else if responders.len() < asking.others {
+                    let have = need.replicas - asking.others + responders.len();
+                    format!("{have} of {} replicas answered", need.replicas)
+                } else {
+                    let waited = began.elapsed();
+                    trace::note(Step::Enough(responders.len() + usize::from(here.is_some())));
+                    match this.read_here(region, &task, command, &vetted, |_| true) {
+                        Some(finished) => {
+                            metrics::read_waited(need.replicas, waited);
+                            break (responders, finished);
+                        }
+                        None if waited < asking.timeout => continue,
+                        None => KEEPS_CHANGING.to_owned(),
+                    }
+                };
+                metrics::READ_QUORUM_FAILURES.increment();
+                return Finished::not_done(why);
+            };
+            if !task.quorum.report {
+                return finished;
+            }
+            let responders = here.into_iter().chain(responders);
+            this.core
+                .reported(finished, region, need.replicas, responders)
+        }))
+    }
+
+    /// Reads locally under leases. Returns `None` if leases are lacking, the node may have lost data, or an expired key must be
+    /// deleted first.
+    #[inline]
+    pub(in crate::replication) fn read_if_leased(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        task: &Task,
+        command: ReadCommand,
+    ) -> Option<Finished> {
+        let need = self.core.quorums.read(task, view.ring.owner_count(region));
+        if !self.leases.cover_read(view, region, need.replicas) {
+            return None;
+        }
+        let is_final = |has_met_expired: bool| {
+            self.core.replica.intake().check_sound().is_ok()
+                && self.core.may_give_dots()
+                && !(has_met_expired && self.lost_copies.decides_expiry(&self.core, region))
+        };
+        let finished = self.read_here(region, task, command, &Vetted::default(), is_final)?;
+        metrics::LEASED_READS.increment();
+        trace::note(Step::Leased);
+        Some(if task.quorum.report {
+            self.reported_leased(finished, region, need.replicas)
+        } else {
+            finished
+        })
+    }
+
+    /// Reads from the local replica only, when this node alone satisfies the read quorum.
+    #[inline]
+    fn read_alone(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        task: &Task,
+        command: ReadCommand,
+    ) -> Started {
+        let had_failed = self.core.replica.committer().has_failed();
+        let finished = self
+            .read_here(region, task, command, &Vetted::default(), |_| true)
+            .unwrap_or_else(|| Finished::not_done(KEEPS_CHANGING));
+        trace::note(Step::Enough(1));
+        let finished = if task.quorum.report {
+            self.core.reported(finished, region, 1, [view.me])
+        } else {
+            finished
+        };
+        self.core.once_stored(finished, Some(region), had_failed)
+    }
+
+    /// Returns whether this node counts toward the read quorum, and which peers to query: owners first, then stand-ins.
+    pub(in crate::replication) fn to_read(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        need: Need,
+    ) -> (Option<NodeId>, Asking) {
+        let replica_slots = view.replica_slots(region);
+        // A single node has no peer to query, so it reads its own store even after a storage failure.
+        let counts_here =
+            |replica_slot: &ReplicaSlot| replica_slot.counts(0, need.strict) || view.is_alone();
+        let here = replica_slots
+            .iter()
+            .find(|replica_slot| replica_slot.node == view.me && counts_here(replica_slot))
+            .map(|_| view.me);
+        let others = replica_slots.iter().filter(|replica_slot| {
+            replica_slot.node != view.me && replica_slot.counts(0, need.strict)
+        });
+        let candidates = others.map(|replica_slot| replica_slot.node).collect();
+        let asking = Asking {
+            others: need.replicas - usize::from(here.is_some()),
+            candidates,
+            timeout: self.core.timeout,
+        };
+        (here, asking)
+    }
+
+    /// Evaluates a quorum read on the local rows. Returns `None` if they have since gained a version that was not checked against
+    /// the responding peers, or if `is_final` rejects the result. Its argument is [`View::has_met_expired`].
+    #[inline]
+    fn read_here(
+        &self,
+        region: Region,
+        task: &Task,
+        command: ReadCommand,
+        vetted: &Vetted,
+        is_final: impl FnOnce(bool) -> bool,
+    ) -> Option<Finished> {
+        let mut misses = Vec::new();
+        let call = task.call();
+        let demand = Demand {
+            keys: &|| task.key_set(),
+            length: task.length(&self.core.replica),
+            may_refuse: true,
+        };
+        let (answer, has_met_expired) =
+            self.core
+                .replica
+                .view_keys((region, demand), self.core.env.now_ms(), |view| {
+                    trace::note(Step::Locked);
+                    if !self.is_vetted(vetted, task, |key| view.cell(key)) {
+                        None
+                    } else if transaction::sees(call.spec) {
+                        Some((self.watched.see(&call, view), view.has_met_expired()))
+                    } else {
+                        misses = self.publisher.misses_of(task, view);
+                        Some((command(&call, view), view.has_met_expired()))
+                    }
+                })?;
+        trace::note(Step::Evaluated);
+        is_final(has_met_expired).then(|| {
+            self.publisher.notify(misses);
+            answer.into()
+        })
+    }
+
+    /// Returns whether the peers' responses to a quorum read cover every local version of the command's keys. A version that
+    /// arrived later may be one that a peer knows is deleted. `cell` reads a key under the region's lock. Unreadable rows are
+    /// skipped, since the command will fail on them.
+    pub(in crate::replication) fn is_vetted(
+        &self,
+        vetted: &Vetted,
+        task: &Task,
+        mut cell: impl FnMut(&[u8]) -> Result<Arc<Cell>, Fault>,
+    ) -> bool {
+        vetted.is_empty()
+            || vetted
+                .asked_too_early(self.core.replica.arrivals())
+                .next()
+                .is_none()
+                && task
+                    .call()
+                    .keys()
+                    .filter_map(|key| cell(key).ok())
+                    .all(|cell| vetted.unsure_of(&cell).next().is_none())
+    }
+
+    /// Queries peers about rows, and merges their versions locally. Returns the peers that responded, which may be too few, and
+    /// the versions that were checked against each.
+    pub(in crate::replication) async fn merge_from_peers(
+        &self,
+        region: Region,
+        rows: &[Bytes],
+        asking: &Asking,
+    ) -> Result<(Nodes, Vetted), Fault> {
+        if asking.others == 0 || rows.is_empty() {
+            return Ok((Nodes::new(), Vetted::default()));
+        }
+        let mut question = self.question(region, rows, asking)?;
+        let late = question
+            .pending
+            .iter()
+            .map(|(peer, _)| self.peer_latencies.hedge_after(*peer))
+            .max()
+            .unwrap_or_default();
+        let now = Instant::now();
+        let mut deadline = now + asking.timeout;
+        let mut late_at = now + late;
+        while question.responders.len() < asking.others {
+            match timeout_at(late_at.min(deadline), question.asked.next()).await {
+                Ok(Some((peer, Some(answers)))) => {
+                    self.take_answers(&mut question, peer, answers, deadline)
+                        .await?;
+                    self.ask_the_unsure_again(&mut question)?;
+                }
+                // Replace a failed peer with the next candidate.
+                Ok(Some((peer, None))) => {
+                    trace::note(Step::Refused(peer));
+                    question.pending.retain(|(pending, _)| *pending != peer);
+                    self.ask_next(&mut question);
+                }
+                Err(_) if late_at < deadline => {
+                    late_at = deadline;
+                    self.hedge(&mut question);
+                }
+                Err(_) => match self.core.progress.later(Some(region)) {
+                    Some(later) => (deadline, late_at) = (later, later),
+                    None => break,
+                },
+                Ok(None) => break,
+            }
+        }
+        self.note_the_slow(&question);
+        let vetted = question.vetted.of_only(&question.responders);
+        Ok((question.responders, vetted))
+    }
+
+    /// Queries a peer again if this node has since received versions that the peer may have deleted. See rule 12 (late versions).
+    fn ask_the_unsure_again<'a>(&'a self, question: &mut Question<'a>) -> Result<(), Fault> {
+        let vetted = &question.vetted;
+        let mut unsure: Nodes = vetted
+            .asked_too_early(self.core.replica.arrivals())
+            .collect();
+        for row in question.rows {
+            unsure
+                .extend(vetted.unsure_of(&*self.core.replica.reader().cell(question.region, row)?));
+        }
+        for peer in unsure {
+            if let Some(at) = question
+                .responders
+                .iter()
+                .position(|responders| *responders == peer)
+            {
+                tracing::trace!(%peer, "a newer version arrived after the peer was queried");
+                question.responders.remove(at);
+                self.ask_it(question, peer);
+            }
+        }
+        Ok(())
+    }
+
+    /// Merges the rows in a peer's response into this replica, and counts the peer toward the read quorum. If data that the
+    /// read needs cannot be fetched from the peer, the next peer is queried instead.
+    async fn take_answers<'a>(
+        &'a self,
+        question: &mut Question<'a>,
+        peer: NodeId,
+        mut answers: Vec<Answered>,
+        deadline: Instant,
+    ) -> Result<(), Fault> {
+        trace::note(Step::Answered(peer));
+        self.answered(question, peer);
+        let region = question.region;
+        let rows = question.rows;
+        let mut turn = None;
+        if answers
+            .iter()
+            .any(|(answer, _)| has_large(&answer.change.new))
+        {
+            let mut rows = AnsweredRows(rows, &mut answers);
+            let fetching = self
+                .transfers
+                .fetch_answered((peer, region), &mut rows, None);
+            let Ok(fetched) = Box::pin(fetching).await else {
+                self.ask_next(question);
+                return Ok(());
+            };
+            turn = fetched;
+        }
+        question.note_brought(peer, &answers);
+        let Merged {
+            mut differing,
+            large,
+        } = self.merge_answers(peer, question, answers)?;
+        drop(turn);
+        let has_all = || Box::pin(self.leases.has_all_of(peer, region));
+        if !large.is_empty() && !has_all().await {
+            differing.extend(large);
+        }
+        // If a collection's elements cannot be synced with the peer, it still counts if this node has all its acknowledged writes.
+        let is_level = matches!(
+            self.level(peer, region, &differing, deadline).await,
+            Ok(Ok(()))
+        );
+        if is_level || has_all().await {
+            question.responders.push(peer);
+        } else {
+            self.ask_next(question);
+        }
+        Ok(())
+    }
+
+    /// Syncs the elements of keys whose digests differ at a peer.
+    async fn level(
+        &self,
+        peer: NodeId,
+        region: Region,
+        heads: &[Bytes],
+        deadline: Instant,
+    ) -> Result<Result<(), SyncError>, Elapsed> {
+        if heads.is_empty() {
+            return Ok(Ok(()));
+        }
+        let levelling = self.syncs.level(peer, region, heads);
+        Box::pin(
+            self.core
+                .progress
+                .timeout_at(Some(region), deadline, levelling),
+        )
+        .await
+    }
+
+    fn question<'a>(
+        &'a self,
+        region: Region,
+        rows: &'a [Bytes],
+        asking: &'a Asking,
+    ) -> Result<Question<'a>, Fault> {
+        let last_own = self.core.replica.last_issued(region)?;
+        let mut question = Question {
+            region,
+            rows,
+            asked: FuturesUnordered::new(),
+            responders: Nodes::new(),
+            pending: SmallVec::new(),
+            left: asking.candidates.iter(),
+            hedges: Nodes::new(),
+            last_own,
+            vetted: Vetted::since(
+                last_own,
+                rows.iter().filter_map(|row| RowKey::token_of(row)),
+            ),
+        };
+        self.peer_latencies.asked();
+        for _ in 0..asking.others {
+            self.ask_next(&mut question);
+        }
+        Ok(question)
+    }
+
+    /// Queries the next peer that has not been asked yet, and returns that peer.
+    fn ask_next<'a>(&'a self, question: &mut Question<'a>) -> Option<NodeId> {
+        let peer = *question.left.next()?;
+        self.ask_it(question, peer);
+        Some(peer)
+    }
+
+    fn ask_it<'a>(&'a self, question: &mut Question<'a>, peer: NodeId) {
+        trace::note(Step::Asks(peer));
+        question.pending.push((peer, Instant::now()));
+        question
+            .vetted
+            .note_asked(peer, self.core.replica.arrivals());
+        let mut named = Dots::new();
+        let asked = self.ask(peer, question.region, question.rows, &mut named);
+        question.asked.push(asked);
+        question.vetted.note(peer, named);
+    }
+
+    /// Queries one more peer for each slow one, within the hedge budget.
+    fn hedge<'a>(&'a self, question: &mut Question<'a>) {
+        for _ in 0..question.pending.len() {
+            if question.left.len() == 0 || !self.peer_latencies.may_hedge() {
+                return;
+            }
+            metrics::HEDGED_READS.increment();
+            trace::note(Step::Hedges);
+            let peer = self.ask_next(question);
+            question.hedges.extend(peer);
+        }
+    }
+
+    fn answered(&self, question: &mut Question, peer: NodeId) {
+        if let Some(at) = question
+            .pending
+            .iter()
+            .position(|(pending, _)| *pending == peer)
+        {
+            self.peer_latencies
+                .note(peer, question.pending.remove(at).1.elapsed());
+        }
+    }
+
+    /// Records the elapsed time as the latency of peers that have not answered. Also counts, for the metrics, the hedged (extra)
+    /// requests that were answered while an original request was still pending.
+    fn note_the_slow(&self, question: &Question) {
+        if question
+            .pending
+            .iter()
+            .any(|(peer, _)| !question.hedges.contains(peer))
+        {
+            let won = question
+                .responders
+                .iter()
+                .filter(|peer| question.hedges.contains(peer))
+                .count();
+            metrics::HEDGES_WON.add(won as u64);
+        }
+        for (peer, asked) in &question.pending {
+            self.peer_latencies.note(*peer, asked.elapsed());
+            trace::note(Step::Leaves(*peer));
+        }
+    }
+
+    /// Asks a peer to compare its versions of `rows` with the local ones. Adds the dots of those local versions to `named`.
+    fn ask<'a>(
+        &'a self,
+        peer: NodeId,
+        region: Region,
+        rows: &'a [Bytes],
+        named: &mut Dots,
+    ) -> BoxFuture<'a, PeerAnswers> {
+        let takes_batches = self.core.sends_batches_to(&self.core.view.load(), peer);
+        let calls: Vec<_> = rows
+            .iter()
+            .map(|row| {
+                let cell = self
+                    .core
+                    .replica
+                    .reader()
+                    .cell(region, row)
+                    .unwrap_or_default();
+                let dots = cell.dots().collect();
+                named.extend(cell.dots());
+                let row = row.clone();
+                let question = RowQuestion { region, row, dots };
+                let call = if takes_batches {
+                    self.streams.ask(peer, question)
+                } else {
+                    self.core.env.call(peer, &question.alone())
+                };
+                (call, digest_and_size(&cell).0)
+            })
+            .collect();
+        Box::pin(async move {
+            let mut answers = Vec::with_capacity(calls.len());
+            for (call, digest) in calls {
+                let Ok(answer) = call.await else {
+                    return (peer, None);
+                };
+                match self.transfers.fetch_answer(peer, answer).await {
+                    Ok(Response::Row(answer)) => answers.push((answer, digest)),
+                    _ => return (peer, None),
+                }
+            }
+            (peer, Some(answers))
+        })
+    }
+
+    /// Applies a peer's newer versions locally, and sends it the versions that it lacks. Stand-ins are not repaired, since they
+    /// hold only the writes sent to them.
+    fn merge_answers(
+        &self,
+        peer: NodeId,
+        question: &Question,
+        answers: Vec<Answered>,
+    ) -> Result<Merged, Fault> {
+        let Question {
+            region,
+            rows,
+            last_own,
+            ..
+        } = *question;
+        let mut repair = Delta::new(region);
+        let (mut differing, mut large) = (Vec::new(), Vec::new());
+        for (row, (answer, _)) in rows.iter().zip(&answers) {
+            if answer.change.is_empty() && answer.unseen.is_empty() {
+                continue;
+            }
+            metrics::repaired(metrics::Cause::Read, 1);
+            trace::note(Step::Repairs(peer));
+            let delta = Delta::of_row(region, row.clone(), answer.change.clone());
+            self.core
+                .replica
+                .apply(&delta, self.core.env.now_ms(), false)?;
+            let change = self
+                .core
+                .replica
+                .anti_entropy()
+                .reply(region, row, answer)?;
+            if !change.is_empty() {
+                repair.rows.push((row.clone(), change));
+            }
+        }
+        let is_sent = !repair.is_empty() && self.core.view.load().holders(region).contains(&peer);
+        let request = Request::Delta(DeltaRequest::Apply {
+            delta: repair,
+            term: None,
+            conditional: false,
+        });
+        if is_sent {
+            // Do not wait for the read repair. If it fails, anti-entropy repairs the peer.
+            drop(self.transfers.call(peer, &request));
+        }
+        for (row, (answer, asked)) in rows.iter().zip(&answers) {
+            let (digest, size) = digest_and_size(&*self.core.replica.reader().cell(region, row)?);
+            // Ignore a digest mismatch caused only by this node's own writes since the query. Do not ignore it if versions
+            // arrived from other nodes meanwhile, since those may be stale.
+            let differs = answer.digest != digest
+                && (answer.digest != *asked
+                    || self.core.replica.has_learned_since(region, last_own));
+            if differs && size <= LEVELLED {
+                differing.push(row.clone());
+            } else if differs {
+                large.push(row.clone());
+            }
+        }
+        Ok(Merged { differing, large })
+    }
+
+    /// Builds the `REPORT` reply for a leased read. The owners that granted the leases are listed as having responded.
+    pub(in crate::replication) fn reported_leased(
+        &self,
+        finished: Finished,
+        region: Region,
+        needed: usize,
+    ) -> Finished {
+        let mut nodes = vec![self.core.view.load().me];
+        nodes.extend(self.leases.lessors(region));
+        nodes.truncate(needed);
+        let mut finished = self.core.reported(finished, region, needed, nodes);
+        if let Reply::Map(pairs) = &mut finished.reply {
+            pairs.push((Reply::bulk("leased"), Reply::Int(1)));
+        }
+        finished
+    }
+}
+
+/// Returns the digest and count of a key's element rows, from the summary in its head row.
+fn digest_and_size(head: &Cell) -> (u128, u64) {
+    head.summary().map_or((0, 0), |local| {
+        (
+            local.digest(),
+            local.parts.iter().map(|part| part.rows).sum(),
+        )
+    })
+}
+
+/// Returns the head rows of a command's keys, deduplicated because a delta must not contain a row twice.
+pub(in crate::replication) fn rows_of(region: Region, task: &Task) -> Vec<Bytes> {
+    let mut rows: Vec<Bytes> = task
+        .call()
+        .keys()
+        .map(|key| RowKey::head(region.db, key))
+        .collect();
+    if rows.len() > 1 {
+        rows.sort_unstable();
+        rows.dedup();
+    }
+    rows
+}

@@ -1,0 +1,188 @@
+//! Garbage collection of the range tombstones of deleted collections (see rule 2 (range tombstones)).
+//!
+//! Deleting a collection stores the coordinator's clock in the head row, so a replica that receives
+//! a row late knows that it is deleted. Once every owner has seen this tombstone and all dots in
+//! it, an ordinary causal removal drops it. It stays for as long as any owner is away.
+//!
+//! This module also completes the deletion of counters that another node incremented concurrently, so that only the concurrent
+//! increments remain: see [`Replica::take_off`](crate::replica::Replica::take_off).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use crate::base::id::{NodeId, Region};
+use crate::causality::Clock;
+use crate::env::blocking;
+use crate::model::Fault;
+use crate::peer::{Request, Response, SyncRequest};
+use crate::replication::CoordinatorCore;
+use crate::replication::fan_out::Replicator;
+use crate::replication::leadership::term::HeldTerms;
+use crate::replication::shared::throttle::Work;
+
+/// The number of counters reconciled per batch.
+const AT_ONCE: usize = 200;
+
+/// Removes the range tombstones that all owners have seen, and reconciles deleted counters with concurrent increments.
+#[derive(Clone, Copy)]
+pub(crate) struct Tombstones<'a> {
+    core: &'a CoordinatorCore,
+    terms: &'a HeldTerms,
+    replicator: &'a Arc<Replicator>,
+}
+
+impl<'a> Tombstones<'a> {
+    pub(in crate::replication) fn new(
+        core: &'a Arc<CoordinatorCore>,
+        terms: &'a Arc<HeldTerms>,
+        replicator: &'a Arc<Replicator>,
+    ) -> Self {
+        Tombstones {
+            core,
+            terms,
+            replicator,
+        }
+    }
+}
+
+impl Tombstones<'_> {
+    /// Removes from these head rows the range tombstones that every owner has seen. Runs only on the region's coordinator.
+    pub(crate) async fn forget_clears(self, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
+        let me = self.core.view.load().me;
+        if self.core.view.load().coordinator(region.partition) != Some(me)
+            || !self.terms.is_authoritative_in(region)
+        {
+            return Ok(());
+        }
+        let mut due = Vec::new();
+        for head in heads {
+            let clears = self.core.replica.reclaimer().cleared(region, head)?;
+            due.extend((!clears.is_empty()).then_some((head, clears)));
+        }
+        if due.is_empty() {
+            return Ok(());
+        }
+        let Some(clocks) = self.clocks_of_owners(region).await else {
+            return Ok(());
+        };
+        for (head, clears) in due {
+            let seen = clears.iter().filter(|(dot, clear)| {
+                let by = |clock: &Clock| clock.contains(*dot) && clock.covers(clear);
+                self.core.replica.reclaimer().covers(region, clear) && clocks.iter().all(by)
+            });
+            let dots: Vec<_> = seen.map(|(dot, _)| *dot).collect();
+            if !dots.is_empty() {
+                let now = self.core.env.now_ms();
+                let replicate = Some(|delta, _| self.replicator.replicate(delta));
+                self.core.replica.update(
+                    region,
+                    now,
+                    |draft| draft.editor().forget_clears(head, &dots),
+                    replicate,
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Corrects counters in these keys that this node deleted while another node incremented them. The value at deletion is
+    /// subtracted, so that only the concurrent increments remain. Does nothing while a peer may hold changes to the region that
+    /// this node lacks.
+    pub(crate) async fn reconcile_counters(
+        self,
+        region: Region,
+        heads: &[Bytes],
+    ) -> Result<(), Fault> {
+        let mut due = Vec::new();
+        for head in heads {
+            due.extend(
+                self.core
+                    .replica
+                    .reclaimer()
+                    .keeps_seen(region, head)?
+                    .then_some(head),
+            );
+        }
+        if due.is_empty() || !self.core.may_give_dots() {
+            return Ok(());
+        }
+        let (Some(owners), Some(others)) = (
+            self.clocks_of_owners(region).await,
+            self.clocks_of_others(region).await,
+        ) else {
+            return Ok(());
+        };
+        if !owners
+            .iter()
+            .chain(&others)
+            .all(|clock| self.core.replica.reclaimer().covers(region, clock))
+        {
+            return Ok(());
+        }
+        for head in due {
+            let clears = self.core.replica.reclaimer().cleared(region, head)?;
+            let is_known = |clock: &Clock| {
+                clears
+                    .iter()
+                    .all(|(dot, clear)| clock.contains(*dot) && clock.covers(clear))
+            };
+            let mut more = owners.iter().all(is_known);
+            while more {
+                let (replica, replicator) = (self.core.replica.clone(), self.replicator.clone());
+                let head = head.clone();
+                let now = self.core.env.now_ms();
+                let taken = blocking(&*self.core.env, move || {
+                    let replicate = |delta, _| replicator.replicate(delta);
+                    replica
+                        .take_off(region, &head, now, AT_ONCE, replicate)
+                        .map(|(more, _)| more)
+                });
+                more = taken.await.unwrap_or(Ok(false))?;
+                self.core.throttle.take_rows(Work::Repair, AT_ONCE, 0).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fetches the region's clock from each other owner; `None` unless all respond.
+    async fn clocks_of_owners(self, region: Region) -> Option<Vec<Clock>> {
+        let owners = self.core.view.load().holders(region);
+        self.clocks_of(region, owners.into_iter()).await
+    }
+
+    /// Fetches the region's clock from each non-owner, since a former stand-in may still hold rows that a range tombstone must
+    /// delete. Returns `None` if one refuses; the tombstone must then be kept.
+    async fn clocks_of_others(self, region: Region) -> Option<Vec<Clock>> {
+        let view = self.core.view.load_full();
+        let owners = self.core.view.load().holders(region);
+        self.clocks_of(
+            region,
+            view.nodes
+                .keys()
+                .copied()
+                .filter(|node| !owners.contains(node)),
+        )
+        .await
+    }
+
+    async fn clocks_of(
+        self,
+        region: Region,
+        nodes: impl Iterator<Item = NodeId>,
+    ) -> Option<Vec<Clock>> {
+        let me = self.core.view.load().me;
+        let asked = nodes.filter(|node| *node != me).map(|node| async move {
+            match self
+                .core
+                .ask(node, &Request::Sync(SyncRequest::Snapshot(region)))
+                .await?
+            {
+                Response::Snapshot(snapshot) => Some(snapshot.clock),
+                _ => None,
+            }
+        });
+        join_all(asked).await.into_iter().collect()
+    }
+}

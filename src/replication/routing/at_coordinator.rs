@@ -1,0 +1,286 @@
+//! The [paths](super::path) of a task at its coordinator that may end in routing it again.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::Router;
+use super::path::Delay;
+use crate::base::id::{Region, Term};
+use crate::cluster::ClusterView;
+use crate::commands::core::spec::Handler;
+use crate::model::RowKey;
+use crate::model::key_reader::has_expired_part;
+use crate::replication::read::rows_of;
+use crate::replication::shared::core::Onwards;
+use crate::replication::shared::hooks::FedKeys;
+use crate::replication::shared::load::Entered;
+use crate::replication::step::entry::{
+    self, LOCKED, NO_TAKEOVER, key_ids, may_go_unfenced, mode_of, no_majority, timed_out,
+};
+use crate::replication::step::locks::{KeyIds, Mode};
+pub(in crate::replication) use crate::replication::step::round::{self, JobEnd};
+use crate::replication::step::takeover::Unfenced;
+use crate::replication::step::{across, is_overdue, resend, takeover};
+use crate::replication::unfenced::UnfencedWrite;
+use crate::replication::{Finished, MAX_HOPS, Started, Task};
+
+/// The maximum number of times that a command is rerouted. This bounds stack use, since each retry's future nests in the previous
+/// one.
+const MAX_REROUTES: u32 = 32;
+
+/// Runs a quorum read without read leases, then asks the owners to confirm that this node's term is still the latest. Otherwise
+/// the read could miss a newer coordinator's write, because peers' responses omit intents that are not applied yet.
+pub(super) fn read_confirmed(
+    router: &Arc<Router>,
+    view: &ClusterView,
+    region: Region,
+    task: Task,
+    term: Term,
+) -> Started {
+    let reading = start_unlocked(router, view, region, task.clone());
+    let router = router.clone();
+    let began = Instant::now();
+    Started::Later(Box::pin(async move {
+        let finished = router.finish(reading).await;
+        let is_confirmed = takeover::confirm(&router.steps, &[(region, term)]).await;
+        let started = match (is_confirmed, finished.lacked_replicas()) {
+            // The quorum read can fail if a collection changes faster than it is compared with a peer. Retry with the key locked.
+            (true, true) if !router.asks_for_replicas(&router.view.load(), region, &task) => {
+                start_in_round(&router, &router.view.load(), region, key_ids(&task), task)
+            }
+            (true, false) if !task.quorum.report && has_to_reap(&router, region, &task) => {
+                start_in_round(&router, &router.view.load(), region, key_ids(&task), task)
+            }
+            (true, _) => return finished,
+            (false, _) => reroute(&router, task, began),
+        };
+        router.finish(started).await
+    }))
+}
+
+/// Returns whether a read must run as a step in order to delete expired data in its keys.
+fn has_to_reap(router: &Router, region: Region, task: &Task) -> bool {
+    let has_expired = |row: &Bytes| {
+        let cell = router.replica.reader().cell(region, row);
+        cell.is_ok_and(|cell| has_expired_part(&cell, router.env.now_ms()))
+    };
+    rows_of(region, task).iter().any(has_expired)
+        && router.lost_copies.decides_expiry(&router.core, region)
+}
+
+pub(super) fn after_takeover(
+    router: &Arc<Router>,
+    view: &ClusterView,
+    region: Region,
+    task: Task,
+) -> Started {
+    let entered = match Entered::admit(&router.load, view, &task.args) {
+        Ok(entered) => entered,
+        Err(overloaded) => return Started::Done(overloaded),
+    };
+    let (router, began) = (router.clone(), Instant::now());
+    Started::Later(Box::pin(async move {
+        let may_go_on = may_go_unfenced(
+            &router.steps,
+            region,
+            task.quorum,
+            mode_of(&task) == Mode::Shared,
+        );
+        let deadline = task.deadline(&router.core, began);
+        let may_go_further = || !matches!(router.onwards(region, &task), Onwards::Here);
+        // A coordinator whose copy of a value is damaged asks another owner to run the command.
+        let is_invited = task.hops > MAX_HOPS;
+        // While views differ, a command can use up its hops at a node that the owners would refuse as coordinator. Its sender
+        // routes it anew.
+        let is_stranded = || {
+            let view = router.view.load();
+            task.until_ms.is_some()
+                && !is_invited
+                && view.has_demotions()
+                && view.prefers_other(region.partition, view.me)
+                && !may_go_further()
+        };
+        let is_here = || !may_go_further() && !is_stranded();
+        let waited = takeover::await_fence(
+            &router.steps,
+            region,
+            (deadline, !may_go_on),
+            is_invited,
+            is_here,
+        )
+        .await;
+        let mut entered = task.step_options().any_keys.then_some(entered);
+        let is_read =
+            matches!(task.spec.in_step(), Handler::Read(_)) && !task.step_options().any_keys;
+        let started = match waited {
+            _ if !task.allows_retry(false) => return Finished::abandoned(),
+            Err(Unfenced::Moved) if is_stranded() => return timed_out(&task, NO_TAKEOVER),
+            Ok(_) | Err(Unfenced::Moved) => reroute(&router, task, began),
+            Err(Unfenced::Late) if !may_go_on || task.until_ms.is_some() => {
+                return timed_out(&task, NO_TAKEOVER);
+            }
+            Err(_)
+                if may_go_on && entered.is_some() && !router.view.load().is_sole_everywhere() =>
+            {
+                across::start(&router.steps, region, task, entered.take())
+            }
+            Err(_) if may_go_on || is_read && reads_alone(&router, region, &task) => {
+                start_unfenced(&router, &router.core.view.load(), region, task, None)
+            }
+            Err(_) => return no_majority(&router.steps, region, &task),
+        };
+        drop(entered);
+        router.finish(started).await
+    }))
+}
+
+/// Returns whether this node may serve a read from its own rows, without reaching a majority. R must be 1, and the region must
+/// have no pending intents. With more than two owners this node may have missed a step, so the client must also have requested R
+/// = 1 explicitly.
+fn reads_alone(router: &Router, region: Region, task: &Task) -> bool {
+    let owners = router.view.load().ring.owner_count(region);
+    router.quorums.read(task, owners).replicas == 1
+        && (owners <= 2 || task.quorum.read.is_some())
+        && router.replica.intents().of(|it| it == region).1.is_empty()
+}
+
+/// Routes a task again after a try that had no effect.
+pub(super) fn reroute(router: &Arc<Router>, mut task: Task, began: Instant) -> Started {
+    let (router, deadline) = (router.clone(), task.deadline(&router.core, began));
+    let state = task.step_mut();
+    (state.deadline, state.reroutes) = (Some(deadline), state.reroutes + 1);
+    let reroutes = state.reroutes;
+    Started::Later(Box::pin(async move {
+        if let Some(tried) = reroutes.checked_sub(3) {
+            if reroutes > MAX_REROUTES || is_overdue(&router.core, deadline) {
+                return timed_out(&task, NO_TAKEOVER);
+            }
+            router.terms.step_back(tried).await;
+        }
+        if !task.allows_retry(false) {
+            return Finished::abandoned();
+        }
+        router.run_streamed(task).await
+    }))
+}
+
+/// Starts a task whose keys all have this coordinator.
+pub(super) fn start_in_round(
+    router: &Arc<Router>,
+    view: &ClusterView,
+    region: Region,
+    keys: KeyIds,
+    task: Task,
+) -> Started {
+    if let Handler::Read(read) = task.spec.in_step()
+        && let Some(finished) = round::read_at_once(&router.steps, view, &task, &keys, read)
+    {
+        return Started::Done(finished);
+    }
+    let ended = match Entered::admit(&router.load, view, &task.args) {
+        Ok(entered) => round::submit(&router.steps, view, region, task, keys, entered),
+        Err(overloaded) => return Started::Done(overloaded),
+    };
+    let router = router.clone();
+    Started::Later(Box::pin(async move {
+        let started = match ended.await {
+            Ok(JobEnd::Ran(started)) => started,
+            Ok(JobEnd::Displaced(task, began)) => reroute(&router, *task, began),
+            Err(_) => return Finished::unknown("this node is stopping"),
+        };
+        router.finish(started).await
+    }))
+}
+
+/// Starts a single-region task without an intent, once no step holds its keys. `term` is given only for a read, which afterwards
+/// checks that this node still coordinates under that term.
+pub(super) fn start_unfenced(
+    router: &Arc<Router>,
+    view: &ClusterView,
+    region: Region,
+    task: Task,
+    term: Option<Term>,
+) -> Started {
+    let options = task.step_options();
+    if options.attempt.is_some() {
+        return Started::Done(resend::other_term(None));
+    }
+    if options.any_keys {
+        // The cluster has shrunk to this node.
+        return reroute(router, task, Instant::now());
+    }
+    let start = move |router: &Arc<Router>, view: &ClusterView, task| match term {
+        Some(term) => read_confirmed(router, view, region, task, term),
+        None => start_unlocked(router, view, region, task),
+    };
+    let (keys, mode) = (key_ids(&task), mode_of(&task));
+    if let Some(_guard) = router.steps.locks().try_lock(&keys, mode) {
+        return start(router, view, task);
+    }
+    let (router, deadline) = (router.clone(), task.deadline(router, Instant::now()));
+    Started::Later(Box::pin(async move {
+        let Some(guard) = entry::lock(&router.steps, keys, mode, deadline).await else {
+            return timed_out(&task, LOCKED);
+        };
+        let started = start(&router, &router.view.load(), task);
+        drop(guard);
+        router.finish(started).await
+    }))
+}
+
+/// Starts a single-region task without regard to steps. A write is applied locally and then replicated.
+#[inline]
+pub(super) fn start_unlocked(
+    router: &Arc<Router>,
+    view: &ClusterView,
+    region: Region,
+    task: Task,
+) -> Started {
+    match task.spec.run {
+        Handler::Read(read) => return router.reader.start_read(view, region, task, read),
+        Handler::Write(_) if router.gate.is_closed() => {
+            return router.start_after(Delay::Gate, region, task);
+        }
+        Handler::Write(_) => {}
+        _ => return Started::Done(Finished::not_done("this command has no key")),
+    }
+    // A script may write undeclared keys, so its arguments do not determine which blocked clients to wake.
+    let fed = (!task.has_script() && router.waiters.any()).then(|| task.fed_keys());
+    let is_blocking = task.spec.waits.is_some();
+    let started = if view.is_sole(region) {
+        router.writer.write_alone(region, &task)
+    } else {
+        write_unfenced(router, view, region, task)
+    };
+    // Check for blocked clients only after starting the write, so that none is missed. A client that blocks after this check will
+    // find the written data itself.
+    if !router.waiters.any() {
+        return started;
+    }
+    let heads = fed.map(|keys| {
+        keys.iter()
+            .map(|key| RowKey::head(region.db, key))
+            .collect()
+    });
+    let fed = heads.map_or(FedKeys::AllIn(region), FedKeys::Heads);
+    router
+        .waiters
+        .clone()
+        .serve_before_reply(fed, is_blocking, started)
+}
+
+fn write_unfenced(router: &Arc<Router>, view: &ClusterView, region: Region, task: Task) -> Started {
+    let writing = match router.writer.start_write(view, region, task) {
+        UnfencedWrite::Done(finished) => return Started::Done(finished),
+        UnfencedWrite::Later(writing) => writing,
+    };
+    let router = router.clone();
+    Started::Later(Box::pin(async move {
+        match writing.await {
+            Ok(finished) => finished,
+            Err(mut task) => Box::pin(router.forward(region, &mut task)).await,
+        }
+    }))
+}

@@ -1,0 +1,243 @@
+//! Computes whether commands can currently reach their quorums, and how many more nodes may fail.
+//!
+//! The result is derived from the cluster view, the configured quorums, and the latest [probes](super::probe).
+//! `tests/cluster/states.rs` compares it with the replies that clients get.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Router;
+use crate::base::id::{Db, NodeId, Partition, Region};
+use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
+use crate::commands::core::session::Quorum;
+use crate::replication::shared::quorum::Need;
+use crate::replication::step::entry::is_weak;
+
+/// Whether a region's reads or writes are refused, need stand-ins, or are served by its owners. Ordered from worst to best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Service {
+    Refused,
+    ByStandIns,
+    ByOwners { may_fail: usize },
+}
+
+/// How much of the keyspace is available.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum KeyShare {
+    No,
+    /// Only the keys of some partitions or databases are available.
+    Some,
+    All,
+}
+
+impl KeyShare {
+    /// Returns the name shown in `INFO`.
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            KeyShare::No => "none",
+            KeyShare::Some => "some",
+            KeyShare::All => "all",
+        }
+    }
+
+    /// Parses the name that `INFO` shows for this value.
+    pub(crate) fn of_word(word: &str) -> Option<KeyShare> {
+        let all = [KeyShare::No, KeyShare::Some, KeyShare::All];
+        all.into_iter().find(|share| share.word() == word)
+    }
+
+    fn served(regions: &[Service]) -> KeyShare {
+        match regions.iter().filter(|it| **it == Service::Refused).count() {
+            0 => KeyShare::All,
+            count if count < regions.len() => KeyShare::Some,
+            _ => KeyShare::No,
+        }
+    }
+}
+
+/// The availability of the keyspace to one node's clients, under the configured quorums.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Availability {
+    /// Whether at least half the partitions of database 0 can be read and written. If all were required, a load balancer would
+    /// take every node out of service when only some keys are unavailable.
+    pub(crate) serves: bool,
+    pub(crate) readable: KeyShare,
+    pub(crate) writable: KeyShare,
+    /// Whether some keys are served only because stand-ins replace their owners.
+    pub(crate) needs_stand_ins: bool,
+    /// How many more nodes may fail, whichever they are, before a key lacks a quorum of its owners.
+    pub(crate) failures_tolerated: usize,
+}
+
+impl Router {
+    /// Returns the current availability for this node's clients. `own` is the node's health, which may be newer than the view's.
+    pub(crate) fn availability(&self, own: Health) -> Availability {
+        let view = self.view.load();
+        let (mut reads, mut writes, mut served) = (Vec::new(), Vec::new(), 0);
+        let failed = self.unexplained_failures(own);
+        for db in self.distinct_databases(&view) {
+            for partition in view.ring.partitions().iter() {
+                let region = Region { db, partition };
+                let coordinator = view.coordinator(partition);
+                let [read, write] = [true, false].map(|is_read| {
+                    if coordinator.is_some_and(|node| failed.contains_key(&node)) {
+                        Service::Refused
+                    } else {
+                        self.service(&view, own, region, is_read)
+                    }
+                });
+                served += usize::from(db == Db(0) && read.min(write) > Service::Refused);
+                reads.push(read);
+                writes.push(write);
+            }
+        }
+        let all = || reads.iter().chain(&writes);
+        Availability {
+            serves: 2 * served >= usize::from(view.ring.partitions().count()),
+            readable: KeyShare::served(&reads),
+            writable: KeyShare::served(&writes),
+            needs_stand_ins: all().any(|it| *it == Service::ByStandIns),
+            failures_tolerated: match all().min() {
+                Some(Service::ByOwners { may_fail }) => *may_fail,
+                _ => 0,
+            },
+        }
+    }
+
+    /// Returns the coordinators whose probe failed although the view shows a write quorum for all their keys, with the errors.
+    pub(crate) fn unexplained_failures(&self, own: Health) -> BTreeMap<NodeId, String> {
+        let (view, mut failed) = (self.view.load(), self.failed_probes());
+        for partition in view.ring.partitions().iter() {
+            let region = Region {
+                db: Db(0),
+                partition,
+            };
+            if !failed.is_empty() && self.service(&view, own, region, false) == Service::Refused {
+                failed.retain(|node, _| view.coordinator(partition) != Some(*node));
+            }
+        }
+        failed
+    }
+
+    /// Returns the databases whose reads can miss acknowledged writes, because R or W is too low for their number of owners.
+    pub(crate) fn weak_databases(&self) -> Vec<Db> {
+        let (view, partition) = (self.view.load(), Partition(0));
+        let is_weak = |db: &Db| {
+            let region = Region { db: *db, partition };
+            is_weak(self, &view, region, Quorum::PLAIN, true)
+        };
+        let all = (0..self.databases).map(|db| Db(db as u8));
+        all.filter(is_weak).collect()
+    }
+
+    /// Returns one database for each distinct combination of owners and quorums.
+    fn distinct_databases(&self, view: &ClusterView) -> Vec<Db> {
+        let (quorums, mut kinds) = (&self.quorums, BTreeSet::new());
+        let is_new = |db: &Db| {
+            view.ring.dbs_with_own_n().contains(db)
+                || kinds.insert((
+                    quorums.read_of(*db),
+                    quorums.write_of(*db),
+                    quorums.is_strict(*db),
+                ))
+        };
+        (0..self.databases)
+            .map(|db| Db(db as u8))
+            .filter(is_new)
+            .collect()
+    }
+
+    fn service(&self, view: &ClusterView, own: Health, region: Region, is_read: bool) -> Service {
+        let Some(coordinator) = view.coordinator(region.partition) else {
+            return Service::Refused;
+        };
+        let health = |node: NodeId| match view.nodes.get(&node) {
+            // A node without peers always counts towards its own quorum, because it serves reads even after its store has failed.
+            _ if node == view.me => Health {
+                votes: own.votes || view.is_alone(),
+                ..own
+            },
+            Some(standing) if standing.live => standing.health,
+            // A node that is reachable only through a relay counts as healthy, unless this node is the coordinator: commands can
+            // be relayed, but a coordinator needs direct connections to the replicas.
+            Some(standing) if standing.via.is_some() && coordinator != view.me => Health::WELL,
+            _ => Health::default(),
+        };
+        let votes = |node: NodeId| health(node).votes;
+        let stores = |node: NodeId| votes(node) && health(node).room != FreeSpaceLevel::Full;
+        let has_space = |node: NodeId| health(node).room == FreeSpaceLevel::Enough;
+        let is_fenced =
+            !view.is_sole_everywhere() && !is_weak(self, view, region, Quorum::PLAIN, is_read);
+        // While a majority of the owners is reachable, steps do not use stand-ins. They therefore fail if too many of those
+        // owners have full disks.
+        let is_stuck =
+            is_fenced && view.is_majority(region, votes) && !view.is_majority(region, stores);
+        if is_stuck || !is_read && !has_space(coordinator) {
+            return Service::Refused;
+        }
+        let helps = |node: &NodeId| stores(*node) || is_read && votes(*node);
+        let among = |owners: &[NodeId]| {
+            let mut need = if is_read {
+                self.quorums
+                    .read_with(region.db, Quorum::PLAIN, owners.len())
+            } else {
+                self.quorums.write_all(region.db, owners.len())
+            };
+            if need.zones > 1 {
+                let zones = view.zones_of(owners.iter().copied()).len();
+                need.zones = need.zones.min(u8::try_from(zones).unwrap_or(u8::MAX));
+            }
+            let mut of_owners = need;
+            // If the region's writes commit as atomic steps, commands need a majority of its owners. With two owners this does
+            // not apply: every committed step is stored on both, so either can serve a read.
+            if is_fenced && owners.len() > 2 {
+                of_owners.replicas = need.replicas.max(owners.len() / 2 + 1);
+            }
+            let up = || owners.iter().copied().filter(helps);
+            if let Some(mut may_fail) = spare(view, up(), of_owners) {
+                if !is_read {
+                    may_fail =
+                        may_fail.min(up().filter(|it| has_space(*it)).count().saturating_sub(1));
+                }
+                return Service::ByOwners { may_fail };
+            }
+            let placed = view.ring.preference(region.partition).iter();
+            let anyone: BTreeSet<NodeId> = placed
+                .chain(view.pending_owners(region))
+                .copied()
+                .filter(helps)
+                .collect();
+            if !need.strict
+                && view.has_stand_ins(region)
+                && spare(view, anyone.into_iter(), need).is_some()
+            {
+                Service::ByStandIns
+            } else {
+                Service::Refused
+            }
+        };
+        let (in_force, pending) = (
+            among(view.ring.owners_of(region)),
+            view.pending_owners(region),
+        );
+        if is_read || pending.is_empty() {
+            in_force
+        } else {
+            in_force.min(among(pending))
+        }
+    }
+}
+
+/// Returns how many of `nodes` may fail, in the worst case, while the rest form the quorum; `None` if they form none.
+fn spare(view: &ClusterView, nodes: impl Iterator<Item = NodeId>, need: Need) -> Option<usize> {
+    if need.zones <= 1 {
+        return nodes.count().checked_sub(need.replicas);
+    }
+    let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
+    nodes.for_each(|node| *zones.entry(view.zone_of(node)).or_default() += 1);
+    let mut sizes: Vec<usize> = zones.into_values().collect();
+    sizes.sort_unstable();
+    let spare_zones = sizes.len().checked_sub(need.zones.into())?;
+    let fatal: usize = sizes.iter().take(spare_zones + 1).sum();
+    let spare_nodes = sizes.iter().sum::<usize>().checked_sub(need.replicas)?;
+    Some(spare_nodes.min(fatal - 1))
+}

@@ -1,0 +1,330 @@
+//! `FLUSHDB` and `FLUSHALL`. Regions are cleared in [one step](flush) where possible. Each remaining region is cleared by its
+//! coordinator as an unfenced write.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
+use tokio::time::{Instant, sleep};
+
+use super::Router;
+use crate::base::id::{Db, NodeId, Region, Term};
+use crate::base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
+use crate::causality::Dot;
+use crate::peer::{CommandRequest, Request, Response};
+use crate::replication::fan_out::{FanOut, FanOutResult, Replicator, Under};
+use crate::replication::step::locks::{KeyIds, Mode};
+use crate::replication::step::scanner::{ScanScope, by_node};
+use crate::replication::step::sweep_error::SweepError;
+use crate::replication::step::{entry, flush};
+use crate::replication::{CoordinatorCore, Finished, Task};
+use crate::resp::Reply;
+use crate::storage::Ticket;
+
+/// A region's range tombstone that is being replicated, with the state needed to resend it.
+struct Clearing {
+    under: Under,
+    ticket: Ticket,
+    fan_out: Box<FanOut>,
+}
+
+/// For each flushed region, the [dot](crate::model::Delta::dot_of_clear) with which `WAIT` checks which replicas have applied the
+/// flush.
+type ClearDots = Vec<(Region, Dot)>;
+
+/// The pending response of a peer that was asked to clear regions.
+type ClearAnswer = BoxFuture<'static, Result<ClearDots, SweepError>>;
+
+/// Empties regions at their coordinators.
+#[derive(Clone, Copy)]
+pub struct Clearer<'a> {
+    router: &'a Arc<Router>,
+    replicator: &'a Arc<Replicator>,
+    core: &'a CoordinatorCore,
+}
+
+impl Router {
+    pub fn clearer(self: &Arc<Self>) -> Clearer<'_> {
+        Clearer {
+            router: self,
+            replicator: &self.replicator,
+            core: &self.core,
+        }
+    }
+}
+
+impl Clearer<'_> {
+    pub(crate) async fn flush(self, scope: ScanScope, which: Option<Db>, task: &Task) -> Finished {
+        let dbs: Vec<Db> = match which {
+            Some(db) => vec![db],
+            None => (0..self.core.databases).map(|db| Db(db as u8)).collect(),
+        };
+        let sources = dbs
+            .iter()
+            .map(|db| self.router.scanner().sources(scope, *db));
+        let mut shares = match sources.collect::<Result<Vec<_>, _>>() {
+            Ok(sources) => by_node(&sources.concat()),
+            Err(why) => return Finished::not_done(why),
+        };
+        let mut left: Vec<Region> = shares.values().flatten().copied().collect();
+        let fenced = match flush::clear(self.router.steps(), &mut left, Some(task)).await {
+            Ok(dots) => dots,
+            Err(failed) => return *failed,
+        };
+        left.sort_unstable();
+        shares.retain(|_, regions| {
+            regions.retain(|region| left.binary_search(region).is_ok());
+            !regions.is_empty()
+        });
+        let asked = shares.into_iter().map(|(node, regions)| async move {
+            if node == self.core.view.load().me {
+                self.clear_here(&regions, None).await
+            } else {
+                self.clear_at(node, regions, None).await
+            }
+        });
+        // Report any failure as an unknown outcome, because other nodes may already have cleared their regions.
+        let done: Result<Vec<_>, _> = join_all(asked)
+            .await
+            .into_iter()
+            .chain([Ok(fenced)])
+            .collect();
+        done.map_or_else(Finished::unknown, |dots| {
+            Finished::done(Reply::ok(), dots.concat())
+        })
+    }
+
+    /// Asks another node to clear regions. The request is sent before the future is polled.
+    fn clear_at(self, node: NodeId, regions: Vec<Region>, until_ms: Option<u64>) -> ClearAnswer {
+        let until_ms = self
+            .router
+            .until(node, CLEAR_START.of(self.core.timeout), until_ms);
+        let call = self.core.env.call(
+            node,
+            &Request::Command(CommandRequest::Clear { regions, until_ms }),
+        );
+        let this = self.router.clone();
+        async move {
+            let timeout = CLEAR_CALL.of(this.timeout);
+            match this.within(None, timeout, call).await {
+                Ok(Ok(Response::Cleared(dots))) => Ok(dots),
+                Ok(Ok(Response::Done)) => Ok(Vec::new()),
+                Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
+                _ => Err(SweepError::ClearUnanswered(node)),
+            }
+        }
+        .boxed()
+    }
+
+    /// Deletes all keys of `regions` as their coordinator. If another node has taken over a region, forwards the request to it,
+    /// but only until this node's uptime reaches `until_ms`.
+    pub async fn clear_here(
+        self,
+        regions: &[Region],
+        until_ms: Option<u64>,
+    ) -> Result<ClearDots, SweepError> {
+        let latest =
+            self.core.env.uptime_ms() + CLEAR_START.of(self.core.timeout).as_millis() as u64;
+        let until_ms = until_ms.unwrap_or(latest);
+        let mut passed_on = Vec::new();
+        let own = self
+            .clear_or_pass_on(regions, until_ms, &mut passed_on)
+            .await;
+        let all: Result<Vec<_>, _> = join_all(passed_on).await.into_iter().chain([own]).collect();
+        Ok(all?.concat())
+    }
+
+    async fn clear_or_pass_on(
+        self,
+        regions: &[Region],
+        until_ms: u64,
+        passed_on: &mut Vec<ClearAnswer>,
+    ) -> Result<ClearDots, SweepError> {
+        let known: Vec<Region> = regions
+            .iter()
+            .copied()
+            .filter(|region| self.core.replica.knows(*region))
+            .collect();
+        let deadline = Instant::now() + CLEAR.of(self.core.timeout);
+        let _epoch = self.core.view.load().epoch.clone();
+        let _pinned = self.router.syncs.pin(&known);
+        let (mut left, mut dots) = (known, Vec::new());
+        for tried in 0.. {
+            dots.extend(
+                flush::clear(self.router.steps(), &mut left, None)
+                    .await
+                    .map_err(|_| SweepError::StepFailed)?,
+            );
+            passed_on.extend(self.pass_to_successors(&mut left, until_ms));
+            let whole = match self.router.syncs.claim_and_catch_up(&left).await {
+                // Catching up can fail if this node briefly considered its peers down, or has much to sync. Retry.
+                Err(_) if Instant::now() < deadline => {
+                    self.router.terms.step_back(tried).await;
+                    continue;
+                }
+                caught_up => caught_up?,
+            };
+            left = self.clear_once(&left, &whole, deadline, &mut dots).await?;
+            if left.is_empty() {
+                break;
+            }
+            // Retry the remaining regions: another coordinator took them over, and may have written keys that the flush missed.
+            if Instant::now() < deadline {
+                self.router.terms.step_back(tried).await
+            } else {
+                return Err(SweepError::Rival);
+            }
+        }
+        // Wake the clients that are blocked on a deleted consumer group.
+        self.router.waiters.clone().recheck().await;
+        Ok(dots)
+    }
+
+    /// Removes the regions that have a new coordinator from `regions`, and asks that node to clear them, to avoid deposing it.
+    /// Only the holder of the latest term is asked, which prevents forwarding loops.
+    fn pass_to_successors(self, regions: &mut Vec<Region>, until_ms: u64) -> Vec<ClearAnswer> {
+        let view = self.core.view.load();
+        let has_time =
+            self.core.env.uptime_ms() + (self.core.timeout.as_millis() as u64) < until_ms;
+        let mut successors = BTreeMap::<NodeId, Vec<Region>>::new();
+        regions.retain(|region| {
+            let node = self.core.replica.terms().latest(region.partition).node;
+            let is_passed = has_time
+                && node != view.me
+                && view.coordinator(region.partition) == Some(node)
+                && view.is_live(node);
+            if is_passed {
+                successors.entry(node).or_default().push(*region);
+            }
+            !is_passed
+        });
+        let ask = |(node, regions)| self.clear_at(node, regions, Some(until_ms));
+        successors.into_iter().map(ask).collect()
+    }
+
+    /// Makes one attempt to flush the regions. `whole` gives, for each region, the term under which this node collected all its
+    /// writes. Returns the regions whose term this node has since lost. They must be retried, because a flush deletes only the
+    /// writes that this node knows.
+    async fn clear_once(
+        self,
+        regions: &[Region],
+        whole: &BTreeMap<Region, Term>,
+        deadline: Instant,
+        dots: &mut ClearDots,
+    ) -> Result<Vec<Region>, SweepError> {
+        let mut clearing = Vec::new();
+        let mut empty = Vec::new();
+        let mut deposed = Vec::new();
+        for region in regions {
+            let view = self.core.view.load();
+            let strict = self.core.quorums.is_strict(region.db);
+            let replica_slots = view.replica_slots(*region);
+            let term = self
+                .router
+                .terms
+                .held(region.partition)
+                .map(|granted_term| granted_term.term);
+            if whole
+                .get(region)
+                .map_or(strict, |whole| term != Some(*whole))
+            {
+                deposed.push(*region);
+                continue;
+            }
+            let under = Under::plain(term);
+            let replicate = |delta| {
+                self.replicator
+                    .start_fan_out(&replica_slots, delta, under, false)
+            };
+            let issues_dot = view.holders(*region).len() > 1 && self.core.may_give_dots();
+            let cleared = self.core.replica.clear(*region, issues_dot, replicate)?;
+            match cleared {
+                Some((ticket, mut fan_out)) => {
+                    self.replicator
+                        .commit_here(&mut fan_out, &replica_slots, ticket);
+                    if let Some(term) = term {
+                        self.replicator
+                            .doubt_if_deposed(*region, term, &mut fan_out);
+                    }
+                    dots.extend(fan_out.delta().dot_of_clear().map(|dot| (*region, dot)));
+                    clearing.push(Clearing {
+                        under,
+                        ticket,
+                        fan_out,
+                    });
+                }
+                None => empty.extend(term.map(|term| (*region, term))),
+            }
+        }
+        // Confirm this node's term for the regions that are empty here. If it was deposed, the new coordinator may have written
+        // keys that must be deleted too.
+        deposed.extend(self.router.leases.doubtful(&empty).await);
+        deposed.extend(self.await_clears(clearing, deadline).await?);
+        Ok(deposed)
+    }
+
+    /// Waits until a quorum has stored each range tombstone. Returns the regions in which this node was deposed.
+    ///
+    /// An overloaded peer may lose its connection before it responds, so the tombstones are resent for up to one peer timeout
+    /// after the first failure. Resending is safe, because a tombstone does not delete later writes.
+    async fn await_clears(
+        self,
+        mut clearing: Vec<Clearing>,
+        deadline: Instant,
+    ) -> Result<Vec<Region>, SweepError> {
+        let mut deposed = Vec::new();
+        let mut give_up_at = None;
+        let mut tried = 0u32;
+        loop {
+            let mut short = Vec::new();
+            for mut one in clearing {
+                let region = one.fan_out.delta().region;
+                let need = self
+                    .core
+                    .quorums
+                    .write_all(region.db, self.core.view.load().ring.owner_count(region));
+                match one
+                    .fan_out
+                    .await_acks(self.replicator, need, deadline)
+                    .await
+                {
+                    FanOutResult::Enough => self.replicator.finish_fan_out(one.fan_out),
+                    FanOutResult::Doubted => {
+                        one.fan_out
+                            .deposed()
+                            .into_iter()
+                            .for_each(|term| self.router.terms.adopt(region.partition, term));
+                        deposed.push(region);
+                    }
+                    FanOutResult::Short => {
+                        let now = Instant::now();
+                        if now >= *give_up_at.get_or_insert(deadline.min(now + self.core.timeout)) {
+                            let have = one.fan_out.have(0, need.strict);
+                            return Err(SweepError::FewCleared {
+                                have,
+                                need: need.replicas,
+                                region,
+                            });
+                        }
+                        short.push(one);
+                    }
+                }
+            }
+            if short.is_empty() {
+                return Ok(deposed);
+            }
+            // Back off exponentially before resending the tombstones, because each resend may make stand-ins store another hint
+            // for every region.
+            sleep(CLEAR_BACKOFF.of(self.core.timeout) * (1 << tried.min(3))).await;
+            tried += 1;
+            for one in &mut short {
+                let (replicator, delta) = (self.replicator, one.fan_out.delta().clone());
+                let slots = self.core.view.load().replica_slots(delta.region);
+                one.fan_out = replicator.start_fan_out(&slots, delta, one.under, false);
+                replicator.commit_here(&mut one.fan_out, &slots, one.ticket);
+            }
+            clearing = short;
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! Forwards a task unchanged to its coordinator.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use smallvec::SmallVec;
+use tokio::time::Instant;
+
+use super::{Router, resend};
+use crate::base::id::{NodeId, Region};
+use crate::base::timeouts::replication::LIVENESS_CHECK;
+use crate::cluster::Reason;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::Flags;
+use crate::env::CallError;
+use crate::metrics;
+use crate::peer::{CommandRequest, Request, Response};
+use crate::replication::shared::hooks::ClientCaches;
+use crate::replication::shared::trace::{self, Step};
+use crate::replication::{Finished, MAX_HOPS, Task};
+
+impl Router {
+    /// Forwards a command to its coordinator. If the request cannot be sent, tries the other owners and then, with sloppy
+    /// quorums, the stand-ins. An unanswered write is resent only if it is known to have had no effect.
+    pub(super) async fn forward(self: &Arc<Self>, region: Region, task: &mut Task) -> Finished {
+        let finished = if task.hops == 0 && !self.view.load().is_sole_everywhere() {
+            resend::forward(self, region, task).await
+        } else {
+            self.send(region, task, None).await
+        };
+        if let (Some(writer), CommandOutcome::Unknown(_)) = (task.quorum.writer, finished.outcome) {
+            self.caches.note_unknown_write(writer);
+        }
+        finished
+    }
+
+    /// Forwards a command to its coordinator, falling back to the preference list. If `only` is set, tries just that node.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        region: Region,
+        task: &Task,
+        only: Option<NodeId>,
+    ) -> Finished {
+        metrics::FORWARDS.increment();
+        let hops = task.hops.saturating_add(1);
+        if hops > 1 {
+            metrics::SECOND_HOPS.increment();
+        }
+        let quorum = Quorum {
+            trace: trace::is_kept(),
+            ..task.quorum
+        };
+        let writes = task.spec.flags.has(Flags::WRITE);
+        // Allow the coordinator time to claim a term, read from its peers and reach a quorum.
+        let time_limit = self.timeout + self.timeout_for(&task.args);
+        let resent = !writes || task.step_options().attempt.is_some();
+        let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
+        let mut refused = None;
+        let misanswered = || Finished::unknown("the coordinator sent an unexpected reply");
+        while let Some(node) = match only {
+            Some(node) => tried.is_empty().then_some(node),
+            None => self.next_to_try(region, task, &tried),
+        } {
+            if !tried.is_empty() && !task.allows_retry(true) {
+                return Finished::abandoned();
+            }
+            let is_coordinator = self.view.load().coordinator(region.partition) == Some(node);
+            let _unreported = (!is_coordinator).then(|| Unreported(&*self.caches));
+            if node == self.view.load().me {
+                return Box::pin(self.run(Task {
+                    hops: MAX_HOPS,
+                    ..task.clone()
+                }))
+                .await;
+            }
+            tried.push(node);
+            trace::note(Step::SendsOn(node));
+            let request = Request::Command(CommandRequest::Execute {
+                hops,
+                db: task.db,
+                quorum,
+                args: task.args.to_vec(),
+                until_ms: self.until(node, time_limit, task.until_ms),
+                step: task.step_options(),
+            });
+            let sent = Instant::now();
+            match self
+                .ask_coordinator(node, region, request, (time_limit, resent))
+                .await
+            {
+                Ok(
+                    response @ (Response::Finished { .. }
+                    | Response::Reply { .. }
+                    | Response::Step(_)),
+                ) => {
+                    let unfold = |reply| {
+                        if quorum.trace {
+                            trace::absorb(reply)
+                        } else {
+                            reply
+                        }
+                    };
+                    let finished = Finished::received(response, unfold).unwrap_or_else(misanswered);
+                    trace::note(Step::Answered(node));
+                    // The coordinator did not run the command if it could not start it in time. Retry at the same node if a large
+                    // operation in the region explains the delay.
+                    let was_held_up = finished.outcome
+                        == CommandOutcome::NotDone(Obstacle::TooLate)
+                        && task.until_ms.is_none()
+                        && !task.step_options().any_keys
+                        && self.progress.last(Some(region)) >= Some(sent);
+                    if !was_held_up || !task.allows_retry(true) {
+                        return finished;
+                    }
+                    tried.pop();
+                }
+                Ok(Response::Long { shape, number }) => {
+                    return self.long_replies.long_at(node, shape, number).await;
+                }
+                Ok(Response::Named(replies)) => {
+                    return self.long_replies.named_at(node, replies).await;
+                }
+                // The node refused without any effect, so the next one may be tried.
+                Ok(Response::Refused(why)) => refused = Some(why),
+                Err(CallError::NotSent) => {}
+                Ok(_) if writes => return misanswered(),
+                Err(CallError::NoAnswer) if writes => {
+                    metrics::UNKNOWN_OUTCOMES.add(task.step_options().attempt.is_none().into());
+                    return Finished::failed(SILENT, "");
+                }
+                _ => {}
+            }
+        }
+        refused.map_or_else(
+            || Finished::not_done("no replica of this key is reachable"),
+            Finished::not_done,
+        )
+    }
+
+    /// Sends a command and waits for `time_limit`. The limit restarts whenever the peer fetches a part of the command, and is
+    /// extended while a large operation in the region makes progress. If the command can safely be `resent`, the wait ends as
+    /// soon as the peer is down or is replaced for a stalled disk, because its successor serves other clients from then on.
+    async fn ask_coordinator(
+        &self,
+        node: NodeId,
+        region: Region,
+        request: Request,
+        (time_limit, resent): (Duration, bool),
+    ) -> Result<Response, CallError> {
+        let (mut call, lent) = self.transfers.forward(node, region, &request);
+        let is_gone = move || {
+            let view = self.view.load();
+            let is_stalled = view.sickness(node) == Some(Reason::StalledDisk);
+            !view.is_live(node) || is_stalled && view.prefers_other(region.partition, node)
+        };
+        // The timeout is extended while a large operation makes progress in the command's region. If the command may use any
+        // keys, progress in any region (`None`) counts.
+        let region =
+            (!matches!(request, Request::Command(CommandRequest::Execute { step, .. }) if step.any_keys)).then_some(region);
+        drop(request);
+        let mut deadline = Instant::now() + time_limit;
+        let answer = loop {
+            let check = deadline.min(Instant::now() + LIVENESS_CHECK.of(self.timeout) / 4);
+            if let Ok(answer) = self.progress.timeout_at(region, check, &mut call).await {
+                break answer?;
+            }
+            if resent && is_gone() {
+                return Err(CallError::NoAnswer);
+            }
+            if Instant::now() < deadline {
+                continue;
+            }
+            let later = lent.as_ref().and_then(|lent| lent.last_read());
+            let later = later.map(|read| read + time_limit);
+            // Keep waiting for the coordinator while a large command or transfer progresses in any region, since the forwarded
+            // command may be queued behind a large step. A timeout would lead to a new term, which would abort that step.
+            let behind_a_step = || {
+                let view = self.view.load();
+                self.progress.later(None).filter(|_| view.is_live(node))
+            };
+            deadline = later
+                .filter(|later| *later > Instant::now())
+                .or_else(behind_a_step)
+                .ok_or(CallError::NoAnswer)?;
+        };
+        let fetched = self.transfers.fetch_answer(node, answer).await;
+        fetched.map_err(|_| CallError::NoAnswer)
+    }
+
+    /// Returns the coordinator of a region, or the next live one of its preference list after those that were tried.
+    fn next_to_try(&self, region: Region, task: &Task, tried: &[NodeId]) -> Option<NodeId> {
+        let view = self.view.load();
+        let untried = |node: &NodeId| !tried.contains(node);
+        let first = view
+            .coordinator(region.partition)
+            .map(|node| view.way_to(node))
+            .filter(untried);
+        first.or_else(|| {
+            let stand_ins = view.ring.stand_ins_of(region).iter().copied();
+            view.succession(region)
+                .into_iter()
+                .chain(stand_ins.filter(|_| !self.is_strict(task)))
+                .find(|node| view.is_live(*node) && untried(node))
+        })
+    }
+
+    pub(super) fn is_strict(&self, task: &Task) -> bool {
+        task.quorum
+            .strict
+            .unwrap_or_else(|| self.quorums.is_strict(task.db))
+    }
+
+    /// Returns the latest time, on the clock of `node`, at which it may start a request: the earlier of `timeout` from now and
+    /// the local uptime `until_ms`. Returns `None` if the peer has not reported its clock yet.
+    pub(super) fn until(
+        &self,
+        node: NodeId,
+        timeout: Duration,
+        until_ms: Option<u64>,
+    ) -> Option<u64> {
+        let latest = self.env.uptime_ms() + timeout.as_millis() as u64;
+        self.uptimes.of(
+            node,
+            until_ms.map_or(latest, |until_ms| until_ms.min(latest)),
+        )
+    }
+}
+
+/// Held while a node runs a command in a partition that it does not coordinate. Only coordinators report which keys change, so
+/// dropping it invalidates all keys in clients' caches.
+struct Unreported<'a>(&'a dyn ClientCaches);
+
+impl Drop for Unreported<'_> {
+    fn drop(&mut self) {
+        self.0.invalidate_all();
+    }
+}

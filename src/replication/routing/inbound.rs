@@ -1,0 +1,152 @@
+//! Incoming requests that cannot run at once, because they must be fetched in parts or a long-running command holds their keys.
+//! They wait in their region's queue in a separate task, so that the link keeps serving requests for other keys.
+
+use std::sync::Arc;
+
+use futures_util::future::FutureExt;
+use tokio::task::yield_now;
+
+use super::Router;
+use crate::base::id::{NodeId, Region};
+use crate::causality::text::Loan;
+use crate::commands::CommandError;
+use crate::env::blocking;
+use crate::memory::HEADROOM;
+use crate::model::{Delta, Fault, KeySet};
+use crate::peer::response::{refuse, refused};
+use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Request, Response};
+use crate::replication::Finished;
+use crate::replication::shared::large::TransferError;
+use crate::replication::shared::large::lines::LinePlace;
+
+/// A delta with this many rows counts as long-running, since applying it takes a millisecond or more.
+const MANY_ROWS: usize = 512;
+
+/// Handles a peer's requests once their data has been fetched and earlier requests are done. The node implements it.
+pub(crate) trait RequestHandler: Send + Sync + 'static {
+    fn router(&self) -> &Arc<Router>;
+
+    /// Passes a request to its service.
+    fn dispatch(self: &Arc<Self>, from: NodeId, request: Request) -> PendingResponse;
+
+    /// Applies the delta of a request, and returns its acknowledgement.
+    fn apply(self: &Arc<Self>, from: NodeId, request: &Request) -> Result<PendingResponse, Fault>;
+}
+
+/// Dispatches a peer's request, queueing it first if it is long or its keys are busy.
+pub(crate) fn answer(
+    handler: &Arc<impl RequestHandler>,
+    from: NodeId,
+    request: Request,
+) -> PendingResponse {
+    let router = handler.router();
+    let transfers = &router.transfers;
+    let lines = &transfers.lines();
+    let keys = || request.keys().unwrap_or_else(KeySet::all);
+    let waits = |region: &Region| {
+        request.delta().is_some_and(is_long) || transfers.are_keys_taken(*region, &keys)
+    };
+    let Some(region) = request.region().filter(waits) else {
+        return handler.dispatch(from, request);
+    };
+    if lines.is_full() {
+        return refuse(PeerRefusal::TooManyRequests);
+    }
+    let place = lines.enter_region(region, &request.keys().unwrap_or_default());
+    answer_in_order(handler.clone(), from, request, region, place).boxed()
+}
+
+/// Fetches a large request, and answers it.
+pub(crate) fn answer_lent(
+    handler: &Arc<impl RequestHandler>,
+    from: NodeId,
+    loan: Loan,
+    region: Region,
+    keys: Option<KeySet>,
+) -> PendingResponse {
+    let router = handler.router();
+    if !router.replica.knows(region) {
+        return refuse(PeerRefusal::NoSuchRegion(region));
+    }
+    let lines = &router.transfers.lines();
+    let place = keys.map(|keys| lines.enter_region(region, &keys));
+    let (handler, is_delta) = (handler.clone(), place.is_some());
+    let came_ms = router.env.uptime_ms();
+    let answer = async move {
+        let router = handler.router();
+        let transfers = &router.transfers;
+        let (encoded, asked_ms) = match transfers.fetch_message(from, loan, !is_delta).await {
+            Ok(fetched) => fetched,
+            // Fail the forwarded command with an error for its client. If the request were merely refused, the sender would try
+            // another node, which would forward it here again.
+            Err(TransferError::Fault(fault)) if !is_delta => {
+                let finished = Finished::from(CommandError::from(fault));
+                return finished.into_response();
+            }
+            Err(error) => return refused(error),
+        };
+        let in_progress = router.progress.begin(region);
+        let read = blocking(&*router.env, || Request::read(encoded)).await;
+        match (read, place) {
+            (Some(Ok(request)), Some(place)) if request.region() == Some(region) => {
+                drop(in_progress);
+                answer_in_order(handler, from, request, region, place).await
+            }
+            (Some(Ok(mut request @ Request::Command(CommandRequest::Execute { .. }))), None) => {
+                // Extend the command's deadline by the time spent fetching it, because the forwarding node restarts its own
+                // timeout whenever a chunk is fetched.
+                if let Request::Command(CommandRequest::Execute {
+                    until_ms: Some(until_ms),
+                    hops: 1,
+                    ..
+                }) = &mut request
+                {
+                    *until_ms = until_ms.saturating_add(asked_ms.saturating_sub(came_ms));
+                }
+                let answer = handler.dispatch(from, request);
+                drop(in_progress);
+                answer.await
+            }
+            _ => Response::Refused(PeerRefusal::BadLoan),
+        }
+    };
+    if !is_delta || !HEADROOM.is_limited() {
+        return answer.boxed();
+    }
+    let router = router.clone();
+    async move {
+        let _waiting = router.progress.begin(region);
+        let turnstile = &router.transfers.turnstile();
+        turnstile.pass_bytes(loan.len, answer).await
+    }
+    .boxed()
+}
+
+async fn answer_in_order(
+    handler: Arc<impl RequestHandler>,
+    from: NodeId,
+    request: Request,
+    region: Region,
+    mut place: LinePlace,
+) -> Response {
+    // The task that reads the peer's connection polls this future once before spawning it. Yield, so that the work below does not
+    // delay that task.
+    yield_now().await;
+    place.wait().await;
+    let router = handler.router();
+    let keys = || request.keys().unwrap_or_else(KeySet::all);
+    router.transfers.await_keys(region, keys).await;
+    // Keep reporting progress to peers, so that they extend their timeouts, until a large delta's memory is freed. Freeing is
+    // slow, and happens after the region is unlocked.
+    let in_progress = request
+        .delta()
+        .is_some_and(is_long)
+        .then(|| router.progress.begin(region));
+    let answer = handler.dispatch(from, request);
+    drop((place, in_progress, handler));
+    answer.await
+}
+
+pub(super) fn is_long(delta: &Delta) -> bool {
+    delta.rows.len() >= MANY_ROWS
+}

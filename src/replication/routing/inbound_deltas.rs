@@ -1,0 +1,140 @@
+//! Deltas from peers that have to wait for a large value.
+//!
+//! Most deltas are applied at once. A delta with a large value waits until the value is fetched. A delta with a patch waits for
+//! the base version, which is fetched from the sender unless it is in transit. Later changes to the same rows queue behind them,
+//! to avoid false conflicts. All other deltas proceed.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::FutureExt;
+
+use super::Router;
+use super::inbound::{RequestHandler, is_long};
+use crate::base::id::{NodeId, Region};
+use crate::causality::text::LargeText;
+use crate::causality::{Dot, RowChange, Text};
+use crate::metrics;
+use crate::model::{Delta, Fault, KeySet};
+use crate::peer::response::{now, refuse, refused};
+use crate::peer::{PeerRefusal, PendingResponse, Request};
+use crate::replication::repair::sync::SyncError;
+use crate::replication::shared::large::Transfers;
+
+/// To preserve order, a delayed delta waits in a queue for each of its rows. Only its first `ROWS_IN_LINE` rows, and any others
+/// with large values, are queued in this way.
+const ROWS_IN_LINE: usize = 256;
+
+/// Returns whether a delta can be applied at once: it is small, and no large operation holds or is queued on its rows.
+pub(crate) fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bool {
+    let rows = delta.rows.iter().map(|(row, _)| row);
+    delta.large_texts().next().is_none()
+        && !is_long(delta)
+        && !transfers.are_keys_taken(delta.region, &|| delta.keys())
+        && !transfers.lines().is_any_taken(delta.region, rows)
+}
+
+/// Applies a delta from a peer ([`DeltaRequest::Apply`](crate::peer::DeltaRequest::Apply) or
+/// [`DeltaRequest::Keep`](crate::peer::DeltaRequest::Keep)), first fetching any large values that it needs.
+pub(crate) fn receive(
+    handler: &Arc<impl RequestHandler>,
+    from: NodeId,
+    mut request: Request,
+) -> PendingResponse {
+    let Some(delta) = request.delta() else {
+        return refuse(PeerRefusal::NoDelta);
+    };
+    let router = handler.router();
+    let (region, lines) = (delta.region, &router.transfers.lines());
+    if !router.replica.knows(region) {
+        return refuse(PeerRefusal::NoSuchRegion(region));
+    }
+    let is_lent = |piece: &Text| matches!(piece.large(), Some(LargeText::Lent(_)));
+    let has_loan = |(.., text): (_, _, &Text)| text.pieces().any(is_lent);
+    let rows = delta.rows.iter().take(ROWS_IN_LINE).map(|(row, _)| row);
+    let rows = rows.chain(delta.large_texts().map(|(row, ..)| row));
+    if !delta.large_texts().any(has_loan) && !lines.is_any_taken(region, rows.clone()) {
+        match handler.apply(from, &request) {
+            Err(Fault::NoBase(_)) => {}
+            taken => return taken.unwrap_or_else(|fault| now(refused(fault))),
+        }
+    }
+    if lines.is_full() {
+        return refuse(PeerRefusal::TooManyChanges);
+    }
+    let mut place = lines.enter(region, rows.cloned());
+    let handler = handler.clone();
+    async move {
+        place.wait().await;
+        let taken = complete_and_apply(&handler, from, &mut request).await;
+        drop(place);
+        match taken {
+            Ok(answer) => answer.await,
+            Err(error) => refused(error),
+        }
+    }
+    .boxed()
+}
+
+/// Fetches a delta's large values, and any missing versions that its patches modify, then applies the delta. The caller must
+/// first wait for the requests queued ahead of it on the same rows.
+async fn complete_and_apply(
+    handler: &Arc<impl RequestHandler>,
+    from: NodeId,
+    request: &mut Request,
+) -> Result<PendingResponse, SyncError> {
+    let delta = request.delta_mut().ok_or(SyncError::Away)?;
+    let router = handler.router();
+    let region = delta.region;
+    let transfers = &router.transfers;
+    transfers.fetch_texts((from, region), delta, false).await?;
+    let mut fetched: Vec<Bytes> = Vec::new();
+    loop {
+        router
+            .transfers
+            .await_keys(region, || request.keys().unwrap_or_else(KeySet::all))
+            .await;
+        let row = match handler.apply(from, request) {
+            Err(Fault::NoBase(row)) if !fetched.contains(&row) => row,
+            taken => return Ok(taken?),
+        };
+        metrics::GAPS.increment();
+        let texts = request.delta().into_iter().flat_map(Delta::large_texts);
+        let patches = texts.filter(|(of, ..)| **of == row).map(|(_, dot, _)| dot);
+        fetch_patched(router, (from, region), &row, patches.collect()).await?;
+        fetched.push(row);
+    }
+}
+
+/// Fetches a row from a delta's sender, because this replica lacks the base version to which the delta's patches apply. The
+/// sender has either the resulting versions or ones that supersede them.
+async fn fetch_patched(
+    router: &Router,
+    (from, region): (NodeId, Region),
+    row: &Bytes,
+    patches: Vec<Dot>,
+) -> Result<(), SyncError> {
+    let env = &router.env;
+    let own = router.replica.reader().cell(region, row)?.dots().collect();
+    let mut delta = router.syncs.ask_row(from, region, row, own).await?;
+    let transfers = &router.transfers;
+    transfers
+        .fetch_texts((from, region), &mut delta, false)
+        .await?;
+    router.replica.apply(&delta, env.now_ms(), false)?;
+    if patches.iter().all(|dot| router.replica.has(region, *dot)) {
+        return Ok(());
+    }
+    // Some versions that arrived as patches are still missing here. Ask the sender whether they have been superseded. Ignore any
+    // newer versions in its response, since queued deltas will deliver them.
+    let mut later = router.syncs.ask_row(from, region, row, patches).await?;
+    transfers.decline(from, &mut later);
+    let superseded = later.rows.pop().map(|(_, change)| change.superseded);
+    let gone = RowChange {
+        superseded: superseded.unwrap_or_default(),
+        ..RowChange::default()
+    };
+    let gone = Delta::of_row(region, row.clone(), gone);
+    router.replica.apply(&gone, env.now_ms(), false)?;
+    Ok(())
+}

@@ -1,0 +1,266 @@
+//! Internal commands for copying a key between regions.
+//!
+//! Each command runs at the coordinator of one key, and reads, writes or deletes its contents, collections a page at a time.
+//! Clients cannot call them.
+
+use bytes::Bytes;
+
+use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
+use crate::base::kind::Tag;
+use crate::base::num::parse_i64;
+use crate::causality::expiry::Deadline;
+use crate::commands::core::errors::SYNTAX;
+use crate::commands::core::notify::Events;
+use crate::commands::core::spec::{Group, Handler, Keys, Spec};
+use crate::commands::{Answer, Call, hyperloglog};
+use crate::model::key_reader::ExportedElement;
+use crate::model::{Draft, Image, KeyReader, View};
+use crate::replication::WriteCommand;
+use crate::replication::read::ReadCommand;
+use crate::replication::shared::transaction;
+use crate::resp::Reply;
+
+static INTERNAL: [Spec; 6] = [
+    read(".IMAGE", "key", image).arity(2),
+    read(".PARCELS", "key from", exported_elements).arity(3),
+    write(".PUT", "key nx [value deadline ...]", put).arity(-3),
+    write(".FILL", "key over deadline text [parcel ...]", fill)
+        .arity(-5)
+        .events(Events::StoringInner),
+    // Sent only by 0.3.0.
+    write(".PFMERGE", "key value", hyperloglog::merge_given).arity(3),
+    write(".REMOVE", "key context", remove).arity(3),
+];
+
+pub(crate) const fn read(name: &'static str, syntax: &'static str, run: ReadCommand) -> Spec {
+    Spec::new(name, syntax, Group::Dynamo, Handler::Read(run)).keys(Keys::FIRST)
+}
+
+pub(crate) const fn write(name: &'static str, syntax: &'static str, run: WriteCommand) -> Spec {
+    Spec::new(name, syntax, Group::Dynamo, Handler::Write(run))
+        .events(Events::Inner)
+        .keys(Keys::FIRST)
+}
+
+/// Looks up an internal command by name.
+pub(crate) fn internal(name: &[u8]) -> Option<&'static Spec> {
+    INTERNAL.iter().find(|spec| spec.name.as_bytes() == name)
+}
+
+/// A snapshot of a key without the elements of its collections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KeyOutline {
+    /// The causal context of the read.
+    pub(crate) context: Bytes,
+    /// The key's string value and its siblings.
+    pub(crate) image: Option<Image>,
+    /// Whether the key holds collections.
+    pub(crate) more: bool,
+    /// The expiry time of the key's collections.
+    pub(crate) ends: Deadline,
+}
+
+/// `.IMAGE key`: returns the causal context, whether the key holds collections, their expiry time, and then the value and expiry
+/// time of each string version, winner first. Returns nil for a missing key.
+fn image(call: &Call, view: &mut View) -> Answer {
+    let key = call.arg(1);
+    let holds = view.holds(key)?;
+    if holds.kind().is_none() {
+        return Ok(Reply::Nil);
+    }
+    let image = view.image(key)?;
+    let cell = view.cell(key)?;
+    let context = view.seal(key, &cell);
+    let head = [
+        Reply::bulk(context),
+        Reply::Int((!holds.parts.is_empty()).into()),
+        number(holds.ends),
+    ];
+    let values = image
+        .iter()
+        .flat_map(|image| [&image.winner].into_iter().chain(&image.siblings));
+    let parts = values.flat_map(|(data, deadline)| [Reply::bulk(data.clone()), number(*deadline)]);
+    Ok(Reply::Array(head.into_iter().chain(parts).collect()))
+}
+
+/// Parses the reply of the internal `.IMAGE` command ([`image`]), which describes a key without its elements.
+pub(crate) fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
+    let mut parts = parts.into_iter();
+    let (Some(Reply::Bulk(context)), Some(Reply::Int(more)), Some(Reply::Int(ends))) =
+        (parts.next(), parts.next(), parts.next())
+    else {
+        return None;
+    };
+    let mut values = Vec::new();
+    while let (Some(Reply::Bulk(data)), Some(Reply::Int(deadline))) = (parts.next(), parts.next()) {
+        values.push((data, deadline_of(deadline)));
+    }
+    let image = image_of(values);
+    Some(KeyOutline {
+        context,
+        image,
+        more: more != 0,
+        ends: deadline_of(ends),
+    })
+}
+
+/// `.PARCELS key from`: returns the next cursor (nil at the end), followed by a page of the key's elements.
+fn exported_elements(call: &Call, view: &mut View) -> Answer {
+    let (exported_elements, next) = view.exported_elements(call.arg(1), call.arg(2))?;
+    let exported_elements = exported_elements
+        .iter()
+        .map(|exported| Reply::Bulk(encode(exported)));
+    Ok(Reply::Array(
+        [Reply::bulk_or_nil(next)]
+            .into_iter()
+            .chain(exported_elements)
+            .collect(),
+    ))
+}
+
+/// `.PUT key nx value deadline …`: stores a string and its siblings, winner first, or deletes the key if no value is given.
+/// Returns 0 if `nx` is 1 and the key exists.
+fn put(call: &Call, draft: &mut Draft) -> Answer {
+    let key = call.arg(1);
+    if call.arg(2) == "1" && draft.exists(key)? {
+        return Ok(Reply::Int(0));
+    }
+    let values = call
+        .args
+        .get(3..)
+        .unwrap_or_default()
+        .chunks_exact(2)
+        .map(|pair| {
+            let deadline = parse_i64(&pair[1]).and_then(|ms| u64::try_from(ms).ok());
+            (pair[0].clone(), Deadline::from(deadline))
+        });
+    match image_of(values) {
+        Some(image) => draft.put_image(key, &image)?,
+        None => drop(draft.remove(key)?),
+    }
+    Ok(Reply::Int(1))
+}
+
+/// The internal command `.FILL key over deadline text element …`, which writes elements copied from another key and returns their
+/// count. If `over` is 1, the key is deleted first. `deadline` is the expiry time, or `-` to set none. `text` is 1 if the key
+/// also holds a string as a concurrent value.
+fn fill(call: &Call, draft: &mut Draft) -> Answer {
+    let key = call.arg(1);
+    if call.arg(2) == "1" {
+        draft.remove(key)?;
+    }
+    let decoded = call.args.get(5..).ok_or(SYNTAX)?.iter().map(decode);
+    let exported_elements: Vec<_> = decoded.collect::<Decoded<_>>().map_err(|_| SYNTAX)?;
+    if let Some(kind) = exported_elements
+        .first()
+        .and_then(|exported| exported.tag.kind())
+        && draft.kind(key)?.is_none()
+    {
+        draft.begin(key, kind)?;
+    }
+    if let Some(ms) = parse_i64(call.arg(3)).and_then(|ms| u64::try_from(ms).ok()) {
+        let text = call.arg(4) == "1";
+        draft.end_at(key, text, Deadline::At(ms))?;
+    }
+    let count = exported_elements.len();
+    draft
+        .editor()
+        .put_exported_elements(key, exported_elements)?;
+    Ok(Reply::Int(count as i64))
+}
+
+/// `.REMOVE key context`: deletes only the versions in the causal context.
+fn remove(call: &Call, draft: &mut Draft) -> Answer {
+    let key = call.arg(1);
+    let context = draft
+        .open_context(key, call.arg(2))
+        .map_err(|error| format!("ERR invalid context: {error}"))?;
+    draft.remove_with_context(key, &context)?;
+    Ok(Reply::ok())
+}
+
+pub fn encode(exported: &ExportedElement) -> Bytes {
+    let mut out = vec![exported.tag.byte()];
+    put_bytes(&mut out, &exported.name);
+    let values = [&exported.image.winner]
+        .into_iter()
+        .chain(&exported.image.siblings);
+    put_varint(&mut out, 1 + exported.image.siblings.len() as u64);
+    for (data, deadline) in values {
+        put_bytes(&mut out, data);
+        put_varint(&mut out, deadline.ms().map_or(0, |ms| ms.saturating_add(1)));
+    }
+    out.into()
+}
+
+pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
+    use crate::base::codec::DecodeError::Unknown;
+    let mut reader = Reader::new(raw.clone());
+    let tag = Tag::of(reader.u8()?).ok_or(Unknown("tag"))?;
+    let name = reader.bytes()?;
+    let values: Vec<_> = (0..reader.count()?)
+        .map(|_| {
+            Ok((
+                reader.bytes()?,
+                Deadline::from(reader.varint()?.checked_sub(1)),
+            ))
+        })
+        .collect::<Decoded<_>>()?;
+    reader.finish()?;
+    let image = image_of(values).ok_or(Unknown("parcel"))?;
+    Ok(ExportedElement { tag, name, image })
+}
+
+/// Formats an expiry time as a command argument; -1 means no expiry.
+pub(crate) fn text_of(deadline: Deadline) -> Bytes {
+    deadline
+        .ms()
+        .map_or("-1".to_owned(), |ms| ms.to_string())
+        .into()
+}
+
+fn number(deadline: Deadline) -> Reply {
+    Reply::Int(
+        deadline
+            .ms()
+            .map_or(-1, |ms| i64::try_from(ms).unwrap_or(i64::MAX)),
+    )
+}
+
+fn deadline_of(ms: i64) -> Deadline {
+    Deadline::from(u64::try_from(ms).ok())
+}
+
+/// Groups a value and its siblings, given with the visible value first; `None` if there are no values.
+fn image_of(values: impl IntoIterator<Item = (Bytes, Deadline)>) -> Option<Image> {
+    let mut values = values.into_iter();
+    let (winner, siblings) = (values.next()?, values.collect());
+    Some(Image { winner, siblings })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::base::kind::Kind;
+
+    proptest! {
+        #[test]
+        fn exported_element_encoding_round_trips(
+            name: Vec<u8>,
+            winner: Vec<u8>,
+            siblings in proptest::collection::vec((any::<Vec<u8>>(), proptest::option::of(0u64..99)), 0..3),
+        ) {
+            let siblings = siblings.into_iter().map(|(data, end)| (data.into(), Deadline::from(end))).collect();
+            let image = Image { winner: (winner.into(), Deadline::Never), siblings };
+            let exported = ExportedElement { tag: Kind::Set.tag(), name: name.into(), image };
+            prop_assert_eq!(decode(&encode(&exported)), Ok(exported));
+        }
+
+        #[test]
+        fn decoding_arbitrary_bytes_as_an_exported_element_never_panics(raw: Vec<u8>) {
+            let _ = decode(&raw.into());
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Routing: [chooses](path) how a task runs, and starts it here or forwards it. This folder also holds the work that starts tasks
+//! of its own, or asks all coordinators.
+
+mod at_coordinator;
+pub(crate) mod availability;
+mod clear;
+mod detour;
+mod forward;
+pub(crate) mod inbound;
+pub(crate) mod inbound_deltas;
+pub(crate) mod key_by_key;
+mod path;
+pub mod pipeline;
+mod probe;
+mod reap;
+mod resend;
+mod single_node;
+pub(crate) mod start;
+pub mod wait;
+mod watch;
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use super::CoordinatorCore;
+use super::fan_out::Replicator;
+use super::leadership::lease::{GivenLeases, HeldLeases};
+use super::leadership::term::HeldTerms;
+use super::read::QuorumReader;
+use super::repair::clears::Tombstones;
+use super::repair::large_values::ValueScrubber;
+use super::repair::sync::Syncs;
+use super::shared::change_stream::ChangeStreams;
+use super::shared::evaluator::Evaluator;
+use super::shared::hooks::{BlockedClients, ClientCaches, Hooks, Subscribers};
+use super::shared::large::Transfers;
+use super::shared::large::long_replies::LongReplies;
+use super::shared::lost_copies::LostCopies;
+use super::shared::peer_latency::PeerLatencies;
+use super::shared::watched::Watched;
+use super::step::StepEngine;
+use super::step::scanner::KeyScanner;
+use super::unfenced::UnfencedWriter;
+use crate::base::limits::{
+    MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
+};
+use crate::cluster::Uptimes;
+use crate::memory::Budget;
+
+/// Routes and runs commands. Dereferences to [`CoordinatorCore`], the state that all its components share.
+pub struct Router {
+    core: Arc<CoordinatorCore>,
+    peer_latencies: Arc<PeerLatencies>,
+    /// Estimates of the peers' monotonic clocks, derived from their replies.
+    uptimes: Uptimes,
+    probes: probe::Probes,
+    lost_copies: Arc<LostCopies>,
+    /// Limits the commands being coordinated or forwarded.
+    load: Arc<Budget>,
+    /// Limits the number and total size of the deltas that are still being replicated after their clients have had a reply.
+    behind: Arc<Budget>,
+    /// The clients that wait for keys that this node coordinates.
+    waiters: Arc<dyn BlockedClients>,
+    /// Long replies that clients of other nodes are reading.
+    long_replies: LongReplies,
+    /// The terms under which this node coordinates.
+    terms: Arc<HeldTerms>,
+    leases: Arc<HeldLeases>,
+    given_leases: Arc<GivenLeases>,
+    transfers: Arc<Transfers>,
+    steps: Arc<StepEngine>,
+    caches: Arc<dyn ClientCaches>,
+    /// Anti-entropy with other replicas.
+    syncs: Arc<Syncs>,
+    reader: Arc<QuorumReader>,
+    evaluator: Arc<Evaluator>,
+    replicator: Arc<Replicator>,
+    writer: Arc<UnfencedWriter>,
+    publisher: Arc<dyn Subscribers>,
+}
+
+impl Deref for Router {
+    type Target = CoordinatorCore;
+
+    fn deref(&self) -> &CoordinatorCore {
+        &self.core
+    }
+}
+
+impl Router {
+    pub(crate) fn new(
+        core: Arc<CoordinatorCore>,
+        streams: Arc<ChangeStreams>,
+        peer_latencies: Arc<PeerLatencies>,
+        hooks: Hooks,
+    ) -> Self {
+        let given_leases = GivenLeases::new(&core);
+        let terms = HeldTerms::new(&core, &given_leases);
+        let leases = HeldLeases::new(&core, &terms);
+        let transfers = Transfers::new(&core);
+        let syncs = Arc::new(Syncs::new(&core, &terms, &leases, &transfers));
+        let load = Budget::for_queue(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY);
+        let behind = Budget::for_queue(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND);
+        let lost_copies = Arc::default();
+        let watched = Watched::new(&core);
+        let evaluator = Evaluator::new(&core, &hooks, &watched);
+        let Hooks {
+            publisher,
+            waiters,
+            caches,
+            ..
+        } = hooks;
+        let reader = QuorumReader::new(
+            &core,
+            &load,
+            &leases,
+            &syncs,
+            &streams,
+            &transfers,
+            &peer_latencies,
+            &watched,
+            &publisher,
+            &lost_copies,
+        );
+        let replicator = Replicator::new(
+            &core,
+            &terms,
+            &streams,
+            &transfers,
+            &peer_latencies,
+            &behind,
+        );
+        let steps = Arc::new(StepEngine::new(
+            &core,
+            &load,
+            &behind,
+            &terms,
+            &leases,
+            &given_leases,
+            &syncs,
+            &transfers,
+            &lost_copies,
+            &watched,
+            &waiters,
+            &reader,
+            &evaluator,
+            &replicator,
+            &publisher,
+        ));
+        let writer = UnfencedWriter::new(
+            &core,
+            &load,
+            &behind,
+            &terms,
+            &leases,
+            &given_leases,
+            &syncs,
+            &reader,
+            &evaluator,
+            &replicator,
+            &publisher,
+            &steps,
+            &transfers,
+        );
+        Router {
+            steps,
+            caches,
+            uptimes: Uptimes::default(),
+            probes: Default::default(),
+            waiters,
+            long_replies: LongReplies::new(&core, &transfers),
+            peer_latencies,
+            lost_copies,
+            load,
+            behind,
+            syncs,
+            leases,
+            given_leases,
+            transfers,
+            terms,
+            reader,
+            evaluator,
+            replicator,
+            writer,
+            publisher,
+            core,
+        }
+    }
+
+    /// Sets the byte limits for commands in progress, and for deltas still replicating after their reply.
+    pub(crate) fn limit_load(&self, under_way: usize, behind: usize) {
+        self.load.set_limit(under_way.min(MAX_BYTES_UNDER_WAY));
+        self.behind.set_limit(behind.min(MAX_BYTES_BEHIND));
+    }
+
+    pub(crate) fn steps(&self) -> &Arc<StepEngine> {
+        &self.steps
+    }
+
+    pub(crate) fn scanner(&self) -> KeyScanner<'_> {
+        self.steps.scanner()
+    }
+
+    pub(crate) fn tombstones(&self) -> Tombstones<'_> {
+        Tombstones::new(&self.core, &self.terms, &self.replicator)
+    }
+
+    pub(crate) fn value_scrubber(&self) -> ValueScrubber<'_> {
+        ValueScrubber::new(&self.core, &self.syncs, &self.transfers)
+    }
+
+    pub(crate) fn peer_latencies(&self) -> &Arc<PeerLatencies> {
+        &self.peer_latencies
+    }
+
+    pub(crate) fn uptimes(&self) -> &Uptimes {
+        &self.uptimes
+    }
+
+    pub fn load(&self) -> &Arc<Budget> {
+        &self.load
+    }
+
+    pub(crate) fn long_replies(&self) -> &LongReplies {
+        &self.long_replies
+    }
+
+    pub fn terms(&self) -> &Arc<HeldTerms> {
+        &self.terms
+    }
+
+    pub fn leases(&self) -> &Arc<HeldLeases> {
+        &self.leases
+    }
+
+    pub(crate) fn given_leases(&self) -> &Arc<GivenLeases> {
+        &self.given_leases
+    }
+
+    pub(crate) fn transfers(&self) -> &Arc<Transfers> {
+        &self.transfers
+    }
+
+    pub fn syncs(&self) -> &Arc<Syncs> {
+        &self.syncs
+    }
+
+    pub fn writer(&self) -> &Arc<UnfencedWriter> {
+        &self.writer
+    }
+}

@@ -1,0 +1,255 @@
+//! Decides how a task runs. [`Router::choose_path`] is the only place that does.
+
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+
+use super::Router;
+use crate::base::id::{Db, Region, Term};
+use crate::cluster::{ClusterView, LISTINGS};
+use crate::commands::core::errors::check_key_length;
+use crate::commands::core::handling::Mark;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::spec::{Handler, ReadFn};
+use crate::commands::{Call, CommandError};
+use crate::metrics;
+use crate::model::KeySet;
+use crate::model::intent::KeyId;
+use crate::replication::shared::core::Onwards;
+use crate::replication::shared::quorum::check_quorum;
+use crate::replication::shared::write_error::WriteError;
+use crate::replication::step::locks::KeyIds;
+use crate::replication::step::{entry, leftovers, resend};
+use crate::replication::{Finished, MAX_HOPS, Task};
+
+pub(super) enum Path {
+    Refuse(Box<Finished>),
+    Wait(Delay),
+    /// One step under the locks of these regions, in a cluster of one node.
+    SingleNode(BTreeSet<Region>),
+    /// A step across coordinators that this node runs, although it may coordinate none of the keys.
+    RunHere,
+    /// Another node coordinates the first key.
+    Forward,
+    /// This node coordinates the first key.
+    Coordinate(LocalPath),
+}
+
+pub(super) enum LocalPath {
+    /// On one region of a single node, which needs neither terms nor key locks.
+    Direct,
+    /// Without an intent, because the quorum need not overlap all others.
+    Unfenced,
+    /// After this node has fenced the region. Without a majority, on stand-ins or not at all.
+    Takeover,
+    /// A read that must query replicas.
+    QuorumRead(Term),
+    /// A read of one key that no step has locked.
+    LeasedRead(Term, ReadFn),
+    /// A step over these keys, which all have this coordinator.
+    Round(KeyIds),
+    /// A step across coordinators, or over a whole database.
+    Across,
+}
+
+/// What a task waits for before its path is chosen anew.
+pub(super) enum Delay {
+    /// Steps that were open when the cluster shrank to this node.
+    Leftovers,
+    /// A slow script or a long command in one of these regions, which would block the thread.
+    Regions(BTreeSet<Region>),
+    /// The writing of its large arguments.
+    Blobs,
+    /// The cut for an export or backup.
+    Gate,
+    /// A view with more replicas, which often follows a change.
+    NextView,
+}
+
+fn refuse(why: impl Into<Finished>) -> Path {
+    Path::Refuse(Box::new(why.into()))
+}
+
+impl Router {
+    /// Chooses the path of a task whose first key lies in `home`.
+    #[inline]
+    pub(super) fn choose_path(&self, view: &ClusterView, home: Region, task: &Task) -> Path {
+        let (options, handler) = (task.step_options(), task.spec.in_step());
+        let (is_single, is_read) = (
+            view.is_sole_everywhere(),
+            matches!(handler, Handler::Read(_)),
+        );
+        let is_gated = || !is_read && self.gate.is_closed();
+        if leftovers::hold_up(&self.steps, view, task) {
+            return Path::Wait(Delay::Leftovers);
+        }
+        if is_single && options.attempt.is_some() {
+            return refuse(resend::other_term(None));
+        }
+        if options.any_keys && (is_single || task.hops == 0 && !task.is_batch()) {
+            match self.named_regions(task) {
+                Err(error) => return refuse(error),
+                Ok(_) if is_gated() => return Path::Wait(Delay::Gate),
+                Ok(regions) if self.is_any_held(&regions, || task.key_set()) => {
+                    return Path::Wait(Delay::Regions(regions));
+                }
+                Ok(regions) if is_single => return Path::SingleNode(regions),
+                Ok(_) if must_run_here(view, task) => return Path::RunHere,
+                Ok(_) => {}
+            }
+        }
+        match self.onwards_in(view, home, task) {
+            Onwards::Here => {}
+            Onwards::Elsewhere => return Path::Forward,
+            Onwards::Nowhere(why) => return refuse(Finished::not_done(why)),
+        }
+
+        if self.running_scripts.holding(home).is_some()
+            || self.replica.long_work().holds(home, || task.key_set())
+        {
+            return Path::Wait(Delay::Regions([home].into()));
+        }
+        if task.needs_preparing(&self.replica) {
+            return Path::Wait(Delay::Blobs);
+        }
+        if is_single {
+            return Path::Coordinate(LocalPath::Direct);
+        }
+        if is_gated() {
+            return Path::Wait(Delay::Gate);
+        }
+        // Blocked clients must be served after each write of a pipeline, which a step can do only after its last.
+        let is_awaited = |(db, call): (Db, Call)| self.waiters.is_awaited(db, &call);
+        if task.is_batch() && !is_read && task.calls().rev().skip(1).any(is_awaited) {
+            return refuse(CommandError::from(Obstacle::OtherRegion));
+        }
+        // An owner whose data is damaged passes reads on to another owner. A takeover there would depose the coordinator.
+        let is_detour = is_read && task.hops > MAX_HOPS;
+        if !options.any_keys
+            && (is_detour || entry::is_weak(self, view, home, task.quorum, is_read))
+        {
+            return Path::Coordinate(LocalPath::Unfenced);
+        }
+
+        let term = self.steps.fenced_term(home);
+        let Some(term) =
+            term.filter(|_| view.has_majority(home) || is_read && can_confirm_term(view, home))
+        else {
+            return Path::Coordinate(LocalPath::Takeover);
+        };
+        if options.attempt.is_some_and(|attempt| attempt.term != term) {
+            return refuse(resend::other_term(Some(term)));
+        }
+        let (locks, keys) = (self.steps.locks(), || entry::key_ids(task));
+        if task.quorum.strict == Some(true) && locks.was_released(&keys()) {
+            return refuse(Finished::not_done(entry::LOCKED));
+        }
+        if let Handler::Read(read) = handler
+            && !options.any_keys
+        {
+            if self.asks_for_replicas(view, home, task) {
+                return Path::Coordinate(LocalPath::QuorumRead(term));
+            }
+            let has_one_key =
+                task.spec.keys.single(&task.args).is_some() || task.call().keys().count() == 1;
+            if has_one_key && !locks.is_busy(keys) {
+                return Path::Coordinate(LocalPath::LeasedRead(term, read));
+            }
+        }
+        if !is_read && let Err(why) = self.check_quorum_above_majority(view, home, task) {
+            if view.has_majority(home) && self.is_view_fresh() {
+                return Path::Wait(Delay::NextView);
+            }
+            metrics::WRITE_QUORUM_FAILURES.increment();
+            return refuse(Finished::not_done(why));
+        }
+        let keys = keys();
+        let is_here = |key: &KeyId| {
+            let region = key.region(self.replica.partitions());
+            region == home || view.has_majority(region) && self.steps.fenced_term(region).is_some()
+        };
+        let spans = task.step.as_ref().is_some_and(|it| it.spans)
+            || task.spec.has(Mark::UsesAllKeys)
+            || !keys.iter().all(is_here);
+        Path::Coordinate(if spans {
+            LocalPath::Across
+        } else {
+            LocalPath::Round(keys)
+        })
+    }
+
+    /// Returns whether a read must query replicas, because it uses `REPORT` or an R above a majority.
+    pub(super) fn asks_for_replicas(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        task: &Task,
+    ) -> bool {
+        let owners = view.ring.owner_count(region);
+        task.quorum.report || self.quorums.read(task, owners).replicas > owners / 2 + 1
+    }
+
+    fn check_quorum_above_majority(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        task: &Task,
+    ) -> Result<(), WriteError> {
+        let owners = view.ring.owner_count(region);
+        let need = self.quorums.write(task, owners);
+        if need.exceeds_majority(owners) {
+            check_quorum(view, region, need)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the regions of the keys that a task names or lists.
+    fn named_regions(&self, task: &Task) -> Result<BTreeSet<Region>, CommandError> {
+        let mut regions = Vec::new();
+        for (db, call) in task.calls() {
+            if call.spec.has(Mark::UsesAllKeys) {
+                regions.extend(
+                    self.replica
+                        .partitions()
+                        .iter()
+                        .map(|partition| Region { db, partition }),
+                );
+            }
+            // Skip the empty key, which is the placeholder for a script that declares no keys. Its region is locked later if a
+            // command does access it.
+            for key in call.keys().filter(|key| !key.is_empty()) {
+                check_key_length(key)?;
+                regions.push(self.region_of(db, key));
+            }
+        }
+        Ok(BTreeSet::from_iter(regions))
+    }
+
+    /// Returns whether a slow script holds one of `regions`, or a long command holds one of `keys` there.
+    pub(super) fn is_any_held(
+        &self,
+        regions: &BTreeSet<Region>,
+        keys: impl FnOnce() -> KeySet,
+    ) -> bool {
+        let (keys, long_work) = (LazyCell::new(keys), self.replica.long_work());
+        self.running_scripts
+            .holding_one_of(|held| regions.contains(&held))
+            .is_some()
+            || regions
+                .iter()
+                .any(|region| long_work.holds(*region, || KeySet::clone(&keys)))
+    }
+}
+
+/// Returns whether only the client's node can evaluate a step. For a client in cluster mode a database consists of that node's
+/// slots, and a node of 0.3.0 cannot list one in a step.
+fn must_run_here(view: &ClusterView, task: &Task) -> bool {
+    task.step.as_ref().is_some_and(|it| it.runs_here)
+        || task.uses_all_keys() && (task.step_options().one_database || !view.all_can(LISTINGS))
+}
+
+/// Returns whether a majority of the current owners can confirm this node's term. A read needs no pending owners.
+fn can_confirm_term(view: &ClusterView, region: Region) -> bool {
+    let owners = view.ring.owners_of(region);
+    owners.iter().filter(|it| view.counts(**it)).count() > owners.len() / 2
+}

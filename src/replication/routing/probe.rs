@@ -1,0 +1,138 @@
+//! Probes: commands that test whether the coordinators really serve this node's clients, for `/ready`, `status` and `wait`.
+//!
+//! A probe is a transaction that only watches a key. It is routed, locked and confirmed like any write, and changes nothing. Probes
+//! are sent only when someone asks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Duration, Instant, timeout};
+
+use super::Router;
+use crate::base::id::{Db, NodeId};
+use crate::base::timeouts::replication::{PROBE, PROBE_KEPT, PROBE_PAUSE};
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
+use crate::commands::core::session::Quorum;
+use crate::commands::transactions::WatchedKey;
+use crate::replication::shared::transaction;
+use crate::resp::Reply;
+
+/// How many random keys are tried per partition, to find one for each coordinator.
+const TRIES: usize = 16;
+
+/// The latest probe of each coordinator.
+#[derive(Default)]
+pub(super) struct Probes {
+    latest: Mutex<BTreeMap<NodeId, Probe>>,
+    ended: Notify,
+}
+
+#[derive(Default)]
+struct Probe {
+    /// When the probe that is in flight began.
+    began: Option<Instant>,
+    /// When the last probe ended, and its error.
+    last: Option<(Instant, Option<String>)>,
+}
+
+impl Router {
+    /// Sends a probe to each coordinator that has not had one just now, and waits up to `limit` for all of them.
+    pub(crate) async fn probe(self: &Arc<Self>, limit: Duration) {
+        for (node, key) in self.probe_keys() {
+            self.start_probe(node, key);
+        }
+        let all_ended = async {
+            loop {
+                let ended = self.probes.ended.notified();
+                if self
+                    .probes
+                    .latest
+                    .lock()
+                    .values()
+                    .all(|it| it.began.is_none())
+                {
+                    return;
+                }
+                ended.await;
+            }
+        };
+        let _ = timeout(limit, all_ended).await;
+    }
+
+    /// Returns the coordinators whose recent probe failed or is overdue, each with the reason.
+    pub(crate) fn failed_probes(&self) -> BTreeMap<NodeId, String> {
+        // A large command may hold up a probe, as it would on Redis.
+        let is_overdue = |began: Instant| {
+            began.elapsed() >= PROBE.of(self.timeout) && self.progress.later(None).is_none()
+        };
+        let failure = |probe: &Probe| match &probe.last {
+            _ if probe.began.is_some_and(is_overdue) => Some("it does not answer".to_owned()),
+            Some((at, error)) if probe.began.is_some() || at.elapsed() < PROBE_KEPT => {
+                error.clone()
+            }
+            _ => None,
+        };
+        let latest = self.probes.latest.lock();
+        let failed = latest.iter().map(|(node, it)| Some((*node, failure(it)?)));
+        failed.flatten().collect()
+    }
+
+    /// Returns a key of database 0 for each coordinator; none if this node is alone.
+    fn probe_keys(&self) -> BTreeMap<NodeId, Bytes> {
+        let view = self.view.load();
+        let partitions = view.ring.partitions();
+        let coordinators = partitions.iter().filter_map(|at| view.coordinator(at));
+        let mut keys: BTreeMap<_, _> = coordinators.map(|node| (node, Bytes::new())).collect();
+        keys.retain(|_, _| !view.is_alone());
+        self.probes
+            .latest
+            .lock()
+            .retain(|node, _| keys.contains_key(node));
+        for _ in 0..TRIES * usize::from(partitions.count()) {
+            if keys.values().all(|key| !key.is_empty()) {
+                break;
+            }
+            let key = Bytes::from(format!("redynamo-probe:{}", self.env.random()));
+            if let Some(node) = view.coordinator(partitions.of_key(&key)) {
+                keys.insert(node, key);
+            }
+        }
+        keys.retain(|_, key| !key.is_empty());
+        keys
+    }
+
+    fn start_probe(self: &Arc<Self>, node: NodeId, key: Bytes) {
+        let mut latest = self.probes.latest.lock();
+        let probe = latest.entry(node).or_default();
+        let since_last = probe.last.as_ref().map(|(at, _)| at.elapsed());
+        if probe.began.is_some() || since_last.is_some_and(|it| it < PROBE_PAUSE) {
+            return;
+        }
+        probe.last.take_if(|(at, _)| at.elapsed() >= PROBE_KEPT);
+        probe.began = Some(Instant::now());
+        let this = self.clone();
+        self.env.spawn(Box::pin(async move {
+            let watched = WatchedKey {
+                db: Db(0),
+                key,
+                seen: Bytes::new(),
+                in_use: Arc::default(),
+            };
+            let task = transaction::task(Db(0), Quorum::PLAIN, &[watched], std::iter::empty());
+            let finished = this.finish(this.start(task)).await;
+            let error = match (finished.outcome, finished.reply) {
+                // Neither a running script nor a shortage of memory is a reason to send clients elsewhere.
+                (CommandOutcome::NotDone(Obstacle::Busy | Obstacle::NoMemory), _) => None,
+                (_, Reply::Error(text)) => Some(String::from_utf8_lossy(&text).into_owned()),
+                _ => None,
+            };
+            if let Some(probe) = this.probes.latest.lock().get_mut(&node) {
+                (probe.began, probe.last) = (None, Some((Instant::now(), error)));
+            }
+            this.probes.ended.notify_waiters();
+        }));
+    }
+}

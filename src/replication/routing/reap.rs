@@ -1,0 +1,373 @@
+//! Deletes (reaps) expired keys. A region's coordinator does this for all replicas. See rule 10 (expiry).
+//!
+//! An expired key is hidden from all readers at once. Deleting it takes more care: a node that was
+//! cut off or paused may have acknowledged a longer TTL. So the coordinator first reads from enough
+//! peers to know every acknowledged write. While too many are away, expired keys stay hidden but
+//! stored.
+//!
+//! A step also deletes the expired keys that it encounters, provided that no stand-in can hold an undelivered write that extended
+//! their TTL. A key that one client saw as expired then cannot reappear under a coordinator with a slower clock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+
+use super::Router;
+use crate::base::id::{Db, NodeId, Partition, Region};
+use crate::base::kind::Kind;
+use crate::cluster::ClusterView;
+use crate::commands::core::session::Quorum;
+use crate::commands::{events, resolve};
+use crate::env::blocking;
+use crate::model::{Draft, Fault, RowKey};
+use crate::peer::{Request, Response, SyncRequest};
+use crate::replica::Expired;
+use crate::replication::read::Asking;
+use crate::replication::shared::effects::Noted;
+use crate::replication::shared::lost_copies::{Healing, LostCopies};
+use crate::replication::shared::quorum::{Nodes, to_meet_all};
+use crate::replication::step::{entry, leftovers, takeover};
+use crate::replication::{CoordinatorCore, Task, arguments};
+
+/// The minimum and maximum number of keys deleted per region and pass. The batch grows by one key per millisecond of backlog, to
+/// keep up with many pipelining writers.
+const BATCH: (usize, usize) = (200, 2_000);
+/// The number of regions processed concurrently. Most of the time is spent waiting for peers.
+const SIDE_BY_SIDE: usize = 8;
+
+/// The regions that each node holds as a stand-in. Nodes that did not respond are omitted.
+type Strays = BTreeMap<NodeId, BTreeSet<Region>>;
+
+/// Deletes expired keys in the regions that this node coordinates.
+#[derive(Clone, Copy)]
+pub(crate) struct Reaper<'a> {
+    router: &'a Arc<Router>,
+    lost_copies: &'a LostCopies,
+    core: &'a CoordinatorCore,
+}
+
+impl Router {
+    pub(crate) fn reaper(self: &Arc<Self>) -> Reaper<'_> {
+        Reaper {
+            router: self,
+            lost_copies: &self.lost_copies,
+            core: &self.core,
+        }
+    }
+}
+
+impl Reaper<'_> {
+    /// Records which members have restarted or left, and so may have lost acknowledged writes. Must be called regularly, even
+    /// while no expired keys are being deleted.
+    pub(crate) fn note_lost_copies(self) {
+        self.lost_copies.observe(&self.core.view.load());
+    }
+
+    /// Checks that handoff is complete for the regions that this node coordinates, by asking all members whether they still hold
+    /// rows of them as stand-ins.
+    async fn confirm_healing(self, view: &ClusterView) {
+        let own = view
+            .ring
+            .partitions()
+            .iter()
+            .filter(|it| view.coordinator(*it) == Some(view.me));
+        let regions: Vec<Region> = own
+            .flat_map(|partition| {
+                (0..self.core.databases).map(move |db| Region {
+                    db: Db(db as u8),
+                    partition,
+                })
+            })
+            .filter(|region| !self.core.quorums.is_strict(region.db))
+            .collect();
+        let strays = self.strays(view, &regions).await;
+        let has_none = |node: &NodeId| {
+            let is_own = |region: &Region| view.holders(*region).contains(node);
+            strays.get(node).map_or_else(
+                || regions.iter().all(is_own),
+                |held| held.iter().all(is_own),
+            )
+        };
+        if view.nodes.keys().all(has_none) {
+            self.lost_copies.confirm_healing();
+        } else {
+            self.lost_copies.doubt();
+        }
+    }
+
+    /// Deletes expired keys by running the cheap read `TYPE` on each: a step deletes any expired key that it reads. Returns
+    /// whether all succeeded.
+    async fn reap_by_steps(self, db: Db, expired: &[Expired]) -> bool {
+        let reads = expired.iter().map(|Expired { key, .. }| async move {
+            let args = arguments([Bytes::from_static(b"TYPE"), key.clone()]);
+            let task = Task::new(resolve(&args).ok()?, args, db, Quorum::PLAIN);
+            Some(self.router.finish(self.router.start(task)).await)
+                .filter(|finished| !finished.reply.is_error())
+        });
+        join_all(reads).await.iter().all(Option::is_some)
+    }
+
+    /// Deletes a batch of expired keys in each region that this node coordinates. `skew` is the largest clock difference to other
+    /// nodes. Returns whether more may be left.
+    pub(crate) async fn reap(self, skew: Duration) -> bool {
+        let view = self.core.view.load_full();
+        if !view.is_sole_everywhere() && self.lost_copies.healing() == Healing::Likely {
+            self.confirm_healing(&view).await;
+        }
+        // Delay the deletion by the clock skew plus the peer timeout. A node whose clock is behind may still have extended the
+        // key's TTL, and that write needs time to arrive.
+        let late = if view.is_alone() {
+            Duration::ZERO
+        } else {
+            skew + self.core.timeout
+        };
+        let now = self
+            .core
+            .env
+            .now_ms()
+            .saturating_sub(late.as_millis() as u64);
+        let is_due = |region: &Region| {
+            let first = self.core.replica.tally(*region).next_deadline;
+            first != 0 && first <= now && view.coordinator(region.partition) == Some(view.me)
+        };
+        let due = self
+            .core
+            .replica
+            .regions()
+            .filter(is_due)
+            .filter(|region| self.router.terms.is_authoritative_in(*region));
+        let due: Vec<Region> = due
+            .filter(|region| self.may_know_all(&view, *region))
+            .collect();
+        if due.is_empty() {
+            return false;
+        }
+        let strays = self.strays(&view, &due).await;
+        if strays
+            .iter()
+            .any(|(node, held)| held.iter().any(|at| !view.holders(*at).contains(node)))
+        {
+            self.lost_copies.postpone_healing();
+        }
+        let reaped = due.into_iter().map(|region| {
+            let view = &view;
+            let strays = &strays;
+            async move {
+                let reaped = self.reap_region(view, region, now, strays).await;
+                reaped.inspect_err(
+                    |fault| tracing::debug!(%region, %fault, "could not delete expired data"),
+                ) == Ok(true)
+            }
+        });
+        stream::iter(reaped)
+            .buffer_unordered(SIDE_BY_SIDE)
+            .collect::<Vec<bool>>()
+            .await
+            .contains(&true)
+    }
+
+    async fn reap_region(
+        self,
+        view: &ClusterView,
+        region: Region,
+        now: u64,
+        strays: &Strays,
+    ) -> Result<bool, Fault> {
+        // Delete no expired keys until the intents of earlier terms are resolved. An unapplied intent may extend a key's TTL, and
+        // querying the owners' rows would not reveal that.
+        let fence = match (!view.is_sole_everywhere())
+            .then(|| takeover::term_or_begin(self.router.steps(), region))
+        {
+            Some(None) => return Ok(false),
+            None if leftovers::are_in(&self.router.steps, view, region) => return Ok(false),
+            term => term.flatten().map(|term| (region, term)),
+        };
+        let behind = now.saturating_sub(self.core.replica.tally(region).next_deadline);
+        let batch = BATCH.0 + behind.min((BATCH.1 - BATCH.0) as u64) as usize;
+        let replica = self.core.replica.clone();
+        let expired = blocking(&*self.core.env, move || {
+            replica.reclaimer().expired(region, now, batch)
+        })
+        .await;
+        let expired = expired.unwrap_or(Ok(Vec::new()))?;
+        let found: usize = expired.iter().map(|it| it.fields.len().max(1)).sum();
+        if !self.merge_expired(view, region, &expired, strays).await?
+            || !takeover::confirm(&self.router.steps, fence.as_slice()).await
+            || self.lost_copies.decides_expiry(self.router, region)
+                && !self.reap_by_steps(region.db, &expired).await
+        {
+            return Ok(false);
+        }
+        for Expired { key, fields } in expired {
+            let Some(_guard) = entry::try_lock(&self.router.steps, region.db, &key) else {
+                continue;
+            };
+            self.reap_key(region, now, |draft| {
+                draft.reap(&key, |field| fields.contains(field))
+            })?;
+        }
+        Ok(found >= BATCH.0)
+    }
+
+    /// Merges the peers' versions of keys that have expired here. Returns whether this node now
+    /// knows all acknowledged writes to them.
+    async fn merge_expired(
+        self,
+        view: &ClusterView,
+        region: Region,
+        expired: &[Expired],
+        strays: &Strays,
+    ) -> Result<bool, Fault> {
+        let mut others = view.live_holders(region);
+        let held = strays.iter().filter(|(_, held)| held.contains(&region));
+        others.extend(held.map(|(node, _)| *node));
+        if expired.is_empty() || others.is_empty() {
+            return Ok(self.knows_all(view, region, &others, strays));
+        }
+        let rows = expired.iter().flat_map(|Expired { key, fields }| {
+            let head = RowKey::head(region.db, key);
+            let fields = fields
+                .iter()
+                .map(|field| RowKey::element(&head, Kind::Hash.tag(), field));
+            fields.chain([head.clone()]).collect::<Vec<Bytes>>()
+        });
+        let rows: Vec<Bytes> = rows.collect();
+        let asking = Asking {
+            others: others.len(),
+            candidates: others,
+            timeout: self.core.timeout,
+        };
+        let (responders, _) = self
+            .router
+            .reader
+            .merge_from_peers(region, &rows, &asking)
+            .await?;
+        Ok(self.knows_all(view, region, &responders, strays))
+    }
+
+    /// Returns whether the live nodes together are certain to hold every acknowledged write of the region.
+    fn may_know_all(self, view: &ClusterView, region: Region) -> bool {
+        let live: Nodes = view
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| view.is_live(*node))
+            .collect();
+        self.knows_all(view, region, &live, &Strays::new())
+    }
+
+    /// Returns whether `responders` and this node together hold every acknowledged write of a region. With strict quorums, that
+    /// takes N − W + 1 owners. Otherwise any W nodes may have acknowledged a write, so fewer than W nodes may be missing.
+    fn knows_all(
+        self,
+        view: &ClusterView,
+        region: Region,
+        responders: &[NodeId],
+        strays: &Strays,
+    ) -> bool {
+        let write = usize::from(self.core.quorums.write_of(region.db)).max(1);
+        let has_responded = |node: &NodeId| {
+            if *node == view.me {
+                !self.core.replica.identity().is_amnesiac()
+            } else {
+                responders.contains(node)
+            }
+        };
+        if self.core.quorums.is_strict(region.db) {
+            let mut owner_sets =
+                [view.ring.owners_of(region), view.pending_owners(region)].into_iter();
+            let is_met =
+                |owners: &[NodeId]| owners.iter().filter(|node| has_responded(node)).count();
+            return owner_sets.all(|owners| {
+                owners.is_empty() || is_met(owners) >= to_meet_all(owners.len(), write)
+            });
+        }
+        let holders = view.holders(region);
+        let has_nothing = |node: &NodeId| {
+            !holders.contains(node) && strays.get(node).is_some_and(|held| !held.contains(&region))
+        };
+        // A removed member may have held acknowledged writes, so count it as a node that has not responded until it is out of the
+        // layout.
+        let removed = view
+            .ring
+            .preference(region.partition)
+            .iter()
+            .filter(|node| !view.nodes.contains_key(node));
+        let mut unanswered: BTreeSet<NodeId> = view
+            .nodes
+            .keys()
+            .chain(removed)
+            .filter(|node| !has_responded(node) && !has_nothing(node))
+            .copied()
+            .collect();
+        if !unanswered.is_empty() {
+            // Also count restarted nodes as missing, since they may have lost their disks. A restarted owner is exempt if no
+            // stand-in is missing, because it has then recovered its data.
+            let lacks_stand_in = unanswered.iter().any(|node| !holders.contains(node));
+            let restarted = self.lost_copies.restarted(view).into_iter();
+            unanswered.extend(restarted.filter(|node| lacks_stand_in || !holders.contains(node)));
+            unanswered.extend(self.lost_copies.removed(view));
+        }
+        unanswered.len() < write.min(view.ring.owner_count(region).max(1))
+    }
+
+    /// Asks the live non-owners which of these regions they hold as stand-ins.
+    async fn strays(self, view: &ClusterView, regions: &[Region]) -> Strays {
+        let loose = || {
+            regions
+                .iter()
+                .filter(|region| !self.core.quorums.is_strict(region.db))
+        };
+        let asked = view
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| *node != view.me && view.is_live(*node))
+            .filter_map(|node| {
+                let foreign = loose().filter(|region| !view.holders(**region).contains(&node));
+                let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
+                (!foreign.is_empty()).then_some(async move {
+                    let request = Request::Sync(SyncRequest::Roots(foreign.into_iter().collect()));
+                    match self.core.ask(node, &request).await? {
+                        Response::Roots { regions, votes } if votes => {
+                            Some((node, regions.into_iter().map(|it| it.0).collect()))
+                        }
+                        _ => None,
+                    }
+                })
+            });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Runs `reap` to delete an expired key or its expired fields, then replicates the deletion and publishes its events.
+    pub(crate) fn reap_key(
+        self,
+        region: Region,
+        now: u64,
+        reap: impl FnOnce(&mut Draft) -> Result<bool, Fault>,
+    ) -> Result<(), Fault> {
+        let has_events = self.router.publisher.classes().any();
+        let mut noted = Noted::default();
+        let reap = |draft: &mut Draft| {
+            if has_events {
+                draft.editor().save();
+            }
+            reap(draft)?;
+            noted.expired = draft.outlived();
+            noted.events = events::of_reaping(draft);
+            Ok::<(), Fault>(())
+        };
+        self.core.replica.update(
+            region,
+            now,
+            reap,
+            Some(|delta, _| self.router.replicator.replicate(delta)),
+        )?;
+        self.router.publisher.publish_noted(noted);
+        Ok(())
+    }
+}

@@ -1,0 +1,183 @@
+//! Resends forwarded writes safely, so that clients see a failover only as a delay. See rule 19 (attempts).
+//!
+//! ```text
+//! attempt ─▶ no response ─▶ a later term fences the region ─▶ ask the owners ─▶ committed: return the stored reply
+//!    ▲                                                                      └─▶ a majority knows of no such step
+//!    └──────────────────────────────────────────────────────────────────────────────┘
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep_until};
+
+use super::Router;
+use crate::base::id::{Region, Term};
+use crate::base::timeouts::replication::{NESTED_CALL, STEP_POLL};
+use crate::cluster::{ClusterView, Health};
+use crate::commands::CommandError;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
+use crate::commands::core::spec::{Flags, Handler};
+use crate::metrics;
+use crate::peer::Attempt;
+use crate::replication::step::resend::{agree_on_term, recall};
+use crate::replication::step::runner::LockDeadline;
+use crate::replication::step::{across, entry};
+use crate::replication::{Finished, Task};
+use crate::resp::Reply;
+
+/// The maximum size of a forwarded command that can be retried after a failover without being applied twice. Larger commands are
+/// excluded because the protocol transfers a command a second time whenever the sender's term is outdated.
+const COMMAND_BYTES: usize = 8 << 20;
+
+/// Forwards a client's command, and resends it as long as it is certain to have had no effect.
+pub(crate) async fn forward(router: &Arc<Router>, region: Region, task: &mut Task) -> Finished {
+    let (mut began, mut is_fenced, mut was_late) = (None, true, false);
+    // The term learned from the coordinator's last refusal. The next attempt uses it even if the local store has failed to record
+    // it.
+    let mut learned = Term::NONE;
+    let (mut deadline, mut has_failed) = (None, false);
+    for tried in 0u32.. {
+        if tried > 0 && !task.allows_retry(has_failed) {
+            return Finished::abandoned();
+        }
+        if task.step_options().any_keys && runs_here(router, region, task, was_late) {
+            if task.is_batch() && task.spec.flags.has(Flags::WRITE) {
+                // Have the pipeline route its commands anew, so that blocked clients are served between them.
+                return CommandError::from(Obstacle::OtherRegion).into();
+            }
+            task.step_mut().options.attempt = None;
+            let started = across::start(&router.steps, region, task.clone(), None);
+            return Box::pin(router.finish(started)).await;
+        }
+        let (view, sent) = (router.view.load_full(), Instant::now());
+        let began = *began.get_or_insert(sent);
+        is_fenced = is_fenced && is_fenced_write(router, &view, region, task);
+        let attempt = (is_fenced && can_be_recalled(&view, task)).then(|| Attempt {
+            number: router.steps.next_number(),
+            term: router.replica.terms().latest(region.partition).max(learned),
+        });
+        if attempt != task.step_options().attempt {
+            task.step_mut().options.attempt = attempt;
+        }
+        let finished = router.send(region, task, None).await;
+        has_failed |= matches!(
+            finished.outcome,
+            SILENT | CommandOutcome::NotDone(Obstacle::TooLate)
+        );
+        // A coordinator that has lost its majority cannot learn the outcome, but its successor can.
+        let is_failover_due = || has_majority_without_coordinator(router, &view, region, task);
+        let outcome = match finished.outcome {
+            CommandOutcome::Unknown(_) if attempt.is_some() && is_failover_due() => SILENT,
+            outcome => outcome,
+        };
+        match (outcome, attempt) {
+            (CommandOutcome::NotDone(Obstacle::OtherTerm), Some(attempt)) => match finished.reply {
+                Reply::Bulk(term) => {
+                    learned = Box::pin(agree_on_term(&router.steps, region, attempt, term)).await
+                }
+                _ => is_fenced = false,
+            },
+            (CommandOutcome::NotDone(Obstacle::TooLate), _) => was_late = true,
+            (SILENT, Some(attempt)) => {
+                match Box::pin(recall(&router.steps, &view, region, attempt, sent)).await {
+                    Some(Some((dots, reply)))
+                        if promises_only_its_commit(router, &view, region, task) =>
+                    {
+                        // The connection's later commands are as late as a resent one would be.
+                        task.allows_retry(true);
+                        return Finished::done(reply, dots);
+                    }
+                    Some(None) => {
+                        metrics::RESENT_COMMANDS.increment();
+                        was_late |= sent.elapsed() > NESTED_CALL.of(router.timeout);
+                    }
+                    recalled => {
+                        metrics::UNKNOWN_OUTCOMES.increment();
+                        if recalled.is_none() {
+                            Box::pin(outlast(router, task, sent)).await;
+                        }
+                        return finished;
+                    }
+                }
+            }
+            (SILENT, None) if is_fenced => {
+                Box::pin(outlast(router, task, sent)).await;
+                return finished;
+            }
+            _ => return finished,
+        }
+        if let Some(tried) = tried.checked_sub(2) {
+            let deadline = deadline
+                .get_or_insert_with(|| LockDeadline::new(task.deadline(&router.core, began), true));
+            if !deadline.allows_retry(&router.core) {
+                break;
+            }
+            Box::pin(router.terms.step_back(tried)).await;
+        }
+    }
+    Finished::not_done("the coordinator of these keys could not run the command in time")
+}
+
+/// Returns whether owners that this node reaches could serve a task without the node that coordinated it in the view `then`.
+fn has_majority_without_coordinator(
+    router: &Router,
+    then: &ClusterView,
+    region: Region,
+    task: &Task,
+) -> bool {
+    let (view, former) = (router.view.load(), then.coordinator(region.partition));
+    let is_well = |node| {
+        let standing = view.nodes.get(&node);
+        Some(node) != former && standing.is_some_and(|it| it.live && it.health == Health::WELL)
+    };
+    let partitions = router.replica.partitions();
+    let mut regions = entry::key_ids(task)
+        .into_iter()
+        .map(|it| it.region(partitions));
+    view.has_demotions()
+        && promises_only_its_commit(router, &view, region, task)
+        && view.is_majority(region, is_well)
+        && regions.all(|it| view.has_majority(it))
+}
+
+/// Returns whether this node should run a step although another node coordinates its first key. It does if it coordinates any of
+/// the keys, which saves a hop. It may also run a step that timed out on the other node (`was_late`), because here the step can
+/// wait for as long as its lock queue advances.
+fn runs_here(router: &Router, home: Region, task: &Task, was_late: bool) -> bool {
+    let view = router.view.load();
+    let is_own = |(db, key): &(_, &Bytes)| {
+        view.coordinator(router.region_of(*db, key).partition) == Some(view.me)
+    };
+    let is_apart = |partition| view.coordinator(partition) != view.coordinator(home.partition);
+    view.is_member(view.me)
+        && (task.named_keys().iter().any(is_own)
+            || was_late && view.ring.partitions().iter().any(is_apart))
+}
+
+fn is_fenced_write(router: &Router, view: &ClusterView, region: Region, task: &Task) -> bool {
+    matches!(task.spec.in_step(), Handler::Write(_))
+        && !view.is_sole_everywhere()
+        && !entry::is_weak(&router.core, view, region, task.quorum, false)
+}
+
+fn can_be_recalled(view: &ClusterView, task: &Task) -> bool {
+    view.is_member(view.me) && task.args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES
+}
+
+/// Returns whether knowing that a write has committed is enough to acknowledge it. It is not if W exceeds a majority of the
+/// owners, or if the client asked for a quorum report (`REPORT`).
+fn promises_only_its_commit(
+    router: &Router,
+    view: &ClusterView,
+    region: Region,
+    task: &Task,
+) -> bool {
+    let owners = view.ring.owner_count(region);
+    !task.quorum.report && !router.quorums.write(task, owners).exceeds_majority(owners)
+}
+
+/// Waits until a forwarded write's start deadline has passed, so that it cannot start after its client gets `UNKNOWN`.
+async fn outlast(router: &Router, task: &Task, sent: Instant) {
+    sleep_until(sent + router.timeout + router.timeout_for(&task.args) + STEP_POLL).await;
+}

@@ -1,0 +1,245 @@
+//! Starts a task on the [path](super::path) that is chosen for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::at_coordinator::{
+    after_takeover, read_confirmed, reroute, start_in_round, start_unfenced, start_unlocked,
+};
+use super::path::{Delay, LocalPath, Path};
+use super::{Router, key_by_key, single_node};
+use crate::base::id::Region;
+use crate::cluster::ClusterView;
+use crate::commands::CommandError;
+use crate::commands::core::errors::check_key_length;
+use crate::commands::core::session::ClientMode;
+use crate::commands::core::spec::Flags;
+use crate::env::blocking;
+use crate::replica::pages::Prepared;
+use crate::replication::shared::load::Entered;
+use crate::replication::shared::trace::{self, Step};
+use crate::replication::step::{across, entry, leftovers};
+use crate::replication::{Finished, MANY_ARGUMENTS, MAX_HOPS, Started, Task};
+use crate::resp::Reply;
+
+pub(crate) const REPORT_OF_SEVERAL: &str =
+    "ERR REPORT is for commands whose keys lie in one partition";
+
+impl Router {
+    /// Starts a task that reads or writes keys. The caller has checked its arity.
+    pub fn start(self: &Arc<Self>, task: Task) -> Started {
+        if task.args.len() >= MANY_ARGUMENTS {
+            self.env.step_aside();
+        }
+        if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
+            return self.start_in(entry::home_of(&self.steps, &task), task);
+        }
+        match self.only_region(&task) {
+            Ok(Some(region)) => self.start_in(region, task),
+            Ok(None) => self.start_step(task, ClientMode::Standalone),
+            Err(error) => Started::Done(error.into()),
+        }
+    }
+
+    /// Starts a task as one step that may use any keys and, for a client in standalone mode, any databases.
+    pub fn start_step(self: &Arc<Self>, mut task: Task, mode: ClientMode) -> Started {
+        if task.quorum.report {
+            return match self.only_region(&task) {
+                Ok(Some(region)) if task.spec.in_draft.is_none() => self.start_in(region, task),
+                other => Started::Done(other.err().unwrap_or(REPORT_OF_SEVERAL.into()).into()),
+            };
+        }
+        let options = &mut task.step_mut().options;
+        (options.any_keys, options.one_database) = (true, mode == ClientMode::Cluster);
+        if self.view.load().is_sole_everywhere() {
+            return self.start(task);
+        }
+        let started = self.start(task.clone());
+        if matches!(&started, Started::Done(it) if it.outcome.may_be_done()) {
+            return started;
+        }
+        let this = self.clone();
+        Started::Later(Box::pin(async move {
+            let finished = this.finish(started).await;
+            let started = if key_by_key::may_help(&task, finished.outcome) {
+                this.start_key_by_key(task)
+            } else if finished.needs_more()
+                && (task.is_command() || this.view.load().is_sole_everywhere())
+            {
+                // The coordinator runs an older version, or the cluster has shrunk meanwhile.
+                task.step_mut().runs_here = true;
+                this.start(task)
+            } else {
+                return finished;
+            };
+            this.finish(started).await
+        }))
+    }
+
+    pub async fn run(self: &Arc<Self>, task: Task) -> Finished {
+        self.run_streamed(task).await.gathered().await
+    }
+
+    /// Runs a command to completion. A long reply may still have to be fetched from the node that produced it.
+    pub(super) async fn run_streamed(self: &Arc<Self>, task: Task) -> Finished {
+        let began = Instant::now();
+        let finished = self.finish(self.start(task)).await;
+        self.note(began.elapsed(), &finished.reply);
+        finished
+    }
+
+    /// Reports a client command's latency to the throttle, which slows background work when latency rises. Failed commands are
+    /// not reported.
+    pub fn note(&self, took: Duration, reply: &Reply) {
+        if !reply.is_error() {
+            self.throttle.note(took);
+        }
+    }
+
+    /// Starts a task whose first key lies in `home`.
+    pub(super) fn start_in(self: &Arc<Self>, home: Region, mut task: Task) -> Started {
+        // Hold the view while starting: an ownership change cannot complete while the view is referenced.
+        let view = self.view.load();
+        let local = match self.choose_path(&view, home, &task) {
+            Path::Refuse(finished) => return Started::Done(*finished),
+            Path::Wait(delay) => return self.start_after(delay, home, task),
+            Path::SingleNode(regions) => return single_node::start(self, regions, task),
+            Path::RunHere => return across::start(&self.steps, home, task, None),
+            Path::Forward => {
+                let (this, entered) = match Entered::admit(&self.load, &view, &task.args) {
+                    Ok(entered) => (self.clone(), entered),
+                    Err(overloaded) => return Started::Done(overloaded),
+                };
+                return Started::Later(Box::pin(async move {
+                    let _entered = entered;
+                    this.forward(home, &mut task).await
+                }));
+            }
+            Path::Coordinate(local) => local,
+        };
+        trace::note(Step::Coordinates(home.partition));
+        trace::note_absent_owners(&view, home);
+        let now = self.env.now_ms();
+        match task
+            .spec
+            .keys
+            .single(&task.args)
+            .filter(|_| !task.spec.no_touch)
+        {
+            Some(key) => self.replica.access_stats().note(
+                task.db,
+                key,
+                now,
+                task.spec.flags.has(Flags::WRITE),
+            ),
+            None => task
+                .calls()
+                .for_each(|(db, call)| self.note_use(db, &call, now)),
+        }
+        if view.is_sole(home) || task.hops > MAX_HOPS || task.is_batch() {
+            self.coordinate(&view, home, local, task)
+        } else {
+            self.with_detour(home, task, |task| self.coordinate(&view, home, local, task))
+        }
+    }
+
+    #[inline]
+    fn coordinate(
+        self: &Arc<Self>,
+        view: &ClusterView,
+        home: Region,
+        path: LocalPath,
+        task: Task,
+    ) -> Started {
+        match path {
+            LocalPath::Direct => start_unlocked(self, view, home, task),
+            LocalPath::Unfenced => start_unfenced(self, view, home, task, None),
+            LocalPath::Takeover => after_takeover(self, view, home, task),
+            LocalPath::QuorumRead(term) => start_unfenced(self, view, home, task, Some(term)),
+            LocalPath::LeasedRead(term, read) => {
+                match self.reader.read_if_leased(view, home, &task, read) {
+                    Some(finished) => Started::Done(finished),
+                    // A round confirms the term once for all its reads.
+                    None if self.leases.is_on() => {
+                        start_in_round(self, view, home, entry::key_ids(&task), task)
+                    }
+                    None => read_confirmed(self, view, home, task, term),
+                }
+            }
+            LocalPath::Round(keys) => start_in_round(self, view, home, keys, task),
+            LocalPath::Across => match Entered::admit(&self.load, view, &task.args) {
+                Ok(entered) => across::start(&self.steps, home, task, Some(entered)),
+                Err(overloaded) => Started::Done(overloaded),
+            },
+        }
+    }
+
+    /// Waits out a delay, and then chooses the task's path anew.
+    pub(super) fn start_after(self: &Arc<Self>, delay: Delay, home: Region, task: Task) -> Started {
+        let this = self.clone();
+        Started::Later(Box::pin(async move {
+            match delay {
+                Delay::Leftovers if !leftovers::wait(&this.steps, &task).await => {
+                    return entry::timed_out(&task, entry::LOCKED);
+                }
+                Delay::Leftovers => {}
+                Delay::NextView => return this.finish(reroute(&this, task, Instant::now())).await,
+                Delay::Blobs => return this.run_with_blobs(home, task).await,
+                Delay::Gate => this.gate.pass().await,
+                Delay::Regions(regions) => {
+                    let keys = task.key_set();
+                    while this.is_any_held(&regions, || keys.clone()) {
+                        for region in &regions {
+                            if let Err(busy) = this.running_scripts.wait_for(*region).await {
+                                return busy.into();
+                            }
+                            this.transfers.await_keys(*region, || keys.clone()).await;
+                        }
+                    }
+                }
+            }
+            this.run_streamed(task).await
+        }))
+    }
+
+    /// Writes a task's large arguments to blobs on another thread, and then runs it.
+    async fn run_with_blobs(self: &Arc<Self>, home: Region, task: Task) -> Finished {
+        let (pages, in_progress) = (self.replica.pages().clone(), self.progress.begin(home));
+        let large = task.args.iter().filter(|arg| pages.needs_preparing(arg));
+        let large: Vec<Bytes> = large.cloned().collect();
+        let prepare = move || large.into_iter().map(|arg| pages.prepare(arg)).collect();
+        let prepared: Vec<Prepared> = match blocking(&*self.env, prepare).await {
+            Some(Ok(prepared)) => prepared,
+            Some(Err(fault)) => return CommandError::Fault(fault).into(),
+            None => return Finished::not_done("this node is stopping"),
+        };
+        drop(in_progress);
+        let finished = self.run_streamed(task).await;
+        self.env.drop_aside(prepared);
+        finished
+    }
+
+    /// Returns the region of a task's keys, if it names them all and they have only one.
+    #[inline]
+    fn only_region(&self, task: &Task) -> Result<Option<Region>, CommandError> {
+        let region_of = |key: &Bytes| check_key_length(key).map(|()| self.region_of(task.db, key));
+        let call = task.call();
+        if call.reads_undeclared_keys() {
+            return Ok(None);
+        }
+        if let Some(key) = task.spec.keys.single(&task.args) {
+            return region_of(key).map(Some);
+        }
+        let mut only = None;
+        for key in call.keys() {
+            let region = region_of(key)?;
+            if *only.get_or_insert(region) != region {
+                return Ok(None);
+            }
+        }
+        Ok(only)
+    }
+}

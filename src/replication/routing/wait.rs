@@ -1,0 +1,265 @@
+//! `WAIT` and `WAITAOF`: count the replicas that have a connection's writes. The replicas are queried directly, so the count
+//! includes those that stored a write after its reply, or through repair.
+//!
+//! Regions have different owners, so the answer is the least count of any region that the connection wrote to.
+//!
+//! The result counts distinct nodes, because during a layout change one node may fill two replica slots.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Router;
+use crate::base::id::{ActorId, Db, NodeId, Partition, Region};
+use crate::base::timeouts::replication::{LOCAL_SYNC, WAIT_POLL};
+use crate::causality::{Clock, Dot};
+use crate::peer::{
+    DeltaRequest, PeerRefusal, Request, Response, StepRequest, StepResponse, SyncRequest,
+};
+use crate::replication::CoordinatorCore;
+use crate::replication::shared::wrote::{ConnectionWrites, DotSpan, Origin};
+use crate::resp::Reply;
+
+/// A connection's database and writes.
+type Waiter<'a> = (Db, &'a ConnectionWrites);
+
+/// Counts the replicas that have a connection's writes.
+#[derive(Clone, Copy)]
+pub(crate) struct CopyCounter<'a> {
+    core: &'a CoordinatorCore,
+}
+
+impl Router {
+    pub(crate) fn copy_counter(&self) -> CopyCounter<'_> {
+        CopyCounter { core: &self.core }
+    }
+}
+
+impl CopyCounter<'_> {
+    pub(crate) async fn wait(self, waiter: Waiter<'_>, replicas: i64, timeout_ms: u64) -> Reply {
+        Reply::Int(
+            self.replicas_with(waiter, replicas, timeout_ms, false)
+                .await,
+        )
+    }
+
+    pub(crate) async fn wait_aof(
+        self,
+        waiter: Waiter<'_>,
+        local: i64,
+        replicas: i64,
+        timeout_ms: u64,
+    ) -> Reply {
+        let timeout = if timeout_ms == 0 {
+            LOCAL_SYNC.of(self.core.timeout)
+        } else {
+            Duration::from_millis(timeout_ms)
+        };
+        let here = local > 0 && self.synced(Instant::now() + timeout).await;
+        let others = self.replicas_with(waiter, replicas, timeout_ms, true).await;
+        Reply::Array(vec![Reply::Int(here.into()), Reply::Int(others)])
+    }
+
+    /// Returns the replica count for `WAIT`: the number of nodes, including stand-ins, that have the connection's least
+    /// replicated write, minus one for the primary. Waits until that reaches `wanted`, or for `timeout_ms` (0: forever). With
+    /// `synced`, only copies synced to disk count.
+    async fn replicas_with(
+        self,
+        (db, writes): Waiter<'_>,
+        wanted: i64,
+        timeout_ms: u64,
+        synced: bool,
+    ) -> i64 {
+        let deadline = (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
+        // Poll quickly at first, because owners apply a step just after its reply is sent.
+        let (mut open, mut pause) = (writes.open(synced), WAIT_POLL / 16);
+        loop {
+            let limit = deadline.unwrap_or_else(|| self.core.call_deadline());
+            let mut counts = Vec::new();
+            for (origin, span) in &mut open {
+                counts.push(self.count_copies(writes, *origin, span, synced, limit));
+            }
+            let Some(least) = join_all(counts).await.into_iter().min() else {
+                // The connection has no writes to wait for, so report the number of live replicas, using partition 0 as a sample.
+                let partition = Partition(0);
+                return self
+                    .core
+                    .view
+                    .load()
+                    .live_holders(Region { db, partition })
+                    .len() as i64;
+            };
+            let have = i64::from(least.saturating_sub(1));
+            if have >= wanted || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                return have;
+            }
+            sleep(pause).await;
+            pause = WAIT_POLL.min(pause * 2);
+        }
+    }
+
+    /// Counts the distinct replicas that confirm before `limit` that they have all dots in `span`.
+    async fn count_copies(
+        self,
+        writes: &ConnectionWrites,
+        origin: Origin,
+        span: &mut DotSpan,
+        synced: bool,
+        limit: Instant,
+    ) -> u8 {
+        let (region, actor) = origin;
+        let (nodes, owners) = {
+            let view = self.core.view.load();
+            let nodes: BTreeSet<NodeId> = view
+                .replica_slots(region)
+                .iter()
+                .map(|it| it.node)
+                .collect();
+            (nodes, view.holders(region))
+        };
+        // Confirm a sole owner's writes directly: it has no replicas to wait for, and its deletions have no dots to look up.
+        if owners.len() == 1 {
+            writes.confirm(origin, span.last, synced, DotSpan::SETTLED);
+            return 1;
+        }
+        let known = span.copies[usize::from(synced)];
+        if usize::from(known) >= nodes.len() {
+            return known;
+        }
+        let mut asked = Vec::new();
+        for node in &nodes {
+            asked.push(timeout_at(
+                limit,
+                self.dots_at(*node, origin, *span, synced, limit),
+            ));
+        }
+        let answers = join_all(asked).await.into_iter().zip(nodes);
+        let (clocks, responders): (Vec<Clock>, Vec<NodeId>) = answers
+            .filter_map(|(dots, node)| Some((dots.ok()??, node)))
+            .unzip();
+        let mut due = Clock::new();
+        due.add_interval(actor, span.first, span.last);
+        let mut is_lost = false;
+        let nowhere = clocks.iter().fold(due.clone(), |left, it| left.without(it));
+        let answered: Vec<NodeId> = responders
+            .into_iter()
+            .filter(|node| owners.contains(node))
+            .collect();
+        let has_gaps = !nowhere.is_empty() && !nowhere.contains(Dot::new(actor, span.last));
+        if answered.len() == owners.len()
+            || has_gaps
+                && timeout_at(limit, self.is_actor_among(actor, &answered)).await == Ok(true)
+        {
+            // Do not wait for dots that no node has: a crash or an aborted step left them unused. But the range's first and last
+            // dots belong to real writes, so if no node has one of those, a write was lost.
+            is_lost = [span.first, span.last]
+                .iter()
+                .any(|end| nowhere.contains(Dot::new(actor, *end)));
+            if !is_lost {
+                due = due.without(&nowhere);
+            }
+        }
+        let copies = clocks.iter().filter(|clock| clock.covers(&due)).count();
+        // Stop tracking writes that all owners have. `WAIT` also stops tracking writes that no replica has any more, which would
+        // otherwise lower every later result. `WAITAOF` (`synced`) does not, because it cannot tell a lost write from one that is
+        // not yet synced to disk.
+        let is_settled = copies >= owners.len() || is_lost && !synced;
+        let copies = known.max(u8::try_from(copies).unwrap_or(u8::MAX));
+        span.copies[usize::from(synced)] = copies;
+        writes.confirm(
+            origin,
+            span.last,
+            synced,
+            if is_settled { DotSpan::SETTLED } else { copies },
+        );
+        copies
+    }
+
+    async fn is_actor_among(self, actor: ActorId, nodes: &[NodeId]) -> bool {
+        let (view, request) = (
+            self.core.view.load_full(),
+            Request::Step(Box::new(StepRequest::IsActor { actor })),
+        );
+        let peers = nodes.iter().filter(|node| **node != view.me);
+        let calls: Vec<_> = peers
+            .map(|node| self.core.env.call(*node, &request))
+            .collect();
+        let is_yes =
+            |answer| matches!(answer, Ok(Response::Step(it)) if matches!(*it, StepResponse::Done));
+        nodes.contains(&view.me) && self.core.is_actor(actor)
+            || join_all(calls).await.into_iter().any(is_yes)
+    }
+
+    /// Returns a clock that shows which dots of `span` a node has; `None` if the node does not respond.
+    async fn dots_at(
+        self,
+        node: NodeId,
+        (region, actor): Origin,
+        span: DotSpan,
+        synced: bool,
+        limit: Instant,
+    ) -> Option<Clock> {
+        let dot = Dot::new(actor, span.last);
+        let is_here = node == self.core.view.load().me;
+        let mut clock = Clock::new();
+        if span.first == span.last {
+            clock.add(dot);
+        } else if is_here {
+            clock = self.core.replica.clock(region);
+        } else {
+            match self
+                .core
+                .env
+                .call(node, &Request::Sync(SyncRequest::Snapshot(region)))
+                .await
+            {
+                Ok(Response::Snapshot(snapshot)) if synced => clock = snapshot.clock,
+                Ok(Response::Snapshot(snapshot)) => return Some(snapshot.clock),
+                _ => return None,
+            }
+        }
+        // Wait for the fsync only after reading the replica's clock, so that every write in that clock is then on disk.
+        let has_last = if is_here {
+            self.core.replica.has(region, dot) && (!synced || self.synced(limit).await)
+        } else {
+            match self
+                .core
+                .env
+                .call(
+                    node,
+                    &Request::Delta(DeltaRequest::Has {
+                        region,
+                        dot,
+                        synced,
+                    }),
+                )
+                .await
+            {
+                Ok(Response::Done) => true,
+                Ok(Response::Refused(PeerRefusal::DotMissing)) => false,
+                _ => return None,
+            }
+        };
+        Some(if has_last { clock } else { Clock::new() })
+    }
+
+    /// Waits until all submitted changes are synced to disk. Returns false on failure, or if `limit` passes first.
+    pub(crate) async fn synced(self, limit: Instant) -> bool {
+        let committer = self.core.replica.committer().clone();
+        let last = committer.last();
+        if committer.policy() == crate::storage::SyncPolicy::No {
+            let sync = committer.clone();
+            crate::env::blocking(&*self.core.env, move || {
+                sync.commit_pending();
+                sync.sync()
+            })
+            .await;
+        }
+        matches!(
+            timeout_at(limit, committer.wait_synced(last)).await,
+            Ok(Ok(()))
+        )
+    }
+}

@@ -1,0 +1,68 @@
+//! `WATCH` at the client's node, which asks the coordinators for the fingerprints of the keys.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+
+use super::Router;
+use crate::base::id::Db;
+use crate::commands::core::session::Quorum;
+use crate::commands::transactions::WatchedKey;
+use crate::model::intent::KeyId;
+use crate::replication::shared::transaction::SEEN;
+use crate::replication::{Finished, Task, arguments};
+use crate::resp::Reply;
+use crate::ring::Token;
+
+impl Router {
+    /// Fetches a fingerprint of each key's current state from its coordinator, so that `EXEC` can tell whether a watched key has
+    /// changed.
+    pub async fn seen(
+        self: &Arc<Self>,
+        db: Db,
+        quorum: Quorum,
+        keys: &[Bytes],
+    ) -> Result<Vec<WatchedKey>, Finished> {
+        let ids = keys.iter().map(|key| KeyId(db, Token::of(key))).collect();
+        let in_use = &self.steps.watched().in_use.add(ids);
+        let reads = keys.iter().map(|key| async move {
+            let args = arguments([Bytes::from_static(b".SEEN"), key.clone()]);
+            let quorum = Quorum {
+                report: false,
+                ..quorum
+            };
+            let finished = self.run(Task::new(&SEEN, args, db, quorum)).await;
+            match finished.reply {
+                Reply::Bulk(seen) => Ok(WatchedKey {
+                    db,
+                    key: key.clone(),
+                    seen,
+                    in_use: in_use.clone(),
+                }),
+                Reply::Error(_) => Err(finished),
+                _ => Err(Finished::not_done(
+                    "the coordinator sent an unexpected reply",
+                )),
+            }
+        });
+        try_join_all(reads).await
+    }
+
+    /// Returns whether all watched keys are unchanged.
+    pub(crate) async fn is_unchanged(
+        self: &Arc<Self>,
+        quorum: Quorum,
+        watched: &[WatchedKey],
+    ) -> Result<bool, Finished> {
+        for key in watched {
+            let now = self
+                .seen(key.db, quorum, std::slice::from_ref(&key.key))
+                .await?;
+            if now.first().is_none_or(|now| now.seen != key.seen) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

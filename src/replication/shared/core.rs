@@ -1,0 +1,452 @@
+//! What all parts of the coordinator share: environment, replica, view, quorums and timeouts.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, timeout};
+
+use super::gate::Gate;
+use super::progress::{Progress, ProgressGuard};
+use super::quorum::Quorums;
+use super::running_scripts::Runnings;
+use super::throttle::{Rules, Throttle};
+use crate::base::id::{ActorId, Db, NodeId, Region};
+use crate::base::timeouts::replication::FRESH_VIEW;
+use crate::cluster::{ClusterView, Health, NEW_ROWS};
+use crate::commands::Call;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
+use crate::env::Env;
+use crate::model::SharedFeatures;
+use crate::peer::{Request, Response};
+use crate::replica::Replica;
+use crate::replication::{Finished, Started, Task};
+use crate::resp::Reply;
+use crate::storage::{StoreError, Ticket};
+
+/// How many times a command may be forwarded: once by the client's node, and once by a node with a different view. This ends the
+/// loop when two nodes consider each other the coordinator.
+pub(crate) const MAX_HOPS: u8 = 2;
+
+/// The throughput assumed of the slowest supported network and disk: 10 MB a second.
+const LEAST_BYTES_PER_MICRO: u64 = 10;
+/// The processing cost of one argument, expressed in bytes, since each may be a collection element.
+const ARGUMENT_BYTES: usize = 100;
+
+/// The state shared by all components of the coordinator. It holds no reference to any component.
+pub struct CoordinatorCore {
+    /// Time, randomness, tasks and the network.
+    pub(in crate::replication) env: Arc<dyn Env>,
+    pub(in crate::replication) replica: Arc<Replica>,
+    /// The members, their liveness, and the owners of each partition.
+    pub(in crate::replication) view: ArcSwap<ClusterView>,
+    /// When the view was last replaced.
+    swapped: Mutex<Instant>,
+    /// Notified when the view is replaced, and when this node becomes authoritative.
+    standing_changed: Notify,
+    pub(in crate::replication) quorums: Quorums,
+    pub(in crate::replication) databases: u16,
+    /// How long a peer may take to answer.
+    pub(in crate::replication) timeout: Duration,
+    /// The rate limiter for background work.
+    pub(in crate::replication) throttle: Throttle,
+    /// Tracks large operations in progress, which extend timeouts.
+    pub(in crate::replication) progress: Arc<Progress>,
+    pub(in crate::replication) running_scripts: Runnings,
+    /// New writes wait here while the cluster is cut for an export or backup.
+    pub(in crate::replication) gate: Arc<Gate>,
+    /// Whether deltas and row queries are batched.
+    batches: AtomicBool,
+}
+
+fn shared_features(view: &ClusterView) -> SharedFeatures {
+    SharedFeatures {
+        short_cursors: view.has_short_cursors(),
+        new_rows: view.all_can(NEW_ROWS),
+    }
+}
+
+impl CoordinatorCore {
+    pub(crate) fn new(
+        env: Arc<dyn Env>,
+        replica: Arc<Replica>,
+        view: ClusterView,
+        quorums: Quorums,
+        databases: u16,
+        timeout: Duration,
+    ) -> Arc<CoordinatorCore> {
+        let progress = Progress::new(timeout);
+        replica
+            .row_cache()
+            .set_shared_features(shared_features(&view));
+        replica.access_stats().begin(env.now_ms());
+        let (reporter, aside) = (progress.clone(), env.clone());
+        replica.long_work().on_begin(Box::new(move |region| {
+            let in_progress = reporter.begin(region);
+            aside.step_aside();
+            Box::new(in_progress)
+        }));
+        let running_scripts = Runnings::default();
+        running_scripts.report_to(progress.clone());
+        replica.set_busy(running_scripts.busy());
+        Arc::new(CoordinatorCore {
+            running_scripts,
+            gate: Arc::default(),
+            progress,
+            batches: AtomicBool::new(true),
+            env,
+            replica,
+            view: ArcSwap::from_pointee(view),
+            swapped: Mutex::new(Instant::now()),
+            standing_changed: Notify::new(),
+            quorums,
+            databases,
+            timeout,
+            throttle: Throttle::new(Rules::default()),
+        })
+    }
+
+    pub fn env(&self) -> &Arc<dyn Env> {
+        &self.env
+    }
+
+    pub fn replica(&self) -> &Arc<Replica> {
+        &self.replica
+    }
+
+    pub fn view(&self) -> &ArcSwap<ClusterView> {
+        &self.view
+    }
+
+    pub fn quorums(&self) -> &Quorums {
+        &self.quorums
+    }
+
+    pub(crate) fn databases(&self) -> u16 {
+        self.databases
+    }
+
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    pub fn throttle(&self) -> &Throttle {
+        &self.throttle
+    }
+
+    pub fn progress(&self) -> &Arc<Progress> {
+        &self.progress
+    }
+
+    pub(crate) fn running_scripts(&self) -> &Runnings {
+        &self.running_scripts
+    }
+
+    pub(crate) fn gate(&self) -> &Arc<Gate> {
+        &self.gate
+    }
+
+    /// Installs a new view, and calls `follow` with it before another can be installed.
+    pub(crate) fn replace_view(&self, view: ClusterView, follow: impl FnOnce(&ClusterView)) {
+        let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
+        self.replica
+            .row_cache()
+            .set_shared_features(shared_features(&view));
+        let former = self.view.swap(view.clone());
+        let is_gained =
+            |it| view.coordinator(it) == Some(view.me) && former.coordinator(it) != Some(view.me);
+        if view.ring.partitions().iter().any(is_gained) {
+            self.replica.access_stats().begin(self.env.now_ms());
+        }
+        follow(&view);
+        *swapped = Instant::now();
+        self.notify_standing();
+    }
+
+    /// Resolves at the first change of the view or of this node's authority after this call.
+    pub(crate) fn standing_changed(&self) -> Notified<'_> {
+        self.standing_changed.notified()
+    }
+
+    pub(in crate::replication) fn notify_standing(&self) {
+        self.standing_changed.notify_waiters();
+    }
+
+    /// Sends each delta and row query separately, for simulations that tamper with single messages.
+    pub(crate) fn disable_batches(&self) {
+        self.batches.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns whether deltas and row queries for `node` are batched. They are not while it is catching up, since many deltas
+    /// would have to wait for writes that it has missed.
+    pub(in crate::replication) fn sends_batches_to(
+        &self,
+        view: &ClusterView,
+        node: NodeId,
+    ) -> bool {
+        let standing = view.nodes.get(&node);
+        standing.is_some_and(|it| it.health == Health::WELL)
+            && view.is_member(view.me)
+            && self.batches.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the view changed very recently. Another change often follows, for example when a new member first
+    /// responds, or while a starting node connects to its peers.
+    pub(in crate::replication) fn is_view_fresh(&self) -> bool {
+        Instant::now() < self.view_fresh_until()
+    }
+
+    pub(in crate::replication) fn view_fresh_until(&self) -> Instant {
+        *self.swapped.lock() + FRESH_VIEW.of(self.timeout)
+    }
+
+    /// Returns the peer timeout for a command, extended by the time to transfer and store its arguments.
+    pub(crate) fn timeout_for(&self, args: &[Bytes]) -> Duration {
+        let bytes: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
+        self.timeout + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
+    }
+
+    /// Begins a long-running operation in `region`. Moves other tasks off this thread, and reports progress until the guard is
+    /// dropped, so that nodes waiting for the region extend their timeouts.
+    pub(in crate::replication) fn begin_large(&self, region: Region) -> ProgressGuard {
+        self.env.step_aside();
+        self.progress.begin(region)
+    }
+
+    /// Awaits `work` with a timeout that is extended while a large operation makes progress in `region` (in any region if
+    /// `None`).
+    pub async fn within<T>(
+        &self,
+        region: Option<Region>,
+        time: Duration,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Elapsed> {
+        self.progress
+            .timeout_at(region, Instant::now() + time, work)
+            .await
+    }
+
+    /// Returns how many owners are guaranteed to hold a write once clients can see it. This is W (`write`), capped at a majority,
+    /// since a step commits at a majority.
+    pub(crate) fn least_copies(&self, owners: usize, write: usize) -> usize {
+        write.min(owners / 2 + 1)
+    }
+
+    pub fn region_of(&self, db: Db, key: &[u8]) -> Region {
+        Region {
+            db,
+            partition: self.replica.partitions().of_key(key),
+        }
+    }
+
+    /// Delays a read-only result until the pending writes in `region` (all regions if `None`) are stored, since a crash could
+    /// still lose data that it read. No wait is needed if the store `had_failed` earlier, because reads then see only stored
+    /// data.
+    #[inline]
+    pub(in crate::replication) fn once_stored(
+        &self,
+        finished: Finished,
+        region: Option<Region>,
+        had_failed: bool,
+    ) -> Started {
+        let committer = self.replica.committer();
+        let (committed, mut ticket) = (committer.committed(), committer.last());
+        if let Some(region) = region.filter(|_| ticket > committed) {
+            ticket = self.replica.submitted(region);
+        }
+        let is_refusal =
+            matches!(finished.outcome, CommandOutcome::NotDone(why) if why != Obstacle::Rejected);
+        if ticket <= committed || had_failed || is_refusal {
+            Started::Done(finished)
+        } else {
+            Started::Committed(finished, ticket)
+        }
+    }
+
+    pub async fn finish(&self, started: Started) -> Finished {
+        match started {
+            Started::Done(finished) => finished,
+            Started::Committed(finished, ticket) => self.committed(finished, ticket).await,
+            Started::Later(later) => later.await,
+        }
+    }
+
+    /// Runs `work` in its own task, so that it completes even if the client disconnects.
+    pub(crate) fn detached(
+        &self,
+        work: impl Future<Output = Finished> + Send + 'static,
+    ) -> BoxFuture<'static, Finished> {
+        let (done, wait) = tokio::sync::oneshot::channel();
+        self.env.spawn(Box::pin(async move {
+            let _ = done.send(work.await);
+        }));
+        Box::pin(async move {
+            wait.await
+                .unwrap_or_else(|_| Finished::unknown("this node is stopping"))
+        })
+    }
+
+    /// Waits until a command's writes are stored locally, and returns its result.
+    pub(crate) async fn committed(&self, finished: Finished, ticket: Ticket) -> Finished {
+        match self.replica.committer().wait(ticket).await {
+            Ok(()) => finished,
+            Err(error) => Finished::unknown(error),
+        }
+    }
+
+    /// Returns whether this node may issue dots without risk of reusing one. Its actor id must be new or confirmed by peers, and
+    /// no peer or client may have sent a dot of that actor which this node never issued.
+    pub(in crate::replication) fn may_give_dots(&self) -> bool {
+        self.replica.identity().is_proven() && !self.replica.identity().is_doubted()
+    }
+
+    /// Returns whether `actor` is this node's actor id, and this node has lost no acknowledged write.
+    pub(in crate::replication) fn is_actor(&self, actor: ActorId) -> bool {
+        self.replica.actor() == actor
+            && self.may_give_dots()
+            && !self.replica.identity().is_amnesiac()
+    }
+
+    /// Notes the use of a command's keys, for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`.
+    pub(crate) fn note_use(&self, db: Db, call: &Call, now: u64) {
+        if !call.spec.no_touch {
+            let stats = self.replica.access_stats();
+            call.keys()
+                .for_each(|key| stats.note(db, key, now, call.spec.counts_as_write()));
+        }
+    }
+
+    /// Returns the response deadline for a request sent at this moment.
+    pub(in crate::replication) fn call_deadline(&self) -> Instant {
+        Instant::now() + self.timeout
+    }
+
+    /// Sends a request at once, and waits for the response until the peer timeout.
+    pub(in crate::replication) fn ask(
+        &self,
+        node: NodeId,
+        request: &Request,
+    ) -> impl Future<Output = Option<Response>> + use<> {
+        timeout(self.timeout, self.env.call(node, request)).map(|answer| answer.ok()?.ok())
+    }
+
+    /// Sends a request to all live peers, and returns the responses that arrive in time.
+    pub(crate) async fn ask_all(&self, request: &Request) -> Vec<Response> {
+        let view = self.view.load_full();
+        let is_asked = |node: &&NodeId| **node != view.me && view.is_live(**node);
+        let peers = view.nodes.keys().filter(is_asked);
+        let answers = join_all(peers.map(|node| self.ask(*node, request))).await;
+        answers.into_iter().flatten().collect()
+    }
+
+    /// Waits until the store has all changes that were submitted so far.
+    pub(in crate::replication) async fn await_stored(&self) -> Result<(), StoreError> {
+        let committer = self.replica.committer();
+        committer.wait(committer.last()).await
+    }
+
+    /// Decides whether a command runs locally or is forwarded.
+    pub(in crate::replication) fn onwards(&self, region: Region, task: &Task) -> Onwards {
+        self.onwards_in(&self.view.load(), region, task)
+    }
+
+    pub(in crate::replication) fn onwards_in(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        task: &Task,
+    ) -> Onwards {
+        let Some(coordinator) = view.coordinator(region.partition) else {
+            return Onwards::Nowhere("no replica of this key is reachable");
+        };
+        if coordinator == view.me {
+            return Onwards::Here;
+        }
+        // Another node may have forwarded this command here because its view is stale or it cannot reach the coordinator. Forward
+        // it once more if the coordinator is ready, or reachable through a relay.
+        let ready = view
+            .nodes
+            .get(&coordinator)
+            .is_some_and(|node| node.health.ready || node.via.is_some());
+        if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
+            return Onwards::Elsewhere;
+        }
+        if view
+            .replica_slots(region)
+            .iter()
+            .any(|replica_slot| replica_slot.node == view.me)
+        {
+            Onwards::Here
+        } else {
+            Onwards::Nowhere("this node holds no replica of this key")
+        }
+    }
+
+    /// Returns a node's name, or its id if the name is unknown.
+    pub(in crate::replication) fn name_of(&self, node: NodeId) -> String {
+        match self.view.load().nodes.get(&node) {
+            Some(standing) => standing.member.name.clone(),
+            None => node.to_string(),
+        }
+    }
+
+    /// Wraps a reply in the map of `DYNAMO WITH REPORT`, which lists the replicas that stored the write or served the read.
+    /// Errors are returned unchanged.
+    pub(in crate::replication) fn reported(
+        &self,
+        finished: Finished,
+        region: Region,
+        needed: usize,
+        answered: impl IntoIterator<Item = NodeId>,
+    ) -> Finished {
+        if finished.reply.is_error() {
+            return finished;
+        }
+        let view = self.view.load();
+        let mut owners = Vec::new();
+        let mut stand_ins = Vec::new();
+        let mut zones = BTreeSet::new();
+        for node in answered {
+            let member = view.nodes.get(&node).map(|standing| &standing.member);
+            zones.extend(member.map(|member| member.zone.clone()));
+            let name = self.name_of(node);
+            if view.ring.owners_of(region).contains(&node) {
+                &mut owners
+            } else {
+                &mut stand_ins
+            }
+            .push(name);
+        }
+        let names = |names: Vec<String>| Reply::array(names.into_iter().map(Reply::bulk));
+        let reply = Reply::map([
+            ("reply", finished.reply),
+            ("needed", Reply::Int(needed as i64)),
+            (
+                "answered",
+                Reply::Int((owners.len() + stand_ins.len()) as i64),
+            ),
+            ("owners", names(owners)),
+            ("stand-ins", names(stand_ins)),
+            ("zones", names(zones.into_iter().collect())),
+        ]);
+        Finished { reply, ..finished }
+    }
+}
+
+/// The routing decision for a command.
+pub(in crate::replication) enum Onwards {
+    Here,
+    /// Forward the command to its coordinator.
+    Elsewhere,
+    /// Refuse the command with this reason.
+    Nowhere(&'static str),
+}

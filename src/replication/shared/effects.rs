@@ -1,0 +1,89 @@
+//! What a write causes besides its changes to rows: events, messages, `MONITOR` lines and invalidations.
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+
+use crate::base::wire::wire;
+use crate::commands::core::caching::WriterId;
+use crate::commands::events::Event;
+use crate::commands::node::pubsub::News;
+use crate::memory::HEADROOM;
+
+/// The events and messages to publish once a change is in memory.
+#[derive(Default)]
+pub(crate) struct Noted {
+    pub(crate) events: Vec<Event>,
+    pub(crate) news: Vec<News>,
+    pub(crate) monitored: ScriptLines,
+    /// The number of expired keys that the write replaced before background expiry could count them.
+    pub(crate) expired: usize,
+    /// `WATCH` compares key digests, so a write without a visible effect applies an offset that cancels its change to the digest.
+    /// These are the offsets applied, by head row, so that they can be undone if the write is discarded.
+    pub(crate) offsets: Vec<(Bytes, u128)>,
+}
+
+/// Messages that are published together.
+#[derive(Default)]
+pub(crate) struct MessageBatch {
+    /// The id of the step that publishes them, if another node may repeat them.
+    pub(crate) step: Option<u64>,
+    pub(crate) is_repeat: bool,
+    pub(crate) news: Vec<News>,
+}
+
+wire!(struct MessageBatch { step, is_repeat, news });
+wire!(struct News { shard, channel, message });
+
+/// The memory overhead charged per line.
+pub(crate) const LINE_BYTES: usize = 256;
+
+/// The `MONITOR` lines of a script. They are buffered until it takes effect, since it may be evaluated more than once.
+#[derive(Default)]
+pub(crate) struct ScriptLines {
+    pub(crate) lines: Vec<Bytes>,
+    bytes: usize,
+}
+
+impl ScriptLines {
+    /// Buffers a `MONITOR` line for a script's command. Lines beyond the size limit are dropped, since the script may never end.
+    pub(crate) fn push(&mut self, line: Bytes) {
+        if self.bytes >= HEADROOM.queue_limit() {
+            return;
+        }
+        self.bytes += LINE_BYTES + line.len();
+        self.lines.push(line);
+        if self.bytes >= HEADROOM.queue_limit() {
+            tracing::warn!(
+                "MONITOR shows only the first {} commands of a script",
+                self.lines.len()
+            );
+        }
+    }
+}
+
+thread_local! {
+    /// The client whose write this thread is applying.
+    static WRITER: Cell<Option<WriterId>> = const { Cell::new(None) };
+}
+
+/// Attributes this thread's changes to one client until dropped. Never hold it across an `await`.
+pub(crate) struct Attribution(());
+
+impl Attribution {
+    #[cold]
+    pub(crate) fn to(writer: WriterId) -> Attribution {
+        WRITER.set(Some(writer));
+        Attribution(())
+    }
+
+    pub(crate) fn current() -> Option<WriterId> {
+        WRITER.get()
+    }
+}
+
+impl Drop for Attribution {
+    fn drop(&mut self) {
+        WRITER.set(None);
+    }
+}

@@ -1,0 +1,234 @@
+//! Runs a write command, transaction or script over a draft, and collects its events and messages.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+
+use super::effects::{Attribution, Noted, ScriptLines};
+use super::hooks::{Hooks, ScriptContext, ScriptRunner, Subscribers};
+use super::trace::{self, Step};
+use super::watched::Watched;
+use super::{script_call, transaction};
+use crate::base::id::Region;
+use crate::base::timeouts::replication::PUBLISH_TURN;
+use crate::commands::acl::{CallSite, Denial};
+use crate::commands::core::call::int_reply;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::questions::Questions;
+use crate::commands::core::spec::{Flags, Handler, Spec};
+use crate::commands::node::pubsub::News;
+use crate::commands::script_host::on_draft::Around;
+use crate::commands::script_host::verify::Caller;
+use crate::commands::{Answer, Call, CommandError, Session, events};
+use crate::model::{Delta, Draft, Fault};
+use crate::replica::{Commit, Demand};
+use crate::replication::{CoordinatorCore, Task, WriteCommand};
+use crate::resp::Reply;
+
+/// Evaluates commands and collects their changes in a draft, for both steps and unfenced writes. The caller replicates the
+/// changes.
+pub(in crate::replication) struct Evaluator {
+    core: Arc<CoordinatorCore>,
+    scripts: Arc<dyn ScriptRunner>,
+    watched: Arc<Watched>,
+    publisher: Arc<dyn Subscribers>,
+    turn: Mutex<()>,
+}
+
+impl Evaluator {
+    pub(crate) fn new(
+        core: &Arc<CoordinatorCore>,
+        hooks: &Hooks,
+        watched: &Arc<Watched>,
+    ) -> Arc<Self> {
+        Arc::new(Evaluator {
+            core: core.clone(),
+            scripts: hooks.scripts.clone(),
+            watched: watched.clone(),
+            publisher: hooks.publisher.clone(),
+            turn: Mutex::default(),
+        })
+    }
+
+    /// Returns the right to publish next, if `noted` has something to publish. A write on a single node takes it under its locks,
+    /// and keeps it until it has published, so that another thread's later write cannot overtake it. The wait is limited, because
+    /// a long command may need the caller's locks while it has the turn.
+    #[inline]
+    pub(crate) fn take_turn(&self, noted: &Noted) -> Option<MutexGuard<'_, ()>> {
+        let is_needed = !noted.events.is_empty() || !noted.news.is_empty();
+        is_needed.then(|| self.turn.try_lock_for(PUBLISH_TURN))?
+    }
+
+    /// Runs a command over a draft and commits it locally, unless its deadline has passed once its keys are locked.
+    #[inline]
+    pub(crate) fn update<S>(
+        &self,
+        region: Region,
+        task: &Task,
+        change: impl FnMut(&mut Draft) -> Answer,
+        replicate: Option<impl FnOnce(Delta, bool) -> S>,
+    ) -> Result<(Reply, Option<Commit<S>>), CommandError> {
+        let demand = Demand {
+            keys: &|| task.key_set(),
+            length: task.length(&self.core.replica),
+            may_refuse: true,
+        };
+        let admit = || {
+            trace::note(Step::Locked);
+            self.check_time(task)
+        };
+        let _writer = task.quorum.writer.map(Attribution::to);
+        self.core.replica.update_keys(
+            (region, demand),
+            self.core.env.now_ms(),
+            admit,
+            change,
+            replicate,
+        )
+    }
+
+    /// Refuses a command whose deadline has passed. Its client has received `UNKNOWN` and may since have read the key to learn
+    /// the outcome, so the command must no longer take effect.
+    pub(crate) fn check_time(&self, task: &Task) -> Result<(), CommandError> {
+        match task.until_ms {
+            Some(until_ms) if until_ms < self.core.env.uptime_ms() => Err(Obstacle::TooLate.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs a write command on a draft. Collects in `noted` what must be published afterwards: a script's messages and, if
+    /// enabled, the keyspace events.
+    pub(crate) fn change(&self, task: &Task, draft: &mut Draft, noted: &mut Noted) -> Answer {
+        let answer =
+            self.change_watched(task, draft, noted, &|head| self.watched.digest_offset(head));
+        noted.expired = draft.outlived();
+        answer
+    }
+
+    /// Runs a write command like [`Evaluator::change`], but does not count expired keys in the statistics. `digest_offset`
+    /// returns the correction to a key's digest that keeps `WATCH` from treating no-op writes as changes.
+    #[inline]
+    pub(crate) fn change_watched(
+        &self,
+        task: &Task,
+        draft: &mut Draft,
+        noted: &mut Noted,
+        digest_offset: &dyn Fn(&Bytes) -> u128,
+    ) -> Answer {
+        // Discard the events of an earlier evaluation, if the command was restarted.
+        self.discard(noted);
+        let questions = task.questions();
+        questions.inspect(|it| it.begin_evaluation());
+        let mut change =
+            |call: &Call, draft: &mut Draft| self.change_one(call, draft, questions, noted);
+        let answer = match task.queue() {
+            Some(queue) => transaction::perform(task, queue, draft, digest_offset, &mut change),
+            None => change(&task.call(), draft),
+        }?;
+        if questions.is_some_and(Questions::has_guessed) {
+            return Err(Obstacle::OtherRegion.into());
+        }
+        Ok(answer)
+    }
+
+    /// Issues a dot for a deletion, so that `WAIT` can track it. If this node may not issue dots, the deletion proceeds without
+    /// one.
+    pub(crate) fn mark_removals(&self, draft: &mut Draft) {
+        if self.core.may_give_dots() {
+            draft.editor().issue_dot_for_removals();
+        }
+    }
+
+    /// Discards the events and messages of a draft that will not be committed. Also undoes the corrections to key digests that
+    /// would have hidden the draft's no-op writes from `WATCH`.
+    pub(crate) fn discard(&self, noted: &mut Noted) {
+        noted.events.clear();
+        noted.news.clear();
+        noted.monitored = ScriptLines::default();
+        while let Some((head, by)) = noted.offsets.pop() {
+            self.core.replica.watches().toggle_offset(&head, by);
+        }
+    }
+
+    /// Runs a single command or script on a draft, and collects its keyspace events, published messages and `MONITOR` lines.
+    fn change_one(
+        &self,
+        call: &Call,
+        draft: &mut Draft,
+        questions: Option<&dyn Questions>,
+        Noted {
+            events,
+            news,
+            monitored,
+            offsets,
+            ..
+        }: &mut Noted,
+    ) -> Answer {
+        if let Some(message) = transaction::message_of(call) {
+            let receivers = self.publisher.receivers(&message);
+            news.push(message);
+            return Ok(int_reply(receivers));
+        }
+        let classes = self.publisher.classes();
+        let has_events = classes.any();
+        let mut note = |call: &Call, draft: &mut Draft| {
+            if has_events {
+                events.extend(events::of(call, draft));
+            }
+            if classes.has_misses() && matches!(call.spec.run, Handler::Read(_)) {
+                events.extend(draft.read(|view| events::of_misses(call, view)));
+            }
+            if self.watched.may_be_no_op(call, draft) {
+                self.watched.note_no_op(call, draft, offsets);
+            }
+        };
+        if script_call::is(call.spec) {
+            let context = ScriptContext {
+                note: &mut note,
+                news,
+                monitored,
+                questions,
+            };
+            return self.scripts.run(call, draft, context);
+        }
+        let command = |call: &Call, draft: &mut Draft| match call.spec.in_step() {
+            Handler::Write(write) => write(call, draft),
+            Handler::Read(read) => draft.read(|view| read(call, view)),
+            _ => questions.ok_or(Obstacle::OtherRegion)?.answer(call, draft),
+        };
+        if !has_events && !self.watched.may_be_no_op(call, draft) {
+            return command(call, draft);
+        }
+        draft.editor().save();
+        let answer = command(call, draft);
+        if answer.is_ok() {
+            note(call, draft);
+        }
+        answer
+    }
+
+    /// Calls `evaluate`, and fails a transaction or script as a whole if damaged data was read meanwhile. Streamed parts of its
+    /// reply are read in full now: if damage showed only after the commit, no other owner could rerun the command.
+    pub(crate) fn unless_damaged(&self, task: &Task, evaluate: impl FnOnce() -> Answer) -> Answer {
+        if task.is_command() {
+            return evaluate();
+        }
+        let failed_reads = self.core.replica.damage().failed_reads();
+        let is_long = |reply: &Reply| matches!(reply, Reply::Long(_)) || reply.has_long();
+        let answer = evaluate().map(|reply| match reply {
+            Reply::Array(replies) if replies.iter().any(is_long) => {
+                self.core.env.step_aside();
+                Reply::array(replies.into_iter().map(Reply::into_whole))
+            }
+            reply => reply,
+        });
+        if self.core.replica.damage().failed_reads() != failed_reads {
+            return Err(Fault::Store(
+                "damaged data was read; redynamo doctor names the file".into(),
+            )
+            .into());
+        }
+        answer
+    }
+}

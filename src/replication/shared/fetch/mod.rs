@@ -1,0 +1,100 @@
+//! Fetching in parts: how a node reads data from a peer that is too large for one message.
+//!
+//! ```text
+//! reader                                        holder
+//!                    ◀── number ──────────────  SourceTable::insert
+//! PartReader::next   ─── request for a part ─▶  SourceTable::touch, reads the part
+//!                    ◀── part ────────────────  ... until the reader has all parts
+//! drops OpenSource   ─── Enough ─────────────▶  SourceTable::remove; SourceTable::retain drops abandoned sources
+//! ```
+//!
+//! The reader requests each chunk, so other messages can pass in between. Each transfer has a random id, so that a request from
+//! before a restart cannot match another transfer.
+//!
+//! | source | request | position | closed by |
+//! |---|---|---|---|
+//! | long reply | [`FetchRequest::Part`] | kept by the holder | [`FetchRequest::Enough`] |
+//! | loan | [`FetchRequest::Read`] | a range in the request | [`FetchRequest::Enough`] |
+//! | feed of an export, numbered by the reader | [`FetchRequest::Feed`] | kept by the holder | its last step |
+//! | file of a backup | [`FetchRequest::Backup`] | a frame in the request | nothing: the holder keeps no state |
+
+mod sources;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+pub(crate) use self::sources::SourceTable;
+use crate::base::id::NodeId;
+use crate::env::{CallError, Env};
+use crate::peer::{FetchRequest, PeerRefusal, Request, Response};
+
+/// Why a chunk of data could not be fetched from a peer.
+#[derive(Debug)]
+pub(crate) enum PartError {
+    /// The link failed, or the time limit passed.
+    Silent(CallError),
+    Refused(PeerRefusal),
+}
+
+/// Fetches large data from one peer in chunks.
+pub(crate) struct PartReader {
+    env: Arc<dyn Env>,
+    peer: NodeId,
+    /// The time limit for fetching each chunk.
+    limit: Duration,
+}
+
+impl PartReader {
+    pub(crate) fn new(env: &Arc<dyn Env>, peer: NodeId, limit: Duration) -> PartReader {
+        let env = env.clone();
+        PartReader { env, peer, limit }
+    }
+
+    /// Fetches one chunk. If the connection breaks, a read of a loan is retried once, since it is idempotent.
+    pub(crate) async fn next(&self, request: FetchRequest) -> Result<Response, PartError> {
+        let may_repeat = matches!(request, FetchRequest::Read(..));
+        let request = Request::Fetch(request);
+        let call = async {
+            match self.env.call(self.peer, &request).await {
+                Err(CallError::NoAnswer) if may_repeat => self.env.call(self.peer, &request).await,
+                response => response,
+            }
+        };
+        match timeout(self.limit, call).await {
+            Ok(Ok(Response::Refused(why))) => Err(PartError::Refused(why)),
+            Ok(response) => response.map_err(PartError::Silent),
+            Err(_) => Err(PartError::Silent(CallError::NoAnswer)),
+        }
+    }
+
+    /// Returns a handle to the data that the peer holds under id `number`. Dropping the handle releases that data.
+    pub(in crate::replication) fn open(self, number: u64) -> OpenSource {
+        let reader = self;
+        OpenSource { reader, number }
+    }
+}
+
+/// A handle to data that a peer holds for this node to fetch. Dropping it makes the peer release the data.
+pub(in crate::replication) struct OpenSource {
+    reader: PartReader,
+    number: u64,
+}
+
+impl OpenSource {
+    /// Fetches one chunk from the peer. `request` builds the request from the transfer's id.
+    pub(crate) async fn next(
+        &self,
+        request: impl FnOnce(u64) -> FetchRequest,
+    ) -> Result<Response, PartError> {
+        self.reader.next(request(self.number)).await
+    }
+}
+
+impl Drop for OpenSource {
+    fn drop(&mut self) {
+        let enough = Request::Fetch(FetchRequest::Enough(self.number));
+        drop(self.reader.env.call(self.reader.peer, &enough));
+    }
+}

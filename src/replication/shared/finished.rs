@@ -1,0 +1,213 @@
+//! The result of a command: its reply with its outcome, and how both travel from the coordinator to the client's node.
+
+use std::fmt::Display;
+
+use super::wrote::Wrote;
+use crate::base::id::NodeId;
+use crate::cluster::ClusterView;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
+use crate::commands::{Answer, CommandError};
+use crate::memory::NoHeadroom;
+use crate::peer::{Response, StepResponse};
+use crate::resp::Reply;
+
+/// The result of a command.
+#[derive(Debug, Clone)]
+pub struct Finished {
+    pub reply: Reply,
+    /// The dots of the command's writes, for `WAIT`.
+    pub wrote: Wrote,
+    /// Whether the command took effect. Every decision to retry or undo it uses this field.
+    pub outcome: CommandOutcome,
+}
+
+impl Finished {
+    /// Returns the result of a command that ran to completion, even if its reply is an error.
+    pub fn done(reply: Reply, wrote: impl Into<Wrote>) -> Finished {
+        Finished {
+            reply,
+            wrote: wrote.into(),
+            outcome: CommandOutcome::Done,
+        }
+    }
+
+    /// Wraps the reply of a command that wrote nothing. The outcome is "not done" for an error reply, and "done" otherwise.
+    pub fn reply(reply: Reply) -> Finished {
+        let outcome = if reply.is_error() {
+            CommandOutcome::NotDone(Obstacle::Rejected)
+        } else {
+            CommandOutcome::Done
+        };
+        Finished {
+            reply,
+            wrote: Wrote::default(),
+            outcome,
+        }
+    }
+
+    /// Builds the error reply for `outcome`, including `detail` if the message takes one.
+    pub(in crate::replication) fn failed(
+        outcome: CommandOutcome,
+        detail: impl Display,
+    ) -> Finished {
+        Finished {
+            reply: Reply::error(outcome.text(detail)),
+            wrote: Wrote::default(),
+            outcome,
+        }
+    }
+
+    /// Reports that the command had no effect because too few replicas were available. A retry is safe.
+    pub(crate) fn not_done(why: impl Display) -> Finished {
+        Finished::failed(CommandOutcome::NotDone(Obstacle::NoReplicas), why)
+    }
+
+    /// Reports that the command was not tried again because its client had closed the connection.
+    pub(crate) fn abandoned() -> Finished {
+        Finished::not_done("the connection was closed while the command waited for another node")
+    }
+
+    /// Reports that the command may have taken effect, or may still do so.
+    pub fn unknown(why: impl Display) -> Finished {
+        Finished::failed(CommandOutcome::Unknown(Uncertainty::Unconfirmed), why)
+    }
+
+    /// Returns whether the command had no effect because too few replicas were available.
+    pub(crate) fn lacked_replicas(&self) -> bool {
+        self.outcome == CommandOutcome::NotDone(Obstacle::NoReplicas)
+    }
+
+    /// Returns whether a step was dropped, without effect, because it needs more than the node that evaluated it could give.
+    pub(crate) fn needs_more(&self) -> bool {
+        self.outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
+    }
+
+    /// Returns the reply of a failed command, to be shown inside another error.
+    pub(crate) fn error_text(&self) -> String {
+        match &self.reply {
+            Reply::Error(text) => String::from_utf8_lossy(text).into_owned(),
+            other => format!("{other:?}"),
+        }
+    }
+
+    /// Converts a forwarded command's result to the response for its sender.
+    pub(crate) fn into_response(self) -> Response {
+        let Finished {
+            reply,
+            wrote,
+            outcome,
+        } = self;
+        if wrote.all().len() > 1 && outcome == CommandOutcome::Done {
+            let dots = wrote.all().to_vec();
+            return Response::Step(Box::new(StepResponse::Wrote { reply, dots }));
+        }
+        Response::Finished {
+            reply,
+            wrote: wrote.last(),
+            outcome,
+        }
+    }
+
+    /// Extracts a command's result from a peer's response; `None` if it holds no result. `unfold` is
+    /// applied to the reply, for example to strip trace events.
+    pub(crate) fn received(
+        response: Response,
+        unfold: impl FnOnce(Reply) -> Reply,
+    ) -> Option<Finished> {
+        let (reply, wrote, outcome) = match response {
+            Response::Finished {
+                reply,
+                wrote,
+                outcome,
+            } => (unfold(reply), wrote, outcome),
+            // A node of 0.3.0 omits the outcome for a sender that it does not know as a member.
+            Response::Reply { reply, wrote } => match unfold(reply) {
+                reply @ Reply::Error(_) => (
+                    reply,
+                    wrote,
+                    CommandOutcome::Unknown(Uncertainty::Unconfirmed),
+                ),
+                reply => (reply, wrote, CommandOutcome::Done),
+            },
+            Response::Step(step) => {
+                let StepResponse::Wrote { reply, dots } = *step else {
+                    return None;
+                };
+                return Some(Finished::done(unfold(reply), dots));
+            }
+            _ => return None,
+        };
+        Some(Finished {
+            outcome,
+            reply,
+            wrote: wrote.into(),
+        })
+    }
+}
+
+impl From<Reply> for Finished {
+    fn from(reply: Reply) -> Finished {
+        Finished::reply(reply)
+    }
+}
+
+impl From<CommandError> for Finished {
+    fn from(error: CommandError) -> Finished {
+        Finished {
+            outcome: error.outcome(),
+            reply: error.into_reply(),
+            wrote: Wrote::default(),
+        }
+    }
+}
+
+impl From<Answer> for Finished {
+    fn from(answer: Answer) -> Finished {
+        answer.map_or_else(Finished::from, Finished::reply)
+    }
+}
+
+impl From<NoHeadroom> for Finished {
+    fn from(refused: NoHeadroom) -> Finished {
+        CommandError::from(refused).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::identity;
+
+    use bytes::BytesMut;
+
+    use super::*;
+
+    #[test]
+    fn a_commands_outcome_is_parsed_from_error_text_only_if_the_peer_sent_no_outcome_code() {
+        let outcome_of = |response: Response| {
+            let mut frame = BytesMut::new();
+            response.put(&mut frame);
+            let read = Response::read(frame.freeze()).unwrap();
+            Finished::received(read, identity).unwrap().outcome
+        };
+        let Finished {
+            reply,
+            wrote,
+            outcome,
+        } = Finished::not_done("1 of 2 replicas reachable");
+        let wrote = wrote.last();
+        let released = Response::Reply {
+            reply: reply.clone(),
+            wrote,
+        };
+        assert_eq!(outcome_of(released), outcome);
+        let outcome = CommandOutcome::Done;
+        assert_eq!(
+            outcome_of(Response::Finished {
+                reply,
+                wrote,
+                outcome
+            }),
+            outcome
+        );
+    }
+}

@@ -1,0 +1,150 @@
+//! What replication needs of the features above it. [`Coordinator`](crate::coordinator::Coordinator) supplies them.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
+use parking_lot::MutexGuard;
+
+use super::effects::{MessageBatch, Noted, ScriptLines};
+use crate::base::id::{Db, Region};
+use crate::commands::Call;
+use crate::commands::core::caching::WriterId;
+use crate::commands::core::errors::Answer;
+use crate::commands::core::questions::Questions;
+use crate::commands::events::{self, Classes, Event};
+use crate::commands::node::pubsub::News;
+use crate::model::intent::Intent;
+use crate::model::{Draft, Fault, View};
+use crate::replication::{Started, Task};
+
+#[derive(Clone)]
+pub(crate) struct Hooks {
+    pub(crate) scripts: Arc<dyn ScriptRunner>,
+    pub(crate) publisher: Arc<dyn Subscribers>,
+    pub(crate) waiters: Arc<dyn BlockedClients>,
+    pub(crate) caches: Arc<dyn ClientCaches>,
+}
+
+pub(crate) trait ScriptRunner: Send + Sync {
+    /// Runs a call of [`.EVAL`](super::script_call) over `draft`.
+    fn run(&self, call: &Call, draft: &mut Draft, context: ScriptContext) -> Answer;
+}
+
+/// Where a running script leaves its effects, and whom it asks.
+pub(crate) struct ScriptContext<'a> {
+    /// Called after each successful command on data.
+    pub(crate) note: &'a mut dyn FnMut(&Call, &mut Draft),
+    pub(crate) news: &'a mut Vec<News>,
+    pub(crate) monitored: &'a mut ScriptLines,
+    pub(crate) questions: Option<&'a dyn Questions>,
+}
+
+/// The subscribers and monitors of all nodes.
+pub(crate) trait Subscribers: StepMessages + Send + Sync {
+    fn classes(&self) -> Classes;
+
+    /// Publishes a change's events, messages and `MONITOR` lines, and counts its expired keys.
+    fn publish_noted(&self, noted: Noted);
+
+    fn notify(&self, noted: Vec<Event>);
+
+    /// Returns how many subscribers of all nodes a message would reach.
+    fn receivers(&self, news: &News) -> usize;
+
+    /// Sends messages to the subscribers of all nodes without waiting. Returns the number of local receivers.
+    fn publish_batch(&self, batch: &MessageBatch) -> usize;
+}
+
+/// Lets the messages of a step travel in its intent, so that they survive its coordinator.
+pub(crate) trait StepMessages {
+    /// Takes the messages and events out of `noted`, unless they are very many. Adds them to `replies`, which must still be empty,
+    /// if they should survive this node. `new_id` returns a number that is unique in the cluster.
+    fn take_for_step(
+        &self,
+        noted: &mut [Noted],
+        replies: &mut BytesMut,
+        new_id: &dyn Fn() -> u64,
+    ) -> MessageBatch;
+
+    /// Notes that this node has stored an intent on its coordinator's request (`is_open`), or has removed it.
+    fn note_intent(&self, intent: &Intent, is_open: bool);
+
+    /// Publishes the messages of a committed step whose coordinator or runner may have failed before it did so.
+    fn repeat_messages(&self, intent: &Intent);
+}
+
+impl dyn Subscribers {
+    /// Deletes the expired keys and fields that a step encountered in the selected regions, and records their events.
+    pub(crate) fn reap_met(
+        &self,
+        draft: &mut Draft,
+        noted: &mut Noted,
+        is_meant: impl Fn(Region) -> bool,
+    ) -> Result<(), Fault> {
+        for head in draft.expired_keys(is_meant) {
+            draft.editor().save();
+            draft.reap_all(head)?;
+            if self.classes().any() {
+                noted.events.extend(events::of_reaping(draft));
+            }
+        }
+        noted.expired = draft.outlived();
+        Ok(())
+    }
+
+    /// Returns the `keymiss` events of a read, or of a batch of reads, if they are enabled.
+    #[inline]
+    pub(crate) fn misses_of(&self, task: &Task, view: &mut View) -> Vec<Event> {
+        if !self.classes().has_misses() {
+            return Vec::new();
+        }
+        let misses = task.calls().map(|(_, call)| events::of_misses(&call, view));
+        misses.flatten().collect()
+    }
+
+    /// Publishes one keyspace event of the generic class.
+    pub(crate) fn notify_generic(&self, db: Db, name: &'static str, key: &Bytes) {
+        if self.classes().any() {
+            let name = Bytes::from_static(name.as_bytes());
+            self.notify(vec![Event::new(Classes::GENERIC, name, db, key)]);
+        }
+    }
+}
+
+/// The clients that are blocked on keys that this node coordinates.
+///
+/// `is_blocking` says that the write is itself a blocking command. It then skips the keys whose clients another task is already
+/// waking, since that task may be waiting for this very command.
+pub(crate) trait BlockedClients: Send + Sync {
+    fn any(&self) -> bool;
+
+    /// Returns whether a client is blocked on one of a command's keys.
+    fn is_awaited(&self, db: Db, call: &Call) -> bool;
+
+    /// Delays a write's reply until the clients that are blocked on the keys that it `fed` are served.
+    fn serve_before_reply(
+        self: Arc<Self>,
+        fed: FedKeys,
+        is_blocking: bool,
+        started: Started,
+    ) -> Started;
+
+    /// Wakes the clients whose keys have changed without a wake-up, as by a flush, and removes those of nodes that are down.
+    fn recheck(self: Arc<Self>) -> BoxFuture<'static, ()>;
+}
+
+/// The keys that may have gained data for blocked clients.
+pub(crate) enum FedKeys {
+    /// The keys with these head rows.
+    Heads(Vec<Bytes>),
+    AllIn(Region),
+}
+
+/// The caches of the clients that use `CLIENT TRACKING`.
+pub(crate) trait ClientCaches: Send + Sync {
+    fn invalidate_all(&self);
+
+    /// Notes that the outcome of a client's write is unknown, so that `NOLOOP` does not hide its invalidation.
+    fn note_unknown_write(&self, writer: WriterId);
+}

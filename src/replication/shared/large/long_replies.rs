@@ -1,0 +1,266 @@
+//! Streams a long reply from another node in parts, at the pace of the client.
+//!
+//! The coordinator keeps the reply and returns its id. The client's node requests one part at a time, and releases the reply at
+//! the end. Neither node holds more than one part in memory. If the transfer fails, the client's connection is closed, as after a
+//! local read error.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::FutureExt;
+
+use super::Transfers;
+use crate::base::codec::{Decoded, Reader};
+use crate::base::id::NodeId;
+use crate::base::limits::PART_TAKEN_WITHIN;
+use crate::base::timeouts;
+use crate::env::{Env, blocking};
+use crate::peer::{FetchRequest, PeerRefusal, Response};
+use crate::replication::shared::fetch::{OpenSource, PartError, PartReader, SourceTable};
+use crate::replication::{CoordinatorCore, Finished};
+use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
+
+/// The approximate size of the elements in one response.
+const PART_BYTES: usize = 256 * 1024;
+
+/// Keeps long replies for clients of other nodes, and fetches those that other nodes keep.
+pub(crate) struct LongReplies {
+    core: Arc<CoordinatorCore>,
+    transfers: Arc<Transfers>,
+    kept: SourceTable<Long>,
+}
+
+impl LongReplies {
+    pub(in crate::replication) fn new(
+        core: &Arc<CoordinatorCore>,
+        transfers: &Arc<Transfers>,
+    ) -> LongReplies {
+        LongReplies {
+            core: core.clone(),
+            transfers: transfers.clone(),
+            kept: SourceTable::default(),
+        }
+    }
+
+    /// Builds the response to a forwarded command: the reply itself, or ids with which the peer fetches long replies in parts.
+    pub(crate) fn answer(&self, asker: NodeId, finished: Finished) -> Response {
+        let view = self.core.view.load();
+        // Only members may fetch a reply in chunks. A removed node can still forward commands, but its fetches are refused.
+        let has_long = finished.reply.has_long() && view.is_member(asker);
+        match finished.reply {
+            Reply::Long(long)
+                if long.shape() == ReplyShape::Bulk && !self.transfers.lends_to(asker) =>
+            {
+                self.core.env.step_aside();
+                let reply = long.whole();
+                Finished { reply, ..finished }.into_response()
+            }
+            Reply::Long(long) => Response::Long {
+                shape: long.shape(),
+                number: self.keep(long),
+            },
+            Reply::Named(pairs) if has_long => {
+                let kept = pairs.into_iter().map(|(name, value)| {
+                    let long = match value {
+                        Reply::Long(long) => long,
+                        Reply::Array(items) => {
+                            Long::new(ReplyShape::Array, items.len() as u64, items.into_iter())
+                        }
+                        other => Long::new(ReplyShape::Array, 1, std::iter::once(other)),
+                    };
+                    (name, long.shape(), self.keep(long))
+                });
+                Response::Named(kept.collect())
+            }
+            _ => {
+                let response = finished.into_response();
+                self.transfers.to_answer(asker, None, response)
+            }
+        }
+    }
+
+    /// Stores a long reply for a peer to fetch, and returns its id. The id is random, so that a request from before a restart
+    /// cannot match another reply.
+    fn keep(&self, long: Long) -> u64 {
+        let number = self.core.env.random();
+        self.kept.insert(number, long);
+        number
+    }
+
+    /// Returns the next elements of the long reply with this id.
+    pub(crate) async fn next_part(&self, asker: NodeId, number: u64) -> Response {
+        let Some(long) = self.kept.touch(number) else {
+            return Response::Refused(PeerRefusal::ReplyNotKept);
+        };
+        let Some(left) = count(&*self.core.env, &long).await else {
+            return Response::Refused(PeerRefusal::Stopping);
+        };
+        match read_on(
+            &*self.core.env,
+            &long,
+            BytesMut::new(),
+            PART_BYTES,
+            |item, _, out| item.put(out),
+        )
+        .await
+        {
+            Ok((items, _)) => {
+                let items = items.freeze();
+                self.transfers
+                    .to_answer(asker, None, Response::Part { left, items })
+            }
+            Err(Broken(why)) => Response::Refused(PeerRefusal::Failed(why)),
+        }
+    }
+
+    /// Drops the streamed reply with this id, because the peer will not fetch the rest of it.
+    pub(crate) fn forget(&self, number: u64) {
+        self.kept.remove(number);
+    }
+
+    /// Drops the replies that peers have stopped fetching. Call it periodically.
+    pub(crate) fn forget_idle(&self) {
+        self.kept
+            .retain(|_, idle| idle < timeouts::node::IDLE_LONG_REPLY);
+    }
+
+    /// Builds a reply of name-value pairs whose values are streamed from `node`. `kept` has each pair's name, and the shape and
+    /// id of the long reply that `node` keeps as its value.
+    pub(in crate::replication) async fn named_at(
+        &self,
+        node: NodeId,
+        kept: Vec<(Reply, ReplyShape, u64)>,
+    ) -> Finished {
+        let mut pairs = Vec::with_capacity(kept.len());
+        for (name, shape, number) in kept {
+            match self.long_at(node, shape, number).await {
+                Finished {
+                    reply: Reply::Long(long),
+                    ..
+                } => pairs.push((name, Reply::Long(long))),
+                failed => return failed,
+            }
+        }
+        Reply::Named(pairs).into()
+    }
+
+    /// Opens the long reply with this id on `node`, and fetches its first part.
+    pub(in crate::replication) async fn long_at(
+        &self,
+        node: NodeId,
+        shape: ReplyShape,
+        number: u64,
+    ) -> Finished {
+        let source = Arc::new(Source {
+            parts: PartReader::new(&self.core.env, node, PART_TAKEN_WITHIN).open(number),
+            transfers: self.transfers.clone(),
+            node,
+        });
+        match source.part().await {
+            Ok((left, first)) => {
+                let more = move || {
+                    let source = source.clone();
+                    let broken = |Broken(why)| vec![Reply::error(why)];
+                    async move { source.part().await.map_or_else(broken, |(_, items)| items) }
+                        .boxed()
+                };
+                Reply::Long(Long::elsewhere(shape, left, first, more)).into()
+            }
+            Err(broken) => Finished::not_done(broken),
+        }
+    }
+}
+
+impl Finished {
+    /// Fetches the rest of a reply that another node is streaming, so that it can be read here or nested in another reply. A
+    /// large string becomes one bulk string.
+    pub async fn gathered(mut self) -> Finished {
+        let inner = match &mut self.reply {
+            Reply::Named(pairs) => pairs.iter_mut().map(|(_, value)| value).collect(),
+            reply => vec![reply],
+        };
+        for reply in inner {
+            if let Reply::Long(long) = reply
+                && (long.is_elsewhere() || long.shape() == ReplyShape::Bulk)
+            {
+                *reply = long.gathered().await;
+            }
+        }
+        self
+    }
+}
+
+/// A long reply that is being fetched from a peer.
+struct Source {
+    parts: OpenSource,
+    transfers: Arc<Transfers>,
+    node: NodeId,
+}
+
+impl Source {
+    async fn part(&self) -> Result<(u64, Vec<Reply>), Broken> {
+        let answer = self.parts.next(FetchRequest::Part).await;
+        let answer = answer.map_err(|error| match error {
+            PartError::Silent(_) => Broken("the node that holds the reply does not answer".into()),
+            PartError::Refused(why) => Broken(why.to_string()),
+        })?;
+        match self.transfers.fetch_answer(self.node, answer).await {
+            Ok(Response::Part { left, items }) => {
+                let items = read_all(items).map_err(|error| Broken(error.to_string()))?;
+                Ok((left, items))
+            }
+            Ok(_) => Err(Broken(
+                "the node that holds the reply sent an unexpected response".into(),
+            )),
+            Err(error) => Err(Broken(error.to_string())),
+        }
+    }
+}
+
+fn read_all(items: Bytes) -> Decoded<Vec<Reply>> {
+    let mut reader = Reader::new(items);
+    let mut replies = Vec::new();
+    while reader.remaining() > 0 {
+        replies.push(Reply::read(&mut reader)?);
+    }
+    Ok(replies)
+}
+
+/// Returns the number of remaining elements of a reply, or `None` if the node is stopping.
+pub(crate) async fn count(env: &dyn Env, long: &Long) -> Option<u64> {
+    let long = long.clone();
+    blocking(env, move || long.left()).await
+}
+
+/// Encodes elements into `out` on a blocking thread until it holds `enough` bytes. `put` receives each element and the number
+/// remaining. Returns the buffer, and whether more elements follow.
+///
+/// # Errors
+/// Fails if the reply ends before its announced number of elements.
+pub(crate) async fn read_on(
+    env: &dyn Env,
+    long: &Long,
+    mut out: BytesMut,
+    enough: usize,
+    put: impl Fn(&Reply, u64, &mut BytesMut) + Copy + Send + 'static,
+) -> Result<(BytesMut, bool), Broken> {
+    loop {
+        let here = long.clone();
+        let read = blocking(env, move || {
+            let read = here.read(|item, left| {
+                put(&item, left, &mut out);
+                out.len() < enough
+            });
+            (read, out)
+        });
+        let (read, so_far) = read
+            .await
+            .ok_or_else(|| Broken("this node is stopping".into()))?;
+        out = so_far;
+        match read? {
+            ReadProgress::Enough => return Ok((out, true)),
+            ReadProgress::All => return Ok((out, false)),
+            ReadProgress::Here(more) => long.bring(more.await),
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Large work: commands, values and replies that take long to process or to send. They must neither delay small commands
+//! nor be mistaken for a failure.
+//!
+//! ```text
+//! client's node        coordinator                               other owners
+//!
+//! sending ── loan ───▶ inbound: fetches the command (receiving)
+//!                      routing: writes blobs, waits for keys
+//!                      replica/long_work: runs the command
+//!                      sending ── delta that names loans ──────▶ inbound: wait in lines,
+//! long_replies ◀─ parts ─ long_replies                           fetch the values (receiving), apply
+//!
+//!      progress: each node reports where it is working, and time limits there are extended
+//! ```
+//!
+//! Loans and long replies are [fetched in parts](super::fetch).
+
+pub(in crate::replication) mod lines;
+mod loans;
+pub(crate) mod long_replies;
+mod receiving;
+mod sending;
+
+use std::sync::Arc;
+
+use self::lines::Lines;
+use self::loans::Loans;
+pub(crate) use self::receiving::{TransferError, Versions};
+use super::running_scripts::Runnings;
+use crate::base::id::Region;
+use crate::base::timeouts;
+use crate::memory::Turnstile;
+use crate::model::KeySet;
+use crate::replication::CoordinatorCore;
+
+/// Transfers large values and messages between nodes in parts.
+pub struct Transfers {
+    core: Arc<CoordinatorCore>,
+    loans: Loans,
+    /// Queues that keep later changes from overtaking a large change, so that they take effect in arrival order.
+    lines: Arc<Lines>,
+    /// Limits the memory of incoming large deltas under `maxmemory`. They cannot be refused, and may arrive from all peers at
+    /// once.
+    turnstile: Turnstile,
+}
+
+impl Transfers {
+    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<Transfers> {
+        Arc::new(Transfers {
+            core: core.clone(),
+            loans: Loans::default(),
+            lines: Arc::default(),
+            turnstile: Turnstile::new(timeouts::node::lent_delta(core.timeout)),
+        })
+    }
+
+    /// Waits asynchronously while a long-running command holds any of these keys. Stops waiting if a slow script holds the
+    /// region, since requests are then refused.
+    pub(crate) async fn await_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) {
+        let long_work = self.core.replica.long_work();
+        if !long_work.holds(region, KeySet::all) {
+            return;
+        }
+        let keys = keys();
+        while long_work.wait(region, &keys).await
+            && self.core.running_scripts.holding(region).is_none()
+        {}
+    }
+
+    /// Whether a long-running command holds any of these keys, or a queued request waits for them.
+    pub(crate) fn are_keys_taken(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
+        self.lines.has_waiting(region, keys) || self.core.replica.is_held(region, keys)
+    }
+
+    pub(in crate::replication) fn lines(&self) -> &Arc<Lines> {
+        &self.lines
+    }
+
+    pub(crate) fn turnstile(&self) -> &Turnstile {
+        &self.turnstile
+    }
+}

@@ -1,0 +1,274 @@
+//! Fetches large values and messages from peers in chunks.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use super::Transfers;
+use super::lines::LinePlace;
+use crate::base::id::{NodeId, Region};
+use crate::base::timeouts;
+use crate::causality::cell::texts_of;
+use crate::causality::text::{LargeText, Loan};
+use crate::causality::{Dot, Text};
+use crate::env::blocking;
+use crate::memory::{HEADROOM, Share};
+use crate::model::text::parts_of;
+use crate::model::{Delta, Fault};
+use crate::peer::{FetchRequest, Response};
+use crate::replica::LeafRows;
+use crate::replication::shared::fetch::{OpenSource, PartReader};
+use crate::replication::shared::throttle::Work;
+
+/// The number of chunks of a large value that are requested concurrently.
+const WINDOW: usize = 4;
+
+/// Why a large value or message could not be fetched.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TransferError {
+    /// The peer did not deliver the data.
+    #[error("a transfer was interrupted")]
+    Broken,
+    /// This node cannot store the data, for example for lack of memory or disk space.
+    #[error(transparent)]
+    Fault(#[from] Fault),
+}
+
+/// Gives access to the values in a message that carries rows, so that large ones can be transferred separately.
+pub(crate) trait Versions: Send {
+    /// Iterates over the values of all versions, each with its row key and dot.
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)>;
+}
+
+impl Versions for Delta {
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
+        self.rows.iter_mut().flat_map(|(row, change)| {
+            let row = &*row;
+            texts_of(&mut change.new).map(move |(dot, text)| (row, dot, text))
+        })
+    }
+}
+
+impl Versions for LeafRows {
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
+        self.iter_mut().flat_map(|(row, cell)| {
+            let row = &*row;
+            cell.dots_and_texts_mut()
+                .map(move |(dot, text)| (row, dot, text))
+        })
+    }
+}
+
+/// A value that a peer holds for this node to fetch. Dropping it releases the value on the peer.
+struct Borrowed {
+    source: OpenSource,
+    loan: Loan,
+    part_bytes: usize,
+}
+
+impl Transfers {
+    /// Fetches the large values of the rows in a peer's response. Returns a guard that holds back incoming patches to these rows.
+    /// Keep it until the rows are merged, since the patches may modify the fetched versions.
+    pub(crate) async fn fetch_answered(
+        &self,
+        (peer, region): (NodeId, Region),
+        rows: &mut impl Versions,
+        work: Option<Work>,
+    ) -> Result<Option<LinePlace>, TransferError> {
+        let loans = self.borrowed(peer, rows);
+        let is_new = |(_, dot, _): &(_, Dot, _)| !self.core.replica.has(region, *dot);
+        if !loans.iter().any(is_new) {
+            return Ok(None);
+        }
+        // Wait briefly: a patch in flight may deliver the missing version, which saves fetching the whole value.
+        sleep(timeouts::node::patch_in_flight(self.core.timeout)).await;
+        let lent = loans.iter().map(|(row, ..)| row.clone());
+        let mut place = self.lines.enter(region, lent);
+        place.wait().await;
+        self.fetch_loans(region, rows, loans, (work, false)).await?;
+        Ok(Some(place))
+    }
+
+    /// Fetches the large values of `rows` into blobs. Unless `all` is set, skips the versions that this replica has seen, since
+    /// applying ignores them.
+    pub(crate) async fn fetch_texts(
+        &self,
+        (peer, region): (NodeId, Region),
+        rows: &mut impl Versions,
+        all: bool,
+    ) -> Result<(), TransferError> {
+        let loans = self.borrowed(peer, rows);
+        self.fetch_loans(region, rows, loans, (None, all)).await
+    }
+
+    /// Fetches an intent's large values (`pieces`) from `peer` into local blob files. Values that this node already has are taken
+    /// from `known`, at the same index.
+    pub(crate) async fn fetch_pieces(
+        &self,
+        (peer, region): (NodeId, Region),
+        pieces: &mut [Text],
+        known: Option<&[Text]>,
+    ) -> Result<(), TransferError> {
+        for (at, piece) in pieces.iter_mut().enumerate() {
+            if let Some(LargeText::Lent(loan)) = piece.large() {
+                let borrowed = self.borrow(peer, *loan);
+                *piece = match known.and_then(|known| known.get(at)) {
+                    Some(known) => known.clone(),
+                    None => self.fetch_blob(region, &borrowed, None).await?,
+                };
+            }
+        }
+        Ok(())
+    }
+
+    /// Notifies a peer that this node will not fetch the large values of `rows`.
+    pub(crate) fn decline(&self, peer: NodeId, rows: &mut impl Versions) {
+        drop(self.borrowed(peer, rows));
+    }
+
+    /// If a peer's response was too large to send directly ([`Response::Lent`]), fetches and decodes it. Returns other responses
+    /// unchanged. Large values in rows are fetched separately.
+    pub(crate) async fn fetch_answer(
+        &self,
+        peer: NodeId,
+        answer: Response,
+    ) -> Result<Response, TransferError> {
+        let Response::Lent(loan) = answer else {
+            return Ok(answer);
+        };
+        let (encoded, _) = Box::pin(self.fetch_message(peer, loan, true)).await?;
+        match blocking(&*self.core.env, || Response::read(encoded)).await {
+            Some(Ok(Response::Lent(_)) | Err(_)) | None => Err(TransferError::Broken),
+            Some(Ok(answer)) => Ok(answer),
+        }
+    }
+
+    /// Fetches a large encoded message from `peer` into memory, in chunks. If `may_be_refused` is set, fails if it exceeds the
+    /// memory budget. Also returns this node's uptime in milliseconds at or before the request for the last chunk, with which the
+    /// caller can extend a command's deadline by the transfer time.
+    pub(crate) async fn fetch_message(
+        &self,
+        peer: NodeId,
+        loan: Loan,
+        may_be_refused: bool,
+    ) -> Result<(Bytes, u64), TransferError> {
+        let borrowed = self.borrow(peer, loan);
+        let budget = self.core.replica.pages().budget();
+        let share: Share = if may_be_refused {
+            budget.take(loan.len).ok_or(Fault::NoMemory)?
+        } else {
+            budget.force(loan.len)
+        };
+        let mut message = Vec::new();
+        message
+            .try_reserve_exact(loan.len)
+            .map_err(|_| Fault::NoMemory)?;
+        let mut parts = std::pin::pin!(borrowed.parts());
+        let ahead = WINDOW * borrowed.part_bytes;
+        let mut asked_ms = self.core.env.uptime_ms();
+        while let Some(part) = parts.next().await {
+            if loan.len - message.len() > ahead {
+                asked_ms = self.core.env.uptime_ms();
+            }
+            if may_be_refused && HEADROOM.is_exhausted() {
+                return Err(Fault::NoMemory.into());
+            }
+            message.extend_from_slice(&part?);
+            yield_now().await;
+        }
+        Ok((share.attach(message), asked_ms))
+    }
+
+    fn borrow(&self, peer: NodeId, loan: Loan) -> Borrowed {
+        let limit = timeouts::node::loan_part(self.core.timeout);
+        Borrowed {
+            source: PartReader::new(&self.core.env, peer, limit).open(loan.number),
+            loan,
+            part_bytes: self.core.replica.pages().sizes().part,
+        }
+    }
+
+    fn borrowed(&self, peer: NodeId, rows: &mut impl Versions) -> Vec<(Bytes, Dot, Borrowed)> {
+        let mut loans = Vec::new();
+        for (row, dot, text) in rows.texts() {
+            for piece in text.pieces() {
+                if let Some(LargeText::Lent(loan)) = piece.large() {
+                    loans.push((row.clone(), dot, self.borrow(peer, *loan)));
+                }
+            }
+        }
+        loans
+    }
+
+    async fn fetch_loans(
+        &self,
+        region: Region,
+        rows: &mut impl Versions,
+        loans: Vec<(Bytes, Dot, Borrowed)>,
+        (work, all): (Option<Work>, bool),
+    ) -> Result<(), TransferError> {
+        let mut fetched = BTreeMap::new();
+        for (_, dot, borrowed) in loans {
+            if all || !self.core.replica.has(region, dot) {
+                let text = self.fetch_blob(region, &borrowed, work).await?;
+                fetched.insert(borrowed.loan.number, text);
+            }
+        }
+        let mut replace = |piece: &Text| match piece.large() {
+            Some(LargeText::Lent(loan)) => Ok::<_, Infallible>(fetched.get(&loan.number).cloned()),
+            _ => Ok(None),
+        };
+        for (.., text) in rows.texts() {
+            let Ok(()) = text.replace_pieces(&mut replace);
+        }
+        Ok(())
+    }
+
+    async fn fetch_blob(
+        &self,
+        region: Region,
+        borrowed: &Borrowed,
+        work: Option<Work>,
+    ) -> Result<Text, TransferError> {
+        let (env, progress) = (&*self.core.env, &self.core.progress);
+        let (pages, len) = (self.core.replica.pages().clone(), borrowed.loan.len);
+        let begun = blocking(env, move || pages.new_blob(len)).await;
+        let mut blob = begun.ok_or(TransferError::Broken)??;
+        let mut parts = std::pin::pin!(borrowed.parts());
+        while let Some(part) = parts.next().await {
+            let part = part?;
+            // Report progress, which extends the timeouts of waiting commands, only while storing a part. Waiting for a stalled
+            // peer must not extend them.
+            let _in_progress = progress.begin(region);
+            if let Some(work) = work {
+                self.core.throttle.take_rows(work, 0, part.len()).await;
+            }
+            let written = blocking(env, move || blob.write(&part).map(|()| blob)).await;
+            blob = written.ok_or(TransferError::Broken)??;
+        }
+        let _in_progress = progress.begin(region);
+        let finished = blocking(env, move || blob.finish()).await;
+        Ok(finished.ok_or(TransferError::Broken)??)
+    }
+}
+
+impl Borrowed {
+    fn parts(&self) -> impl Stream<Item = Result<Bytes, TransferError>> {
+        let ranges = stream::iter(parts_of(0..self.loan.len, self.part_bytes));
+        ranges.map(|range| self.part(range)).buffered(WINDOW)
+    }
+
+    async fn part(&self, range: Range<usize>) -> Result<Bytes, TransferError> {
+        let len = range.len();
+        let request = move |number| FetchRequest::Read(number, range);
+        match self.source.next(request).await {
+            Ok(Response::Bytes(bytes)) if bytes.len() == len => Ok(bytes),
+            _ => Err(TransferError::Broken),
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! The sending side of transfers. The sender keeps data that is too large for one message as a loan, which the receiver fetches
+//! in parts.
+//!
+//! ```text
+//! a large value     stays out of its delta or answer, which names a loan ─▶ fetched into a blob ─▶ applied
+//! a large message   is replaced by one that names a loan ─▶ fetched into memory ─▶ read as if it had come whole
+//! ```
+//!
+//! Only a few chunks are in flight at a time, so other messages pass in between, and a slow receiver costs the sender no memory.
+//! Each chunk counts as [progress](crate::replication::shared::progress). A failed transfer is treated as a lost message.
+//!
+//! A node that was removed from the cluster cannot fetch, and is sent whole messages. See also [`receiving`](super::receiving).
+
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::{BoxFuture, FutureExt, ready};
+use tokio::time::Instant;
+
+use super::loans::{Lent, chain};
+use super::{Transfers, Versions};
+use crate::base::id::{NodeId, Region};
+use crate::base::timeouts;
+use crate::causality::Text;
+use crate::causality::cell::texts_of;
+use crate::causality::text::{LargeText, Loan};
+use crate::cluster::FEATURES;
+use crate::env::{CallError, blocking};
+use crate::metrics;
+use crate::model::text::load_open;
+use crate::model::{Delta, Fault, KeySet};
+use crate::peer::response::refused;
+use crate::peer::{LargeRequest, PeerRefusal, Request, Response};
+
+type Call = BoxFuture<'static, Result<Response, CallError>>;
+
+/// A large forwarded command that the coordinator may fetch. Dropping this guard withdraws the command.
+pub(in crate::replication) struct LentCommand<'a> {
+    transfers: &'a Transfers,
+    number: u64,
+}
+
+impl Transfers {
+    /// Whether a delta is too large for one message, or has values that the peer must fetch separately.
+    pub(crate) fn is_large(&self, delta: &Delta) -> bool {
+        delta.weight() > self.message_bytes() || has_open(delta)
+    }
+
+    /// Sends a request like [`Env::call`](crate::env::Env::call), but lets the peer fetch a large delta or value in parts.
+    pub fn call(&self, peer: NodeId, request: &Request) -> Call {
+        let not_sent = || ready(Err(CallError::NotSent)).boxed();
+        let Some(delta) = request.delta() else {
+            return self.core.env.call(peer, request);
+        };
+        let is_patch = |(.., text): (_, _, &Text)| text.patch().is_some();
+        if delta.large_texts().any(is_patch) && !self.lends_to(peer) {
+            return not_sent();
+        }
+        if has_open(delta) {
+            let mut request = request.clone();
+            let lent = request.delta_mut().map(|delta| {
+                let region = delta.region;
+                self.lend_texts(peer, Some(region), delta.texts().map(|(.., text)| text))
+            });
+            return match lent {
+                Some(Ok(())) => self.call(peer, &request),
+                _ => not_sent(),
+            };
+        }
+        if delta.weight() <= self.message_bytes() || !self.lends_to(peer) {
+            return self.core.env.call(peer, request);
+        }
+        self.call_lent(peer, delta.region, request).0
+    }
+
+    /// Forwards a command to `peer`. A large response must then be [fetched](Transfers::fetch_answer) separately.
+    pub(in crate::replication) fn forward(
+        &self,
+        peer: NodeId,
+        region: Region,
+        request: &Request,
+    ) -> (Call, Option<LentCommand<'_>>) {
+        if request.weight() <= self.message_bytes() || !self.lends_to(peer) {
+            return (self.core.env.call(peer, request), None);
+        }
+        let (call, loan) = self.call_lent(peer, region, request);
+        let transfers = self;
+        let lent = loan.map(|Loan { number, .. }| LentCommand { transfers, number });
+        (call, lent)
+    }
+
+    /// Prepares a response for sending: replaces large values, or the whole response if it is large, with handles that the peer
+    /// fetches.
+    pub(crate) fn to_answer(
+        &self,
+        peer: NodeId,
+        region: Option<Region>,
+        mut answer: Response,
+    ) -> Response {
+        let lent = match &mut answer {
+            Response::Row(row) => {
+                let texts = texts_of(&mut row.change.new).map(|(_, text)| text);
+                self.lend_texts(peer, region, texts)
+            }
+            Response::Compared(found) => {
+                self.lend_texts(peer, region, found.rows.texts().map(|(.., text)| text))
+            }
+            _ => Ok(()),
+        };
+        if let Err(fault) = lent {
+            return refused(fault);
+        }
+        if answer.weight() <= self.message_bytes() || !self.lends_to(peer) {
+            return answer;
+        }
+        self.core.env.step_aside();
+        let mut encoded = BytesMut::with_capacity(answer.weight());
+        answer.put(&mut encoded);
+        let text = self.counted(encoded.freeze()).into();
+        // If the loan table is full, send the response whole: a completed write must not be reported as refused.
+        self.lend(text, region).map_or(answer, Response::Lent)
+    }
+
+    /// Answers a peer that fetches a range of a loan.
+    pub async fn read(&self, number: u64, range: Range<usize>) -> Response {
+        let Some(Lent { text, region }) = self.loans.touch(number) else {
+            return Response::Refused(PeerRefusal::LoanEnded);
+        };
+        region.inspect(|region| self.core.progress.advance(*region));
+        metrics::TRANSFER_BYTES.add(range.len() as u64);
+        match blocking(&*self.core.env, move || text.read(range)).await {
+            Some(Ok(bytes)) => Response::Bytes(bytes),
+            Some(Err(why)) => refused(why),
+            None => Response::Refused(PeerRefusal::Stopping),
+        }
+    }
+
+    /// Returns all bytes of a loan, so that the simulator can inspect data that a message only refers to.
+    pub(crate) fn lent(&self, loan: Loan) -> Option<Bytes> {
+        load_open(&self.loans.touch(loan.number)?.text).ok()
+    }
+
+    /// Frees the data of a loan that the peer has finished fetching.
+    pub fn end(&self, number: u64) {
+        // Free the bytes but keep the loan's entry: this node's timeout for the peer's response runs from the loan's last read,
+        // which the entry records.
+        if let Some(text) = self
+            .loans
+            .with(number, |lent| std::mem::take(&mut lent.text))
+        {
+            // Freeing hundreds of megabytes is slow, so it happens on another thread.
+            self.core.env.drop_aside(text);
+        }
+    }
+
+    /// Drops the loans that peers have stopped fetching. Call it periodically.
+    pub(crate) fn forget_idle(&self) {
+        let timeout = self.core.timeout;
+        self.loans.retain(|Lent { region, text }, idle| {
+            // Keep an unread loan longer while large data is being transferred or stored in its region, since the peer's fetch
+            // may be queued behind that work.
+            let is_busy = || region.is_some() && self.core.progress.later(*region).is_some();
+            if text.is_empty() {
+                return idle < timeout;
+            }
+            idle < timeouts::node::idle_loan(timeout)
+                || idle < timeouts::node::IDLE_LOAN_IN_BUSY_REGION && is_busy()
+        });
+    }
+
+    fn call_lent(&self, peer: NodeId, region: Region, request: &Request) -> (Call, Option<Loan>) {
+        self.core.env.step_aside();
+        let (own, shared) = (|bytes| self.counted(bytes), self.message_bytes());
+        let Some(loan) = self.lend(chain(request.pieces(FEATURES, shared, own)), Some(region))
+        else {
+            return (ready(Err(CallError::NotSent)).boxed(), None);
+        };
+        let keys = request.keys().map(KeySet::bounded);
+        let lent = Request::Large(LargeRequest::Lent { loan, region, keys });
+        (self.core.env.call(peer, &lent), Some(loan))
+    }
+
+    /// Replaces large values with handles that the peer fetches, or with their bytes if the peer cannot fetch.
+    pub(in crate::replication) fn lend_texts<'a>(
+        &self,
+        peer: NodeId,
+        region: Option<Region>,
+        mut texts: impl Iterator<Item = &'a mut Text>,
+    ) -> Result<(), Fault> {
+        let mut lend = |piece: &Text| match piece.large() {
+            Some(LargeText::Open(_)) if self.lends_to(peer) => {
+                let loan = self.lend(piece.clone(), region);
+                let loan = loan.ok_or_else(|| {
+                    Fault::Busy("too much data is waiting to be fetched by other nodes".into())
+                })?;
+                Ok(Some(LargeText::Lent(loan).into()))
+            }
+            Some(LargeText::Open(_)) => {
+                self.core.env.step_aside();
+                load_open(piece).map(|bytes| Some(bytes.into()))
+            }
+            _ => Ok(None),
+        };
+        texts.try_for_each(|text| text.replace_pieces(&mut lend))
+    }
+
+    /// Registers a value for a peer to fetch. The id is random, so that a request from before a restart cannot match another
+    /// value.
+    fn lend(&self, text: Text, region: Option<Region>) -> Option<Loan> {
+        let (number, len) = (self.core.env.random(), text.len());
+        let is_lent = self.loans.insert(number, Lent { text, region });
+        is_lent.then_some(Loan { number, len })
+    }
+
+    /// Charges an encoded buffer to the memory budget until the buffer is dropped.
+    fn counted(&self, bytes: Bytes) -> Bytes {
+        let budget = self.core.replica.pages().budget();
+        budget.force(bytes.len()).attach(bytes)
+    }
+
+    fn message_bytes(&self) -> usize {
+        self.core.replica.pages().sizes().message
+    }
+
+    /// Returns whether `peer` can be asked to fetch large data from this node in parts. Both must still be cluster members, or
+    /// its fetch requests may be refused.
+    pub(crate) fn lends_to(&self, peer: NodeId) -> bool {
+        let view = self.core.view.load();
+        view.is_member(peer) && view.is_member(view.me)
+    }
+}
+
+impl LentCommand<'_> {
+    /// Returns when the peer last fetched a chunk of this large forwarded command.
+    pub(crate) fn last_read(&self) -> Option<Instant> {
+        self.transfers.loans.last_used(self.number)
+    }
+}
+
+impl Drop for LentCommand<'_> {
+    fn drop(&mut self) {
+        self.transfers.end(self.number);
+        self.transfers.loans.remove(self.number);
+    }
+}
+
+fn has_open(delta: &Delta) -> bool {
+    let mut pieces = delta.large_texts().flat_map(|(.., text)| text.pieces());
+    pieces.any(|piece| matches!(piece.large(), Some(LargeText::Open(_))))
+}

@@ -1,0 +1,126 @@
+//! Tracks the members that may have lost acknowledged writes. Such writes may be on fewer than W nodes until hints and
+//! anti-entropy restore the lost copies.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::base::id::{Db, NodeId, Region};
+use crate::base::timeouts::replication::HEALED_AFTER;
+use crate::cluster::ClusterView;
+use crate::replica::Intake;
+use crate::replication::CoordinatorCore;
+
+/// Tracks which members have restarted or left since the cluster was last fully repaired.
+#[derive(Default)]
+pub(in crate::replication) struct LostCopies(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// Each member's incarnation when the cluster was last fully repaired. `None` for this node if it has restarted since.
+    incarnations: BTreeMap<NodeId, Option<u64>>,
+    whole_since: Option<Instant>,
+    healing: Healing,
+}
+
+/// How certain this node is that stand-ins have delivered all the writes that they acknowledged to the owners.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+pub(in crate::replication) enum Healing {
+    #[default]
+    Unknown,
+    /// All members have been up long enough (`HEALED_AFTER`) that stand-ins have probably handed off their writes.
+    Likely,
+    /// All members have been up for `HEALED_AFTER`, and each has since reported that it holds no data as a stand-in.
+    Confirmed,
+}
+
+impl LostCopies {
+    /// Updates, from the cluster view, which members may lack acknowledged writes. Call it regularly: it also clears the list
+    /// once all members have counted in quorums for [`HEALED_AFTER`].
+    pub(in crate::replication) fn observe(&self, view: &ClusterView) {
+        let mut state = self.0.lock();
+        let is_whole = view.nodes.keys().all(|node| view.counts(*node));
+        state.whole_since = is_whole.then(|| state.whole_since.unwrap_or_else(Instant::now));
+        state.incarnations.entry(view.me).or_insert(None);
+        if state
+            .whole_since
+            .take_if(|since| since.elapsed() >= HEALED_AFTER)
+            .is_some()
+        {
+            state.incarnations.clear();
+            if state.healing == Healing::Unknown {
+                state.healing = Healing::Likely;
+            }
+        }
+        if !is_whole || view.epoch.is_changing() {
+            state.healing = Healing::Unknown;
+        }
+        for (node, standing) in &view.nodes {
+            state
+                .incarnations
+                .entry(*node)
+                .or_insert(Some(standing.member.incarnation));
+        }
+    }
+
+    /// Restarts the waiting period after which stand-ins are assumed to have delivered all their writes to the owners. Call it
+    /// when a stand-in still holds data that owners may lack.
+    pub(in crate::replication) fn postpone_healing(&self) {
+        self.0.lock().whole_since = None;
+        self.doubt();
+    }
+
+    pub(in crate::replication) fn healing(&self) -> Healing {
+        self.0.lock().healing
+    }
+
+    /// Stops treating the cluster as fully repaired, because stand-ins may hold writes that the owners lack.
+    pub(in crate::replication) fn doubt(&self) {
+        self.0.lock().healing = Healing::Unknown;
+    }
+
+    /// Records that no member still holds data as a stand-in. Has no effect unless all members have been up long enough
+    /// ([`Healing::Likely`]).
+    pub(in crate::replication) fn confirm_healing(&self) {
+        let mut state = self.0.lock();
+        if state.healing == Healing::Likely {
+            state.healing = Healing::Confirmed;
+        }
+    }
+
+    /// Returns the members that have left or were removed.
+    pub(in crate::replication) fn removed(&self, view: &ClusterView) -> Vec<NodeId> {
+        let state = self.0.lock();
+        let known = state.incarnations.keys().copied();
+        known
+            .filter(|node| !view.nodes.contains_key(node))
+            .collect()
+    }
+
+    /// Returns the members that have restarted, perhaps with an empty or older disk.
+    pub(in crate::replication) fn restarted(&self, view: &ClusterView) -> Vec<NodeId> {
+        let state = self.0.lock();
+        let restarted = view.nodes.iter().filter(|(node, standing)| {
+            state.incarnations.get(*node) != Some(&Some(standing.member.incarnation))
+        });
+        restarted.map(|(node, _)| *node).collect()
+    }
+
+    /// Returns whether steps may delete the expired keys that they encounter in a region. This requires that the coordinator has
+    /// seen every acknowledged TTL extension.
+    pub(in crate::replication) fn decides_expiry(
+        &self,
+        core: &CoordinatorCore,
+        region: Region,
+    ) -> bool {
+        let view = core.view.load();
+        let owners = view.ring.owner_count(region);
+        let need = core.quorums.write_all(region.db, owners);
+        !view.is_sole_everywhere()
+            && region.db != Db::OWN
+            && need.replicas > owners / 2
+            && core.replica.intake().takes(Intake::Removals)
+            && (need.strict || !view.has_stand_ins(region) || self.healing() == Healing::Confirmed)
+    }
+}

@@ -1,0 +1,384 @@
+//! Quorum sizes. A command's own options override those of its connection, which override those of its database.
+
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+
+use smallvec::SmallVec;
+
+use super::write_error::WriteError;
+use crate::base::id::{Db, NodeId, Region};
+use crate::cluster::ClusterView;
+use crate::cluster::view::{ReplicaSlot, ReplicaSlots};
+use crate::commands::core::session::Quorum;
+use crate::replication::Task;
+
+/// The default R, W and strictness of each database, which clients may override.
+pub struct Quorums {
+    databases: Vec<Setting>,
+    /// The number of zones that must store a write.
+    zones: AtomicU8,
+}
+
+/// The configured quorums of one database.
+struct Setting {
+    read: AtomicU8,
+    write: AtomicU8,
+    strict: AtomicBool,
+}
+
+/// The quorum that a command needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Need {
+    /// R or W, capped by the number of owners.
+    pub replicas: usize,
+    /// R or W as requested, not capped by the number of owners.
+    pub asked: usize,
+    /// The number of zones that must store a write. If the owners span fewer zones, those suffice.
+    pub zones: u8,
+    /// If set, stand-ins do not count toward the quorum.
+    pub strict: bool,
+}
+
+impl Need {
+    /// Returns whether these replicas form a quorum of both the current and the pending owners.
+    pub(in crate::replication) fn is_met_by(
+        self,
+        owners: [usize; 2],
+        slots: &[ReplicaSlot],
+    ) -> bool {
+        let have = |side| slots.iter().filter(move |it| it.counts(side, self.strict));
+        self.is_met(owners, |side| have(side).count())
+    }
+
+    /// A quorum that is never met. Used to keep collecting acknowledgements in the background after the client has its reply.
+    pub(crate) const MORE: Need = Need {
+        replicas: usize::MAX,
+        asked: usize::MAX,
+        zones: 1,
+        strict: false,
+    };
+
+    /// A quorum of `asked` replicas among `owners`.
+    fn of(asked: u8, owners: usize, strict: bool) -> Need {
+        let asked = usize::from(asked).max(1);
+        Need {
+            replicas: asked.min(owners.max(1)),
+            asked,
+            zones: 1,
+            strict,
+        }
+    }
+
+    /// Returns whether this quorum may need more than a majority of `owners`.
+    pub(crate) fn exceeds_majority(&self, owners: usize) -> bool {
+        self.replicas > owners / 2 + 1 || self.zones > 1
+    }
+
+    /// Returns whether the quorum is met among the current owners (side 0) and, during a layout change, the pending owners (side
+    /// 1). `owners` and `have` give each side's size and acknowledgements.
+    pub(crate) fn is_met(&self, owners: [usize; 2], have: impl Fn(usize) -> usize) -> bool {
+        let enough =
+            |(side, owners): (usize, usize)| owners == 0 || have(side) >= self.asked.min(owners);
+        *self != Need::MORE && have(0) > 0 && owners.into_iter().enumerate().all(enough)
+    }
+}
+
+/// Returns how many owners intersect every write quorum: N − W + 1, with W capped at N.
+pub(crate) fn to_meet_all(owners: usize, write: usize) -> usize {
+    owners + 1 - write.min(owners).max(1)
+}
+
+/// How many zones have stored a write, and how many must.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{have} of {due} zones")]
+pub(crate) struct ZoneCount {
+    have: usize,
+    due: usize,
+}
+
+impl Need {
+    /// Returns the actual and required zone counts if a write is in too few zones, for either the current or the pending owners.
+    /// `have` lists the replica slots that stored the write.
+    pub(crate) fn lacks_zones(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        have: &[ReplicaSlot],
+    ) -> Option<ZoneCount> {
+        if self.zones <= 1 {
+            return None;
+        }
+        let owner_sets = [view.ring.owners_of(region), view.pending_owners(region)];
+        owner_sets
+            .into_iter()
+            .enumerate()
+            .find_map(|(side, owners)| {
+                let counting = have
+                    .iter()
+                    .filter(|replica_slot| replica_slot.counts(side, self.strict))
+                    .map(|replica_slot| replica_slot.node);
+                let have = view.zones_of(counting).len();
+                let all = view.zones_of(owners.iter().copied()).len();
+                let due = all.min(self.zones.into());
+                (have < due).then_some(ZoneCount { have, due })
+            })
+    }
+}
+
+impl Quorums {
+    /// Sloppy quorums with one R and W for all databases.
+    pub fn new(databases: u16, read: u8, write: u8) -> Self {
+        let setting = || Setting {
+            read: read.into(),
+            write: write.into(),
+            strict: AtomicBool::new(false),
+        };
+        Quorums {
+            databases: (0..databases).map(|_| setting()).collect(),
+            zones: 1.into(),
+        }
+    }
+
+    /// Sets R and W of all databases, with the overrides in `own` (database, R, W). Each value is written only once, so a
+    /// concurrent command never sees the default in place of an override.
+    pub fn set(&self, read: u8, write: u8, own: &[(u8, u8, u8)]) {
+        for (at, setting) in self.databases.iter().enumerate() {
+            let own = own.iter().find(|(db, ..)| usize::from(*db) == at);
+            let (read, write) = own.map_or((read, write), |(_, read, write)| (*read, *write));
+            setting.read.store(read, Ordering::Relaxed);
+            setting.write.store(write, Ordering::Relaxed);
+        }
+    }
+
+    /// Sets the number of zones that must store a write.
+    pub fn set_zones(&self, zones: u8) {
+        self.zones.store(zones, Ordering::Relaxed);
+    }
+
+    /// Sets which databases use strict quorums, in which stand-ins do not count.
+    pub fn set_strict(&self, is_strict: impl Fn(Db) -> bool) {
+        for (at, setting) in self.databases.iter().enumerate() {
+            setting
+                .strict
+                .store(is_strict(Db(at as u8)), Ordering::Relaxed);
+        }
+    }
+
+    /// Returns a command's read quorum, between 1 and the number of owners.
+    pub fn read(&self, task: &Task, owners: usize) -> Need {
+        self.read_with(task.db, task.quorum, owners)
+    }
+
+    /// Returns the quorum of a read of `db` whose client asks for `quorum`.
+    pub(crate) fn read_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
+        Need::of(
+            quorum.read.unwrap_or(self.read_of(db)),
+            owners,
+            quorum.strict.unwrap_or(self.is_strict(db)),
+        )
+    }
+
+    pub fn write(&self, task: &Task, owners: usize) -> Need {
+        self.write_with(task.db, task.quorum, owners)
+    }
+
+    /// Returns the quorum of a write to `db` whose client asks for `quorum`.
+    pub(crate) fn write_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
+        let asked = quorum.write.unwrap_or(self.write_of(db));
+        Need {
+            zones: quorum.zones.unwrap_or(self.zones.load(Ordering::Relaxed)),
+            ..Need::of(asked, owners, quorum.strict.unwrap_or(self.is_strict(db)))
+        }
+    }
+
+    /// Returns `own`, with each demand raised to that of `other` if it is lower in `db`.
+    pub(crate) fn raised(&self, db: Db, own: Quorum, other: Quorum) -> Quorum {
+        fn higher<T: Ord + Copy>(own: Option<T>, default: T, other: Option<T>) -> Option<T> {
+            other.filter(|it| *it > own.unwrap_or(default)).or(own)
+        }
+        Quorum {
+            read: higher(own.read, self.read_of(db), other.read),
+            write: higher(own.write, self.write_of(db), other.write),
+            zones: higher(own.zones, self.zones.load(Ordering::Relaxed), other.zones),
+            strict: higher(own.strict, self.is_strict(db), other.strict),
+            ..own
+        }
+    }
+
+    /// Returns a database's default write quorum, as used by `FLUSHDB`.
+    pub fn write_all(&self, db: Db, owners: usize) -> Need {
+        self.write_with(db, Quorum::PLAIN, owners)
+    }
+
+    /// Returns a database's configured R.
+    pub(crate) fn read_of(&self, db: Db) -> u8 {
+        self.of(db)
+            .map_or(1, |setting| setting.read.load(Ordering::Relaxed))
+    }
+
+    /// Returns the smallest W of the databases with the default replication factor, or of all databases if none has it.
+    pub(crate) fn least_write(&self, dbs_with_own_n: &[Db]) -> usize {
+        let numbered = || {
+            self.databases
+                .iter()
+                .enumerate()
+                .map(|(at, setting)| (Db(at as u8), setting))
+        };
+        let least = |settings: &mut dyn Iterator<Item = (Db, &Setting)>| {
+            settings
+                .map(|(_, setting)| usize::from(setting.write.load(Ordering::Relaxed)).max(1))
+                .min()
+        };
+        let others = least(&mut numbered().filter(|(db, _)| !dbs_with_own_n.contains(db)));
+        others.or_else(|| least(&mut numbered())).unwrap_or(1)
+    }
+
+    /// Returns a database's configured W.
+    pub(crate) fn write_of(&self, db: Db) -> u8 {
+        self.of(db)
+            .map_or(1, |setting| setting.write.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn is_strict(&self, db: Db) -> bool {
+        self.of(db)
+            .is_some_and(|setting| setting.strict.load(Ordering::Relaxed))
+    }
+
+    fn of(&self, db: Db) -> Option<&Setting> {
+        self.databases.get(usize::from(db.0))
+    }
+}
+
+pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
+
+/// Checks that enough replicas are reachable, and that this node may coordinate.
+pub(in crate::replication) fn check_slots(
+    view: &ClusterView,
+    replica_slots: &ReplicaSlots,
+    region: Region,
+    need: Need,
+) -> Result<(), WriteError> {
+    let live = |side| {
+        replica_slots
+            .iter()
+            .filter(|replica_slot| replica_slot.counts(side, need.strict))
+            .count()
+    };
+    if need.strict && !view.owns_region(region) && (live(0) == 0 || !view.is_proxy(region)) {
+        return Err(WriteError::NoOwner);
+    }
+    if need.is_met(replica_slots.owners, live) {
+        if need.zones > 1
+            && let Some(zones) = need.lacks_zones(view, region, &view.takers(region, replica_slots))
+        {
+            return Err(WriteError::FewZones(zones));
+        }
+        Ok(())
+    } else if live(0) < need.replicas {
+        Err(WriteError::FewReachable {
+            have: live(0),
+            need: need.replicas,
+        })
+    } else {
+        Err(WriteError::FewPendingOwners)
+    }
+}
+
+/// Checks that a view has enough replica slots for a write that this node coordinates.
+pub(in crate::replication) fn check_quorum(
+    view: &ClusterView,
+    region: Region,
+    need: Need,
+) -> Result<(), WriteError> {
+    check_slots(view, &view.replica_slots(region), region, need)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::commands::core::session::Quorum;
+
+    fn task(db: u8, quorum: Quorum) -> Task {
+        let args = super::super::arguments(
+            ["set", "k", "v"].map(|arg| Bytes::from_static(arg.as_bytes())),
+        );
+        Task::new(crate::commands::find(b"set").unwrap(), args, Db(db), quorum)
+    }
+
+    #[test]
+    fn intersecting_every_write_quorum_takes_n_minus_w_plus_one_owners() {
+        for (owners, write, met) in [
+            (3, 2, 2),
+            (3, 1, 3),
+            (3, 3, 1),
+            (2, 2, 1),
+            (1, 1, 1),
+            (5, 3, 3),
+        ] {
+            assert_eq!(
+                to_meet_all(owners, write),
+                met,
+                "{owners} owners, W={write}"
+            );
+        }
+        assert_eq!(
+            [to_meet_all(1, 2), to_meet_all(2, 3), to_meet_all(3, 5)],
+            [1; 3],
+            "W is more than there are owners"
+        );
+        assert_eq!([to_meet_all(0, 2), to_meet_all(3, 0)], [0, 3]);
+    }
+
+    fn needs(quorums: &Quorums, task: &Task, owners: usize) -> (usize, usize) {
+        (
+            quorums.read(task, owners).replicas,
+            quorums.write(task, owners).replicas,
+        )
+    }
+
+    #[test]
+    fn command_quorums_override_database_quorums_which_override_the_default() {
+        let quorums = Quorums::new(16, 2, 2);
+        quorums.set(2, 2, &[(3, 1, 3)]);
+        let unasked = task(3, Quorum::default());
+        assert_eq!(needs(&quorums, &unasked, 3), (1, 3));
+        let asked = task(
+            3,
+            Quorum {
+                write: Some(2),
+                ..Quorum::default()
+            },
+        );
+        assert_eq!(needs(&quorums, &asked, 3), (1, 2));
+        let elsewhere = task(4, Quorum::default());
+        assert_eq!(needs(&quorums, &elsewhere, 3), (2, 2));
+        assert_eq!(
+            quorums.write(&unasked, 2).replicas,
+            2,
+            "no more than there are owners"
+        );
+        quorums.set(1, 1, &[]);
+        assert_eq!(
+            (needs(&quorums, &unasked, 3), quorums.least_write(&[])),
+            ((1, 1), 1)
+        );
+    }
+
+    #[test]
+    fn quorums_are_sloppy_by_default_and_a_command_overrides_its_database() {
+        let quorums = Quorums::new(16, 2, 2);
+        let asks = |strict| Quorum {
+            strict,
+            ..Quorum::default()
+        };
+        assert!(!quorums.write(&task(3, asks(None)), 3).strict);
+        assert!(quorums.write(&task(3, asks(Some(true))), 3).strict);
+        quorums.set_strict(|db| db == Db(3));
+        assert!(
+            quorums.read(&task(3, asks(None)), 3).strict
+                && !quorums.read(&task(4, asks(None)), 3).strict
+        );
+        assert!(!quorums.write(&task(3, asks(Some(false))), 3).strict);
+    }
+}

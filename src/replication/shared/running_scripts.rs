@@ -1,0 +1,321 @@
+//! Tracks running scripts: their duration, whether they have written, and requests to kill them.
+//!
+//! Most scripts take microseconds, so a script runs on a thread that serves clients, and holds its region's lock. A slow script
+//! hands the thread's other tasks to other threads. Commands for its region wait asynchronously, and get `BUSY` after
+//! `busy-reply-threshold`. Peer requests for the region's rows are refused, so that peers use other replicas. The script is
+//! killed after `script-timeout-ms`.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use super::progress::{Progress, ProgressGuard};
+use crate::base::id::{Db, Partition, Region};
+use crate::base::timeouts::replication::SLOW_SCRIPT;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
+use crate::commands::{Answer, CommandError};
+use crate::env::Env;
+use crate::lua::Overseer;
+use crate::model::Fault;
+use crate::replica::Busy;
+use crate::resp::Reply;
+
+const KILLED: [&str; 2] = [
+    "Script killed by user with SCRIPT KILL...",
+    "Script killed by user with FUNCTION KILL...",
+];
+const TOO_LONG: &str = "Script ended: it ran for longer than script-timeout-ms.";
+const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
+                          wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";
+
+pub(crate) struct Running {
+    began: Instant,
+    /// The script's SHA-1, or the function's name.
+    pub(crate) name: Bytes,
+    /// The call's key count, keys and other arguments.
+    pub(crate) given: Vec<Bytes>,
+    is_function: bool,
+    /// The regions that the script has locked; none if its commands run separately.
+    regions: Mutex<SmallVec<[Region; 8]>>,
+    wrote: AtomicBool,
+    killed: AtomicBool,
+    slow: AtomicBool,
+    /// The script's running time, in milliseconds, at which it next hands the other async tasks on its thread to another thread.
+    /// The time doubles after each handover.
+    aside: AtomicU64,
+    /// Reports progress, so that other nodes extend their timeouts for the script and the commands queued behind it.
+    in_progress: Mutex<Option<ProgressGuard>>,
+    all: Arc<All>,
+    env: Arc<dyn Env>,
+}
+
+/// The state shared by a node's running scripts.
+#[derive(Default)]
+struct All {
+    running: Mutex<Vec<Arc<Running>>>,
+    /// The number of running scripts that have been marked as slow.
+    slow: AtomicUsize,
+    /// The value of `busy-reply-threshold`.
+    threshold_ms: AtomicU64,
+    /// The value of `script-timeout-ms`.
+    timeout_ms: AtomicU64,
+    progress: OnceLock<Arc<Progress>>,
+    /// Notified when a slow script ends, and when the threshold changes.
+    changed: Notify,
+}
+
+/// The scripts that run on a node.
+#[derive(Clone, Default)]
+pub(crate) struct Runnings(Arc<All>);
+
+/// Keeps a script listed as running until it is dropped.
+pub(crate) struct RunGuard(pub(crate) Arc<Running>);
+
+impl Drop for RunGuard {
+    fn drop(&mut self) {
+        let all = &self.0.all;
+        all.running
+            .lock()
+            .retain(|other| !Arc::ptr_eq(other, &self.0));
+        if self.0.slow.load(Ordering::Relaxed) {
+            all.slow.fetch_sub(1, Ordering::Relaxed);
+            self.0.in_progress.lock().take();
+            all.changed.notify_waiters();
+        }
+    }
+}
+
+impl Running {
+    /// Records that the script has written, after which `SCRIPT KILL` cannot stop it.
+    pub(crate) fn note_write(&self) {
+        self.wrote.store(true, Ordering::Relaxed);
+    }
+
+    /// Updates the list of regions that the script has locked, which tells whether a slow script blocks a request. `all` must be
+    /// the previous list followed by any newly locked regions.
+    pub(crate) fn note_regions(&self, all: &[Region]) {
+        let mut regions = self.regions.lock();
+        let further = all.get(regions.len()..).unwrap_or_default();
+        regions.extend_from_slice(further);
+    }
+
+    pub(crate) fn duration(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// Marks the script as slow, and asks the runtime to move this thread's other async tasks to another thread, since the script
+    /// blocks them. The move does not always happen, so it is requested again whenever the script's running time has doubled.
+    fn go_slow(&self, ran_ms: u64) {
+        if !self.slow.swap(true, Ordering::Relaxed) {
+            self.all.slow.fetch_add(1, Ordering::Relaxed);
+        }
+        if ran_ms >= self.aside.load(Ordering::Relaxed) {
+            self.aside.store(ran_ms * 2, Ordering::Relaxed);
+            self.env.step_aside();
+            if let Some(progress) = self.all.progress.get()
+                && progress.is_worth_reporting(self.duration())
+            {
+                // Report the script as in progress, so that steps that wait for it extend their timeouts. A report must name a
+                // region, but any will do, so use an arbitrary one if the script has locked none on this node.
+                let any = Region {
+                    db: Db(0),
+                    partition: Partition(0),
+                };
+                let home = self.regions.lock().first().copied().unwrap_or(any);
+                *self.in_progress.lock() = Some(progress.begin(home));
+            }
+        }
+    }
+
+    fn is_busy(&self) -> bool {
+        self.until_busy().is_zero()
+    }
+
+    fn until_busy(&self) -> Duration {
+        match self.all.threshold_ms.load(Ordering::Relaxed) {
+            0 => Duration::MAX,
+            ms => Duration::from_millis(ms).saturating_sub(self.duration()),
+        }
+    }
+
+    fn busy(&self) -> String {
+        let kind = if self.is_function {
+            "FUNCTION"
+        } else {
+            "SCRIPT"
+        };
+        CommandOutcome::NotDone(Obstacle::Busy).text(kind)
+    }
+}
+
+impl Overseer for Running {
+    fn must_end(&self) -> Option<&'static str> {
+        let ran = self.duration();
+        if ran >= SLOW_SCRIPT {
+            self.go_slow(ran.as_millis() as u64);
+        }
+        let timeout = self.all.timeout_ms.load(Ordering::Relaxed);
+        if self.killed.load(Ordering::Relaxed) {
+            Some(KILLED[usize::from(self.is_function)])
+        } else {
+            (timeout > 0 && ran >= Duration::from_millis(timeout)).then_some(TOO_LONG)
+        }
+    }
+}
+
+impl Runnings {
+    /// Sets how long a script may run before other clients get `BUSY`; 0 disables this.
+    pub(crate) fn set_threshold(&self, ms: u64) {
+        self.0.threshold_ms.store(ms, Ordering::Relaxed);
+        self.0.changed.notify_waiters();
+    }
+
+    /// Sets how long a script may run before it is killed; 0 disables this.
+    pub(crate) fn set_timeout(&self, ms: u64) {
+        self.0.timeout_ms.store(ms, Ordering::Relaxed);
+    }
+
+    /// Makes long-running scripts report to `progress`, so that requests that wait for them get extended timeouts.
+    pub(crate) fn report_to(&self, progress: Arc<Progress>) {
+        self.0.progress.get_or_init(|| progress);
+    }
+
+    pub(crate) fn begin(
+        &self,
+        env: &Arc<dyn Env>,
+        name: Bytes,
+        given: &[Bytes],
+        is_function: bool,
+    ) -> RunGuard {
+        let running = Arc::new(Running {
+            began: Instant::now(),
+            name,
+            // Copy the arguments only for a function call, since only `FUNCTION STATS` needs them.
+            given: if is_function {
+                given.to_vec()
+            } else {
+                Vec::new()
+            },
+            is_function,
+            regions: Mutex::default(),
+            wrote: AtomicBool::new(false),
+            killed: AtomicBool::new(false),
+            slow: AtomicBool::new(false),
+            aside: AtomicU64::new(0),
+            in_progress: Mutex::default(),
+            all: self.0.clone(),
+            env: env.clone(),
+        });
+        self.0.running.lock().push(running.clone());
+        RunGuard(running)
+    }
+
+    /// Returns the long-running script that has locked `region`, if there is one.
+    pub(crate) fn holding(&self, region: Region) -> Option<Arc<Running>> {
+        self.holding_one_of(|held| held == region)
+    }
+
+    /// Returns a script that has exceeded `busy-reply-threshold` and has locked a region for which `is_wanted` is true, if there
+    /// is one.
+    pub(crate) fn holding_one_of(
+        &self,
+        is_wanted: impl Fn(Region) -> bool,
+    ) -> Option<Arc<Running>> {
+        if self.0.slow.load(Ordering::Relaxed) == 0 {
+            return None;
+        }
+        let running = self.0.running.lock();
+        running
+            .iter()
+            .find(|one| {
+                one.slow.load(Ordering::Relaxed)
+                    && one.regions.lock().iter().copied().any(&is_wanted)
+            })
+            .cloned()
+    }
+
+    /// Returns a callback that yields the `BUSY` error if a script has held a region for too long. It is for commands already
+    /// blocked on the region's lock, which passed [`Runnings::wait_for`] before the script became slow.
+    pub(crate) fn busy(&self) -> Busy {
+        let all = Runnings(self.0.clone());
+        Box::new(move |region| {
+            all.holding(region)
+                .filter(|one| one.is_busy())
+                .map(|one| one.busy())
+        })
+    }
+
+    /// Returns a `BUSY` error if a region selected by `is_wanted` is held by a script that has exceeded `busy-reply-threshold`.
+    pub(crate) fn busy_in(&self, is_wanted: impl Fn(Region) -> bool) -> Option<CommandError> {
+        let holding = self.holding_one_of(is_wanted).filter(|it| it.is_busy())?;
+        Some(Fault::Busy(holding.busy()).into())
+    }
+
+    /// Waits until no slow script holds `region`. Fails with `BUSY` once such a script has run longer than
+    /// `busy-reply-threshold`.
+    pub(crate) async fn wait_for(&self, region: Region) -> Result<(), CommandError> {
+        loop {
+            let changed = self.0.changed.notified();
+            let left = match self.holding(region) {
+                None => return Ok(()),
+                Some(it) if it.is_busy() => return Err(Fault::Busy(it.busy()).into()),
+                Some(it) => it.until_busy(),
+            };
+            let _ = timeout(left, changed).await;
+        }
+    }
+
+    /// Waits without a limit until no slow script holds a region.
+    pub(crate) async fn until_released(&self, region: Region) {
+        loop {
+            let changed = self.0.changed.notified();
+            if self.holding(region).is_none() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Returns the longest-running Redis function (`FCALL`) in progress, if any.
+    pub(crate) fn function(&self) -> Option<Arc<Running>> {
+        self.0
+            .running
+            .lock()
+            .iter()
+            .find(|one| one.is_function)
+            .cloned()
+    }
+
+    /// Kills the script or function that has exceeded the busy threshold, unless it has written.
+    pub(crate) fn kill(&self, function: bool) -> Answer {
+        let busy: Vec<Arc<Running>> = self
+            .0
+            .running
+            .lock()
+            .iter()
+            .filter(|one| one.is_busy())
+            .cloned()
+            .collect();
+        let Some(one) = busy
+            .iter()
+            .find(|one| one.is_function == function)
+            .or(busy.first())
+        else {
+            return Err(Obstacle::NotBusy.into());
+        };
+        if one.wrote.load(Ordering::Relaxed) {
+            return Err(UNKILLABLE.into());
+        }
+        if one.is_function != function {
+            return Err(Fault::Busy(one.busy()).into());
+        }
+        one.killed.store(true, Ordering::Relaxed);
+        Ok(Reply::ok())
+    }
+}

@@ -1,0 +1,61 @@
+//! `.EVAL`, the internal command in which a script or function travels to the node that evaluates it.
+
+use bytes::Bytes;
+
+use super::transaction;
+use crate::base::num::parse_i64;
+use crate::commands::Call;
+use crate::commands::core::notify::Events;
+use crate::commands::core::spec::{Group, KeySearch, Keys, Spec};
+
+/// The index of the key count in the arguments of `.EVAL`.
+pub(crate) const COUNT_AT: usize = 6;
+
+/// The internal command `.EVAL`, which runs a script or function at its coordinator. Clients cannot call it.
+pub(crate) static EVAL: Spec = Spec::new(
+    ".EVAL",
+    "sha rights code text place numkeys [key ...] [arg ...]",
+    Group::Scripting,
+    transaction::BY_EVALUATOR,
+)
+.arity(-7)
+.events(Events::Inner)
+.keys(Keys::Found(keys, &[KeySearch::Unknown]));
+
+pub(crate) fn is(spec: &Spec) -> bool {
+    std::ptr::eq(spec, &EVAL)
+}
+
+/// Returns the declaration of `.EVAL` if `args` is a call of it.
+pub(crate) fn named(args: &[Bytes]) -> Option<&'static Spec> {
+    let spec = &EVAL;
+    args.first()
+        .filter(|name| *name == spec.name && spec.allows(args.len()))
+        .map(|_| spec)
+}
+
+/// Returns the name of the function that a `.EVAL` calls, or else its script's SHA-1.
+pub(crate) fn name_of(call: &Call) -> Bytes {
+    if call.arg(2).len() > 1 {
+        call.arg(2).slice(1..)
+    } else {
+        call.arg(1).clone()
+    }
+}
+
+pub(crate) fn key_count(args: &[Bytes]) -> Option<usize> {
+    let count = args
+        .get(COUNT_AT)
+        .and_then(|count| usize::try_from(parse_i64(count)?).ok())?;
+    (count < args.len() - COUNT_AT).then_some(count)
+}
+
+pub(crate) fn keys(args: &[Bytes]) -> Vec<usize> {
+    let Some(count) = key_count(args) else {
+        return Vec::new();
+    };
+    [COUNT_AT - 1]
+        .into_iter()
+        .chain(COUNT_AT + 1..COUNT_AT + 1 + count)
+        .collect()
+}

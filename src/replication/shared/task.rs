@@ -1,0 +1,339 @@
+//! A task: a command, script, transaction or batch with the context that is needed to route and run it.
+
+use std::ptr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::script_call;
+use super::transaction::{self, Queue};
+use crate::base::id::Db;
+use crate::base::timeouts::replication::{REPLY_MARGIN, STEP};
+use crate::commands::Call;
+use crate::commands::core::errors::Answer;
+use crate::commands::core::handling::Mark;
+use crate::commands::core::questions::Questions;
+use crate::commands::core::requester::Requester;
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::{Flags, Group, Spec};
+use crate::model::{Draft, KeySet, RowKey};
+use crate::peer::StepOptions;
+use crate::replica::long_work::ROW_BYTES;
+use crate::replica::{Length, Replica};
+use crate::replication::{CoordinatorCore, Finished};
+use crate::resp::Arguments;
+use crate::ring::Token;
+use crate::storage::Ticket;
+
+/// The number of arguments or reply elements at which merely iterating over them delays other clients of the thread.
+pub(crate) const MANY_ARGUMENTS: usize = 4_096;
+
+/// A command with the context needed to route and run it.
+#[derive(Clone)]
+pub struct Task {
+    pub(crate) spec: &'static Spec,
+    /// The command's name, followed by its arguments.
+    pub args: Arguments,
+    /// What the arguments stand for.
+    pub(crate) kind: TaskKind,
+    pub db: Db,
+    /// The quorum options that the client has chosen for this command.
+    pub quorum: Quorum,
+    /// How many times the command has been forwarded; 0 if it came from a client.
+    pub(crate) hops: u8,
+    /// The latest time to start the command, by this node's [`Env::uptime_ms`]; `None` for no
+    /// limit.
+    pub(crate) until_ms: Option<u64>,
+    /// The client that waits for the command on this node, if the command must not be retried after that client has left.
+    pub requester: Option<Requester>,
+    /// Options and state for running the command as a step in a cluster.
+    pub step: Option<Box<StepState>>,
+}
+
+/// The kind of a task. Between nodes each kind travels as one command, which is parsed once, when the task is created.
+#[derive(Clone)]
+pub(crate) enum TaskKind {
+    Command,
+    /// A script or function: see [`script_call`].
+    Script,
+    Transaction(Arc<Queue>),
+    /// Pipelined commands, which can also run separately.
+    Batch(Arc<Queue>),
+}
+
+impl TaskKind {
+    #[inline]
+    fn of(spec: &Spec, args: &[Bytes], db: Db) -> TaskKind {
+        let queue = || Queue::parse(args, db).map(Arc::new);
+        if script_call::is(spec) {
+            TaskKind::Script
+        } else if ptr::eq(spec, &transaction::EXEC) {
+            queue().map_or(TaskKind::Command, TaskKind::Transaction)
+        } else if ptr::eq(spec, &transaction::BATCH) || ptr::eq(spec, &transaction::READS) {
+            queue().map_or(TaskKind::Command, TaskKind::Batch)
+        } else {
+            TaskKind::Command
+        }
+    }
+}
+
+impl Task {
+    /// Creates a task that originates on this node.
+    pub fn new(spec: &'static Spec, args: Arguments, db: Db, quorum: Quorum) -> Task {
+        Task {
+            kind: TaskKind::of(spec, &args, db),
+            spec,
+            args,
+            db,
+            quorum,
+            hops: 0,
+            until_ms: None,
+            requester: None,
+            step: None,
+        }
+    }
+
+    pub fn call(&self) -> Call<'_> {
+        Call {
+            spec: self.spec,
+            args: &self.args,
+        }
+    }
+
+    pub(crate) fn queue(&self) -> Option<&Queue> {
+        match &self.kind {
+            TaskKind::Transaction(queue) | TaskKind::Batch(queue) => Some(queue),
+            TaskKind::Command | TaskKind::Script => None,
+        }
+    }
+
+    /// Returns the commands of a transaction or batch, or else the task's single command, each with its database.
+    pub(crate) fn calls(&self) -> impl DoubleEndedIterator<Item = (Db, Call<'_>)> + Clone {
+        let single = self.queue().is_none().then(|| (self.db, self.call()));
+        let queued = self.queue().into_iter().flat_map(|it| it.calls(&self.args));
+        single.into_iter().chain(queued)
+    }
+
+    /// Returns the keys that the task names, each with its database. Those that it watches in its own database come last.
+    pub(crate) fn named_keys(&self) -> Vec<(Db, &Bytes)> {
+        let mut keys = Vec::new();
+        for (db, Call { spec, args }) in self.calls() {
+            let named = spec
+                .keys
+                .positions(args)
+                .into_iter()
+                .filter_map(|at| args.get(at));
+            // Skip the empty placeholder key of a script without keys.
+            keys.extend(
+                named
+                    .filter(|key| !key.is_empty() || !script_call::is(spec))
+                    .map(|key| (db, key)),
+            );
+        }
+        let watched = self
+            .queue()
+            .into_iter()
+            .flat_map(|it| it.watched(&self.args));
+        keys.extend(
+            watched
+                .filter(|it| it.0 == self.db)
+                .map(|(db, key, _)| (db, key)),
+        );
+        keys
+    }
+
+    pub(crate) fn is_command(&self) -> bool {
+        matches!(self.kind, TaskKind::Command)
+    }
+
+    pub(crate) fn is_script(&self) -> bool {
+        matches!(self.kind, TaskKind::Script)
+    }
+
+    pub(crate) fn is_batch(&self) -> bool {
+        matches!(self.kind, TaskKind::Batch(_))
+    }
+
+    /// Returns whether the task is a script, or a transaction that calls one.
+    #[inline]
+    pub(crate) fn has_script(&self) -> bool {
+        self.is_script() || self.queue().is_some_and(Queue::has_script)
+    }
+
+    /// Returns whether one of the task's commands operates on all keys of a database.
+    pub(crate) fn uses_all_keys(&self) -> bool {
+        self.calls()
+            .any(|(_, call)| call.spec.has(Mark::UsesAllKeys))
+    }
+
+    /// Returns the keys to which a write may add data: all its keys except those that it blocks on, such as `BLMOVE`'s source.
+    pub(crate) fn fed_keys(&self) -> Vec<Bytes> {
+        let awaited = self
+            .spec
+            .waits
+            .map(|waits| (waits.keys)(&self.call()))
+            .unwrap_or_default();
+        let fed = self
+            .spec
+            .keys
+            .positions(&self.args)
+            .into_iter()
+            .filter(|at| !awaited.contains(at));
+        fed.filter_map(|at| self.args.get(at).cloned()).collect()
+    }
+
+    /// Returns those of the changed head rows `heads` whose keys may now have data for blocked clients.
+    pub(crate) fn fed_heads(&self, mut heads: Vec<Bytes>) -> Vec<Bytes> {
+        if self.spec.waits.is_some() {
+            let fed = self.fed_keys();
+            heads.retain(|head| fed.iter().any(|key| RowKey::is_head_of(head, key)));
+        }
+        heads
+    }
+
+    /// Has the step evaluated on this node, where `questions` answers its commands that do not run on a draft.
+    pub(crate) fn evaluate_here(&mut self, questions: Arc<dyn Questions>) {
+        let state = self.step_mut();
+        (state.runs_here, state.questions) = (true, Some(questions));
+    }
+
+    pub(super) fn questions(&self) -> Option<&dyn Questions> {
+        self.step.as_ref()?.questions.as_deref()
+    }
+
+    /// Returns the keys that the command names, or all keys if it names none.
+    pub(in crate::replication) fn key_set(&self) -> KeySet {
+        let keys: KeySet = match self.queue() {
+            Some(_) => self.named_keys().iter().map(|it| Token::of(it.1)).collect(),
+            None => self.call().keys().map(|key| Token::of(key)).collect(),
+        };
+        if keys == KeySet::default() {
+            KeySet::all()
+        } else {
+            keys
+        }
+    }
+
+    /// Predicts whether the command will take so long that it should reserve its keys and release its region's lock. Scripts
+    /// always keep the lock, because other clients get `BUSY` only while a script holds it.
+    #[inline]
+    pub(in crate::replication) fn length(&self, replica: &Replica) -> Length {
+        let bytes: usize = self.args.iter().map(Bytes::len).sum();
+        if self.has_script() {
+            Length::Any
+        } else if replica
+            .long_work()
+            .is_long(self.args.len() + bytes / ROW_BYTES)
+        {
+            Length::Long
+        } else {
+            Length::Unknown
+        }
+    }
+
+    /// Returns whether the command stores large arguments that must first be written to blob files.
+    pub(in crate::replication) fn needs_preparing(&self, replica: &Replica) -> bool {
+        let pages = replica.pages();
+        self.args.iter().any(|arg| pages.needs_preparing(arg))
+            && self.spec.flags.has(Flags::WRITE)
+            && matches!(
+                self.spec.group,
+                Group::String | Group::Hash | Group::List | Group::Dynamo
+            )
+    }
+
+    pub(in crate::replication) fn step_options(&self) -> StepOptions {
+        self.step.as_ref().map(|it| it.options).unwrap_or_default()
+    }
+
+    pub(in crate::replication) fn step_mut(&mut self) -> &mut StepState {
+        self.step.get_or_insert_default()
+    }
+
+    /// Returns the number of databases that the task's draft may switch to.
+    pub(in crate::replication) fn reachable_databases(&self, core: &CoordinatorCore) -> u16 {
+        if self.step_options().one_database {
+            0
+        } else {
+            core.databases
+        }
+    }
+
+    /// Returns the deadline of a wait that starts at `began`. For a forwarded command, it is early enough for the reply to arrive
+    /// before the forwarding node times out.
+    pub(in crate::replication) fn deadline(
+        &self,
+        core: &CoordinatorCore,
+        began: Instant,
+    ) -> Instant {
+        let own = self.step.as_ref().and_then(|it| it.deadline);
+        let own = own.unwrap_or(began + STEP.of(core.timeout));
+        self.until_ms.map_or(own, |until_ms| {
+            let left = Duration::from_millis(until_ms.saturating_sub(core.env.uptime_ms()));
+            own.min(
+                Instant::now()
+                    + left
+                        .min(STEP.of(core.timeout))
+                        .saturating_sub(REPLY_MARGIN.of(core.timeout)),
+            )
+        })
+    }
+
+    /// Returns whether the command may be tried again: see [`Requester::allows_retry`].
+    pub(crate) fn allows_retry(&self, after_failure: bool) -> bool {
+        let requester = self.requester.as_ref();
+        requester.is_none_or(|it| it.allows_retry(after_failure))
+    }
+
+    pub(in crate::replication) fn is_abandoned(&self) -> bool {
+        self.requester.as_ref().is_some_and(Requester::is_abandoned)
+    }
+}
+
+/// A command that may change rows.
+pub(crate) type WriteCommand = fn(&Call, &mut Draft) -> Answer;
+
+/// The state of a command after its synchronous part has run.
+pub enum Started {
+    /// The reply is ready.
+    Done(Finished),
+    /// The reply may be sent once the ticket's commit is stored.
+    Committed(Finished, Ticket),
+    /// The command waits for other nodes.
+    Later(BoxFuture<'static, Finished>),
+}
+
+pub(crate) fn arguments(args: impl IntoIterator<Item = Bytes>) -> Arguments {
+    args.into_iter().collect()
+}
+
+/// The step options and retry state of a [`Task`]. It is not allocated for a plain command's first try.
+#[derive(Clone, Default)]
+pub struct StepState {
+    /// The options that are forwarded with the task.
+    pub options: StepOptions,
+    /// The deadline for all retries, set when the task is first rerouted.
+    pub(in crate::replication) deadline: Option<Instant>,
+    pub(in crate::replication) reroutes: u32,
+    /// Whether the task cannot run in a local round: it needs a whole database, or a key in a region that this node has not taken
+    /// over as coordinator.
+    pub(in crate::replication) spans: bool,
+    /// Whether this node evaluates the step, whichever nodes coordinate its keys.
+    pub(in crate::replication) runs_here: bool,
+    questions: Option<Arc<dyn Questions>>,
+}
+
+impl StepState {
+    /// Returns a task's initial step state, or `None` if `options` are the defaults, which need no allocation.
+    pub fn of(options: StepOptions) -> Option<Box<StepState>> {
+        (options != StepOptions::default()).then(|| {
+            Box::new(StepState {
+                options,
+                ..StepState::default()
+            })
+        })
+    }
+}

@@ -1,0 +1,380 @@
+//! Request tracing: records the stages that a command goes through, with the time of each.
+//!
+//! A trace is task-local, so no function has to pass it on. Without an active trace, recording an event costs one atomic load. A
+//! remote coordinator returns its own trace with the reply. Events after the reply are not recorded.
+//!
+//! Requests have no `tracing` spans: those would cost every request, and record the same steps twice.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::base::id::{NodeId, Partition, Region};
+use crate::cluster::ClusterView;
+use crate::commands::core::facts::TracedStep;
+use crate::replication::{CoordinatorCore, Finished, Started};
+use crate::resp::Reply;
+
+tokio::task_local! {
+    static TRACE: Trace;
+}
+
+/// How many traces there are in this process.
+static TRACES: AtomicUsize = AtomicUsize::new(0);
+
+/// A trace in progress. Clones share their state.
+#[derive(Debug, Clone)]
+pub struct Trace(Arc<Timeline>);
+
+#[derive(Debug)]
+struct Timeline {
+    began: Instant,
+    steps: Mutex<Vec<(Duration, Step)>>,
+}
+
+/// An event in a command's trace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::replication) enum Step {
+    /// The command starts, now that the client's earlier commands have finished.
+    Begins,
+    /// This node coordinates the command's partition.
+    Coordinates(Partition),
+    /// The command is forwarded to its coordinator.
+    SendsOn(NodeId),
+    /// An event at the remote coordinator, with its time converted to this node's clock.
+    Elsewhere(TracedStep),
+    /// An owner is down and is skipped.
+    Away(NodeId),
+    /// The command has acquired its locks.
+    Locked,
+    Evaluated,
+    /// The change is sent to the local store and to this many other replicas.
+    Replicates(usize),
+    /// The local store has committed the change.
+    Stored,
+    /// A replica has stored the change. If it is a stand-in, the second field is the owner that it replaces.
+    Has(NodeId, Option<NodeId>),
+    /// A replica failed, refused, or does not count toward the quorum.
+    Refused(NodeId),
+    /// The write met a competing coordinator, or versions that it had not seen.
+    ResolvesConflict,
+    /// This node claims a term for the partition.
+    Claims(Partition),
+    /// This node requests the command's rows from the given replica.
+    Asks(NodeId),
+    /// The read is served locally under leases.
+    Leased,
+    /// A replica is slow, so another one is queried too.
+    Hedges,
+    Answered(NodeId),
+    /// Read repair exchanges versions with this replica.
+    Repairs(NodeId),
+    /// The reply is sent without waiting for this replica.
+    Leaves(NodeId),
+    /// The quorum is reached with this many replicas, including this node.
+    Enough(usize),
+    /// The given node takes part in the two-phase commit, as the coordinator of some of the keys.
+    Participant(NodeId),
+    /// The two-phase commit has prepared this many regions.
+    Prepared(usize),
+}
+
+/// Records an event if the running command is traced.
+#[inline]
+pub(in crate::replication) fn note(step: Step) {
+    if is_kept() {
+        let _ = TRACE.try_with(|trace| trace.add(step));
+    }
+}
+
+/// Returns whether the running command is traced.
+#[inline]
+pub(in crate::replication) fn is_kept() -> bool {
+    TRACES.load(Ordering::Relaxed) > 0 && TRACE.try_with(|_| ()).is_ok()
+}
+
+impl Timeline {
+    fn new(began: Instant, steps: Vec<(Duration, Step)>) -> Arc<Timeline> {
+        TRACES.fetch_add(1, Ordering::Relaxed);
+        let steps = Mutex::new(steps);
+        Arc::new(Timeline { began, steps })
+    }
+}
+
+impl Drop for Timeline {
+    fn drop(&mut self) {
+        TRACES.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Trace {
+    pub fn begin() -> Trace {
+        Trace(Timeline::new(Instant::now(), Vec::new()))
+    }
+
+    /// Starts a trace for a command that has already been queued for `waited`.
+    pub(crate) fn begin_after(waited: Duration) -> Trace {
+        let now = Instant::now();
+        let began = now.checked_sub(waited).unwrap_or(now);
+        Trace(Timeline::new(began, vec![(waited, Step::Begins)]))
+    }
+
+    /// Returns the trace of the running command, or else a new one.
+    pub fn here() -> Trace {
+        TRACE
+            .try_with(Trace::clone)
+            .unwrap_or_else(|_| Trace::begin())
+    }
+
+    /// Starts a command under this trace, which also covers its asynchronous part.
+    pub fn around<T>(&self, start: impl FnOnce() -> (Started, T)) -> (Started, T) {
+        match TRACE.sync_scope(self.clone(), start) {
+            (Started::Later(later), more) => (
+                Started::Later(Box::pin(TRACE.scope(self.clone(), later))),
+                more,
+            ),
+            at_once => at_once,
+        }
+    }
+
+    pub(crate) fn age(&self) -> Duration {
+        self.0.began.elapsed()
+    }
+
+    /// Returns the trace of the running command, if it has one.
+    pub(in crate::replication) fn current() -> Option<Trace> {
+        is_kept().then(Trace::here)
+    }
+
+    /// Wraps `work` so that its events are recorded in `trace`, even if it runs in another task.
+    pub(in crate::replication) fn within<T>(
+        trace: Option<Trace>,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> futures_util::future::BoxFuture<'static, T> {
+        match trace {
+            Some(trace) => Box::pin(TRACE.scope(trace, work)),
+            None => Box::pin(work),
+        }
+    }
+
+    fn add(&self, step: Step) {
+        self.0.steps.lock().push((self.0.began.elapsed(), step));
+    }
+}
+
+impl CoordinatorCore {
+    /// Waits for a started command, and returns its result with its trace events.
+    pub async fn explained(&self, trace: &Trace, started: Started) -> (Finished, Vec<TracedStep>) {
+        let is_commit = matches!(started, Started::Committed(..));
+        let finished = self.finish(started).await;
+        if is_commit {
+            trace.add(Step::Stored);
+        }
+        (finished, self.steps_of(trace))
+    }
+
+    /// Returns the events so far, in time order and in readable form.
+    pub(crate) fn steps_of(&self, trace: &Trace) -> Vec<TracedStep> {
+        let steps = trace.0.steps.lock().clone();
+        let me = self.name_of(self.view.load().me);
+        let traced = |(at, step): (Duration, Step)| match step {
+            Step::Elsewhere(traced) => traced,
+            step => TracedStep {
+                at_us: at.as_micros() as u64,
+                node: me.clone(),
+                what: self.describe(&step),
+            },
+        };
+        let mut all: Vec<TracedStep> = steps.into_iter().map(traced).collect();
+        all.sort_by_key(|step| step.at_us);
+        all
+    }
+
+    fn describe(&self, step: &Step) -> String {
+        let name = |node: &NodeId| self.name_of(*node);
+        match step {
+            Step::Begins => "has waited in the queue".to_owned(),
+            Step::Coordinates(partition) => format!("coordinates partition {}", partition.0),
+            Step::Participant(node) => format!("locks and reads keys at {}", name(node)),
+            Step::Prepared(parts) => format!("commits in {parts} partitions"),
+            Step::SendsOn(node) => format!("forwards the command to {}", name(node)),
+            Step::Elsewhere(traced) => traced.what.clone(),
+            Step::Away(node) => format!("continues without {}, which is down", name(node)),
+            Step::Locked => "holds the lock of the region".to_owned(),
+            Step::Evaluated => "has evaluated the command".to_owned(),
+            Step::Replicates(0) => "submits the change to its store".to_owned(),
+            Step::Replicates(1) => "submits the change to its store and 1 other replica".to_owned(),
+            Step::Replicates(others) => {
+                format!("submits the change to its store and {others} other replicas")
+            }
+            Step::Stored => "its store has the change".to_owned(),
+            Step::Has(node, None) => format!("{} has the change", name(node)),
+            Step::Has(node, Some(owner)) => {
+                format!(
+                    "{} has the change, on behalf of {}",
+                    name(node),
+                    name(owner)
+                )
+            }
+            Step::Refused(node) => format!(
+                "{} rejected the change or is excluded from the quorum",
+                name(node)
+            ),
+            Step::ResolvesConflict => {
+                "retries after a concurrent write or a coordinator change".to_owned()
+            }
+            Step::Claims(partition) => {
+                format!(
+                    "claims partition {} and queries the other replicas",
+                    partition.0
+                )
+            }
+            Step::Asks(node) => format!("asks {}", name(node)),
+            Step::Leased => "holds read leases, and reads locally".to_owned(),
+            Step::Hedges => "queries one more replica because a reply is late".to_owned(),
+            Step::Answered(node) => format!("{} has answered", name(node)),
+            Step::Repairs(node) => format!("repairs rows that differ from {}", name(node)),
+            Step::Leaves(node) => format!("does not wait for {}", name(node)),
+            Step::Enough(1) => "has reached the quorum: 1 replica".to_owned(),
+            Step::Enough(replicas) => format!("has reached the quorum: {replicas} replicas"),
+        }
+    }
+}
+
+/// Packs a reply and its trace events for the forwarding node.
+pub(crate) fn fold(reply: Reply, steps: Vec<TracedStep>) -> Reply {
+    Reply::array([reply, shown(steps)])
+}
+
+/// Formats trace events for clients: microseconds since the command arrived, node, and description.
+pub(crate) fn shown(steps: Vec<TracedStep>) -> Reply {
+    Reply::array(steps.into_iter().map(|TracedStep { at_us, node, what }| {
+        Reply::array([
+            Reply::Int(at_us.cast_signed()),
+            Reply::bulk(node),
+            Reply::bulk(what),
+        ])
+    }))
+}
+
+/// Splits a peer's [traced reply](fold) into the reply and its events. An untraced reply is returned unchanged.
+fn unfold(folded: Reply) -> (Reply, Vec<TracedStep>) {
+    let Reply::Array(parts) = folded else {
+        return (folded, Vec::new());
+    };
+    match <[Reply; 2]>::try_from(parts) {
+        Ok([reply, Reply::Array(steps)]) => {
+            (reply, steps.into_iter().filter_map(step_of).collect())
+        }
+        Ok(parts) => (Reply::Array(parts.into()), Vec::new()),
+        Err(parts) => (Reply::Array(parts), Vec::new()),
+    }
+}
+
+fn step_of(shown: Reply) -> Option<TracedStep> {
+    let Reply::Array(parts) = shown else {
+        return None;
+    };
+    let [Reply::Int(at), Reply::Bulk(node), Reply::Bulk(what)] = &parts[..] else {
+        return None;
+    };
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    Some(TracedStep {
+        at_us: u64::try_from(*at).ok()?,
+        node: text(node),
+        what: text(what),
+    })
+}
+
+/// Records in the trace which owners are down.
+pub(in crate::replication) fn note_absent_owners(view: &ClusterView, region: Region) {
+    if is_kept() {
+        let away = view
+            .ring
+            .owners_of(region)
+            .iter()
+            .filter(|owner| !view.is_live(**owner));
+        away.for_each(|owner| note(Step::Away(*owner)));
+    }
+}
+
+/// Moves a peer's trace events from its reply into the current trace, converting their times to the local clock.
+pub(in crate::replication) fn absorb(reply: Reply) -> Reply {
+    let (reply, steps) = unfold(reply);
+    let _ = TRACE.try_with(|trace| {
+        // Estimate when the peer began, assuming equal network delay in both directions.
+        let now = trace.0.began.elapsed().as_micros() as u64;
+        let last = steps.last().map_or(0, |step| step.at_us);
+        let sent =
+            trace.0.steps.lock().iter().rev().find_map(|(at, step)| {
+                matches!(step, Step::SendsOn(_)).then(|| at.as_micros() as u64)
+            });
+        let began = sent.map_or(0, |sent| {
+            sent + now.saturating_sub(sent).saturating_sub(last) / 2
+        });
+        for step in steps {
+            trace.add(Step::Elsewhere(TracedStep {
+                at_us: began + step.at_us,
+                ..step
+            }));
+        }
+    });
+    reply
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trace_events_attached_to_a_reply_can_be_separated_from_it_unchanged() {
+        let steps = vec![TracedStep {
+            at_us: 12,
+            node: "n".into(),
+            what: "has evaluated the command".into(),
+        }];
+        for reply in [
+            Reply::Nil,
+            Reply::error("ERR x"),
+            Reply::array([Reply::Int(1), Reply::array([])]),
+        ] {
+            assert_eq!(
+                unfold(fold(reply.clone(), steps.clone())),
+                (reply, steps.clone())
+            );
+        }
+        assert_eq!(unfold(Reply::ok()), (Reply::ok(), Vec::new()));
+    }
+
+    #[tokio::test]
+    async fn trace_events_are_recorded_only_inside_a_traced_command() {
+        let trace = Trace::begin();
+        note(Step::Locked);
+        let started = trace.around(|| {
+            note(Step::Locked);
+            let later = async {
+                note(Step::Evaluated);
+                tokio::task::yield_now().await;
+                note(Step::Stored);
+                Finished::reply(Reply::ok())
+            };
+            (Started::Later(Box::pin(later)), ())
+        });
+        let (Started::Later(later), ()) = started else {
+            panic!("it comes later")
+        };
+        later.await;
+        note(Step::Locked);
+        let steps: Vec<Step> = trace
+            .0
+            .steps
+            .lock()
+            .iter()
+            .map(|(_, step)| step.clone())
+            .collect();
+        assert_eq!(steps, [Step::Locked, Step::Evaluated, Step::Stored]);
+    }
+}

@@ -1,0 +1,365 @@
+//! The internal commands in which a transaction, or a batch of pipelined commands, travels and runs over one draft.
+//!
+//! ```text
+//! .EXEC watched [key seen ...] [count arg ...]
+//! ```
+//!
+//! Among the commands stand `.SELECT db` and `.WATCH key seen`, which have no replies, and `.PUBLISH`, whose message is published
+//! when the step commits.
+//!
+//! `EXEC` checks the [watched](super::watched) keys inside the same draft, by comparing their fingerprints with those taken by
+//! `WATCH`. A new TTL or the key's expiry also counts as a change.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+
+use super::script_call;
+use crate::base::id::{Db, Region};
+use crate::base::num::parse_i64;
+use crate::commands::core::errors::SYNTAX;
+use crate::commands::core::handling::Mark;
+use crate::commands::core::notify::Events;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::{Group, Handler, KeySearch, Keys, Spec};
+use crate::commands::node::pubsub::News;
+use crate::commands::transactions::WatchedKey;
+use crate::commands::{Answer, Call, CommandError, resolve};
+use crate::memory::HEADROOM;
+use crate::model::intent::KeyId;
+use crate::model::{Draft, RowKey, View};
+use crate::replica::fingerprint;
+use crate::replication::{Finished, Task, WriteCommand, arguments};
+use crate::resp::{Arguments, Reply};
+use crate::ring::Token;
+
+/// The handler of an internal command that the [evaluator](super::evaluator) runs itself, unless its arguments are malformed.
+pub(super) const BY_EVALUATOR: Handler = Handler::Write(|_, _| Err(SYNTAX.into()));
+
+pub(crate) static EXEC: Spec = with_queue(".EXEC", BY_EVALUATOR).events(Events::Inner);
+pub(crate) static BATCH: Spec = with_queue(".BATCH", BY_EVALUATOR).events(Events::Inner);
+pub(crate) static READS: Spec = with_queue(".READS", Handler::Read(read_batch));
+pub(crate) static SEEN: Spec = Spec::new(".SEEN", "key", Group::Transactions, Handler::Read(seen))
+    .arity(2)
+    .keys(Keys::FIRST);
+
+const fn with_queue(name: &'static str, run: Handler) -> Spec {
+    Spec::new(
+        name,
+        "watched [key seen ...] [count arg ...]",
+        Group::Transactions,
+        run,
+    )
+    .arity(-2)
+    .keys(Keys::Found(keys, &[KeySearch::Unknown]))
+}
+
+/// Stands for `PUBLISH` or `SPUBLISH` within `.EXEC`. The evaluator handles it: see [`message_of`].
+static PUBLISH: Spec = Spec::new(
+    ".PUBLISH",
+    "shard channel message",
+    Group::PubSub,
+    BY_EVALUATOR,
+)
+.events(Events::Inner);
+
+/// Returns the arguments with which a transaction publishes a message as part of its step.
+pub fn publishing(news: News) -> Arguments {
+    let shard = number(news.shard.into());
+    arguments([PUBLISH.name.into(), shard, news.channel, news.message])
+}
+
+/// Returns the message of a call that [`publishing`] has made.
+#[inline]
+pub(in crate::replication) fn message_of(call: &Call) -> Option<News> {
+    std::ptr::eq(call.spec, &PUBLISH).then(|| News {
+        shard: call.arg(1) == "1",
+        channel: call.arg(2).clone(),
+        message: call.arg(3).clone(),
+    })
+}
+
+/// Returns whether `spec` is the internal command that reads a key's fingerprint, with which `WATCH` detects changes.
+pub(in crate::replication) fn sees(spec: &Spec) -> bool {
+    std::ptr::eq(spec, &SEEN)
+}
+
+/// The size limit for the replies of a batch of pipelined commands, which are all held in memory at once.
+const BATCH_REPLY_BYTES: usize = 128 << 10;
+/// The limit for a batch of reads without `maxmemory`. It is higher because the owners do not store those replies.
+const READS_REPLY_BYTES: usize = 2 << 20;
+
+const SELECT: &str = ".SELECT";
+const WATCH: &str = ".WATCH";
+
+/// Builds the `.EXEC` task for `commands`, each paired with its database. The transaction begins in `db`.
+pub fn task<'c>(
+    db: Db,
+    quorum: Quorum,
+    watched: &[WatchedKey],
+    commands: impl Iterator<Item = (Db, &'c Arguments)>,
+) -> Task {
+    Task::new(&EXEC, pack(&EXEC, db, watched, commands), db, quorum)
+}
+
+fn pack<'c>(
+    spec: &Spec,
+    db: Db,
+    watched: &[WatchedKey],
+    commands: impl Iterator<Item = (Db, &'c Arguments)>,
+) -> Arguments {
+    let (here, elsewhere): (Vec<_>, Vec<_>) = watched.iter().partition(|key| key.db == db);
+    let mut args = arguments([spec.name.into(), number(here.len())]);
+    for WatchedKey { key, seen, .. } in here {
+        args.extend([key.clone(), seen.clone()]);
+    }
+    let mut selected = db;
+    let mut push = |db: Db, command: &[Bytes]| {
+        if std::mem::replace(&mut selected, db) != db {
+            args.extend([number(2), SELECT.into(), number(db.0.into())]);
+        }
+        args.push(number(command.len()));
+        args.extend(command.iter().cloned());
+    };
+    for WatchedKey { db, key, seen, .. } in elsewhere {
+        push(*db, &[WATCH.into(), key.clone(), seen.clone()]);
+    }
+    commands.for_each(|(db, command)| push(db, command));
+    args
+}
+
+/// Packs pipelined commands into one task, with the database and quorums of `first`.
+pub(in crate::replication) fn batch<'c>(
+    first: &Task,
+    writes: bool,
+    commands: impl Iterator<Item = &'c Arguments>,
+) -> Task {
+    let spec = if writes { &BATCH } else { &READS };
+    let args = pack(spec, first.db, &[], commands.map(|it| (first.db, it)));
+    let mut batch = Task::new(spec, args, first.db, first.quorum);
+    batch.requester.clone_from(&first.requester);
+    batch
+}
+
+fn number(count: usize) -> Bytes {
+    "0123456789"
+        .get(count..=count)
+        .map_or_else(|| count.to_string().into(), Bytes::from)
+}
+
+/// What a transaction or batch consists of, as positions in its arguments.
+pub(crate) struct Queue {
+    /// Each watched key, which its fingerprint follows.
+    watched: Vec<(Db, usize)>,
+    commands: Vec<(Db, &'static Spec, Range<usize>)>,
+    has_script: bool,
+}
+
+impl Queue {
+    /// Parses the arguments of a transaction that begins in `db`; `None` if they are malformed.
+    pub(super) fn parse(args: &[Bytes], mut db: Db) -> Option<Queue> {
+        let count = |at: usize| usize::try_from(parse_i64(args.get(at)?)?).ok();
+        let mut at = count(1)?
+            .checked_mul(2)?
+            .checked_add(2)
+            .filter(|end| *end <= args.len())?;
+        let mut watched = Vec::from_iter((2..at).step_by(2).map(|at| (db, at)));
+        let mut commands = Vec::new();
+        while at < args.len() {
+            let range = at + 1..count(at)?.checked_add(at + 1)?;
+            at = range.end;
+            match args.get(range.clone())? {
+                [name, number] if name == SELECT => db = Db(u8::try_from(parse_i64(number)?).ok()?),
+                [name, _, _] if name == WATCH => watched.push((db, range.start + 1)),
+                command => commands.push((db, inner(command).ok()?, range)),
+            }
+        }
+        let has_script = commands.iter().any(|(_, spec, _)| script_call::is(spec));
+        Some(Queue {
+            watched,
+            commands,
+            has_script,
+        })
+    }
+
+    pub(super) fn calls<'a>(
+        &'a self,
+        args: &'a [Bytes],
+    ) -> impl DoubleEndedIterator<Item = (Db, Call<'a>)> + Clone {
+        self.commands.iter().filter_map(|(db, spec, range)| {
+            let args = args.get(range.clone())?;
+            Some((*db, Call { spec, args }))
+        })
+    }
+
+    /// Returns the database, name and fingerprint of each watched key.
+    pub(super) fn watched<'a>(
+        &'a self,
+        args: &'a [Bytes],
+    ) -> impl Iterator<Item = (Db, &'a Bytes, &'a Bytes)> {
+        self.watched
+            .iter()
+            .filter_map(|&(db, at)| Some((db, args.get(at)?, args.get(at + 1)?)))
+    }
+
+    pub(crate) fn has_watches(&self) -> bool {
+        !self.watched.is_empty()
+    }
+
+    pub(super) fn has_script(&self) -> bool {
+        self.has_script
+    }
+}
+
+fn keys(args: &[Bytes]) -> Vec<usize> {
+    let Some(queue) = Queue::parse(args, Db(0)) else {
+        return Vec::new();
+    };
+    let mut keys = Vec::from_iter(queue.watched.iter().map(|(_, at)| *at));
+    for (_, spec, range) in queue.commands {
+        let positions = spec.keys.positions(&args[range.clone()]);
+        keys.extend(positions.into_iter().map(|at| range.start + at));
+    }
+    keys
+}
+
+/// Resolves a command inside a transaction: a client command, `.EVAL` or `.PUBLISH`.
+fn inner(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
+    if args.len() == 4 && args[0] == PUBLISH.name {
+        return Ok(&PUBLISH);
+    }
+    script_call::named(args).map_or_else(|| resolve(args), Ok)
+}
+
+/// Runs a transaction, calling `change` for each command. As in Redis, a failed command changes nothing and the others
+/// still run. A script that needs keys or commands beyond this draft aborts the whole transaction. `digest_offset` returns
+/// a watched key's [offset](crate::replica::Watches).
+pub(in crate::replication) fn perform(
+    task: &Task,
+    queue: &Queue,
+    draft: &mut Draft,
+    digest_offset: &dyn Fn(&Bytes) -> u128,
+    change: &mut dyn FnMut(&Call, &mut Draft) -> Answer,
+) -> Answer {
+    let select =
+        |draft: &mut Draft, db| draft.select(db).then_some(()).ok_or(Obstacle::OtherRegion);
+    for (db, key, seen) in queue.watched(&task.args) {
+        select(draft, db)?;
+        let offset = digest_offset(&RowKey::head(db, key));
+        if fingerprint(&*draft.cell(key)?, draft.now(), offset) != *seen {
+            return Ok(Reply::NilArray);
+        }
+    }
+    let mut replies = Vec::with_capacity(queue.commands.len());
+    let mut reply_bytes = BATCH_REPLY_BYTES;
+    for (db, call) in queue.calls(&task.args) {
+        select(draft, db)?;
+        draft.editor().save();
+        replies.push(match change(&call, draft) {
+            Ok(reply) if task.is_batch() => within_batch_limit(reply, &mut reply_bytes)?,
+            Ok(reply) => reply,
+            Err(
+                ended @ (CommandError::Fault(_) | CommandError::Hindered(Obstacle::OtherRegion, _)),
+            ) => return Err(ended),
+            Err(ended) if script_call::is(call.spec) => return Err(ended),
+            Err(refused) => {
+                draft.editor().go_back();
+                refused.into_reply()
+            }
+        });
+    }
+    Ok(Reply::Array(replies))
+}
+
+/// `.READS`: runs a batch of read commands.
+fn read_batch(call: &Call, view: &mut View) -> Answer {
+    let queue = Queue::parse(call.args, view.db()).ok_or(SYNTAX)?;
+    let mut reply_bytes = if HEADROOM.is_limited() {
+        BATCH_REPLY_BYTES
+    } else {
+        READS_REPLY_BYTES
+    };
+    let mut replies = Vec::with_capacity(queue.commands.len());
+    for (_, call) in queue.calls(call.args) {
+        let Handler::Read(read) = call.spec.run else {
+            return Err(SYNTAX.into());
+        };
+        replies.push(match read(&call, view) {
+            Ok(reply) => within_batch_limit(reply, &mut reply_bytes)?,
+            Err(ended @ (CommandError::Fault(_) | CommandError::Hindered(..))) => {
+                return Err(ended);
+            }
+            Err(refused) => refused.into_reply(),
+        });
+    }
+    Ok(Reply::Array(replies))
+}
+
+/// Subtracts a reply's size from `left`. Aborts the batch if its replies are too large; the sender then tries a shorter one.
+fn within_batch_limit(reply: Reply, left: &mut usize) -> Answer {
+    let is_long = matches!(reply, Reply::Long(_)) || reply.has_long();
+    let rest = left.checked_sub(reply.weight()).filter(|_| !is_long);
+    *left = rest.ok_or(Obstacle::OtherRegion)?;
+    Ok(reply)
+}
+
+/// `.SEEN key`: the key's fingerprint for WATCH.
+fn seen(call: &Call, view: &mut View) -> Answer {
+    let key = call.arg(1);
+    let now = view.now();
+    let cell = view.cell(key)?;
+    Ok(Reply::Bulk(fingerprint(&cell, now, 0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(line: &str) -> Arguments {
+        line.split(' ')
+            .map(|word| Bytes::copy_from_slice(word.as_bytes()))
+            .collect()
+    }
+
+    #[test]
+    fn transaction_keys_include_watched_keys_and_command_keys() {
+        let watched = [WatchedKey {
+            db: Db(0),
+            key: "w".into(),
+            seen: Bytes::new(),
+            in_use: Arc::default(),
+        }];
+        let commands = [words("set a 1"), words("mget b c"), words("mset d 2 e 3")];
+        let task = task(
+            Db(0),
+            Quorum::default(),
+            &watched,
+            commands.iter().map(|args| (Db(0), args)),
+        );
+        let keys: Vec<&[u8]> = keys(&task.args)
+            .into_iter()
+            .map(|at| &task.args[at][..])
+            .collect();
+        assert_eq!(keys, [&b"w"[..], b"a", b"b", b"c", b"d", b"e"]);
+    }
+
+    #[test]
+    fn malformed_internal_exec_arguments_are_rejected() {
+        for line in [
+            ".EXEC x",
+            ".EXEC 1",
+            ".EXEC 1 k",
+            ".EXEC 0 2 get",
+            ".EXEC 0 0",
+            ".EXEC 0 -1",
+            ".EXEC 9223372036854775807",
+        ] {
+            assert!(Queue::parse(&words(line), Db(0)).is_none(), "{line}");
+            assert!(keys(&words(line)).is_empty());
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! The coordinator's side of `WATCH`: begins [watches](crate::replica::Watches), copies them to the other owners, and keeps writes
+//! that change nothing visible from ending them.
+//!
+//! Adding an existing member gives it a new dot, so that it survives a concurrent removal, and deliveries to a group write rows
+//! of the stream. Redis sees no change in either, so the coordinator cancels such writes in the key's offset. The other owners do
+//! not, so after a failover they count as changes.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::base::kind::Kind;
+use crate::cluster::WATCHES;
+use crate::commands::events::{has_changed_nothing, may_change_nothing};
+use crate::commands::{Answer, Call};
+use crate::model::intent::KeyId;
+use crate::model::key_reader::kind_of_head;
+use crate::model::{Became, Draft, KeySet, RowKey, View};
+use crate::peer::{Request, Response, StepRequest, StepResponse};
+use crate::replica::fingerprint;
+use crate::replication::CoordinatorCore;
+use crate::resp::Reply;
+use crate::ring::Token;
+
+/// Takes the fingerprints of watched keys.
+pub(in crate::replication) struct Watched {
+    core: Arc<CoordinatorCore>,
+    pub(in crate::replication) in_use: Arc<WatchesInUse>,
+}
+
+/// The keys that this node's clients watch, one list for each `WATCH`. A list lives as long as its connection needs it.
+#[derive(Default)]
+pub(in crate::replication) struct WatchesInUse(Mutex<Vec<Weak<Vec<KeyId>>>>);
+
+impl WatchesInUse {
+    /// Counts `keys` as watched until the result is dropped.
+    pub(in crate::replication) fn add(&self, keys: Vec<KeyId>) -> Arc<Vec<KeyId>> {
+        let (keys, mut lists) = (Arc::new(keys), self.0.lock());
+        if lists.len() == lists.capacity() {
+            lists.retain(|list| list.strong_count() > 0);
+            let room = lists.len();
+            lists.reserve(room);
+        }
+        lists.push(Arc::downgrade(&keys));
+        keys
+    }
+
+    pub(in crate::replication) fn keys(&self) -> Vec<KeyId> {
+        let lists: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        lists.iter().flat_map(|list| list.iter().copied()).collect()
+    }
+}
+
+impl Watched {
+    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<Watched> {
+        Arc::new(Watched {
+            core: core.clone(),
+            in_use: Arc::default(),
+        })
+    }
+
+    /// Returns the offset of the key with this head row; 0 if it is not watched.
+    pub(crate) fn digest_offset(&self, head: &Bytes) -> u128 {
+        let watches = self.core.replica.watches();
+        let key = KeyId::of_row(head).filter(|_| watches.any());
+        key.and_then(|key| watches.offset(key)).unwrap_or(0)
+    }
+
+    /// `.SEEN key`: watches a key that this node coordinates, and returns its fingerprint.
+    pub(crate) fn see(&self, call: &Call, view: &mut View) -> Answer {
+        let (key, db, now) = (call.arg(1), view.db(), view.now());
+        let cell = view.cell(key)?;
+        if kind_of_head(&cell, now) == Some(Kind::Text) {
+            return Ok(Reply::Bulk(fingerprint(&cell, now, 0)));
+        }
+        // A node of 0.3.0 that evaluates the `EXEC` would take the offset of an absent key for a change, at every try.
+        let members = self.core.view.load();
+        let fresh = if members.all_can(WATCHES) {
+            1 << 64 | u128::from(self.core.env.random())
+        } else {
+            0
+        };
+        let id = KeyId(db, Token::of(key));
+        let offset = self.core.replica.watches().begin(id, &cell, now, fresh);
+        if offset == fresh && fresh != 0 && !members.is_alone() {
+            self.copy_to_owners(id, RowKey::head(db, key));
+        }
+        self.sweep_if_due();
+        Ok(Reply::Bulk(fingerprint(&cell, now, offset)))
+    }
+
+    /// Removes the watches that no client needs, once there are many. Asking all nodes now and then is cheaper than a message at
+    /// the end of each transaction.
+    pub(in crate::replication) fn sweep_if_due(&self) {
+        if !self.core.replica.watches().begin_sweep() {
+            return;
+        }
+        let (core, own) = (self.core.clone(), self.in_use.clone());
+        self.core.env.spawn(Box::pin(async move {
+            let mut in_use = HashSet::new();
+            if core.view.load().all_can(WATCHES) {
+                let request = Request::Step(Box::new(StepRequest::WatchedKeys));
+                for response in core.ask_all(&request).await {
+                    if let Response::Step(response) = response
+                        && let StepResponse::WatchedKeys { keys } = *response
+                    {
+                        in_use.extend(keys);
+                    }
+                }
+            }
+            in_use.extend(own.keys());
+            core.replica.watches().end_sweep(&in_use);
+        }));
+    }
+
+    /// Sends a new watch to the key's other owners. This needs a task of its own, because the caller holds the region's lock.
+    fn copy_to_owners(&self, key: KeyId, head: Bytes) {
+        let core = self.core.clone();
+        self.core.env.spawn(Box::pin(async move {
+            let (replica, region) = (&core.replica, key.region(core.replica.partitions()));
+            if replica.is_held(region, &KeySet::all) {
+                return;
+            }
+            // Read the clock first: a watch that still exists afterwards has seen all writes in it.
+            let clock = replica.clock(region);
+            if let Some(offset) = replica.watches().offset(key) {
+                let request = Request::Step(Box::new(StepRequest::Watch {
+                    head,
+                    offset,
+                    clock,
+                }));
+                for peer in core.view.load().live_holders(region) {
+                    drop(core.env.call(peer, &request));
+                }
+            }
+        }));
+    }
+
+    /// Returns whether a command may rewrite a watched key without changing its visible value. If so, call
+    /// [`Watched::note_no_op`] afterwards, so that `WATCH` does not see the rewrite as a change.
+    pub(crate) fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
+        let watches = self.core.replica.watches();
+        let is_watched = |key: &Bytes| watches.offset(KeyId(draft.db(), Token::of(key))).is_some();
+        watches.any() && may_change_nothing(call.spec) && call.keys().any(is_watched)
+    }
+
+    /// Keeps writes without a visible effect from aborting a `WATCH`: for each watched key that was so rewritten since the
+    /// draft's savepoint, records a correction that cancels the change of its digest. Also appends the corrections to `noted`,
+    /// for rollback.
+    pub(crate) fn note_no_op(&self, call: &Call, draft: &Draft, noted: &mut Vec<(Bytes, u128)>) {
+        let replica = &self.core.replica;
+        let is_unchanged = |became: &Became| has_changed_nothing(call.spec, became, draft.now());
+        for became in draft
+            .working_set()
+            .changed_since()
+            .into_iter()
+            .filter(is_unchanged)
+        {
+            let hash = |row, cell| replica.row_hash(row, cell);
+            let by = became.rows.iter().fold(0, |by, (row, before, after)| {
+                by ^ hash(row, before) ^ hash(row, after)
+            });
+            replica.watches().toggle_offset(&became.head, by);
+            noted.push((became.head, by));
+        }
+    }
+}

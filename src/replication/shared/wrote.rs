@@ -1,0 +1,172 @@
+//! Tracks the dots that each command and connection has written, so that [`WAIT`](crate::replication::routing::wait) can count the replicas that have
+//! them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+
+use crate::base::id::{ActorId, Region};
+use crate::causality::Dot;
+
+/// The writes of one command, each as its region and its last dot.
+#[derive(Debug, Clone, Default)]
+pub struct Wrote(SmallVec<[(Region, Dot); 1]>);
+
+impl Wrote {
+    pub fn last(&self) -> Option<(Region, Dot)> {
+        self.0.last().copied()
+    }
+
+    pub fn all(&self) -> &[(Region, Dot)] {
+        &self.0
+    }
+
+    /// Returns the writes to these regions.
+    pub(in crate::replication) fn within(&self, regions: &[Region]) -> Wrote {
+        let writes = self.0.iter().filter(|(region, _)| regions.contains(region));
+        Wrote(writes.copied().collect())
+    }
+
+    /// Adds later writes. Keeps only the first and last dot per region and actor, since a script may write millions.
+    pub fn append(&mut self, later: &Wrote) {
+        for (region, dot) in &later.0 {
+            let is_alike =
+                |at: &usize| self.0[*at].0 == *region && self.0[*at].1.actor == dot.actor;
+            if let Some(second) = (0..self.0.len()).filter(is_alike).nth(1) {
+                self.0.swap_remove(second);
+            }
+            self.0.push((*region, *dot));
+        }
+    }
+
+    #[must_use]
+    pub(crate) fn and(mut self, later: &Wrote) -> Wrote {
+        self.append(later);
+        self
+    }
+}
+
+impl From<Option<(Region, Dot)>> for Wrote {
+    #[inline]
+    fn from(write: Option<(Region, Dot)>) -> Wrote {
+        write.map_or_else(Wrote::default, |write| Wrote(SmallVec::from_buf([write])))
+    }
+}
+
+impl From<Vec<(Region, Dot)>> for Wrote {
+    fn from(writes: Vec<(Region, Dot)>) -> Wrote {
+        Wrote(writes.into())
+    }
+}
+
+impl<'a> FromIterator<&'a Wrote> for Wrote {
+    fn from_iter<I: IntoIterator<Item = &'a Wrote>>(parts: I) -> Wrote {
+        Wrote(parts.into_iter().flat_map(|it| &it.0).copied().collect())
+    }
+}
+
+/// A region, and the actor that coordinated writes to it.
+pub(in crate::replication) type Origin = (Region, ActorId);
+
+/// The range of dots from a connection's first write to its last, for one region and actor. It may include other connections'
+/// writes.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::replication) struct DotSpan {
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    /// How many nodes are known to have the whole range: stored (index 0), and synced to disk (index 1).
+    pub(crate) copies: [u8; 2],
+}
+
+impl DotSpan {
+    /// The value in `copies` that means that `WAIT` need not check these writes again: all owners have them, or they were already
+    /// reported as lost.
+    pub(crate) const SETTLED: u8 = u8::MAX;
+
+    fn of(dot: Dot) -> DotSpan {
+        DotSpan {
+            first: dot.counter,
+            last: dot.counter,
+            copies: [0; 2],
+        }
+    }
+}
+
+/// The writes of a connection. Clones share the confirmed replica counts.
+#[derive(Debug, Clone, Default)]
+pub struct ConnectionWrites {
+    latest: Option<(Region, Dot)>,
+    spans: Option<Arc<Mutex<BTreeMap<Origin, DotSpan>>>>,
+}
+
+impl ConnectionWrites {
+    /// Records a command's writes, so that `WAIT` can count their replicas. In a one-node cluster only the last write is kept,
+    /// since any node that joins later copies all data before it counts as a replica.
+    #[inline]
+    pub fn note(&mut self, wrote: &Wrote, is_alone: bool) {
+        if is_alone {
+            self.latest = wrote.last().or(self.latest);
+        } else {
+            wrote.0.iter().for_each(|write| self.note_one(*write));
+        }
+    }
+
+    fn note_one(&mut self, (region, dot): (Region, Dot)) {
+        // A coordinator that may not issue dots reports counter 0 for a deletion. `WAIT` cannot track such a write.
+        if dot.counter == 0 {
+            return;
+        }
+        self.latest = Some((region, dot));
+        let mut spans = self.spans.get_or_insert_default().lock();
+        let mut new = DotSpan::of(dot);
+        let span = spans.entry((region, dot.actor)).or_insert(new);
+        if span.copies[0] != DotSpan::SETTLED {
+            (new.first, new.last) = (span.first.min(new.first), span.last.max(new.last));
+        }
+        *span = new;
+    }
+
+    /// Returns the dot ranges of the writes for which `WAIT` (or `WAITAOF`, if `synced`) must still count replicas. The range of
+    /// the last write is always included.
+    pub(in crate::replication) fn open(&self, synced: bool) -> BTreeMap<Origin, DotSpan> {
+        let mut open = BTreeMap::<Origin, DotSpan>::new();
+        if let Some(spans) = &self.spans {
+            let is_open = |it: &(_, &DotSpan)| it.1.copies[usize::from(synced)] != DotSpan::SETTLED;
+            open.extend(spans.lock().iter().filter(is_open).map(|it| (*it.0, *it.1)));
+        }
+        if let Some((region, dot)) = self.latest {
+            let span = open.entry((region, dot.actor)).or_insert(DotSpan::of(dot));
+            span.copies = [0; 2];
+        }
+        open
+    }
+
+    /// Caches how many replicas have the connection's writes up to dot counter `last`, so that the next `WAIT` need not ask
+    /// again.
+    pub(in crate::replication) fn confirm(
+        &self,
+        origin: Origin,
+        last: u64,
+        synced: bool,
+        copies: u8,
+    ) {
+        if let Some(spans) = &self.spans
+            && let Some(span) = spans.lock().get_mut(&origin)
+            && span.last == last
+        {
+            span.copies[0] = span.copies[0].max(copies);
+            span.copies[usize::from(synced)] = copies;
+        }
+    }
+}
+
+impl From<Option<(Region, Dot)>> for ConnectionWrites {
+    fn from(latest: Option<(Region, Dot)>) -> ConnectionWrites {
+        ConnectionWrites {
+            latest,
+            spans: None,
+        }
+    }
+}

@@ -1,0 +1,494 @@
+//! Lists and counts the keys of a database, with one request to each coordinator. It takes no locks itself: a step that needs one
+//! moment [holds them](super::listings).
+//!
+//! A scan's cursor [stands for a token](crate::base::scan_order), so scans are stateless, and return every key that exists for the
+//! whole scan.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::{Instant, timeout};
+
+use super::sweep_error::SweepError;
+use super::{StepEngine, takeover};
+use crate::base::glob;
+use crate::base::id::{Db, NodeId, Partition, Region};
+use crate::base::kind::Kind;
+use crate::base::timeouts::replication::{SCAN_PAGE, STEP};
+use crate::causality::Dot;
+use crate::cluster::{ClusterView, SCANS_OF_REGIONS};
+use crate::commands::core::errors::{CommandError, DB_OUT_OF_RANGE};
+use crate::commands::core::session::ClientMode;
+use crate::commands::core::spec::{ClusterCall, Flags};
+use crate::env::blocking;
+use crate::memory::HEADROOM;
+use crate::model::key_list::KeyPage;
+use crate::model::{Fault, RowKey};
+use crate::peer::{CommandRequest, Request, Response};
+use crate::replica::Tally;
+use crate::replication::shared::write_error::WriteError;
+use crate::replication::{ConnectionWrites, CoordinatorCore, Finished, Started, Task};
+use crate::resp::Reply;
+use crate::ring::{MemberRole, Slot, Token};
+
+/// The maximum number of keys requested per page.
+const PAGE: u32 = 10_000;
+
+/// Regions of one database in ascending order, each with the node at which it is read.
+pub(super) type Sources = [(Region, NodeId)];
+
+/// Which partitions a keyspace-wide command covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ScanScope {
+    /// All partitions, because a client in standalone mode asks only one node.
+    Everywhere,
+    /// Only this node's slots, because a client in cluster mode asks every node and combines the replies.
+    OwnSlots,
+}
+
+/// Returns whether `scope` includes a partition. All slots of a partition belong to one node, so the first slot decides.
+pub(crate) fn is_asked(scope: ScanScope, view: &ClusterView, partition: Partition) -> bool {
+    let first = view.ring.partitions().slots(partition).start;
+    scope == ScanScope::Everywhere || view.slots.node_of(first) == Some(view.me)
+}
+
+/// Lists and counts keys at the coordinators of their partitions.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyScanner<'a> {
+    steps: &'a Arc<StepEngine>,
+    core: &'a CoordinatorCore,
+}
+
+impl StepEngine {
+    pub(crate) fn scanner(self: &Arc<Self>) -> KeyScanner<'_> {
+        KeyScanner {
+            steps: self,
+            core: &self.core,
+        }
+    }
+}
+
+impl KeyScanner<'_> {
+    pub(crate) async fn scan(
+        self,
+        scope: ScanScope,
+        db: Db,
+        cursor: u64,
+        pattern: Option<Bytes>,
+        kind: Option<Bytes>,
+        count: u64,
+    ) -> Result<Reply, SweepError> {
+        let reply =
+            |cursor: u64, keys| Reply::array([Reply::bulk(cursor.to_string()), Reply::Array(keys)]);
+        let of = kind.as_deref().map(Kind::named);
+        if of == Some(None) {
+            // An unknown `TYPE` filter matches no key.
+            return Ok(reply(0, Vec::new()));
+        }
+        let of = of.flatten();
+        let pattern = pattern.filter(|pattern| !glob::is_everything(pattern));
+        let are_short = self.core.view.load().has_short_cursors();
+        let (mut from, mut left, mut found) = (
+            Some(Token::ORDER.position_of(cursor, are_short)),
+            count.clamp(1, u64::from(PAGE)) as u32,
+            Vec::new(),
+        );
+        while let Some(token) = from.filter(|_| left > 0) {
+            let (keys, next) = self.page(scope, db, token, (left, of)).await?;
+            let (keys, next) = first_of((&keys, next), left as usize);
+            left = left.saturating_sub(keys.len() as u32);
+            found.extend(keys.into_iter().map(|(_, key)| key));
+            from = next;
+        }
+        if let Some(pattern) = pattern {
+            found.retain(|key| glob::matches(&pattern, key));
+        }
+        let keys = found.into_iter().map(Reply::bulk).collect();
+        let next = from.map_or(0, |token| Token::ORDER.cursor_at(token, are_short));
+        Ok(reply(next, keys))
+    }
+
+    pub(crate) async fn keys(
+        self,
+        scope: ScanScope,
+        db: Db,
+        pattern: &Bytes,
+    ) -> Result<Reply, SweepError> {
+        let all = glob::is_everything(pattern);
+        let mut from = Some(0);
+        let (mut found, mut growth) = (Vec::new(), HEADROOM.growth());
+        while let Some(token) = from {
+            let (keys, next) = self.page(scope, db, token, (PAGE, None)).await?;
+            for (_, key) in keys {
+                if all || glob::matches(pattern, &key) {
+                    let key = Reply::bulk(key);
+                    if let Err(refused) = growth.keep(key.memory()) {
+                        return Ok(refused.into());
+                    }
+                    found.push(key);
+                }
+            }
+            from = next;
+        }
+        Ok(Reply::Array(found))
+    }
+
+    /// Retries `ask` while a coordinator is unresponsive and enough owners remain to replace it.
+    async fn across_failovers<T, F: Future<Output = Result<T, SweepError>>>(
+        self,
+        db: Db,
+        ask: impl Fn() -> F,
+    ) -> Result<T, SweepError> {
+        let deadline = Instant::now() + STEP.of(self.core.timeout);
+        let may_recover = || {
+            let view = self.core.view.load();
+            !view.is_sole_everywhere()
+                && view
+                    .ring
+                    .partitions()
+                    .iter()
+                    .all(|partition| view.reaches_majority(Region { db, partition }))
+        };
+        loop {
+            match ask().await {
+                Err(error)
+                    if error.may_be_failover() && Instant::now() < deadline && may_recover() => {}
+                answer => return answer,
+            }
+            self.steps.terms.step_back(4).await;
+        }
+    }
+
+    async fn page(
+        self,
+        scope: ScanScope,
+        db: Db,
+        token: u64,
+        wanted: (u32, Option<Kind>),
+    ) -> Result<KeyPage, SweepError> {
+        let once = || async move {
+            let _epoch = self.core.view.load().epoch.clone();
+            self.page_from(&self.sources(scope, db)?, token, wanted)
+                .await
+        };
+        self.across_failovers(db, once).await
+    }
+
+    /// Fetches about `count` live keys from each node, optionally of one type, starting at the token `from`.
+    pub(super) async fn page_from(
+        self,
+        sources: &Sources,
+        from: u64,
+        wanted: (u32, Option<Kind>),
+    ) -> Result<KeyPage, SweepError> {
+        let partitions = self.core.replica.partitions();
+        let is_past = |it: &(Region, NodeId)| {
+            partitions
+                .tokens(it.0.partition)
+                .is_none_or(|it| it.end().raw() < from)
+        };
+        let sources = &sources[sources.partition_point(is_past)..];
+        let Some(&(first, node)) = sources.first() else {
+            return Ok(KeyPage::default());
+        };
+        let mut width = if !self.core.view.load().all_can(SCANS_OF_REGIONS) {
+            1
+        } else if from > self.start_of(first) {
+            // The last page ended within a region, which may well fill this page too.
+            sources.iter().take_while(|it| it.1 == node).count()
+        } else {
+            sources.len()
+        };
+        let mut page = self.merged_page(&sources[..width], from, wanted).await;
+        if page.as_ref().is_err_and(SweepError::may_be_damage) {
+            let view = self.core.view.load_full();
+            let others = view
+                .ring
+                .owners_of(first)
+                .iter()
+                .filter(|it| **it != node && view.counts(**it));
+            for node in Vec::from_iter([node].into_iter().chain(others.copied())) {
+                if page.is_err() {
+                    (page, width) = (
+                        self.page_at(node, vec![first], from, wanted).await.or(page),
+                        1,
+                    );
+                }
+            }
+        }
+        let (keys, next) = page?;
+        Ok((
+            keys,
+            next.or_else(|| Some(self.start_of(sources.get(width)?.0))),
+        ))
+    }
+
+    /// Asks all nodes at once, and returns their keys up to the first token that one of them has not reached.
+    async fn merged_page(
+        self,
+        sources: &Sources,
+        from: u64,
+        wanted: (u32, Option<Kind>),
+    ) -> Result<KeyPage, SweepError> {
+        let asked = by_node(sources)
+            .into_iter()
+            .map(|(node, regions)| self.page_at(node, regions, from, wanted));
+        let pages = try_join_all(Vec::from_iter(asked)).await?;
+        let next = pages.iter().filter_map(|(_, next)| *next).min();
+        let mut keys = Vec::from_iter(pages.into_iter().flat_map(|(keys, _)| keys));
+        keys.retain(|(token, _)| next.is_none_or(|next| *token < next));
+        keys.sort();
+        Ok((keys, next))
+    }
+
+    fn start_of(self, region: Region) -> u64 {
+        let tokens = self.core.replica.partitions().tokens(region.partition);
+        tokens.map_or(0, |it| it.start().raw())
+    }
+
+    /// Reads a page of live keys from the replica on `node`: see [`KeyScanner::page_here`].
+    async fn page_at(
+        self,
+        node: NodeId,
+        regions: Vec<Region>,
+        from: u64,
+        (count, of): (u32, Option<Kind>),
+    ) -> Result<KeyPage, SweepError> {
+        if node == self.core.view.load().me {
+            return self.page_here(&regions, from, count, of).await;
+        }
+        let request = match regions[..] {
+            [region] => CommandRequest::Scan {
+                region,
+                from: from.max(self.start_of(region)),
+                count,
+                of,
+            },
+            _ => CommandRequest::ScanRegions {
+                regions,
+                from,
+                count,
+                of,
+            },
+        };
+        let call = self.core.env.call(node, &Request::Command(request));
+        let limit = SCAN_PAGE.of(self.core.timeout);
+        match self.core.within(None, limit, call).await {
+            Ok(Ok(Response::Keys { keys, next })) => Ok((keys, next)),
+            Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
+            _ => Err(SweepError::ScanUnanswered(node)),
+        }
+    }
+
+    /// Reads a page of live keys from the local replica. The cursor is `None` at the end of the last region.
+    pub(crate) async fn page_here(
+        self,
+        regions: &[Region],
+        from: u64,
+        count: u32,
+        of: Option<Kind>,
+    ) -> Result<KeyPage, SweepError> {
+        let (replica, mut expected) = (self.core.replica.clone(), 0);
+        let fills_page = |region: &Region| {
+            expected += replica.tally(*region).keys;
+            expected >= count.into()
+        };
+        let (regions, rest) = regions.split_at(
+            regions
+                .iter()
+                .position(fills_page)
+                .map_or(regions.len(), |last| last + 1),
+        );
+        let end = rest.first().map(|region| self.start_of(*region));
+        let _pinned = self.steps.syncs.pin(regions);
+        // Request leases, so that later pages need not confirm the term with peers.
+        for region in regions {
+            self.steps
+                .leases
+                .cover_read(&self.core.view.load(), *region, 2);
+        }
+        if !takeover::await_settled(self.steps, regions).await {
+            return Err(SweepError::Unsettled);
+        }
+        self.steps.syncs.catch_up_to_read(regions).await?;
+        let filled = regions
+            .iter()
+            .filter(|region| replica.tally(**region).keys > 0);
+        let starts =
+            Vec::from_iter(filled.map(|region| (*region, from.max(self.start_of(*region)))));
+        if starts.is_empty() {
+            return Ok((Vec::new(), end));
+        }
+        // Scans read the store directly, so wait until it has every acknowledged write.
+        self.core.await_stored().await?;
+        let now = self.core.env.now_ms();
+        let scan = move || {
+            let mut found = Vec::new();
+            for (region, from) in starts {
+                let left = (count as usize).saturating_sub(found.len());
+                if left == 0 {
+                    return Ok((found, Some(from)));
+                }
+                let (keys, next) = replica.reader().scan(region, from, left, now, of)?;
+                found.extend(keys.into_iter().map(|it| (it.token.raw(), it.key)));
+                if next.is_some() {
+                    return Ok((found, next));
+                }
+            }
+            Ok((found, end))
+        };
+        blocking(&*self.core.env, scan)
+            .await
+            .ok_or(SweepError::Stopping)?
+    }
+
+    /// Returns at most `count` keys of a hash slot.
+    pub(crate) async fn keys_in_slot(
+        self,
+        db: Db,
+        slot: Slot,
+        count: usize,
+    ) -> Result<Vec<Bytes>, SweepError> {
+        let last = Token::last_of(slot).raw();
+        let mut from = Some(Token::first_of(slot).raw());
+        let mut found = Vec::new();
+        while let Some(token) = from.filter(|token| *token <= last && found.len() < count) {
+            let (keys, next) = self
+                .page(
+                    ScanScope::Everywhere,
+                    db,
+                    token,
+                    (found.len().clamp(64, PAGE as usize) as u32, None),
+                )
+                .await?;
+            found.extend(
+                keys.into_iter()
+                    .take_while(|(token, _)| *token <= last)
+                    .map(|(_, key)| key),
+            );
+            from = next;
+        }
+        found.truncate(count);
+        Ok(found)
+    }
+
+    pub(crate) async fn random_key(self, scope: ScanScope, db: Db) -> Result<Reply, SweepError> {
+        const TRIES: u64 = 64;
+        let start = self.core.env.random() & Token::MAX.raw();
+        let mut from = start;
+        let mut wrapped = false;
+        loop {
+            let (keys, next) = self.page(scope, db, from, (TRIES as u32, None)).await?;
+            if !keys.is_empty() {
+                let at = (self.core.env.random() % keys.len() as u64) as usize;
+                return Ok(Reply::bulk_or_nil(
+                    keys.into_iter().nth(at).map(|(_, key)| key),
+                ));
+            }
+            match next {
+                Some(_) if wrapped && from >= start => return Ok(Reply::Nil),
+                Some(token) => from = token,
+                None if wrapped => return Ok(Reply::Nil),
+                None => (from, wrapped) = (0, true),
+            }
+        }
+    }
+
+    /// Returns a database's key statistics, summed over all partitions.
+    pub(crate) async fn db_tally(self, db: Db) -> Result<Tally, SweepError> {
+        self.tally_of(ScanScope::Everywhere, db).await
+    }
+
+    pub(crate) async fn count(self, scope: ScanScope, db: Db) -> Result<u64, SweepError> {
+        let tally = self
+            .across_failovers(db, || self.tally_of(scope, db))
+            .await?;
+        Ok(tally.keys)
+    }
+
+    async fn tally_of(self, scope: ScanScope, db: Db) -> Result<Tally, SweepError> {
+        let _epoch = self.core.view.load().epoch.clone();
+        self.tally_at(&self.sources(scope, db)?).await
+    }
+
+    /// Asks each node for the key statistics of its regions, and returns their sum.
+    pub(in crate::replication) async fn tally_at(
+        self,
+        sources: &Sources,
+    ) -> Result<Tally, SweepError> {
+        let mut sum = Tally::default();
+        let asked = by_node(sources)
+            .into_iter()
+            .map(|(node, regions)| async move {
+                if node == self.core.view.load().me {
+                    return self.tally_here(&regions).await.ok();
+                }
+                let call = self
+                    .core
+                    .env
+                    .call(node, &Request::Command(CommandRequest::Tally(regions)));
+                match self.core.within(None, self.core.timeout, call).await {
+                    Ok(Ok(Response::Tally(tally))) => Some(tally),
+                    _ => None,
+                }
+            });
+        for tally in join_all(asked).await {
+            sum.add(&tally.ok_or(SweepError::CountUnanswered)?);
+        }
+        Ok(sum)
+    }
+
+    /// Returns the local key statistics, summed over `regions`.
+    pub(crate) async fn tally_here(self, regions: &[Region]) -> Result<Tally, SweepError> {
+        self.core.replica.intake().check_sound()?;
+        let _pinned = self.steps.syncs.pin(regions);
+        if !takeover::await_settled(self.steps, regions).await {
+            return Err(SweepError::Unsettled);
+        }
+        self.steps.syncs.catch_up_to_read(regions).await?;
+        let known = regions
+            .iter()
+            .filter(|region| self.core.replica.knows(**region));
+        Ok(known.fold(Tally::default(), |mut sum, region| {
+            sum.add(&self.core.replica.tally(*region));
+            sum
+        }))
+    }
+
+    /// Returns the regions of a database, each with the node through which its coordinator is reached.
+    pub(in crate::replication) fn sources(
+        self,
+        scope: ScanScope,
+        db: Db,
+    ) -> Result<Vec<(Region, NodeId)>, SweepError> {
+        let view = self.core.view.load();
+        let source = |partition| {
+            let node = view.coordinator(partition).ok_or(SweepError::NoReplica)?;
+            Ok((Region { db, partition }, view.way_to(node)))
+        };
+        let partitions = view.ring.partitions().iter();
+        partitions
+            .filter(|at| is_asked(scope, &view, *at))
+            .map(source)
+            .collect()
+    }
+}
+
+pub(in crate::replication) fn by_node(sources: &Sources) -> BTreeMap<NodeId, Vec<Region>> {
+    let mut nodes = BTreeMap::<NodeId, Vec<Region>>::new();
+    for (region, node) in sources {
+        nodes.entry(*node).or_default().push(*region);
+    }
+    nodes
+}
+
+/// Shortens a page to about `count` keys. It ends only where a cursor can.
+pub(super) fn first_of((keys, next): (&[(u64, Bytes)], Option<u64>), count: usize) -> KeyPage {
+    let may_end = |at: &usize| Token::ORDER.may_split(keys[at - 1].0, keys[*at].0);
+    match (count.max(1)..keys.len()).find(may_end) {
+        Some(end) => (keys[..end].to_vec(), Some(keys[end].0)),
+        None => (keys.to_vec(), next),
+    }
+}

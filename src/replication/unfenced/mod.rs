@@ -1,0 +1,671 @@
+//! Unfenced writes: evaluate under a term, commit locally, send the delta to the other replicas, and reply after W
+//! acknowledgements. Used on a single node, and where a write cannot be a [step](super::step).
+//!
+//! ```text
+//! authoritative ────────▶ evaluate ─▶ send ─▶ W have stored it ─▶ reply
+//! not ─▶ claim ─▶ read ──────┘          │
+//!                    ▲                  └─▶ deposed, or a conflict: see `resolve`
+//!                    └──────────────────────────┘
+//! ```
+//!
+//! [`unchanged`] handles commands that changed nothing, or failed because of the data that they read.
+//!
+//! Right after the view has changed, a write that finds too few replicas waits for the next view, a quarter of
+//! `peer-timeout-ms` at most. At other times it is refused at once.
+
+mod resolve;
+mod unchanged;
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::time::{Duration, Instant, timeout_at};
+
+use super::fan_out::{FanOut, FanOutResult, Replicator, Under};
+use super::leadership::lease::{GivenLeases, HeldLeases};
+use super::leadership::term::{GrantedTerm, HeldTerms};
+use super::read::vetted::Vetted;
+use super::read::{Asking, QuorumReader, rows_of};
+use super::repair::sync::{CatchUpError, Syncs};
+use super::shared::core::Onwards;
+use super::shared::effects::Noted;
+use super::shared::evaluator::Evaluator;
+use super::shared::hooks::Subscribers;
+use super::shared::large::Transfers;
+use super::shared::load::Entered;
+use super::shared::quorum::{Need, Nodes, check_quorum, check_slots};
+use super::shared::trace::{self, Step};
+use super::shared::transaction;
+use super::shared::write_error::WriteError;
+use super::step::locks::Mode;
+use super::step::{StepEngine, entry};
+use super::{CoordinatorCore, Finished, Started, Task, WriteCommand};
+use crate::base::id::{NodeId, Region, Term};
+use crate::base::timeouts::replication::{
+    ABANDONED_WRITE, DOTS_MARGIN, READ_BEFORE_WRITE, RETRY_MARGIN, TAKEOVER_MARGIN,
+};
+use crate::causality::{Cell, Dot};
+use crate::cluster::ClusterView;
+use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
+use crate::commands::core::outcome::CommandOutcome;
+use crate::commands::{Call, CommandError};
+use crate::memory::{Budget, COUNTED_FROM};
+use crate::metrics::{self, Acknowledged};
+use crate::model::{Backing, Delta, Draft};
+use crate::replica::{Commit, Pinned};
+use crate::resp::Reply;
+
+/// A locally committed write, with the state of its replication to the other replicas.
+type Replicated = Commit<Box<FanOut>>;
+
+/// An unfenced write after its synchronous part has run.
+pub(super) enum UnfencedWrite {
+    Done(Finished),
+    Later(BoxFuture<'static, FinishedOrMoved>),
+}
+
+/// A write's result, or its task if another node became the coordinator before anything was written.
+type FinishedOrMoved = Result<Finished, Box<Task>>;
+
+/// The state of an unfenced write in progress.
+pub(super) struct Writing {
+    pub(crate) region: Region,
+    pub(crate) task: Task,
+    pub(crate) need: Need,
+    pub(crate) deadline: Instant,
+    /// Whether the client has already received `UNKNOWN`.
+    pub(crate) abandoned: bool,
+    /// Whether the write was evaluated again after the peers' versions were merged.
+    pub(crate) reevaluated: bool,
+    /// How many times the write has been restarted.
+    repeats: u32,
+    /// Counts the write towards this node's load.
+    _entered: Entered,
+    /// Prevents a region that this node does not own from being dropped while the write uses the rows fetched into it.
+    _pinned: Vec<Pinned>,
+}
+
+/// A write that was evaluated and committed here, and is being replicated.
+pub(super) struct Attempt {
+    pub reply: Reply,
+    /// `Done`, unless the write had to be undone and the command failed when it was run again.
+    pub outcome: CommandOutcome,
+    /// The term under which the delta is sent.
+    pub term: Term,
+    /// The last dot that the write issued.
+    pub last: Dot,
+    /// Whether the write deleted or overwrote a counter. If so, evaluating the write again after a conflict would no longer find
+    /// the counter's old total.
+    pub took_sums: bool,
+    pub fan_out: Box<FanOut>,
+}
+
+/// Coordinates unfenced writes, and resolves their conflicts.
+pub struct UnfencedWriter {
+    core: Arc<CoordinatorCore>,
+    load: Arc<Budget>,
+    behind: Arc<Budget>,
+    terms: Arc<HeldTerms>,
+    leases: Arc<HeldLeases>,
+    given_leases: Arc<GivenLeases>,
+    syncs: Arc<Syncs>,
+    reader: Arc<QuorumReader>,
+    evaluator: Arc<Evaluator>,
+    replicator: Arc<Replicator>,
+    publisher: Arc<dyn Subscribers>,
+    steps: Arc<StepEngine>,
+    transfers: Arc<Transfers>,
+}
+
+impl UnfencedWriter {
+    #[expect(clippy::too_many_arguments)]
+    pub(super) fn new(
+        core: &Arc<CoordinatorCore>,
+        load: &Arc<Budget>,
+        behind: &Arc<Budget>,
+        terms: &Arc<HeldTerms>,
+        leases: &Arc<HeldLeases>,
+        given_leases: &Arc<GivenLeases>,
+        syncs: &Arc<Syncs>,
+        reader: &Arc<QuorumReader>,
+        evaluator: &Arc<Evaluator>,
+        replicator: &Arc<Replicator>,
+        publisher: &Arc<dyn Subscribers>,
+        steps: &Arc<StepEngine>,
+        transfers: &Arc<Transfers>,
+    ) -> Arc<Self> {
+        Arc::new(UnfencedWriter {
+            core: core.clone(),
+            load: load.clone(),
+            behind: behind.clone(),
+            terms: terms.clone(),
+            leases: leases.clone(),
+            given_leases: given_leases.clone(),
+            syncs: syncs.clone(),
+            reader: reader.clone(),
+            evaluator: evaluator.clone(),
+            replicator: replicator.clone(),
+            publisher: publisher.clone(),
+            steps: steps.clone(),
+            transfers: transfers.clone(),
+        })
+    }
+
+    pub(super) fn start_write(
+        self: &Arc<Self>,
+        view: &ClusterView,
+        region: Region,
+        task: Task,
+    ) -> UnfencedWrite {
+        let replica_slots = view.replica_slots(region);
+        let owners = view.ring.owner_count(region);
+        let need = self.core.quorums.write(&task, owners);
+        let slots_filled = check_slots(view, &replica_slots, region, need);
+        if let Err(why) = &slots_filled
+            && !self.core.is_view_fresh()
+        {
+            return UnfencedWrite::Done(too_few(why));
+        }
+        let entered = match Entered::admit(&self.load, view, &task.args) {
+            Ok(entered) => entered,
+            Err(overloaded) => return UnfencedWrite::Done(overloaded),
+        };
+        let deadline = Instant::now() + self.core.timeout_for(&task.args);
+        let writing = Writing {
+            region,
+            task,
+            need,
+            deadline,
+            abandoned: false,
+            reevaluated: false,
+            repeats: 0,
+            _entered: entered,
+            _pinned: self.syncs.pin(&[region]),
+        };
+        let authoritative = self
+            .terms
+            .authoritative_in(view, region)
+            .filter(|_| slots_filled.is_ok() && self.core.may_give_dots());
+        let Some(term) = authoritative else {
+            return UnfencedWrite::Later(Box::pin(self.clone().write_after_asking(writing)));
+        };
+        let this = self.clone();
+        match self.evaluate(&writing, &replica_slots, term, |_| Ok(())) {
+            Ok((_, Some(attempt))) => {
+                UnfencedWrite::Later(Box::pin(this.conclude(writing, attempt).map(Ok)))
+            }
+            unchanged => this.start_found(view, writing, unchanged.map(|it| it.0), term),
+        }
+    }
+
+    /// Returns whether a write quorum is reachable for at least one partition of database 0.
+    pub(crate) fn reaches_a_write_quorum(&self) -> bool {
+        let (view, db) = (self.core.view.load(), crate::base::id::Db(0));
+        view.ring.partitions().iter().any(|partition| {
+            let region = Region { db, partition };
+            let need = self
+                .core
+                .quorums
+                .write_all(db, view.ring.owner_count(region));
+            let slots = view.replica_slots(region);
+            need.is_met_by(slots.owners, &slots)
+        })
+    }
+
+    /// Writes as the sole owner, without a term or a fan-out.
+    pub(super) fn write_alone(&self, region: Region, task: &Task) -> Started {
+        let nobody = None::<fn(Delta, bool)>;
+        let reported = |finished| {
+            if task.quorum.report {
+                self.core
+                    .reported(finished, region, 1, [self.core.view.load().me])
+            } else {
+                finished
+            }
+        };
+        let (mut noted, mut turn) = (Noted::default(), None);
+        let change = |draft: &mut Draft| {
+            drop(turn.take());
+            let answer = self.evaluator.change(task, draft, &mut noted);
+            turn = self.evaluator.take_turn(&noted);
+            answer
+        };
+        let had_failed = self.core.replica.committer().has_failed();
+        match self.evaluator.update(region, task, change, nobody) {
+            Ok((reply, None)) => {
+                self.publisher.publish_noted(noted);
+                self.core.once_stored(
+                    reported(Finished::done(reply, None)),
+                    Some(region),
+                    had_failed,
+                )
+            }
+            Ok((reply, Some(commit))) => {
+                trace::note(Step::Replicates(0));
+                self.publisher.publish_noted(noted);
+                let finished = reported(Finished::done(reply, Some((region, commit.last))));
+                Started::Committed(finished, commit.ticket)
+            }
+            Err(error) => self
+                .core
+                .once_stored(error.into(), Some(region), had_failed),
+        }
+    }
+
+    /// Runs a write on a coordinator that may lack acknowledged writes: claims a term and reads from peers, then evaluates the
+    /// command.
+    pub(super) async fn write_after_asking(self: Arc<Self>, writing: Writing) -> FinishedOrMoved {
+        self.await_dots(writing.deadline).await;
+        if let Err(why) = self.await_replica_slots(&writing).await {
+            return Ok(too_few(why));
+        }
+        let has_script = writing.task.has_script();
+        if has_script {
+            self.await_authority(&writing).await;
+        }
+        if let Onwards::Elsewhere = self.core.onwards(writing.region, &writing.task) {
+            return Err(Box::new(writing.task));
+        }
+        let taking_over = self.take_over(&writing, None, &[]);
+        let (term, vetted) = match self
+            .core
+            .progress
+            .timeout_at(Some(writing.region), writing.deadline, taking_over)
+            .await
+        {
+            Ok(Ok(taken)) => taken,
+            Ok(Err(why)) => return Ok(too_few(why)),
+            Err(_) => return Ok(too_few(WriteError::SlowTakeover)),
+        };
+        let keys = entry::key_ids(&writing.task);
+        let Some(guard) = entry::lock(&self.steps, keys, Mode::Exclusive, writing.deadline).await
+        else {
+            return Ok(Finished::not_done(entry::LOCKED));
+        };
+        self.transfers
+            .await_keys(writing.region, || writing.task.key_set())
+            .await;
+
+        let replica_slots = self.core.view.load().replica_slots(writing.region);
+        let mut is_vetted = true;
+        let check = |draft: &mut Draft| {
+            is_vetted = self
+                .reader
+                .is_vetted(&vetted, &writing.task, |key| draft.stored(key));
+            is_vetted
+                .then_some(())
+                .ok_or_else(|| "ERR ask again".into())
+        };
+        let evaluated = self.evaluate(&writing, &replica_slots, term, check);
+        drop(guard);
+        match evaluated {
+            Ok((_, Some(attempt))) => Ok(self.conclude(writing, attempt).await),
+            Ok((reply, None)) => self.found(writing, Ok(reply), term).await,
+            Err(_) if !is_vetted => self.decide_again(writing).await,
+            Err(error) => self.found(writing, Err(error), term).await,
+        }
+    }
+
+    /// Waits until this node may write: read leases granted before its restart must have expired, and its actor id must be
+    /// confirmed as safe to use. Both take little time, so commands wait instead of failing. Gives up `DOTS_MARGIN` before
+    /// `deadline`.
+    async fn await_dots(&self, deadline: Instant) {
+        let latest = before(deadline, DOTS_MARGIN.of(self.core.timeout));
+        let may_write = async {
+            self.given_leases.outlast_forgotten().await;
+            self.core.replica.identity().until_trusted().await;
+        };
+        let _ = timeout_at(latest, may_write).await;
+    }
+
+    /// Checks that enough replicas are live. Shortly after a view change, waits for the next view, which may have more replicas
+    /// or another coordinator.
+    async fn await_replica_slots(&self, writing: &Writing) -> Result<(), WriteError> {
+        let Writing { region, need, .. } = *writing;
+        let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
+        loop {
+            let changed = self.core.standing_changed();
+            let view = self.core.view.load_full();
+            let Err(why) = check_quorum(&view, region, need) else {
+                return Ok(());
+            };
+            if let Onwards::Elsewhere = self.core.onwards(region, &writing.task) {
+                return Ok(());
+            }
+            let until = latest.min(self.core.view_fresh_until());
+            if Instant::now() >= until {
+                return Err(why);
+            }
+            let _ = timeout_at(until, changed).await;
+        }
+    }
+
+    /// Waits until the whole partition has been pulled from peers, because a script's keys are not known in advance. After a
+    /// timeout, the script runs on the local rows.
+    async fn await_authority(&self, writing: &Writing) {
+        let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
+        if self.core.view.load().is_proxy(writing.region) {
+            // This node does not own the region, and coordinates it only because no owner is ready. It never becomes
+            // authoritative, so it must pull the region from peers before every script.
+            let _ = timeout_at(latest, self.syncs.catch_up(&[writing.region])).await;
+            return;
+        }
+        while Instant::now() < latest {
+            let changed = self.core.standing_changed();
+            if self.terms.is_authoritative_in(writing.region) {
+                return;
+            }
+            let _ = timeout_at(latest, changed).await;
+        }
+    }
+
+    /// Obtains and returns a term later than `deposed`. Then reads the write's rows from the owners that granted the term, and
+    /// from the extra nodes in `also`. The reachable replicas suffice.
+    pub(super) async fn take_over(
+        &self,
+        writing: &Writing,
+        deposed: Option<Term>,
+        also: &[NodeId],
+    ) -> Result<(Term, Vetted), WriteError> {
+        if let Some(term) = deposed {
+            self.terms.adopt(writing.region.partition, term);
+        }
+        for tried in 0.. {
+            match self.try_to_take_over(writing, also).await {
+                Err(why)
+                    if Instant::now() + RETRY_MARGIN.of(self.core.timeout) >= writing.deadline =>
+                {
+                    return Err(why);
+                }
+                // Back off and retry, since a live replica may respond next time.
+                Err(_) => self.terms.step_back(tried + 2).await,
+                term => return term,
+            }
+        }
+        Err(WriteError::Rival)
+    }
+
+    async fn try_to_take_over(
+        &self,
+        writing: &Writing,
+        also: &[NodeId],
+    ) -> Result<(Term, Vetted), WriteError> {
+        let region = writing.region;
+        trace::note(Step::Claims(region.partition));
+        let write = self.core.quorums.write_of(region.db);
+        let others = self.terms.others_to_read(region, write.into());
+        let granted_term = self
+            .terms
+            .granted_term(region, others)
+            .await
+            .ok_or(WriteError::Rival)?;
+        let asking = self.peers_to_read(&granted_term, others, writing, also);
+        let rows = rows_of(region, &writing.task);
+        let (responders, vetted) = self.reader.merge_from_peers(region, &rows, &asking).await?;
+        if responders.len() >= asking.others {
+            return Ok((granted_term.term, vetted));
+        }
+        // Too few of the owners that granted the term have responded. Forget their grants, so that the next write can request the
+        // term from other owners.
+        self.terms.let_go(region.partition, granted_term.term);
+        Ok((granted_term.term, Vetted::default()))
+    }
+
+    /// Returns the replicas to read before a write is evaluated: the owners that granted the term, then, in a sloppy quorum, the
+    /// other replica slots.
+    fn peers_to_read(
+        &self,
+        granted_term: &GrantedTerm,
+        others: usize,
+        writing: &Writing,
+        also: &[NodeId],
+    ) -> Asking {
+        let mut candidates: Nodes = also.iter().copied().collect();
+        let view = self.core.view.load();
+        let region = writing.region;
+        let mut granted = self.terms.live_of(region.partition, granted_term);
+        granted.retain(|node| view.ring.owners_of(region).contains(node) && !also.contains(node));
+        let others = also.len() + others.saturating_sub(also.len());
+        candidates.extend(granted);
+        if !writing.need.strict {
+            let replica_slots = view.replica_slots(region);
+            let sitting = replica_slots
+                .iter()
+                .filter(|replica_slot| replica_slot.roles[0] != QuorumRole::Neither);
+            let sitting = sitting.map(|replica_slot| replica_slot.node);
+            let more: Nodes = sitting
+                .filter(|node| *node != view.me && !candidates.contains(node))
+                .collect();
+            candidates.extend(more);
+        }
+        self.asking(others.min(candidates.len()), candidates)
+    }
+
+    /// Returns the options of the quorum read that precedes a write, which needs responses from `others` of the `candidates`.
+    fn asking(&self, others: usize, candidates: Nodes) -> Asking {
+        Asking {
+            others,
+            candidates,
+            timeout: READ_BEFORE_WRITE.of(self.core.timeout),
+        }
+    }
+
+    /// Returns a local row, or an empty cell if it cannot be read.
+    fn cell_or_empty(&self, region: Region, row: &Bytes) -> Arc<Cell> {
+        let cell = self.core.replica.reader().cell(region, row);
+        cell.unwrap_or_default()
+    }
+
+    /// Runs the command over a draft, commits it locally, and sends the delta to the other replicas in commit order. `check` runs
+    /// first, under the region's lock, and may refuse the write.
+    fn evaluate(
+        &self,
+        writing: &Writing,
+        replica_slots: &ReplicaSlots,
+        term: Term,
+        mut check: impl FnMut(&mut Draft) -> Result<(), CommandError>,
+    ) -> Result<(Reply, Option<Attempt>), CommandError> {
+        let under = Under {
+            term: Some(term),
+            stand_ins_check: !writing.need.strict,
+        };
+        let mut noted = Noted::default();
+        let replicate = |delta, conditional| {
+            self.replicator
+                .start_fan_out(replica_slots, delta, under, conditional)
+        };
+        let change = |draft: &mut Draft| {
+            check(draft)?;
+            draft.set_backing(self.backing(writing.region, replica_slots));
+            let answer = self.evaluator.unless_damaged(&writing.task, || {
+                self.evaluator.change(&writing.task, draft, &mut noted)
+            });
+            self.evaluator.mark_removals(draft);
+            trace::note(Step::Evaluated);
+            answer
+        };
+        let (reply, commit) =
+            self.evaluator
+                .update(writing.region, &writing.task, change, Some(replicate))?;
+        self.publisher.publish_noted(noted);
+        Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
+    }
+
+    /// Returns what an unfenced write to these replicas rests on.
+    fn backing(&self, region: Region, replica_slots: &ReplicaSlots) -> Backing {
+        let owners = replica_slots.owners[0];
+        let reached = replica_slots.iter().filter(|it| it.counts(0, true)).count();
+        let write = usize::from(self.core.quorums.write_of(region.db)).min(owners);
+        if reached + write <= owners && !self.terms.is_authoritative_in(region) {
+            Backing::PartialCopy
+        } else if reached < write {
+            Backing::StandIns
+        } else {
+            Backing::Owners
+        }
+    }
+
+    /// Returns the reply of a locally committed write, and the `Attempt` that tracks its replication. There is no `Attempt` if
+    /// the write changed nothing.
+    pub(super) fn attempted(
+        &self,
+        region: Region,
+        replica_slots: &ReplicaSlots,
+        term: Term,
+        reply: Reply,
+        commit: Option<Replicated>,
+    ) -> (Reply, Option<Attempt>) {
+        let Some(Commit {
+            last,
+            ticket,
+            replicated: Some(mut fan_out),
+            took_sums,
+            ..
+        }) = commit
+        else {
+            return (reply, None);
+        };
+        self.replicator
+            .commit_here(&mut fan_out, replica_slots, ticket);
+        self.replicator.doubt_if_deposed(region, term, &mut fan_out);
+        (
+            reply.clone(),
+            Some(Attempt {
+                reply,
+                outcome: CommandOutcome::Done,
+                term,
+                last,
+                took_sums,
+                fan_out,
+            }),
+        )
+    }
+
+    /// Waits for a write quorum, resolving any conflicts, and returns the write's result.
+    pub(super) async fn conclude(
+        self: Arc<Self>,
+        writing: Writing,
+        mut attempt: Attempt,
+    ) -> Finished {
+        let Need {
+            replicas, strict, ..
+        } = writing.need;
+        for tried in 0.. {
+            match attempt
+                .fan_out
+                .await_acks(&self.replicator, writing.need, writing.deadline)
+                .await
+            {
+                FanOutResult::Enough => break,
+                FanOutResult::Short => {
+                    let why = attempt.fan_out.shortfall(&self.replicator, writing.need);
+                    return self.give_up(writing, attempt, why);
+                }
+                FanOutResult::Doubted => {
+                    if let Err(why) = self.resolve_in_time(&writing, &mut attempt, tried).await {
+                        return self.give_up(writing, attempt, why);
+                    }
+                }
+            }
+        }
+        let Attempt {
+            reply,
+            outcome,
+            last,
+            fan_out,
+            ..
+        } = attempt;
+        fan_out
+            .waited_for()
+            .for_each(|node| trace::note(Step::Leaves(node)));
+        trace::note(Step::Enough(fan_out.have(0, strict)));
+        metrics::write_waited(replicas, fan_out.took());
+        self.note_acknowledged(fan_out.stored());
+        let stored = fan_out.stored().iter().copied();
+        let finished = self.finished(&writing, reply, Some(last), stored);
+        self.replicator.finish_fan_out(fan_out);
+        Finished {
+            outcome,
+            ..finished
+        }
+    }
+
+    fn note_acknowledged(&self, stored: &[ReplicaSlot]) {
+        let me = self.core.view.load().me;
+        for slot in stored {
+            metrics::acknowledged(match (slot.node == me, slot.stands_in_for, slot.votes) {
+                (_, _, false) => Acknowledged::NonVoting,
+                (true, ..) => Acknowledged::Coordinator,
+                (_, None, _) => Acknowledged::Owner,
+                (_, Some(_), _) => Acknowledged::StandIn,
+            });
+        }
+    }
+
+    /// Stops waiting for a write, and replies that its outcome is unknown. Replication continues in the background if capacity
+    /// allows. The write is then undone if another coordinator turns out to have written concurrently, since otherwise both
+    /// writes would seem to have succeeded.
+    fn give_up(
+        self: Arc<Self>,
+        writing: Writing,
+        mut attempt: Attempt,
+        why: WriteError,
+    ) -> Finished {
+        attempt.fan_out.release_term();
+        if writing.abandoned {
+            return Finished::unknown(why);
+        }
+        metrics::UNKNOWN_OUTCOMES.increment();
+        let weight = attempt.fan_out.delta().weight().min(COUNTED_FROM);
+        if let Some(entered) = self.behind.enter(weight) {
+            let deadline = Instant::now() + ABANDONED_WRITE.of(self.core.timeout);
+            let writing = Writing {
+                deadline,
+                abandoned: true,
+                _entered: entered.into(),
+                ..writing
+            };
+            self.core.env.clone().spawn(Box::pin(async move {
+                drop(Box::pin(self.conclude(writing, attempt)).await)
+            }));
+        }
+        Finished::unknown(why)
+    }
+
+    fn finished(
+        &self,
+        writing: &Writing,
+        reply: Reply,
+        last: Option<Dot>,
+        stored: impl IntoIterator<Item = ReplicaSlot>,
+    ) -> Finished {
+        let Writing {
+            region, task, need, ..
+        } = writing;
+        let finished = Finished::done(reply, last.map(|last| (*region, last)));
+        if !task.quorum.report {
+            return finished;
+        }
+        let mut nodes: Nodes = stored
+            .into_iter()
+            .map(|replica_slot| replica_slot.node)
+            .collect();
+        if nodes.is_empty() {
+            // A write that changed nothing was sent to no replica, so its `REPORT` reply lists only this node.
+            nodes.push(self.core.view.load().me);
+        }
+        self.core.reported(finished, *region, need.replicas, nodes)
+    }
+}
+
+fn too_few(why: impl Display) -> Finished {
+    metrics::WRITE_QUORUM_FAILURES.increment();
+    Finished::not_done(why)
+}
+
+fn before(deadline: Instant, time: Duration) -> Instant {
+    deadline.checked_sub(time).unwrap_or(deadline)
+}

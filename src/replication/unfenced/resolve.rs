@@ -1,0 +1,331 @@
+//! Conflict resolution.
+//!
+//! If a replica reports a later term or a conflicting version, the write's reply is delayed (see rule 7 (terms)). The coordinator
+//! claims a new term if needed, reads the rows again, and decides:
+//!
+//! - No concurrent version exists: the reply stands, and the delta is resent.
+//! - The write only incremented a counter: increments never conflict, but the reply is recomputed.
+//! - A concurrent version exists: the write is withdrawn and the command is evaluated again, in one draft.
+//!
+//! A deletion cannot be withdrawn, nor can a write that has built on the value that it replaced. Those stay beside the concurrent
+//! version.
+//!
+//! A command is never evaluated again after its timeout. Its write keeps replicating for a while, and is withdrawn if another
+//! coordinator wrote concurrently. Terms are compared before and after the rows are read, because a conflict may be reported
+//! before the later term is.
+
+use std::convert::identity;
+
+use tokio::time::Instant;
+
+use super::{Attempt, UnfencedWriter, Writing};
+use crate::base::id::{Region, Term};
+use crate::causality::counter::share_of;
+use crate::causality::{Dot, Payload, RowChange, Version};
+use crate::cluster::view::ReplicaSlots;
+use crate::commands::CommandError;
+use crate::commands::core::handling::Mark;
+use crate::commands::core::outcome::CommandOutcome;
+use crate::metrics;
+use crate::model::{Delta, Draft, Fault, RowKey, WriteOutcome};
+use crate::replication::fan_out::Under;
+use crate::replication::shared::effects::Noted;
+use crate::replication::shared::trace::{self, Step};
+use crate::replication::shared::transaction;
+use crate::replication::shared::write_error::WriteError;
+use crate::resp::Reply;
+
+/// The maximum number of tries to resolve a write's conflict after its deadline. Each try extends the deadline, so without this
+/// limit the write might never time out.
+const LATE_TRIES: u32 = 3;
+
+/// The decision about a write that met a conflict or a later term.
+enum Judgement {
+    /// The write and its reply remain valid.
+    Stands,
+    /// The write remains valid, with this corrected reply.
+    Replies(Reply),
+    /// The write must be withdrawn and evaluated again.
+    Again,
+}
+
+impl UnfencedWriter {
+    /// Resolves a write's conflict with a concurrent write, or fails if the deadline has passed. While a large operation makes
+    /// progress in the region, the first `LATE_TRIES` tries may run past the deadline.
+    pub(super) async fn resolve_in_time(
+        &self,
+        writing: &Writing,
+        attempt: &mut Attempt,
+        tried: u32,
+    ) -> Result<(), WriteError> {
+        let region = Some(writing.region);
+        let has_time = Instant::now() <= writing.deadline
+            || tried < LATE_TRIES && self.core.progress.later(region).is_some();
+        if !has_time {
+            return Err(WriteError::Rival);
+        }
+        trace::note(Step::ResolvesConflict);
+        let resolving = Box::pin(self.resolve_conflict(writing, attempt, tried));
+        let resolved = self
+            .core
+            .progress
+            .timeout_at(region, writing.deadline, resolving);
+        resolved.await.unwrap_or(Err(WriteError::Rival))
+    }
+
+    /// Handles a write for which a replica reported a later term or a conflicting version: takes over as coordinator, and
+    /// replaces `attempt` with a new one. `tried` is the number of earlier calls for this write.
+    async fn resolve_conflict(
+        &self,
+        writing: &Writing,
+        attempt: &mut Attempt,
+        tried: u32,
+    ) -> Result<(), WriteError> {
+        let region = writing.region;
+        let deposed = attempt.fan_out.deposed();
+        let conflicts = attempt.fan_out.conflicts().to_vec();
+        // A node that takes over first waits for the previous coordinator's large writes. If another node is competing for the
+        // term, stop counting this write as in progress, or each node could wait for the other.
+        if deposed.is_some() || self.core.replica.terms().latest(region.partition) != attempt.term {
+            attempt.fan_out.release_term();
+        }
+        if deposed.is_some() {
+            metrics::DEPOSALS.increment();
+            // Back off, so that two coordinators do not depose each other in lockstep.
+            self.terms.step_back(tried).await;
+        } else {
+            metrics::CONFLICTS.increment();
+        }
+        let (term, _) = self.take_over(writing, deposed, &conflicts).await?;
+        if term != attempt.term {
+            // This node's term has changed since it sent the write. Another node may have coordinated between the two terms, so
+            // treat the write as that of a deposed coordinator.
+            attempt.fan_out.depose(term);
+        }
+        let replica_slots = self.core.view.load().replica_slots(region);
+        let outcome =
+            self.core
+                .replica
+                .outcome(region, attempt.fan_out.delta(), self.core.env.now_ms())?;
+        let under = Under::plain(Some(term));
+        *attempt = match self.judge(writing, attempt, outcome) {
+            Judgement::Stands => self.replicated_again(&replica_slots, attempt, under, None),
+            Judgement::Replies(reply) => {
+                self.replicated_again(&replica_slots, attempt, under, Some(reply))
+            }
+            Judgement::Again if Instant::now() > writing.deadline && !writing.abandoned => {
+                return Err(WriteError::Rival);
+            }
+            Judgement::Again => self.evaluate_again(writing, &replica_slots, attempt, term)?,
+        };
+        Ok(())
+    }
+
+    fn judge(&self, writing: &Writing, attempt: &Attempt, outcome: WriteOutcome) -> Judgement {
+        let (delta, conditional) = (attempt.fan_out.delta(), attempt.fan_out.is_conditional());
+        // A pending owner reports a conflict for a stale row too. Then this node has received no new version meanwhile.
+        let is_spurious = || {
+            attempt.fan_out.deposed().is_none()
+                && !self
+                    .core
+                    .replica
+                    .has_learned_since(writing.region, attempt.last)
+        };
+        // A client's context defines what its write replaces, and the write's dot may already be in another client's context.
+        if names_its_context(writing) || is_spurious() {
+            return Judgement::Stands;
+        }
+        let is_contested = outcome == WriteOutcome::Contested;
+        let mut removals = delta.rows.iter().map(|(_, change)| removes(change));
+        let runs_again = if !writing.task.is_command() {
+            // An increment would count twice. A second run might also write other keys, and lose the values that the first replaced.
+            let counts = new_versions(delta).any(|version| share_of(version).is_some());
+            is_contested && !(counts || conditional && (attempt.took_sums || supersedes(delta)))
+        } else if delta.only_shares() {
+            return self
+                .count_again(delta)
+                .map_or(Judgement::Stands, Judgement::Replies);
+        } else if conditional && (attempt.took_sums || removals.clone().any(identity)) {
+            // A second run would not find the removed data. Only a plain deletion is repeated, for the versions that it had not seen.
+            !(writing.abandoned || attempt.took_sums)
+                && removals.all(identity)
+                && (is_contested || self.has_left_something(delta))
+        } else {
+            // Undoing a write also loses the value that it replaced, which the competing write may never have seen.
+            is_contested && !(conditional && supersedes(delta))
+        };
+        if runs_again {
+            Judgement::Again
+        } else {
+            Judgement::Stands
+        }
+    }
+
+    /// Returns whether a row that `delta` deletes still holds a concurrent version, which the deleting command had not seen.
+    fn has_left_something(&self, delta: &Delta) -> bool {
+        let now = self.core.env.now_ms();
+        delta
+            .rows
+            .iter()
+            .filter(|(_, change)| removes(change))
+            .any(|(row, change)| {
+                let cell = self.core.replica.reader().cell(delta.region, row);
+                cell.is_ok_and(|cell| delta.conflicts(change, &cell, now))
+            })
+    }
+
+    /// Recomputes the reply to the increment in `delta` after other replicas' versions were merged: the counter's current value,
+    /// minus the increments that this node made later. Returns `None` if the counter has since been deleted by a command that saw
+    /// this increment.
+    fn count_again(&self, delta: &Delta) -> Option<Reply> {
+        let [(row, change)] = delta.rows.as_slice() else {
+            return None;
+        };
+        let mine = change
+            .new
+            .iter()
+            .find(|version| matches!(version.payload, Payload::Share(_)))?;
+        let (name, then) = share_of(mine)?;
+        let cell = self.core.replica.reader().cell(delta.region, row).ok()?;
+        let mut runs = cell.versions().iter().filter_map(share_of);
+        let now = runs.find(|(run, _)| *run == name).map(|(_, run)| run.sum)?;
+        let key = RowKey::decode(row.clone()).ok()?.key;
+        let shown = self
+            .core
+            .replica
+            .view(delta.region, self.core.env.now_ms(), |view| view.text(&key))
+            .ok()??;
+        let shown = i128::from(crate::base::num::parse_i64(&shown)?);
+        i64::try_from(shown - (now - then.sum)).ok().map(Reply::Int)
+    }
+
+    /// Resends the delta under another term. Concurrent versions that conflict resolution decided to keep are marked as seen, so
+    /// that owners stop reporting them as conflicts.
+    fn replicated_again(
+        &self,
+        replica_slots: &ReplicaSlots,
+        attempt: &Attempt,
+        under: Under,
+        reply: Option<Reply>,
+    ) -> Attempt {
+        let fan_out = &attempt.fan_out;
+        let term = under.term.unwrap_or(attempt.term);
+        let mut delta = fan_out.delta().clone();
+        let conditional = fan_out.is_conditional();
+        if conditional {
+            self.keep_what_is_known(&mut delta);
+        }
+        let region = delta.region;
+        let mut fan_out = self
+            .replicator
+            .start_fan_out(replica_slots, delta, under, conditional);
+        // Count this node towards the quorum once the delta is committed here. The delta is already in the commit queue, so
+        // waiting for the queue's last ticket suffices.
+        self.replicator.commit_here(
+            &mut fan_out,
+            replica_slots,
+            self.core.replica.committer().last(),
+        );
+        self.replicator.doubt_if_deposed(region, term, &mut fan_out);
+        Attempt {
+            reply: reply.unwrap_or_else(|| attempt.reply.clone()),
+            term,
+            fan_out,
+            ..*attempt
+        }
+    }
+
+    /// Adds to `delta.kept` the other versions that this replica now has in the delta's rows. Replicas then treat them as seen by
+    /// the write, and do not report them as conflicts.
+    fn keep_what_is_known(&self, delta: &mut Delta) {
+        for (row, change) in &delta.rows {
+            let Ok(cell) = self.core.replica.reader().cell(delta.region, row) else {
+                continue;
+            };
+            let own = |dot: &Dot| change.new.iter().any(|version| version.dot == *dot);
+            let known: Vec<Dot> = cell
+                .dots()
+                .filter(|dot| !own(dot) && !delta.kept.contains(dot))
+                .collect();
+            delta.kept.extend(known);
+        }
+    }
+
+    /// Undoes a write that had a conflict, and runs its command again. Both happen in one draft, and so commit atomically.
+    fn evaluate_again(
+        &self,
+        writing: &Writing,
+        replica_slots: &ReplicaSlots,
+        attempt: &Attempt,
+        term: Term,
+    ) -> Result<Attempt, WriteError> {
+        let former = attempt.fan_out.delta();
+        // Discard the keyspace events of this evaluation, because the command's first evaluation has already published them.
+        let change = |draft: &mut Draft| {
+            draft.set_backing(self.backing(former.region, replica_slots));
+            let answer = self
+                .evaluator
+                .change(&writing.task, draft, &mut Noted::default());
+            self.evaluator.mark_removals(draft);
+            answer
+        };
+        let under = Under::plain(Some(term));
+        let (replica, replicator) = (&self.core.replica, &self.replicator);
+        let replicate = Some(|delta, conditional| {
+            replicator.start_fan_out(replica_slots, delta, under, conditional)
+        });
+        let now = self.core.env.now_ms();
+        let again: Result<_, CommandError> = if writing.abandoned {
+            // The client has stopped waiting for this write, so do not evaluate it again. This error causes the first attempt to
+            // be undone below.
+            Err(CommandError::from("ERR given up"))
+        } else {
+            replica.update_again(former.region, now, former, change, replicate)
+        };
+        let outcome = again
+            .as_ref()
+            .map_or_else(CommandError::outcome, |_| CommandOutcome::Done);
+        let (reply, commit) = match again {
+            Ok(done) => done,
+            // Running the command again failed. Its first attempt must still be undone, so replace that attempt with an empty
+            // change.
+            Err(error) => {
+                let nothing = |_: &mut Draft| Ok::<(), Fault>(());
+                let now = self.core.env.now_ms();
+                let ((), commit) =
+                    replica.update_again(former.region, now, former, nothing, replicate)?;
+                (error.into_reply(), commit)
+            }
+        };
+        let again = self
+            .attempted(writing.region, replica_slots, term, reply, commit)
+            .1;
+        let again = again.ok_or(WriteError::NothingToWithdraw)?;
+        Ok(Attempt {
+            outcome,
+            took_sums: attempt.took_sums | again.took_sums,
+            ..again
+        })
+    }
+}
+
+/// Returns whether a change deletes versions without writing a new value.
+fn removes(change: &RowChange) -> bool {
+    let leaves_counter_tombstone =
+        |version: &Version| matches!(version.payload, Payload::CounterTombstone(_));
+    !change.superseded.is_empty() && change.new.iter().all(leaves_counter_tombstone)
+}
+
+/// Returns whether a client's causal context defines what the command replaces, as in `DYNAMO PUT` and `DYNAMO DEL`. False for
+/// internal commands.
+fn names_its_context(writing: &Writing) -> bool {
+    writing.task.spec.has(Mark::NamesContext)
+}
+
+fn supersedes(delta: &Delta) -> bool {
+    delta.rows.iter().any(|it| !it.1.superseded.is_empty())
+}
+
+fn new_versions(delta: &Delta) -> impl Iterator<Item = &Version> {
+    delta.rows.iter().flat_map(|(_, change)| &change.new)
+}

@@ -1,0 +1,175 @@
+//! Confirms the results of writes that changed nothing, or failed because of the data that they read. Such a write sends no
+//! delta, so a deposed coordinator would not learn of the later term, and could reply from stale data.
+//!
+//! Such a write replies once its term is confirmed. If the owners are down, it reads from W replicas instead.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::{FinishedOrMoved, UnfencedWrite, UnfencedWriter, Writing, too_few};
+use crate::base::id::{Region, Term};
+use crate::causality::Dot;
+use crate::cluster::ClusterView;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::{Answer, CommandError};
+use crate::replication::read::rows_of;
+use crate::replication::shared::quorum::{Need, Nodes};
+use crate::replication::shared::write_error::WriteError;
+use crate::replication::{Finished, Started, Task};
+
+/// From this many retries on, a write backs off before each one, since it may have to wait for a read lease to expire.
+const REPEATS_AT_ONCE: u32 = 8;
+/// The maximum number of times that a write is restarted. This bounds stack use, since each retry's future nests in the previous
+/// one.
+const MAX_REPEATS: u32 = 64;
+
+/// Returns whether peers must confirm the result of a write that changed nothing. They must if the result depends on stored data,
+/// which may be stale here, and the quorum is larger than one.
+fn needs_peers(need: Need, answer: &Answer) -> bool {
+    let is_about_rows = matches!(
+        answer,
+        Ok(_) | Err(CommandError::Refused(_) | CommandError::Hindered(Obstacle::NoGroup, _))
+    );
+    is_about_rows && need.replicas > 1
+}
+
+impl UnfencedWriter {
+    /// Replies to a write that changed nothing. Its result may be based on stale data, so the reply waits until [peers confirm
+    /// it](UnfencedWriter::found), unless it needs no peers or is covered by read leases.
+    pub(super) fn start_found(
+        self: Arc<Self>,
+        view: &ClusterView,
+        writing: Writing,
+        answer: Answer,
+        term: Term,
+    ) -> UnfencedWrite {
+        let Writing { region, need, .. } = writing;
+        if !needs_peers(need, &answer) || self.leases.hold_and_renew(view, region) {
+            UnfencedWrite::Done(self.answer_unchanged(&writing, answer))
+        } else {
+            UnfencedWrite::Later(Box::pin(self.found(writing, answer, term)))
+        }
+    }
+
+    /// Replies to a write command that changed nothing. If its term cannot be confirmed and replicas have newer
+    /// data, the command is evaluated again.
+    pub(super) async fn found(
+        self: Arc<Self>,
+        mut writing: Writing,
+        answer: Answer,
+        term: Term,
+    ) -> FinishedOrMoved {
+        let Writing { region, need, .. } = writing;
+        if !needs_peers(need, &answer) {
+            return Ok(self.answer_unchanged(&writing, answer));
+        }
+        let before = self.known_of(region, &writing.task);
+        if self.is_confirmed(region, term).await {
+            return Ok(self.answer_unchanged(&writing, answer));
+        }
+        // If the term has changed, evaluate the command again. Do so only once: with sloppy quorums, two coordinators could
+        // keep deposing each other.
+        if writing.repeats == 0 && self.core.replica.terms().latest(region.partition) != term {
+            return self.decide_again(writing).await;
+        }
+        if let Err(error) = self
+            .core
+            .replica
+            .committer()
+            .wait(self.core.replica.submitted(region))
+            .await
+        {
+            return Ok(Finished::not_done(error));
+        }
+        // During an ownership change, a quorum of the pending owners (side 1) must have the data too.
+        for side in [0, 1] {
+            if let Err(finished) = self.find_on(side, region, need, &writing.task).await {
+                return Ok(finished);
+            }
+        }
+        // Run the command again if its rows have changed since it was evaluated. Do so at most once, since concurrent writes
+        // could keep changing them.
+        if !std::mem::replace(&mut writing.reevaluated, true)
+            && self.known_of(region, &writing.task) != before
+        {
+            return self.decide_again(writing).await;
+        }
+        Ok(self.answer_unchanged(&writing, answer))
+    }
+
+    /// Returns whether this node is still the coordinator under `term`: enough owners know no later term, or have given it a read
+    /// lease.
+    async fn is_confirmed(&self, region: Region, term: Term) -> bool {
+        self.leases.unconfirmed(&[(region, term)]).await.is_empty()
+    }
+
+    fn answer_unchanged(&self, writing: &Writing, answer: Answer) -> Finished {
+        answer.map_or_else(Finished::from, |reply| {
+            self.finished(writing, reply, None, [])
+        })
+    }
+
+    /// Evaluates a write again after a try that committed nothing. Repeated tries back off, and fail after `MAX_REPEATS` or at
+    /// the deadline.
+    pub(super) fn decide_again(
+        self: Arc<Self>,
+        mut writing: Writing,
+    ) -> BoxFuture<'static, FinishedOrMoved> {
+        Box::pin(async move {
+            writing.repeats += 1;
+            if let Some(tried) = writing.repeats.checked_sub(REPEATS_AT_ONCE) {
+                if writing.repeats > MAX_REPEATS || Instant::now() >= writing.deadline {
+                    return Ok(too_few(WriteError::Rival));
+                }
+                self.terms.step_back(tried).await;
+            }
+            self.write_after_asking(writing).await
+        })
+    }
+
+    /// Returns, for each of a command's keys, the dots in its head row and the digest of its collection elements on this node.
+    fn known_of(&self, region: Region, task: &Task) -> Vec<(Vec<Dot>, u128)> {
+        let known = |row: &Bytes| {
+            let cell = self.cell_or_empty(region, row);
+            let digest = cell.summary().map_or(0, |local| local.digest());
+            (cell.dots().collect(), digest)
+        };
+        rows_of(region, task).iter().map(known).collect()
+    }
+
+    async fn find_on(
+        &self,
+        side: usize,
+        region: Region,
+        need: Need,
+        task: &Task,
+    ) -> Result<(), Finished> {
+        let view = self.core.view.load_full();
+        let replica_slots = view.replica_slots(region);
+        let replicas = need.asked.min(replica_slots.owners[side]);
+        let counting = replica_slots
+            .iter()
+            .filter(|replica_slot| replica_slot.counts(side, need.strict))
+            .map(|replica_slot| replica_slot.node);
+        let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
+        let have = here.len();
+        let rows = rows_of(region, task);
+        let others = if rows.is_empty() {
+            0
+        } else {
+            replicas.saturating_sub(have)
+        };
+        let asking = self.asking(others, candidates);
+        match self.reader.merge_from_peers(region, &rows, &asking).await {
+            Ok((responders, _)) if responders.len() >= others => Ok(()),
+            Ok((responders, _)) => Err(too_few(format!(
+                "{} of {replicas} replicas answered",
+                have + responders.len()
+            ))),
+            Err(fault) => Err(Finished::not_done(fault)),
+        }
+    }
+}

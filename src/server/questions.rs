@@ -1,0 +1,304 @@
+//! Answers the questions of a script or transaction: its commands that cannot run on a draft, such as `INFO` or `MIGRATE`.
+//!
+//! ```text
+//! evaluate on the client's node ─▶ all answers were known ─▶ commit
+//!     ▲                         └▶ drop the draft, and run the questions as the client's commands ─┐
+//!     └────────────────────────────────────────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! So the step stays atomic, and holds no lock while it waits for an answer. An evaluation guesses that a command answers as it did
+//! before, and goes on, so that a loop of questions does not take one evaluation each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::task::yield_now;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::Server;
+use super::migrate::Transfer;
+use crate::base::id::Db;
+use crate::commands::core::call::int_reply;
+use crate::commands::core::errors::Answer;
+use crate::commands::core::handling::Mark;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::questions::Questions;
+use crate::commands::core::requests::{Listening, Migration};
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::{ClusterCall, Flags, Handler, Spec};
+use crate::commands::generic::listing::keys_in_slot;
+use crate::commands::{Call, Prefixed, Session};
+use crate::coordinator::migrate::Dumped;
+use crate::memory::HEADROOM;
+use crate::model::Draft;
+use crate::node::Node;
+use crate::replication::routing::start::REPORT_OF_SEVERAL;
+use crate::replication::{Finished, Task};
+use crate::resp::{Arguments, Reply};
+
+/// A step whose questions differ each time, as when they depend on the time, is refused after this many evaluations.
+const MAX_EVALUATIONS: usize = 1_000;
+/// An evaluation stops after this many guesses, since a wrong one may keep a script in a loop.
+const MAX_GUESSES: usize = 10_000;
+
+struct NodeQuestions {
+    server: Arc<Server>,
+    node: Arc<Node>,
+    session: Session,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The quorum with which the step runs.
+    quorum: Quorum,
+    /// That quorum, raised by each `DYNAMO.WITH` that the step has called.
+    wanted: Quorum,
+    /// The answers by the hash of their question.
+    known: BTreeMap<u128, Known>,
+    /// The last reply to each command, by its full name.
+    latest: BTreeMap<String, Reply>,
+    /// The questions to which the last evaluation had no answer, in order.
+    open: Vec<Question>,
+    /// The keys that `MIGRATE` has sent, by the database and arguments of the call. One that changes before the step commits is sent
+    /// again, and replaces its copy.
+    sent: BTreeMap<(Db, Vec<Bytes>), BTreeSet<Bytes>>,
+}
+
+#[derive(Clone, PartialEq)]
+struct Known {
+    reply: Reply,
+    /// The keys that `MIGRATE` has moved, and that the step deletes.
+    moved: Vec<Bytes>,
+}
+
+struct Question {
+    hash: u128,
+    spec: &'static Spec,
+    args: Arguments,
+    db: Db,
+    migration: Option<(Box<Migration>, Vec<Dumped>)>,
+    guess: Option<Known>,
+}
+
+impl Server {
+    /// Runs a step that [needs more](Finished::needs_more) than its coordinator can give.
+    pub(super) async fn run_with_questions(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        session: &Session,
+        mut task: Task,
+    ) -> Finished {
+        if task.quorum.report {
+            return Reply::error(REPORT_OF_SEVERAL).into();
+        }
+        let questions = Arc::new(NodeQuestions {
+            server: self.clone(),
+            node: node.clone(),
+            session: Session {
+                multi: None,
+                watched: None,
+                requester: None,
+                ..session.clone()
+            },
+            state: Mutex::new(State {
+                quorum: task.quorum,
+                wanted: task.quorum,
+                ..State::default()
+            }),
+        });
+        let coordinator = &node.coordinator;
+        task.evaluate_here(questions.clone());
+        for _ in 0..MAX_EVALUATIONS {
+            if !task.allows_retry(false) {
+                return Finished::abandoned();
+            }
+            let finished = coordinator
+                .finish(coordinator.start_step(task.clone(), session.mode))
+                .await;
+            if !finished.needs_more() {
+                return finished;
+            }
+            task.quorum = questions.ask_open().await;
+        }
+        Reply::error(format!("ERR not done: the script still had new questions to the node after {MAX_EVALUATIONS} tries")).into()
+    }
+}
+
+impl NodeQuestions {
+    fn session_in(&self, db: Db) -> Session {
+        Session {
+            db,
+            ..self.session.clone()
+        }
+    }
+
+    /// Runs the open questions, and returns the quorum for the next evaluation.
+    async fn ask_open(&self) -> Quorum {
+        let (open, mut were_right) = (std::mem::take(&mut self.state.lock().open), true);
+        for mut question in open {
+            let (spec, hash, guess) = (question.spec, question.hash, question.guess.take());
+            // After a wrong guess the script may not really get to this command.
+            if !were_right && (spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::ADMIN)) {
+                break;
+            }
+            let known = self.state.lock().known.get(&hash).cloned();
+            let known = match known {
+                Some(known) => known,
+                None => self.ask(question).await,
+            };
+            were_right &= guess.as_ref() == Some(&known);
+            let mut state = self.state.lock();
+            state.latest.insert(spec.full_name(), known.reply.clone());
+            state.known.insert(hash, known);
+        }
+        yield_now().await;
+        let mut state = self.state.lock();
+        state.quorum = state.wanted;
+        state.quorum
+    }
+
+    async fn ask(
+        &self,
+        Question {
+            spec,
+            args,
+            db,
+            migration,
+            ..
+        }: Question,
+    ) -> Known {
+        let (server, coordinator) = (&self.server, &self.node.coordinator);
+        let Some((migration, dumps)) = migration else {
+            let started = server.start_admitted(
+                &self.node,
+                &mut self.session_in(db),
+                spec,
+                args,
+                Quorum::PLAIN,
+                &None.into(),
+            );
+            let reply = coordinator.finish(started).await.gathered().await.reply;
+            return Known {
+                reply: reply.into_whole(),
+                moved: Vec::new(),
+            };
+        };
+        let call = (db, args.to_vec());
+        let mut earlier = self.state.lock().sent.remove(&call).unwrap_or_default();
+        let (resent, new) = dumps.into_iter().partition(|it| earlier.contains(&it.key));
+        let (task, keeps) = (Task::new(spec, args, db, Quorum::PLAIN), migration.copy);
+        let (reply, sent) = Transfer::new(server, coordinator, task, *migration)
+            .send_only(new, resent)
+            .await;
+        earlier.extend(sent.iter().cloned());
+        self.state.lock().sent.insert(call, earlier);
+        Known {
+            reply,
+            moved: if keeps { Vec::new() } else { sent },
+        }
+    }
+
+    /// Returns the known answer to a question, or else notes the question and guesses.
+    fn recall(&self, call: &Call, draft: &mut Draft, migration: Option<Box<Migration>>) -> Answer {
+        let mut dumps = Vec::new();
+        for key in migration.iter().flat_map(|it| &it.keys) {
+            dumps.extend(draft.read(|view| Dumped::of(view, key))?);
+        }
+        let mut hasher = Xxh3::with_seed(draft.db().0.into());
+        for part in call
+            .args
+            .iter()
+            .chain(dumps.iter().flat_map(|it| [&it.key, &it.payload]))
+        {
+            hasher.update(&part.len().to_be_bytes());
+            hasher.update(part);
+        }
+        let (hash, mut state) = (hasher.digest128(), self.state.lock());
+        let known = state.known.get(&hash).cloned().or_else(|| {
+            let guess = match &migration {
+                _ if state.open.len() >= MAX_GUESSES || HEADROOM.is_exhausted() => None,
+                Some(migration) => Some(Known {
+                    reply: if dumps.is_empty() {
+                        Reply::status("NOKEY")
+                    } else {
+                        Reply::ok()
+                    },
+                    moved: dumps
+                        .iter()
+                        .filter(|_| !migration.copy)
+                        .map(|it| it.key.clone())
+                        .collect(),
+                }),
+                None => state.latest.get(&call.spec.full_name()).map(|reply| Known {
+                    reply: reply.clone(),
+                    moved: Vec::new(),
+                }),
+            };
+            state.open.push(Question {
+                hash,
+                spec: call.spec,
+                args: call.args.iter().cloned().collect(),
+                db: draft.db(),
+                migration: migration.map(|it| (it, dumps)),
+                guess: guess.clone(),
+            });
+            guess
+        });
+        drop(state);
+        let Known { reply, moved } = known.ok_or(Obstacle::OtherRegion)?;
+        for key in moved {
+            draft.remove(&key)?;
+        }
+        Ok(reply)
+    }
+}
+
+impl Questions for NodeQuestions {
+    fn begin_evaluation(&self) {
+        self.state.lock().open.clear();
+    }
+
+    fn answer(&self, call: &Call, draft: &mut Draft) -> Answer {
+        let (coordinator, session) = (&self.node.coordinator, self.session_in(draft.db()));
+        match call.spec.run {
+            Handler::Node(run) if call.spec.has(Mark::Pure) => run(call, &session, &*self.server),
+            Handler::Prefix(options) => {
+                let (asked, mut state) =
+                    (Prefixed::parse(call, options)?.quorum, self.state.lock());
+                state.wanted = coordinator
+                    .quorums()
+                    .raised(draft.db(), state.wanted, asked);
+                if state.wanted == state.quorum {
+                    Ok(Reply::ok())
+                } else {
+                    Err(Obstacle::OtherRegion.into())
+                }
+            }
+            Handler::Cluster(parse) => match parse(call, &session)? {
+                // Locks and queues decide by these numbers, so they must be of the same moment as the keys.
+                ClusterCall::Listening(asked @ Listening::Numbers { .. }) => Ok(coordinator
+                    .publisher()
+                    .count_subscribers(&asked, session.mode)),
+                ClusterCall::CountInSlot(slot) => Ok(int_reply(
+                    draft
+                        .read(|view| keys_in_slot(view, slot, usize::MAX))?
+                        .len(),
+                )),
+                ClusterCall::KeysInSlot { slot, count } => {
+                    let keys = draft.read(|view| keys_in_slot(view, slot, count))?;
+                    Ok(Reply::array(keys.into_iter().map(Reply::Bulk)))
+                }
+                ClusterCall::Migrate(migration) => self.recall(call, draft, Some(migration)),
+                _ => self.recall(call, draft, None),
+            },
+            _ => self.recall(call, draft, None),
+        }
+    }
+
+    fn has_guessed(&self) -> bool {
+        !self.state.lock().open.is_empty()
+    }
+}
