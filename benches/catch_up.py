@@ -49,13 +49,8 @@ class Cluster:
 
     def __init__(self, program, stack):
         self.directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        self.port = nodes.free_base(3)
-        self.nodes = []
-        for at in range(3):
-            words = [program, "--port", self.port + at, "--dir", self.directory / str(at), "--node-name", f"node-{at}"]
-            joins = ["--join", f"127.0.0.1:{self.port + 10000}"] if at else []
-            self.nodes.append(nodes.Node([*map(str, words), *joins], self.port + at, self.directory / f"{at}.log"))
-            stack.callback(self.nodes[-1].kill)
+        self.nodes = nodes.cluster(stack, program, 3, self.directory)
+        self.port = self.nodes[0].port
         while b"change\r\n$-1" not in nodes.ask(self.port, "DYNAMO.LAYOUT"):
             time.sleep(0.1)
 

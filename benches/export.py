@@ -45,12 +45,7 @@ def start_node(stack, binary):
 
 
 def start_redis(stack, directory, *settings):
-    port = nodes.free_base(1)
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--enable-debug-command", "yes"]
-    process = stack.enter_context(subprocess.Popen([*command, *settings], cwd=directory, stdout=subprocess.DEVNULL))
-    stack.callback(process.kill)
-    nodes.await_answer(port, lambda: process.poll() is None)
-    return port
+    return stack.enter_context(nodes.plain("redis-server", directory, "--enable-debug-command", "yes", *settings)).port
 
 
 def start_replica(stack, directory, node):

@@ -12,7 +12,6 @@ builds their program unless --tests names it.
 """
 
 import argparse
-import collections
 import contextlib
 import os
 import pathlib
@@ -34,21 +33,13 @@ SHAPES = {
     "all types": [f"SET key:# {VALUE}", "HSET hash:# a 1 b 2 c #", "SADD set:# a b #", "ZADD zset:# 1 a 2 b 3 #",
                   "RPUSH list:# a b #", "XADD stream:# 1-1 a #"],
 }
-Server = collections.namedtuple("Server", "port pid")
 
 
 @contextlib.contextmanager
 def serving(program):
     with tempfile.TemporaryDirectory() as directory:
-        port = nodes.free_base(1)
-        words = [program, "--port", str(port), "--bind", "127.0.0.1", "--dir", directory, "--repl-diskless-sync-delay", "0"]
-        process = subprocess.Popen([*words, "--save", ""], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        try:
-            nodes.await_answer(port, lambda: process.poll() is None)
-            yield Server(port, process.pid)
-        finally:
-            process.kill()
-            process.wait()
+        with nodes.plain(program, directory, "--repl-diskless-sync-delay", "0") as server:
+            yield server
 
 
 def cli(server, *words, **more):
@@ -111,10 +102,10 @@ def cluster(options):
 def speed(options):
     for name in options.shape or SHAPES:
         lines = SHAPES[name]
-        with tempfile.TemporaryFile("w+", newline="") as commands, serving(options.server[0]) as source:
+        with tempfile.TemporaryFile() as commands, serving(options.server[0]) as source:
             for number in range(options.keys):
                 words = lines[number % len(lines)].replace("#", str(number)).split()
-                commands.write(f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words))
+                commands.write(nodes.request(*words))
             piped(source, commands)
             rounds = []
             for _ in range(options.rounds):
@@ -142,7 +133,7 @@ def memory(options):
         with serving(options.server[0]) as source, serving(options.binary) as target:
             cli(source, "-x", "EVAL", script, "0", input=os.urandom(1 << 20))
             took, peak = imported(options.binary, source, target)
-            print(f"{name}: {took:.1f} s, the importer {peak} MiB, the node {peak_mib(target.pid)} MiB", flush=True)
+            print(f"{name}: {took:.1f} s, the importer {peak} MiB, the node {peak_mib(target.process.pid)} MiB", flush=True)
             assert cli(source, size, "big") == cli(target, size, "big")
     with serving(options.server[0]) as source, serving(options.binary) as target:
 
@@ -156,7 +147,7 @@ def memory(options):
                 time.sleep(0.2)
 
         _, peak = imported(options.binary, source, target, change)
-        print(f"a SET among the changes: the importer {peak} MiB, the node {peak_mib(target.pid)} MiB", flush=True)
+        print(f"a SET among the changes: the importer {peak} MiB, the node {peak_mib(target.process.pid)} MiB", flush=True)
         assert cli(source, "STRLEN", "big") == cli(target, "STRLEN", "big")
 
 

@@ -21,7 +21,6 @@ import multiprocessing
 import os
 import pathlib
 import random
-import socket
 import statistics
 import sys
 import tempfile
@@ -31,6 +30,7 @@ import time
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tests" / "clients"))
 import nodes  # noqa: E402
+from nodes import Failure, bulk  # noqa: E402
 
 KB, MB = 1 << 10, 1 << 20
 LONGEST_STRING = 512 * MB
@@ -43,10 +43,6 @@ CONNECTIONS_PER_NODE = 3
 INCREMENTS = "for n = 1, tonumber(ARGV[1]) do redis.call('HINCRBY', KEYS[1], 'field:' .. n, n) end return redis.call('HLEN', KEYS[1])"
 
 
-class Failure(str):
-    """An error reply, or the reason why no reply came."""
-
-
 class Content:
     """So many bytes of BLOCK repeated. They are sent and compared in pieces, and never held whole."""
 
@@ -57,24 +53,19 @@ class Content:
         return (BLOCK[: self.length - at] for at in range(0, self.length, len(BLOCK)))
 
 
-def bulk(word):
-    word = word if isinstance(word, bytes) else str(word).encode()
-    return b"$%d\r\n%s\r\n" % (len(word), word)
-
-
 def request(*words):
     """A request as pieces to send in turn. Only the last word may be a Content."""
     head, last = b"*%d\r\n" % len(words), words[-1]
     if isinstance(last, Content):
         return [b"".join([head, *map(bulk, words[:-1]), b"$%d\r\n" % last.length]), *last.pieces(), b"\r\n"]
-    return [b"".join([head, *map(bulk, words)])]
+    return [nodes.request(*words)]
 
 
 class Client:
     """One connection. It is opened anew after it broke."""
 
     def __init__(self, port):
-        self.port, self.socket, self.replies = port, None, None
+        self.port, self.connection = port, None
 
     def call(self, *words):
         return self.send(request(*words))
@@ -87,46 +78,28 @@ class Client:
 
     def send(self, pieces, read=None):
         try:
-            if not self.socket:
-                self.socket = socket.create_connection(("127.0.0.1", self.port), TIMEOUT)
-                self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                self.replies = self.socket.makefile("rb")
+            self.connection = self.connection or nodes.Client(self.port, timeout=TIMEOUT)
             for piece in pieces:
-                self.socket.sendall(piece)
-            return (read or self.read)()
+                self.connection.socket.sendall(piece)
+            return (read or self.connection.read)()
         except OSError as error:
-            self.socket = self.replies = None
+            self.connection = None
             return Failure(f"CONNECTION {error}")
-
-    def line(self):
-        line = self.replies.readline()
-        if not line.endswith(b"\r\n"):
-            raise ConnectionError("was closed")
-        return line[:1], line[1:-2].decode(errors="replace")
-
-    def read(self):
-        mark, rest = self.line()
-        if mark in b"+-:":
-            return {b"+": str, b"-": Failure, b":": int}[mark](rest)
-        if rest == "-1":
-            return None
-        if mark == b"*":
-            return [self.read() for _ in range(int(rest))]
-        return self.replies.read(int(rest) + 2)[:-2].decode(errors="replace")
 
     def get(self, key, *contents):
         """GET, whose reply is compared with these contents in a row while it arrives."""
 
         def compare():
-            mark, rest = self.line()
+            line = self.connection.line()
+            mark, rest = line[:1], line[1:].decode(errors="replace")
             if mark != b"$" or rest == "-1":
                 return Failure(rest if mark == b"-" else "MISSING")
             if int(rest) != sum(content.length for content in contents):
-                self.replies.read(int(rest) + 2)
+                self.connection.replies.read(int(rest) + 2)
                 return Failure(f"WRONG length {rest}")
             # As bytes: a memoryview is compared item by item.
-            same = [self.replies.read(len(piece)) == bytes(piece) for content in contents for piece in content.pieces()]
-            self.line()
+            same = [self.connection.replies.read(len(piece)) == bytes(piece) for content in contents for piece in content.pieces()]
+            self.connection.line()
             return "the right bytes" if all(same) else Failure("WRONG bytes")
 
         return self.send(request("GET", key), compare)
@@ -165,13 +138,7 @@ class Cluster(contextlib.ExitStack):
         super().__init__()
         with contextlib.ExitStack() as stack:
             self.directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
-            port = nodes.free_base(count)
-            self.nodes = []
-            for at in range(count):
-                words = [program, "--port", port + at, "--dir", self.directory / str(at), "--node-name", f"node-{at}"]
-                joins = ["--join", f"127.0.0.1:{port + 10000}"] if at else []
-                self.nodes.append(nodes.Node([*map(str, words), *joins], port + at, self.directory / f"{at}.log"))
-                stack.callback(self.nodes[-1].kill)
+            self.nodes = nodes.cluster(stack, program, count, self.directory)
             self.clients = [Client(node.port) for node in self.nodes]
             self.wait_until_whole()
             self.push(stack.pop_all())

@@ -6,10 +6,13 @@ lock is free when it is taken and held when it is let go. Prints what redis-benc
 """
 
 import os
+import pathlib
 import select
-import socket
 import sys
 import time
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent.parent / "tests" / "clients"))
+import nodes  # noqa: E402
 
 UNLOCK = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end"
 TOKEN = "0123456789abcdef0123456789abcdef"
@@ -17,9 +20,7 @@ TOKEN = "0123456789abcdef0123456789abcdef"
 
 def main():
     port, calls, clients, keys = map(int, sys.argv[1:])
-    loader = socket.create_connection(("127.0.0.1", port))
-    loader.sendall(request("SCRIPT", "LOAD", UNLOCK))
-    sha = loader.recv(100).split(b"\r\n")[1].decode()
+    sha = nodes.Client(port).ask("SCRIPT", "LOAD", UNLOCK)
     began = time.perf_counter()
     times = sorted(run(port, calls, [Client(port, sha, at, max(keys // clients, 1)) for at in range(clients)]))
     print(f"throughput summary: {calls / (time.perf_counter() - began):.2f} requests per second")
@@ -31,14 +32,14 @@ class Client:
     """A connection with locks of its own."""
 
     def __init__(self, port, sha, number, keys):
-        self.socket = socket.create_connection(("127.0.0.1", port))
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # A timeout would add a system call to each send and receive.
+        self.socket = nodes.Client(port, timeout=None).socket
         # A run leaves some locks taken: the next one has others.
         names = [f"lock:{os.getpid()}:{number}:{key}" for key in range(min(keys, 2000))]
         self.requests = [
             pair for name in names for pair in (
-                (request("SET", name, TOKEN, "NX", "PX", "30000"), b"+OK\r\n"),
-                (request("EVALSHA", sha, "1", name, TOKEN), b":1\r\n"),
+                (nodes.request("SET", name, TOKEN, "NX", "PX", "30000"), b"+OK\r\n"),
+                (nodes.request("EVALSHA", sha, "1", name, TOKEN), b":1\r\n"),
             )
         ]
         self.at = -1
@@ -66,10 +67,6 @@ def run(port, calls, clients):
             times.append(by_number[number].take())
             by_number[number].ask()
     return times
-
-
-def request(*words):
-    return "".join([f"*{len(words)}\r\n", *(f"${len(word)}\r\n{word}\r\n" for word in words)]).encode()
 
 
 if __name__ == "__main__":

@@ -38,14 +38,9 @@ def load(port, test, requests, *more):
 def serving(port, *words):
     with tempfile.TemporaryDirectory() as directory:
         words = [*words, "--port", port, "--bind", "127.0.0.1", "--dir", directory, "--save", "", "--appendonly", "yes"]
-        process = subprocess.Popen(list(map(str, words)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        try:
-            nodes.await_answer(port, lambda: process.poll() is None)
+        with nodes.Server(words, port) as server:
             load(port, "set", COUNTED, "-P", 16)
-            yield process.pid
-        finally:
-            process.kill()
-            process.wait()
+            yield server.process.pid
 
 
 def cpu_us(port):

@@ -15,17 +15,12 @@ import nodes
 LOADS = [("SET key:{:016}", 300_000, 100), ("SET key:{:016}", 100_000, 1000), ("HSET hash key:{:016}", 300_000, 100),
          ("ZADD ranks {}", 300_000, 20)]
 
-
-def request(words: list[bytes]) -> bytes:
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
-
-
 binary = sys.argv[1] if sys.argv[1:] else "target/release/redynamo"
 for command, count, size in LOADS:
     with tempfile.TemporaryDirectory() as directory:
         flags = ["--maxmemory", "256mb", "--check-invariants", "no"]
-        node = nodes.single(binary, f"{directory}/data", f"{directory}/log", *flags)  # type: ignore[no-untyped-call]
-        load = b"".join(request([*command.format(number).encode().split(), os.urandom(size)]) for number in range(count))
+        node = nodes.single(binary, f"{directory}/data", f"{directory}/log", *flags)
+        load = b"".join(nodes.request(*command.format(number).split(), os.urandom(size)) for number in range(count))
         subprocess.run(["redis-cli", "-p", str(node.port), "--pipe"], input=load, check=True, capture_output=True)
         node.stop()
         used = sum(file.stat().st_blocks * 512 for file in pathlib.Path(directory, "data").rglob("*"))

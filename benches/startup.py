@@ -24,7 +24,7 @@ def cli(port: int, argument: str, data: bytes = b"") -> bytes:
 binary = sys.argv[1] if sys.argv[1:] else "target/release/redynamo"
 with tempfile.TemporaryDirectory() as directory:
     flags = ["--check-invariants", "no"]
-    node = nodes.single(binary, f"{directory}/data", f"{directory}/log", *flags)  # type: ignore[no-untyped-call]
+    node = nodes.single(binary, f"{directory}/data", f"{directory}/log", *flags)
     keys = 0
     for goal in (1_000_000, 10_000_000):
         while keys < goal:

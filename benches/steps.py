@@ -18,7 +18,6 @@ import dataclasses
 import os
 import pathlib
 import signal
-import socket
 import statistics
 import subprocess
 import sys
@@ -35,27 +34,6 @@ HERE = pathlib.Path(__file__).resolve().parent
 PREFIXES = ["bull", "{bull}"]
 KEY_PAIRS = 50
 CLIENTS_PER_NODE = 4
-
-
-class Connection:
-    """For commands whose replies have a known number of lines."""
-
-    def __init__(self, port: int) -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port), nodes.PATIENCE)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.replies = self.socket.makefile("rb")
-
-    def send(self, *commands: str) -> None:
-        self.socket.sendall("".join(f"{command}\r\n" for command in commands).encode())
-
-    def line(self) -> bytes:
-        if line := self.replies.readline():
-            return line.rstrip()
-        raise ConnectionError("the server closed the connection")
-
-    def close(self) -> None:
-        self.replies.close()
-        self.socket.close()
 
 
 def start(options: argparse.Namespace, count: int | None) -> contextlib.AbstractContextManager[servers.Servers]:
@@ -112,7 +90,7 @@ def time_pairs(ports: list[int], pairs: list[tuple[str, str]], seconds: float) -
     """Median seconds for the first key of a pair with another of its slot, and for the pair itself."""
     near, far = [], []
     with contextlib.ExitStack() as stack:
-        connections = {port: stack.enter_context(contextlib.closing(Connection(port))) for port in set(ports)}
+        connections = {port: stack.enter_context(contextlib.closing(nodes.Client(port))) for port in set(ports)}
         end = time.monotonic() + seconds
         while time.monotonic() < end:
             for port, (one, other) in zip(ports, pairs, strict=True):
@@ -121,7 +99,7 @@ def time_pairs(ports: list[int], pairs: list[tuple[str, str]], seconds: float) -
     return statistics.median(near), statistics.median(far)
 
 
-def time_multi(connection: Connection, one: str, other: str) -> float:
+def time_multi(connection: nodes.Client, one: str, other: str) -> float:
     began = time.perf_counter()
     connection.send("MULTI", f"SET {one} value", f"SET {other} value", "EXEC")
     for expected in (b"+OK", b"+QUEUED", b"+QUEUED", b"*2", b"+OK", b"+OK"):
@@ -140,7 +118,7 @@ class Counted:
 
 def count_up(port: int, stop: threading.Event) -> Counted:
     counted, last = Counted(), time.monotonic()
-    with contextlib.closing(Connection(port)) as connection:
+    with contextlib.closing(nodes.Client(port)) as connection:
         while time.monotonic() - last < nodes.PATIENCE:
             connection.send("INCR counter")
             reply, now = connection.line(), time.monotonic()
@@ -170,7 +148,7 @@ def failover(options: argparse.Namespace) -> bool:
             finally:
                 stop.set()
             results = [client.result() for client in clients]
-            with contextlib.closing(Connection(survivors[0])) as connection:
+            with contextlib.closing(nodes.Client(survivors[0])) as connection:
                 connection.send("INCRBY counter 0")
                 counter = int(connection.line().removeprefix(b":"))
         values = sorted(value for result in results for value in result.values)

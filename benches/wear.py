@@ -6,12 +6,11 @@ Each case prepares a new node and a worn one, and then sends both the same comma
 
 import contextlib
 import pathlib
-import socket
 import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import NamedTuple
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "tests" / "clients"))
@@ -21,20 +20,13 @@ import nodes
 NEW, WORN, MEASURED = 500, 100_000, 1_000
 
 
-class Client:
-    def __init__(self, port: int) -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port), 60)
-        self.replies = self.socket.makefile("rb")
-
-    def send(self, lines: Iterable[str]) -> None:
-        self.socket.sendall("".join(f"{line}\r\n" for line in lines).encode())
-
-    def run(self, lines: list[str]) -> None:
-        for at in range(0, len(lines), 500):
-            self.send([*lines[at:at + 500], "PING"])
-            while (reply := self.replies.readline()) != b"+PONG\r\n":
-                if not reply or reply.startswith(b"-"):
-                    sys.exit(f"{reply!r} after {lines[at]}")
+def run(client: nodes.Client, lines: list[str]) -> None:
+    """Skips the replies, since parsing them would add to the measured time."""
+    for at in range(0, len(lines), 500):
+        client.send(*lines[at:at + 500], "PING")
+        while (reply := client.replies.readline()) != b"+PONG\r\n":
+            if not reply or reply.startswith(b"-"):
+                sys.exit(f"{reply!r} after {lines[at]}")
 
 
 class Case(NamedTuple):
@@ -64,20 +56,20 @@ CASES = [
 ]
 
 
-def prepare(case: Case, port: int, is_worn: bool) -> list[Client]:
+def prepare(case: Case, port: int, is_worn: bool) -> list[nodes.Client]:
     """Returns the client to measure, followed by the blocked ones."""
-    clients = [Client(port)]
-    clients[0].run(case.first.split(";"))
+    clients = [nodes.Client(port)]
+    run(clients[0], case.first.split(";"))
     rounds = WORN if is_worn and not case.wear else NEW
-    clients[0].run([line for n in range(WORN - rounds, WORN) for line in case.commands(n).split(";")])
+    run(clients[0], [line for n in range(WORN - rounds, WORN) for line in case.commands(n).split(";")])
     if is_worn and case.wear:
-        clients[0].run(case.wear())
+        run(clients[0], case.wear())
     if case.blocked:
         count = 500 if is_worn else 3
         for number in range(count):
-            clients.append(Client(port))
+            clients.append(nodes.Client(port))
             # A client that is served blocks again in its next command.
-            clients[-1].send([case.blocked.format(number)] * ((NEW + MEASURED) // count + NEW // 10))
+            clients[-1].send(*[case.blocked.format(number)] * ((NEW + MEASURED) // count + NEW // 10))
         time.sleep(1)
     return clients
 
@@ -88,14 +80,14 @@ def measure(case: Case, binary: str) -> list[float]:
         prepared = []
         for is_worn in (False, True):
             flags = ["--check-invariants", "no", "--io-threads", "1"]
-            node = nodes.single(binary, f"{directory}/{is_worn}", f"{directory}/log", *flags)  # type: ignore[no-untyped-call]
+            node = nodes.single(binary, f"{directory}/{is_worn}", f"{directory}/log", *flags)
             running.callback(node.kill)
             prepared.append(prepare(case, node.port, is_worn))
         seconds: list[list[float]] = [[], []]
         for n in range(WORN, WORN + MEASURED):
             for clients, times in zip(prepared, seconds, strict=True):
                 began = time.perf_counter()
-                clients[0].run(case.commands(n).split(";"))
+                run(clients[0], case.commands(n).split(";"))
                 times.append(time.perf_counter() - began)
         return [statistics.median(times) * 1e6 for times in seconds]
 

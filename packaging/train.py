@@ -61,12 +61,12 @@ with tempfile.TemporaryDirectory() as directory:
     binary, log = sys.argv[1], f"{directory}/log"
     # With little memory, the node also flushes, compacts and reads from disk.
     for memory, count in (("0", 16_000), ("256mb", 1_600)):
-        node = nodes.single(binary, f"{directory}/{memory}", log, "--maxmemory", memory)  # type: ignore[no-untyped-call]
+        node = nodes.single(binary, f"{directory}/{memory}", log, "--maxmemory", memory)
         work(node.port, count, 320_000)
         node.stop()
-    cluster = nodes.Local(binary, 3, f"{directory}/cluster", log, cluster_mode=False)  # type: ignore[no-untyped-call]
+    cluster = nodes.Local(binary, 3, f"{directory}/cluster", log, cluster_mode=False)
     try:
         for port in cluster.ports:
             work(port, 800, 40_000)
     finally:
-        cluster.stop()  # type: ignore[no-untyped-call]
+        cluster.stop()

@@ -142,11 +142,7 @@ def wait_for_a_node():
 
 def local_without_a_count():
     port = nodes.free_base(3)
-    with subprocess.Popen([PROGRAM, "local", "--port", str(port)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as local:
-        try:
-            nodes.await_answer(port + 2, lambda: local.poll() is None)
-        finally:
-            local.terminate()
+    assert nodes.Server([PROGRAM, "local", "--port", port], port + 2, "output").stop() is not None, "it does not stop"
 
 
 def health_of_a_full_disk():
@@ -282,18 +278,15 @@ def transfers_after_a_join():
 def advice_for_a_dead_node():
     """What the program says to type works as typed, without the sources at hand."""
     port = nodes.free_base(2)
-    with open("output", "w") as output:
-        local = subprocess.Popen([PROGRAM, "local", "2", "--port", str(port), "--dir", "own"], stdout=output, stderr=output)
+    local = nodes.Server([PROGRAM, "local", 2, "--port", port, "--dir", "own"], log="output", ready="2 nodes are ready")
     try:
-        eventually(lambda: "2 nodes are ready" in read("output"))
         os.kill(figure(port + 1, "process_id"), signal.SIGKILL)
         hint = eventually(lambda: re.search(r"To bring it back:\n(.*)\n", read("output")))[1].split()
         advice = run("doctor", "--port", str(port))[1]
         equal((hint.count("--port"), hint.count("--dir"), "docs/" in advice), (1, 1, False))
         has(run("help", re.search(r"redynamo help (\w+)", advice)[1])[1], "Is data safe?")
     finally:
-        local.terminate()
-        local.wait(nodes.PATIENCE)
+        assert local.stop() is not None, "it does not stop"
 
 
 def control_group():

@@ -118,19 +118,11 @@ class Reader:
     def serve(self, command, expected):
         """Starts a server; what it says until it is ready, or waits for others as expected, and nothing more comes."""
         log = pathlib.Path(self.directory) / f"server-{time.monotonic_ns()}.log"
-        with log.open("wb") as output:
-            server = subprocess.Popen(
-                ["bash", "-c", f"exec env {command}"], stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-                cwd=self.directory, env=self.environment,
-            )
-        self.servers.append(server)
-        deadline = time.monotonic() + PATIENCE
         ready = "nodes are ready" if " local " in command else "Ready to accept connections"
         if any(WAITING in line for line in expected):
             ready = WAITING
-        while ready not in log.read_text():
-            assert server.poll() is None and time.monotonic() < deadline, f"`{command}` says {log.read_text()!r}"
-            time.sleep(0.05)
+        words = ["bash", "-c", f"exec env {command}"]
+        self.servers.append(nodes.Server(words, log=log, ready=ready, cwd=self.directory, env=self.environment).process)
         time.sleep(PAUSE)
         return log.read_text()
 

@@ -21,7 +21,6 @@ from collections.abc import Iterator
 
 import libraries
 import nodes
-import servers
 
 VERSION = "8.2.1"
 PORT = 6379
@@ -78,7 +77,7 @@ def results(report: pathlib.Path) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def running(kind: type[nodes.Node], program: str, count: int, log: pathlib.Path) -> Iterator[None]:
+def running(kind: type[nodes.Server], program: str, count: int, log: pathlib.Path) -> Iterator[None]:
     log.unlink(missing_ok=True)
     with contextlib.ExitStack() as stack:
         for port in range(PORT, PORT + 100 * count, 100):
@@ -117,7 +116,7 @@ def main() -> None:
     digest = hashlib.sha256(subprocess.check_output([options.redis, "--version"]) + repr([CORE, SETTINGS]).encode())
     reference = directory / f"redis-{digest.hexdigest()[:12]}.xml"
     if not reference.exists():
-        with running(servers.Redis, options.redis, 1, directory / "redis-server.log"):
+        with running(nodes.Server, options.redis, 1, directory / "redis-server.log"):
             run_tests(directory, CORE, reference)
     due = [name for name, problem in results(reference).items() if not problem]
     print(f"Redis passes {len(due)}", flush=True)

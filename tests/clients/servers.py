@@ -5,7 +5,6 @@ import contextlib
 import dataclasses
 import pathlib
 import re
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -34,22 +33,11 @@ class Servers:
         return collections.Counter(map(self.coordinator, keys)).most_common(1)[0][0]
 
 
-class Redis(nodes.Node):
-    """redis-server, which does not know `--exit-with-stdin`."""
-
-    def start(self):
-        with open(self.log, "ab") as log:
-            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        nodes.await_answer(self.port, lambda: self.process.poll() is None)
-
-
 @contextlib.contextmanager
 def redis(program: str, *directives: str) -> Iterator[Servers]:
     """A Redis that logs its writes, as a node does."""
     with tempfile.TemporaryDirectory(prefix="redynamo-redis-") as directory:
-        port = nodes.free_base(1)
-        words = [program, "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, "--save", "", "--appendonly", "yes"]
-        yield from alone(Redis([*words, *directives], port, pathlib.Path(directory, "log")))
+        yield from alone(nodes.plain(program, directory, "--appendonly", "yes", *directives, log=f"{directory}/log"))
 
 
 @contextlib.contextmanager
@@ -81,8 +69,6 @@ def is_ready(port: int) -> bool:
     return b"\r\nready:1\r\n" in nodes.ask(port, "INFO redynamo")
 
 
-def alone(node: nodes.Node) -> Iterator[Servers]:
-    try:
+def alone(node: nodes.Server) -> Iterator[Servers]:
+    with node:
         yield Servers([node.port], node.log, lambda _: node.kill(), lambda _: node.start())
-    finally:
-        node.kill()

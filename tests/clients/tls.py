@@ -10,7 +10,6 @@ import ssl
 import subprocess
 import sys
 import tempfile
-import threading
 import urllib.request
 
 import nodes
@@ -77,14 +76,11 @@ def main():
     port = nodes.free_base(6)
     with tempfile.TemporaryDirectory() as directory:
         words = [BINARY, "local", "3", "--tls", "--port", str(port), "--cluster-port", str(port + 3), "--dir", directory]
-        local = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, env=nodes.clean_environment())
+        local = nodes.Server(words, log=f"{directory}/log", env=nodes.clean_environment())
         try:
-            advice = next(line for line in local.stdout if line.startswith("  redis-cli"))
-            threading.Thread(target=local.stdout.read, daemon=True).start()
-            check_all(advice, port, f"{directory}/tls")
+            check_all(local.await_log(r"\n(  redis-cli.*)\n")[1], port, f"{directory}/tls")
         finally:
-            local.terminate()
-            local.wait()
+            assert local.stop() is not None, "it does not stop"
 
 
 main()

@@ -6,14 +6,15 @@ import glob
 import os
 import pathlib
 import signal
-import socket
 import subprocess
 import sys
 import time
 
+sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "clients"))
+import nodes  # noqa: E402
+
 INSIDE = "REDYNAMO_TEST_ARENA"
 NAMESPACES = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-DEFAULTS = pathlib.Path(__file__).resolve().parent.parent / "common" / "defaults.conf"
 DISK = "size=200m"
 PATIENCE = 60
 PORT, PEER_PORT, ADMIN_PORT = 6379, 16379, 26379
@@ -33,50 +34,13 @@ def tool(*words, text=None):
     subprocess.run([str(word) for word in words], check=True, input=text, text=True, capture_output=True)
 
 
-class Wire:
-    """A client: one command, one reply, as text, numbers and lists; errors are raised."""
-
-    def __init__(self, host, patience=5):
-        self.socket = socket.create_connection((host, PORT), patience)
-        self.input = self.socket.makefile("rb")
-
-    def ask(self, *words):
-        return self.pipeline([words])[0]
-
-    def pipeline(self, commands):
-        """All replies; an error is among them."""
-        self.send(commands)
-        return [self.read() for _ in commands]
-
-    def send(self, commands):
-        parts = [b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(w), w) for w in map(encoded, words)) for words in commands]
-        self.socket.sendall(b"".join(parts))
-
-    def read(self):
-        line = self.input.readline()
-        if not line:
-            raise ConnectionError("closed")
-        mark, rest = line[:1], line[1:-2].decode(errors="replace")
-        if mark == b"$":
-            return None if rest == "-1" else self.input.read(int(rest) + 2)[:-2].decode(errors="replace")
-        if mark == b"*":
-            return [self.read() for _ in range(int(rest))]
-        if mark == b"-":
-            return RuntimeError(rest)
-        return int(rest) if mark == b":" else rest
-
-
-def encoded(word):
-    return str(word).encode()
-
-
 class Node:
     """One node: its place, its words, and what can be done to it."""
 
     def __init__(self, number, binary, directory, words):
         self.name, self.host = f"node-{number}", f"10.78.0.{number}"
         self.admin = f"{self.host}:{ADMIN_PORT}"
-        self.binary, self.words, self.process = binary, words, None
+        self.binary, self.words, self.server = binary, words, None
         self.home, self.log = directory / self.name, directory / f"{self.name}.log"
         self.home.mkdir()
         tool("mount", "-t", "tmpfs", "-o", DISK, "disk", self.home)
@@ -95,18 +59,16 @@ class Node:
         tool("nsenter", f"--net={self.namespace}", *words, text=text)
 
     def start(self, *more):
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("REDYNAMO_")}
-        environment["REDYNAMO_DEFAULTS"] = str(DEFAULTS)
+        environment = nodes.clean_environment()
         if library := next(iter(glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")), None):
             environment |= {"LD_PRELOAD": library, "FAKETIME_TIMESTAMP_FILE": str(self.clock), "FAKETIME_NO_CACHE": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
-        with open(self.log, "ab") as log:
-            self.process = subprocess.Popen(
-                ["nsenter", f"--net={self.namespace}", self.binary, "--bind", self.host, "--node-name", self.name,
-                 "--protected-mode", "no", "--cluster-secret", "between ourselves", "--dir", str(self.home / "data"), *self.words, *more],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
+        self.server = nodes.Server(
+            ["nsenter", f"--net={self.namespace}", self.binary, "--bind", self.host, "--node-name", self.name,
+             "--protected-mode", "no", "--cluster-secret", "between ourselves", "--dir", str(self.home / "data"), *self.words, *more],
+            log=self.log, env=environment)
 
     def wire(self):
-        return Wire(self.host)
+        return nodes.Client(PORT, self.host, timeout=5)
 
     def info(self, name):
         lines = self.wire().ask("INFO", "everything").splitlines()
@@ -119,14 +81,13 @@ class Node:
             return False
 
     def kill(self):
-        self.process.kill()
-        self.process.wait()
+        self.server.kill()
 
     def pause(self):
-        self.process.send_signal(signal.SIGSTOP)
+        self.server.process.send_signal(signal.SIGSTOP)
 
     def go_on(self):
-        self.process.send_signal(signal.SIGCONT)
+        self.server.process.send_signal(signal.SIGCONT)
 
     @property
     def clock(self):
@@ -177,7 +138,7 @@ class Cluster:
         count = str(len(self.nodes))
         while not all((not ready or node.is_ready()) and node.info("nodes_live") == count for node in self.nodes):
             for node in self.nodes:
-                if node.process.poll() is not None:
+                if node.server.process.poll() is not None:
                     raise RuntimeError(f"{node.name} has ended:\n{node.log.read_text(errors='replace')[-2000:]}")
             if time.monotonic() > deadline:
                 raise RuntimeError("the nodes do not come together")

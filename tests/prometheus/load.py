@@ -4,19 +4,17 @@ import random
 import threading
 import time
 
-from arena import Wire
-
 
 class Load:
     """A few commands of every kind, `rate` times a second and node."""
 
     def __init__(self, nodes, rate=40):
         self.stopping, self.pause = threading.Event(), 1 / rate
-        self.threads = [threading.Thread(target=self.run, args=(node.host,), daemon=True) for node in nodes]
+        self.threads = [threading.Thread(target=self.run, args=(node,), daemon=True) for node in nodes]
         for thread in self.threads:
             thread.start()
 
-    def run(self, host):
+    def run(self, node):
         wire = None
         while not self.stopping.wait(self.pause):
             n = random.randrange(500)
@@ -24,7 +22,7 @@ class Load:
                         ("SET", f"brief:{n}", n, "PX", 100), ("INCR", "visits"), ("HSET", f"user:{n % 50}", "name", n), ("HGETALL", f"user:{n % 50}"),
                         ("MSET", "last", n, f"last:{n % 20}", n), ("PUBLISH", "news", n), ("LPUSH",)]
             try:
-                wire = wire or Wire(host)
+                wire = wire or node.wire()
                 wire.pipeline(commands)
             except (OSError, ValueError):
                 wire = None

@@ -167,7 +167,7 @@ def slow(run):
     wires = [run.one.wire() for _ in range(100)]
     run.one.wire().ask("CLIENT", "PAUSE", 2500)
     for wire in wires:
-        wire.send([("GET", "visits")])
+        wire.send("GET visits")
     run.expect("commands that take too long", ("RedynamoSlow", run.one))
 
 

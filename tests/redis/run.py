@@ -117,32 +117,24 @@ def run_real(redis, unit, binary):
 
 
 def real_server(binary, directory):
-    port = nodes.free_base(1)
-    command = [binary, "--port", str(port), "--dir", directory, "--save", "", "--enable-debug-command", "yes"]
-    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
-    nodes.await_answer(port, lambda: process.poll() is None)
-    return port, lambda: (process.kill(), process.wait())
+    return nodes.plain(binary, directory, "--enable-debug-command", "yes")
 
 
 def node(binary, directory):
-    started = nodes.single(binary, directory, RESULTS / "node.log", "--redis-version", "7.2")
-    return started.port, started.kill
+    return nodes.single(binary, directory, RESULTS / "node.log", "--redis-version", "7.2")
 
 
 def run_unit(redis, unit, start, log=None):
     """What became of each test of a file: None if it passed, else what the suite says. Tests of one name are numbered."""
-    with tempfile.TemporaryDirectory() as directory:
-        port, stop = start(directory)
+    with tempfile.TemporaryDirectory() as directory, start(directory) as server:
         try:
-            command = ["tclsh", "tests/test_helper.tcl", "--host", "127.0.0.1", "--port", str(port), "--single", unit, *OPTIONS]
+            command = ["tclsh", "tests/test_helper.tcl", "--host", "127.0.0.1", "--port", str(server.port), "--single", unit, *OPTIONS]
             # The suite's own, so that several can run on one machine.
             command += ["--baseport", str(nodes.free_base(100))]
             done = subprocess.run(command, cwd=redis, capture_output=True, text=True, errors="replace", timeout=PATIENCE)
             output = done.stdout
         except subprocess.TimeoutExpired as expired:
             output = (expired.stdout or b"").decode(errors="replace")
-        finally:
-            stop()
     if log:
         log.write_text(output)
     return outcomes(re.sub(r"\x1b\[[0-9;]*m", "", output), unit)
