@@ -14,6 +14,7 @@ The last line is `N passed, N failed, N skipped`. With `--show` there is also wh
 """
 
 import argparse
+import contextlib
 import os
 import pathlib
 import shutil
@@ -52,7 +53,9 @@ def main():
     if unknown := set(options.suites) - set(suites):
         sys.exit(f"no suite is called {', '.join(sorted(unknown))}; there are {', '.join(all_suites())}")
     # A signal ends the run as an error does: with everything stopped.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    for ending in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(ending) != signal.SIG_IGN:
+            signal.signal(ending, lambda *_: sys.exit("terminated"))
     install(suites)
     if options.install:
         return
@@ -149,9 +152,9 @@ def run_suite(title, command, ports, secured, orders, tally):
     before, began = (tally.passed, tally.failed), time.monotonic()
     process = subprocess.Popen(
         words, cwd=HERE, env=environment, text=True, errors="replace",
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
     )
-    watchdog = threading.Timer(PATIENCE, process.kill)
+    watchdog = threading.Timer(PATIENCE, kill_group, [process])
     watchdog.start()
     other = []
     try:
@@ -176,7 +179,7 @@ def run_suite(title, command, ports, secured, orders, tally):
         code = process.wait()
     finally:
         watchdog.cancel()
-        process.kill()
+        kill_group(process)
         process.wait()
     passed, failed = tally.passed - before[0], tally.failed - before[1]
     if code != 0 or passed + failed == 0:
@@ -184,6 +187,12 @@ def run_suite(title, command, ports, secured, orders, tally):
         failed += 1
     took = f" ({time.monotonic() - began:.0f} s)"
     print(f"{title}: {passed} passed" + (f", {failed} FAILED" if failed else "") + took, flush=True)
+
+
+def kill_group(process):
+    """Kills a script and what it started. The nodes of `redynamo local` have their own groups, but end with their parent."""
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
 
 
 class Tally:
