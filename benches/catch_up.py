@@ -22,7 +22,7 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tests" / "clients"))
 import nodes  # noqa: E402
 
-CAUGHT_UP = "and coordinates its partitions"
+CAUGHT_UP = "This node has caught up"
 SET_SIZES = [3, 40, 300, 300, 5_000, 3, 40, 50_000]
 MEMBERS_AT_ONCE = 500
 

@@ -34,7 +34,7 @@ from nodes import Failure, bulk  # noqa: E402
 
 KB, MB = 1 << 10, 1 << 20
 LONGEST_STRING = 512 * MB
-CAUGHT_UP = "and coordinates its partitions"
+CAUGHT_UP = "This node has caught up"
 # Seconds after which a reply, or a state that is waited for, counts as never coming.
 TIMEOUT = 300
 # Random, so that nothing compresses it, and of odd length, so that a page in the wrong place is noticed.
