@@ -13,19 +13,18 @@
 #![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::net::TcpStream;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-#[allow(dead_code, reason = "shared with tests")]
-#[path = "../tests/common/place.rs"]
-mod place;
-#[allow(dead_code, reason = "shared with tests")]
-#[path = "../tests/common/wire.rs"]
-mod wire;
+#[path = "../tests/common/mod.rs"]
+mod common;
 
-use place::coordinator;
-use wire::{Value, Wire, request};
+use common::launch::Scratch;
+use common::place::coordinator;
+use common::ports::free_base;
+use common::program::binary;
+use common::wire::{Value, Wire, request};
 
 /// Pipelined requests per round.
 const ROUND: usize = 16;
@@ -138,76 +137,16 @@ fn many(
     request(&words)
 }
 
-/// A node that is stopped on drop.
-struct Node {
-    process: Child,
-    port: u16,
-    peer_port: u16,
-    _home: tempfile::TempDir,
+fn start_node(peer_port: u16, words: &[&str]) -> Scratch {
+    let mut command = Command::new(binary());
+    command.args(["--peer-port", &peer_port.to_string()]);
+    command.args(["--admin-port", "off", "--loglevel", "warning"]);
+    Scratch::serve(command.args(words), |port| Wire::open(port).is_ok())
 }
 
-impl Node {
-    fn start(words: &[String]) -> Node {
-        let binary =
-            std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
-        let home = tempfile::tempdir().unwrap();
-        let port = free_port();
-        let peer_port = free_port();
-        let mut command = Command::new(binary);
-        command.args([
-            "--port",
-            &port.to_string(),
-            "--peer-port",
-            &peer_port.to_string(),
-            "--admin-port",
-            "off",
-        ]);
-        command
-            .arg("--dir")
-            .arg(home.path())
-            .args(["--loglevel", "warning"])
-            .args(words);
-        let process = command.stdin(Stdio::null()).spawn().unwrap();
-        while Wire::open(port).is_err() {
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        Node {
-            process,
-            port,
-            peer_port,
-            _home: home,
-        }
-    }
-
-    /// Returns the peak resident memory of the process, in MiB.
-    fn peak(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()))
-            .unwrap_or_default();
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmHWM:"))
-            .unwrap_or("0 kB");
-        line.trim()
-            .trim_end_matches(" kB")
-            .parse::<u64>()
-            .unwrap_or(0)
-            / 1024
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port()
+/// Returns the peak resident memory of a node, in MiB.
+fn peak(node: &Scratch) -> u64 {
+    node.process.memory("VmHWM").unwrap_or(0) >> 20
 }
 
 struct Options {
@@ -255,7 +194,7 @@ fn main() {
         .iter()
         .filter(|kind| kind.measured.iter().any(|(name, _)| wanted(name)))
     {
-        let node = Node::start(&[]);
+        let node = start_node(free_base(1), &[]);
         let mut wire = Wire::to(node.port);
         if wire.pipeline(&[kind.measured[0].1("probe", 0)])[0].is_error() {
             println!("{:<10} does not exist", kind.measured[0].0);
@@ -386,11 +325,9 @@ fn delete(wire: &mut Wire, key: &str, size: u64) {
 
 /// Reads a whole set through each of two nodes, of which one coordinates it.
 fn read_through_both(size: u64) {
-    let first = Node::start(&[]);
-    let second = Node::start(&[
-        "--join".to_owned(),
-        format!("127.0.0.1:{}", first.peer_port),
-    ]);
+    let peer_port = free_base(1);
+    let first = start_node(peer_port, &[]);
+    let second = start_node(free_base(1), &["--join", &format!("127.0.0.1:{peer_port}")]);
     let coordinator = || {
         let places = [&first, &second]
             .map(|node| coordinator(&Wire::to(node.port).call(&["DYNAMO.WHERE", "whole"])).ok());
@@ -406,12 +343,12 @@ fn read_through_both(size: u64) {
     fill(&mut Wire::to(first.port), &KINDS[0], "whole", 0..size);
     let nodes = [&first, &second];
     for node in nodes {
-        let before = nodes.map(Node::peak);
+        let before = nodes.map(peak);
         let read = read_whole(node, size);
         let grown: Vec<u64> = nodes
             .iter()
             .zip(before)
-            .map(|(node, before)| node.peak() - before)
+            .map(|(node, before)| peak(node) - before)
             .collect();
         println!(
             "{:<10}{size} members, {read}; the memory of the two nodes grew by {grown:?} MiB",
@@ -421,7 +358,7 @@ fn read_through_both(size: u64) {
 }
 
 /// Times `SMEMBERS` without parsing the reply.
-fn read_whole(node: &Node, size: u64) -> String {
+fn read_whole(node: &Scratch, size: u64) -> String {
     let began = Instant::now();
     let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
     stream.write_all(&request(&["SMEMBERS", "whole"])).unwrap();

@@ -39,7 +39,7 @@ pub async fn run(options: &Options) {
 async fn measure(options: &Options, throttle: &str) {
     let mut cluster = Cluster::start(&["--background-throttle", throttle]).await;
     let ports: Vec<u16> = cluster.ports.iter().map(|ports| ports[0]).collect();
-    fill(0..options.rows, &vec![b'x'; options.bytes], &ports).await;
+    fill(0..options.rows, &vec![b'x'; options.bytes], &ports);
     let mut with = Vec::new();
     let mut without = Vec::new();
     for _ in 0..options.rounds {

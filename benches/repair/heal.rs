@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::Options;
 use super::cluster::{Cluster, fill, key_of};
-use super::wire::{Value, Wire, request};
+use super::common::wire::{Value, Wire, request};
 
 /// The interval between convergence checks.
 const LOOK: Duration = Duration::from_millis(250);
@@ -36,7 +36,7 @@ pub async fn run(options: &Options) {
         options.rows, options.bytes, options.diverged
     );
     let began = Instant::now();
-    fill(0..options.rows, &vec![b'v'; options.bytes], &all).await;
+    fill(0..options.rows, &vec![b'v'; options.bytes], &all);
     let step = (options.rows / options.diverged.max(1)).max(1) as usize;
     let diverging: Vec<u64> = (0..options.rows)
         .step_by(step)
@@ -106,8 +106,7 @@ async fn diverge(cluster: &Cluster, keys: &[u64], bytes: usize) -> Counted {
         one.iter().copied(),
         &vec![b'a'; bytes],
         &[cluster.ports[0][0], cluster.ports[1][0]],
-    )
-    .await;
+    );
     // Let ordinary replication finish, so that it does not count as repair traffic.
     sleep(Duration::from_secs(2)).await;
     let before = Counted::of(cluster, &[0, 1]);
@@ -118,8 +117,7 @@ async fn diverge(cluster: &Cluster, keys: &[u64], bytes: usize) -> Counted {
         other.iter().copied(),
         &vec![b'b'; bytes],
         &[cluster.ports[2][0]],
-    )
-    .await;
+    );
     let third = Counted::of(cluster, &[2]);
     Counted {
         sent: before.sent + third.sent,

@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use redynamo::base::rng::Rng;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::Options;
-use super::cluster::{Wire, key_of, reply, request};
+use super::cluster::key_of;
+use super::common::wire::request;
 
 /// Connections to each node.
 const CONNECTIONS: u64 = 8;
@@ -84,10 +86,10 @@ async fn connection(
     stop: Arc<AtomicBool>,
     seen: Arc<Mutex<Seen>>,
 ) {
-    let Wire {
-        mut reading,
-        mut writing,
-    } = Wire::open(port).await.unwrap();
+    let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    stream.set_nodelay(true).unwrap();
+    let (reading, mut writing) = stream.into_split();
+    let mut reading = BufReader::new(reading);
     let (sent, mut due) = tokio::sync::mpsc::unbounded_channel::<Instant>();
     let sending = async move {
         let mut rng = Rng::new(number + 1);
@@ -97,9 +99,9 @@ async fn connection(
             sleep(at.saturating_duration_since(Instant::now())).await;
             let key = key_of(rng.below(options.rows));
             let request = if rng.chance(0.5) {
-                request(&[b"GET", &key])
+                request(&[b"GET", &key[..]])
             } else {
-                request(&[b"SET", &key, &value])
+                request(&[b"SET", &key[..], &value])
             };
             sent.send(at).unwrap();
             writing.write_all(&request).await.unwrap();
@@ -122,6 +124,24 @@ async fn connection(
         }
     };
     tokio::join!(sending, receiving);
+}
+
+/// Reads a non-array reply: the payload of a bulk string, or else the first line.
+async fn reply(reading: &mut (impl AsyncBufRead + Unpin)) -> Option<Vec<u8>> {
+    let mut line = Vec::new();
+    if reading.read_until(b'\n', &mut line).await.ok()? == 0 {
+        return None;
+    }
+    if line.first() == Some(&b'$')
+        && let Ok(len) = std::str::from_utf8(&line[1..])
+            .unwrap_or("-1")
+            .trim()
+            .parse::<usize>()
+    {
+        line = vec![0; len + 2];
+        reading.read_exact(&mut line).await.ok()?;
+    }
+    Some(line)
 }
 
 impl Seen {

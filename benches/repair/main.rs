@@ -21,9 +21,8 @@ mod foreground;
 mod heal;
 mod load;
 
-#[allow(dead_code, reason = "shared with tests")]
-#[path = "../../tests/common/wire.rs"]
-mod wire;
+#[path = "../../tests/common/mod.rs"]
+mod common;
 
 #[derive(Clone)]
 struct Options {

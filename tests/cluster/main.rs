@@ -33,8 +33,6 @@ mod grow;
 mod hotkeys;
 mod import;
 mod incomplete;
-#[path = "../common/injection.rs"]
-mod injection;
 mod kill;
 mod large;
 mod limits;
@@ -50,14 +48,7 @@ mod one_step;
 mod operate;
 mod order;
 mod pipelines;
-#[allow(dead_code, reason = "shared with other tests")]
-#[path = "../common/place.rs"]
-mod place;
-#[path = "../common/ports.rs"]
-mod ports;
 mod process;
-#[path = "../common/program.rs"]
-mod program;
 mod publish;
 mod redis_rs;
 mod replicas;
@@ -83,6 +74,8 @@ mod users;
 mod wait;
 mod watch;
 mod wiped;
-#[allow(dead_code, reason = "shared with other tests")]
-#[path = "../common/wire.rs"]
-mod wire;
+
+#[path = "../common/mod.rs"]
+mod common;
+
+use common::{injection, place, ports, wire};

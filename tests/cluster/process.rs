@@ -1,23 +1,22 @@
-//! Runs nodes and clusters as child processes, which are killed when the test ends or panics.
+//! Nodes and clusters on loopback.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 use std::sync::Mutex;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use super::common::launch::{Process, holds_within, send_signal, threads_are};
+pub use super::common::program::program;
+use super::common::program::{binary, locate, with_test_settings, without_settings};
 pub use super::place::holdings;
 use super::place::{check_ready, coordinator, owners};
 pub use super::ports::free_ports;
-pub use super::program::program;
-use super::program::{with_test_settings, without_settings};
-use super::wire::{Value, Wire};
+use super::wire::{Value, Wire, page};
 
 /// Long enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,8 +46,7 @@ pub struct Node {
     pub build: Option<PathBuf>,
     /// The startup timeout.
     pub starts_within: Duration,
-    log: PathBuf,
-    child: Option<Child>,
+    process: Process,
 }
 
 impl Node {
@@ -67,19 +65,12 @@ impl Node {
             most_files: None,
             build: None,
             starts_within: TIMEOUT,
-            log: parent.join(format!("{name}.log")),
-            child: None,
+            process: Process::logging_to(parent.join(format!("{name}.log"))),
         }
     }
 
     /// Starts the process without waiting for it to serve clients.
     pub fn start(&mut self) -> &mut Node {
-        assert!(self.child.is_none(), "{} runs", self.name);
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(&self.log)
-            .unwrap();
         let mut command = match &self.build {
             Some(build) => {
                 // An earlier release does not know all settings of the tests.
@@ -91,23 +82,10 @@ impl Node {
         };
         command.args(&self.config_file);
         command.args(["--bind", "127.0.0.1", "--node-name", &self.name]);
-        command.args([
-            "--port",
-            &self.port.to_string(),
-            "--peer-port",
-            &self.peer_port.to_string(),
-        ]);
-        command
-            .args(["--admin-port", &self.admin_port.to_string()])
-            .arg("--dir")
-            .arg(&self.dir)
-            .args(&self.words);
+        let ports = [self.port, self.peer_port, self.admin_port];
+        locate(&mut command, ports, &self.dir);
         command.envs(self.variables.iter().cloned());
-        command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log);
-        self.child = Some(command.spawn().unwrap());
+        self.process.start(command.args(&self.words));
         self
     }
 
@@ -118,92 +96,49 @@ impl Node {
     }
 
     pub fn wait_until_it_answers(&mut self) {
-        let began = Instant::now();
-        loop {
-            if let Ok(mut wire) = Wire::open(self.port)
-                && wire
-                    .try_call(&["PING"])
-                    .is_ok_and(|answer| !is_starting(&answer))
-            {
-                return;
-            }
-            if let Some(status) = self.ended() {
-                panic!("{} ended with {status}:\n{}", self.name, self.log());
-            }
-            assert!(
-                began.elapsed() < self.starts_within,
-                "{} does not answer:\n{}",
-                self.name,
-                self.log()
-            );
-            sleep(Duration::from_millis(10));
-        }
+        self.process
+            .wait_until_ready(self.starts_within, || answers(self.port));
     }
 
     /// Assigns new ports to a stopped node.
     pub fn move_elsewhere(&mut self) {
-        assert!(self.child.is_none(), "{} runs", self.name);
+        assert!(!self.process.runs(), "{} runs", self.name);
         [self.port, self.peer_port, self.admin_port] = free_ports();
     }
 
     /// Returns the exit status if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child
-            .as_mut()
-            .and_then(|child| child.try_wait().unwrap())
+        self.process.ended()
     }
 
     /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            child.kill().unwrap();
-            child.wait().unwrap();
-        }
+        self.process.kill();
     }
 
     /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> ExitStatus {
-        signal(self.pid(), "TERM");
-        self.wait_for_the_end()
+        self.process.terminate(TIMEOUT)
     }
 
     /// Waits until the process ends by itself.
     pub fn wait_for_the_end(&mut self) -> ExitStatus {
-        let mut child = self.child.take().unwrap();
-        let began = Instant::now();
-        loop {
-            if let Some(status) = child.try_wait().unwrap() {
-                return status;
-            }
-            if began.elapsed() > TIMEOUT {
-                child.kill().unwrap();
-                child.wait().unwrap();
-                panic!("{} does not end:\n{}", self.name, self.log());
-            }
-            sleep(Duration::from_millis(5));
-        }
+        self.process.wait_for_the_end(TIMEOUT)
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap().id()
+        self.process.pid()
     }
 
     /// The node's log, across all restarts.
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
+        self.process.log()
     }
 
     /// Waits until the log contains `wanted`.
     pub fn wait_until_it_says(&self, wanted: &str) {
-        let began = Instant::now();
-        while !self.log().contains(wanted) {
-            assert!(
-                began.elapsed() < TIMEOUT,
-                "'{wanted}' was not said in:\n{}",
-                self.log()
-            );
-            sleep(Duration::from_millis(10));
-        }
+        let is_said = holds_within(TIMEOUT, 10, || self.log().contains(wanted));
+        assert!(is_said, "'{wanted}' was not said in:\n{}", self.log());
     }
 
     pub fn wire(&self) -> Wire {
@@ -212,12 +147,7 @@ impl Node {
 
     /// Returns the full HTTP response for `path` on the admin port.
     pub fn page(&self, path: &str) -> String {
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.admin_port)).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        page((Ipv4Addr::LOCALHOST, self.admin_port), path, TIMEOUT).unwrap()
     }
 
     /// Returns the value of a Prometheus metric. `name` includes any labels.
@@ -230,26 +160,13 @@ impl Node {
     }
 
     pub fn resident_bytes(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        let line = status
-            .lines()
-            .find(|line| line.starts_with("VmRSS:"))
-            .unwrap();
-        line.split_whitespace()
-            .nth(1)
-            .unwrap()
-            .parse::<u64>()
-            .unwrap()
-            * 1024
+        self.process.memory("VmRSS").unwrap()
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if let Some(child) = self.child.as_mut() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.kill();
         if std::thread::panicking() {
             eprintln!("--- {} said:\n{}", self.name, self.log());
         }
@@ -258,12 +175,17 @@ impl Drop for Node {
 
 /// Returns a command that runs the binary with a file descriptor limit of `most`.
 fn program_with_files(most: u32) -> Command {
-    let program = program();
     let mut command = with_test_settings(Command::new("sh"));
     command
         .args(["-c", &format!("ulimit -n {most} && exec \"$0\" \"$@\"")])
-        .arg(program.get_program());
+        .arg(binary());
     command
+}
+
+/// Returns whether a server replies to `PING`, and has finished loading.
+pub fn answers(port: u16) -> bool {
+    let answer = Wire::open(port).and_then(|mut wire| wire.try_call(&["PING"]));
+    answer.is_ok_and(|answer| !is_starting(&answer))
 }
 
 /// Returns whether a reply is a `LOADING` error.
@@ -272,36 +194,20 @@ pub fn is_starting(answer: &Value) -> bool {
 }
 
 /// Waits until a condition holds.
-pub fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < TIMEOUT, "it never became so: {what}");
-        sleep(Duration::from_millis(20));
-    }
+pub fn eventually(what: &str, is_so: impl FnMut() -> bool) {
+    let became_so = holds_within(TIMEOUT, 20, is_so);
+    assert!(became_so, "it never became so: {what}");
 }
 
 /// Sends a signal by name.
 pub fn signal(pid: u32, name: &str) {
-    assert!(
-        Command::new("kill")
-            .args([&format!("-{name}"), &pid.to_string()])
-            .status()
-            .unwrap()
-            .success()
-    );
+    assert!(send_signal(pid, name));
     // SIGSTOP is asynchronous: other threads keep running until the receiving thread is scheduled.
     if name == "STOP" {
-        eventually("all its threads stand still", || !has_running_thread(pid));
+        eventually("all its threads stand still", || {
+            threads_are(pid, &['T', 't'])
+        });
     }
-}
-
-/// Returns whether any thread of the process is not stopped. Always false without `/proc`.
-fn has_running_thread(pid: u32) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
-    threads.into_iter().flatten().flatten().any(|thread| {
-        let status = std::fs::read_to_string(thread.path().join("status"));
-        status.is_ok_and(|it| !it.to_lowercase().contains("state:\tt"))
-    })
 }
 
 pub struct Cluster {

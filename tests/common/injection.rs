@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+
+use super::launch::Process;
 
 const ATTACHES_WITHIN: Duration = Duration::from_secs(60);
 
@@ -12,8 +14,9 @@ pub const SYNCS: &str = "fsync,fdatasync";
 /// Delays a system call for longer than the test's time limit. The unit is microseconds.
 pub const HANGS: &str = "delay_enter=300000000";
 
-/// An strace process that injects faults into a node's system calls.
-pub struct Injection(Child);
+/// An strace process that injects faults into a node's system calls. Dropping it sends SIGKILL, the only signal that strace
+/// responds to during an injected delay. The traced process keeps running.
+pub struct Injection(Process);
 
 impl Injection {
     pub fn into(pid: u32, calls: &str, fault: &str, files: &[PathBuf]) -> Injection {
@@ -32,11 +35,8 @@ impl Injection {
         files.iter().for_each(|file| {
             command.arg("-P").arg(file);
         });
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        let mut child = command.spawn().expect("strace is not installed");
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        let mut child = Process::spawn(&mut command);
         // strace attaches to one thread after the other.
         let has_untraced_thread = || {
             let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
@@ -47,19 +47,11 @@ impl Injection {
         let began = Instant::now();
         while has_untraced_thread() {
             assert!(
-                child.try_wait().unwrap().is_none() && began.elapsed() < ATTACHES_WITHIN,
+                child.ended().is_none() && began.elapsed() < ATTACHES_WITHIN,
                 "strace may not trace other processes here"
             );
             sleep(Duration::from_millis(10));
         }
         Injection(child)
-    }
-}
-
-impl Drop for Injection {
-    fn drop(&mut self) {
-        // During an injected delay strace responds only to SIGKILL. The traced process keeps running.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }

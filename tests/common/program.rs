@@ -1,17 +1,36 @@
-//! Builds commands that run the `redynamo` binary.
+//! Builds commands that run the `redynamo` binary or Redis.
 
-use std::process::Command;
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::{Command, Stdio};
 
 /// The settings that the nodes of all tests start from.
 const DEFAULTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/common/defaults.conf");
 
-/// Returns a command for the binary with the test defaults. `REDYNAMO=path` selects another build.
+/// Returns the path of the binary. `REDYNAMO=path` selects another build.
+pub fn binary() -> String {
+    std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned())
+}
+
+/// Returns a command for the binary with the test defaults.
 pub fn program() -> Command {
-    with_test_settings(Command::new(
-        std::env::var("REDYNAMO")
-            .as_deref()
-            .unwrap_or(env!("CARGO_BIN_EXE_redynamo")),
-    ))
+    with_test_settings(Command::new(binary()))
+}
+
+/// Gives a node its client, peer and admin port, and its data directory.
+pub fn locate(command: &mut Command, ports: [u16; 3], dir: &Path) {
+    for (flag, port) in ["--port", "--peer-port", "--admin-port"].iter().zip(ports) {
+        command.arg(flag).arg(port.to_string());
+    }
+    command.arg("--dir").arg(dir);
+}
+
+/// Returns a command for a silent Redis on loopback that takes no snapshots.
+pub fn redis_server(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.args(["--bind", "127.0.0.1", "--save", ""]);
+    command.stdout(Stdio::null());
+    command
 }
 
 /// Replaces inherited settings with the test defaults.

@@ -1,4 +1,4 @@
-//! A minimal blocking RESP client.
+//! A minimal blocking RESP client, and requests to the admin port.
 
 use std::io::{BufRead, BufReader, Error, ErrorKind, Read, Result, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -144,8 +144,19 @@ impl<S: Read + Write> Wire<S> {
 
     /// Reads the next reply.
     pub fn read(&mut self) -> Result<Value> {
+        self.read_copying(&mut std::io::sink())
+    }
+
+    /// Reads one line, including its line ending.
+    pub fn read_line(&mut self) -> Result<Vec<u8>> {
         let mut line = Vec::new();
-        self.stream.read_until(b'\n', &mut line)?;
+        self.stream.read_until(b'\n', &mut line).map(|_| line)
+    }
+
+    /// Reads the next reply, and copies its exact bytes to `raw`.
+    pub fn read_copying(&mut self, raw: &mut impl Write) -> Result<Value> {
+        let line = self.read_line()?;
+        raw.write_all(&line)?;
         let Some(line) = line.strip_suffix(b"\r\n") else {
             return Err(ErrorKind::UnexpectedEof.into());
         };
@@ -160,9 +171,9 @@ impl<S: Read + Write> Wire<S> {
             b'-' => Ok(Value::Error(text)),
             b':' => number().map(Value::Int),
             b'_' => Ok(Value::Nil),
-            b'$' | b'=' | b'!' => self.bulk(number()?),
-            b'*' | b'~' | b'>' => self.many(number()?),
-            b'%' => self.many(number()? * 2),
+            b'$' | b'=' | b'!' => self.bulk(number()?, raw),
+            b'*' | b'~' | b'>' => self.many(number()?, raw),
+            b'%' => self.many(number()? * 2, raw),
             _ => Err(Error::new(
                 ErrorKind::InvalidData,
                 format!("a reply that begins {:?}", char::from(*mark)),
@@ -170,22 +181,23 @@ impl<S: Read + Write> Wire<S> {
         }
     }
 
-    fn bulk(&mut self, length: i64) -> Result<Value> {
+    fn bulk(&mut self, length: i64, raw: &mut impl Write) -> Result<Value> {
         let Ok(length) = usize::try_from(length) else {
             return Ok(Value::Nil);
         };
         let mut bytes = vec![0; length + 2];
         self.stream.read_exact(&mut bytes)?;
+        raw.write_all(&bytes)?;
         bytes.truncate(length);
         Ok(Value::Text(bytes))
     }
 
-    fn many(&mut self, count: i64) -> Result<Value> {
+    fn many(&mut self, count: i64, raw: &mut impl Write) -> Result<Value> {
         if count < 0 {
             return Ok(Value::Nil);
         }
         (0..count)
-            .map(|_| self.read())
+            .map(|_| self.read_copying(raw))
             .collect::<Result<_>>()
             .map(Value::Many)
     }
@@ -200,4 +212,11 @@ pub fn request<A: AsRef<[u8]>>(args: &[A]) -> Vec<u8> {
         out.extend_from_slice(b"\r\n");
     }
     out
+}
+
+/// Returns the full HTTP response for `path` on an admin port.
+pub fn page(address: impl Into<SocketAddr>, path: &str, timeout: Duration) -> Result<String> {
+    let mut wire = Wire::dial(address.into(), timeout)?;
+    wire.send(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes())?;
+    std::io::read_to_string(wire.stream)
 }

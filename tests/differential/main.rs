@@ -18,10 +18,6 @@ mod fuzz;
 mod harness;
 mod newer;
 mod newer_play;
-#[path = "../common/ports.rs"]
-mod ports;
-#[path = "../common/program.rs"]
-mod program;
 mod random;
 mod script;
 mod servers;
@@ -31,6 +27,9 @@ mod tables;
 #[allow(dead_code)]
 mod testing;
 mod wire;
+
+#[path = "../common/mod.rs"]
+mod common;
 
 use bytes::{Bytes, BytesMut};
 use harness::TestReplica;

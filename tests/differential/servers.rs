@@ -1,26 +1,22 @@
 //! Starts local Redis and redynamo servers on free ports, and stops them when the test ends.
 
 use std::net::{Ipv4Addr, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use redynamo::resp::Protocol;
-use tempfile::TempDir;
 
-use super::ports::free_ports;
-use super::program::program;
+use super::common::launch::Scratch;
+use super::common::ports::free_ports;
+use super::common::program::{program, redis_server};
 use super::wire::Connection;
 
 /// Makes redynamo emulate Redis 7.2, so that `XINFO` and Lua scripts can be compared with Redis 7.
 pub const AS_7_2: &[&str] = &["--redis-version", "7.2"];
 
 /// A running server process.
-pub struct Server {
-    process: Child,
-    port: u16,
-    _dir: TempDir,
-}
+pub struct Server(Scratch);
 
 impl Server {
     /// Starts Redis without persistence.
@@ -32,8 +28,6 @@ impl Server {
     pub fn redis_with(words: &[&str]) -> Server {
         // Redis checks the timeouts of blocked clients `hz` times per second.
         let usual = [
-            "--save",
-            "",
             "--appendonly",
             "no",
             "--hz",
@@ -41,14 +35,14 @@ impl Server {
             "--enable-debug-command",
             "yes",
         ];
-        Server::start(Command::new("redis-server").args(usual).args(words))
+        Server::start(redis_server("redis-server").args(usual).args(words))
     }
 
     /// Starts the server binary whose path is in the environment variable `variable`.
     pub fn named_by(variable: &str) -> Server {
         let program = std::env::var_os(variable)
             .unwrap_or_else(|| panic!("{variable} must name a server's program"));
-        Server::start(Command::new(program).args(["--save", ""]))
+        Server::start(&mut redis_server(program))
     }
 
     pub fn two_of_redis() -> [Server; 2] {
@@ -58,15 +52,8 @@ impl Server {
     /// Starts a single-node Redis Cluster with no slots assigned.
     pub fn redis_cluster() -> Server {
         let bus = free_port().to_string();
-        let words = [
-            "--save",
-            "",
-            "--cluster-enabled",
-            "yes",
-            "--cluster-port",
-            &bus,
-        ];
-        Server::start(Command::new("redis-server").args(words))
+        let words = ["--cluster-enabled", "yes", "--cluster-port", &bus];
+        Server::start(redis_server("redis-server").args(words))
     }
 
     /// Starts redynamo. The environment variable `REDYNAMO` overrides the binary.
@@ -78,7 +65,7 @@ impl Server {
     pub fn our_cluster_mode() -> Server {
         let port = free_port();
         let mut server = Server::ours_with(&["--cluster-port", &port.to_string()]);
-        server.port = port;
+        server.0.port = port;
         server
     }
 
@@ -112,7 +99,7 @@ impl Server {
         );
         for server in [&first, &second] {
             let wait = program()
-                .args(["wait", "--port", &server.port.to_string()])
+                .args(["wait", "--port", &server.0.port.to_string()])
                 .output();
             assert!(
                 wait.as_ref().is_ok_and(|wait| wait.status.success()),
@@ -146,13 +133,13 @@ impl Server {
     }
 
     pub fn connect(&self, protocol: Protocol) -> Connection {
-        Connection::open(self.port, protocol).expect("a server that answers")
+        Connection::open(self.0.port, protocol).expect("a server that answers")
     }
 
     /// Opens a raw TCP connection.
     pub fn dial(&self) -> TcpStream {
         let stream =
-            TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).expect("a server that listens");
+            TcpStream::connect((Ipv4Addr::LOCALHOST, self.0.port)).expect("a server that listens");
         let timeout = Some(Duration::from_secs(30));
         stream
             .set_read_timeout(timeout)
@@ -162,57 +149,26 @@ impl Server {
     }
 
     fn start(command: &mut Command) -> Server {
-        let port = free_port();
-        let dir = tempfile::tempdir().unwrap();
-        command
-            .arg("--port")
-            .arg(port.to_string())
-            .arg("--dir")
-            .arg(dir.path());
-        let process = command.stdout(Stdio::null()).spawn();
-        let process = process.unwrap_or_else(|error| panic!("{command:?}: {error}"));
-        let mut server = Server {
-            process,
-            port,
-            _dir: dir,
-        };
-        server.await_answer();
-        server
+        command.stdout(Stdio::null());
+        Server(Scratch::serve(command, |port| answered(port).is_some()))
     }
 
     /// Reconnects until the server is below `maxclients` and replies to PING.
     pub fn admitted(&self) -> Connection {
         let began = Instant::now();
         loop {
-            if let Some(connection) = self.answered() {
+            if let Some(connection) = answered(self.0.port) {
                 return connection;
             }
             assert!(began.elapsed() < Duration::from_secs(30), "no room");
         }
     }
-
-    fn answered(&self) -> Option<Connection> {
-        let mut connection = Connection::open(self.port, Protocol::Resp2).ok()?;
-        let answer = connection.try_call(&[Bytes::from_static(b"PING")]).ok()?;
-        (answer.as_ref() == b"+PONG\r\n").then_some(connection)
-    }
-
-    fn await_answer(&mut self) {
-        while self.answered().is_none() {
-            assert!(
-                self.process.try_wait().unwrap().is_none(),
-                "the server ended before it answered"
-            );
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
+fn answered(port: u16) -> Option<Connection> {
+    let mut connection = Connection::open(port, Protocol::Resp2).ok()?;
+    let answer = connection.try_call(&[Bytes::from_static(b"PING")]).ok()?;
+    (answer.as_ref() == b"+PONG\r\n").then_some(connection)
 }
 
 fn free_port() -> u16 {

@@ -1,26 +1,16 @@
 //! A connection that returns replies as raw bytes, and a parser for comparing them.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
-use std::time::Duration;
-
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use redynamo::resp::Protocol;
 
-pub struct Connection {
-    stream: BufReader<TcpStream>,
-}
+use super::common::wire::{Wire, request};
+
+pub struct Connection(Wire);
 
 impl Connection {
     /// Connects to a local port, and negotiates RESP3 if requested.
     pub fn open(port: u16, protocol: Protocol) -> std::io::Result<Connection> {
-        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-        stream.set_nodelay(true)?;
-        // A missing reply must fail the test instead of hanging it.
-        stream.set_read_timeout(Some(Duration::from_secs(30)))?;
-        let mut connection = Connection {
-            stream: BufReader::new(stream),
-        };
+        let mut connection = Connection(Wire::open(port)?);
         if protocol == Protocol::Resp3 {
             connection.try_call(&[Bytes::from_static(b"HELLO"), Bytes::from_static(b"3")])?;
         }
@@ -40,13 +30,13 @@ impl Connection {
     }
 
     pub fn send(&mut self, args: &[Bytes]) -> std::io::Result<()> {
-        self.stream.get_mut().write_all(&request(args))
+        self.0.send(&request(args))
     }
 
     /// Sends commands at once, and returns their replies.
     pub fn pipeline(&mut self, calls: &[Vec<Bytes>]) -> Vec<Bytes> {
         let requests: Vec<Vec<u8>> = calls.iter().map(|args| request(args)).collect();
-        self.stream.get_mut().write_all(&requests.concat()).unwrap();
+        self.0.send(&requests.concat()).unwrap();
         calls
             .iter()
             .map(|args| {
@@ -58,9 +48,13 @@ impl Connection {
 
     /// Reads the next reply or push message.
     pub fn read_reply(&mut self) -> std::io::Result<Bytes> {
-        let mut reply = BytesMut::new();
-        self.read_frame(&mut reply)?;
-        Ok(reply.freeze())
+        let mut raw = Vec::new();
+        match self.0.read_copying(&mut raw) {
+            Ok(_) => Ok(raw.into()),
+            Err(error) if raw.is_empty() => Err(error),
+            // Callers take an error for a closed connection, which a broken reply must not pass for.
+            Err(error) => panic!("{}: {error}", raw.escape_ascii()),
+        }
     }
 
     /// Runs commands as a transaction, and returns their replies.
@@ -68,40 +62,10 @@ impl Connection {
         self.call(&["MULTI".into()]);
         self.pipeline(calls);
         self.send(&["EXEC".into()]).unwrap();
-        let mut line = String::new();
-        self.stream.read_line(&mut line).unwrap();
+        let line = String::from_utf8(self.0.read_line().unwrap()).unwrap();
         assert_eq!(line, format!("*{}\r\n", calls.len()), "{calls:?}");
         calls.iter().map(|_| self.read_reply().unwrap()).collect()
     }
-
-    /// Appends one whole reply.
-    fn read_frame(&mut self, out: &mut BytesMut) -> std::io::Result<()> {
-        let mut line = Vec::new();
-        if self.stream.read_until(b'\n', &mut line)? == 0 {
-            return Err(std::io::ErrorKind::UnexpectedEof.into());
-        }
-        out.put_slice(&line);
-        let (mark, count) = header(&line);
-        for _ in 0..elements(mark, count) {
-            self.read_frame(out)?;
-        }
-        if is_long(mark) && count >= 0 {
-            let mut bytes = vec![0; count as usize + 2];
-            self.stream.read_exact(&mut bytes)?;
-            out.put_slice(&bytes);
-        }
-        Ok(())
-    }
-}
-
-fn request(args: &[Bytes]) -> Vec<u8> {
-    let mut request = format!("*{}\r\n", args.len()).into_bytes();
-    for arg in args {
-        request.put_slice(format!("${}\r\n", arg.len()).as_bytes());
-        request.put_slice(arg);
-        request.put_slice(b"\r\n");
-    }
-    request
 }
 
 /// Parses a RESP header into its type byte and length. A missing length becomes -1.

@@ -40,20 +40,10 @@ mod service;
 mod sickness;
 mod users;
 
-#[path = "../common/injection.rs"]
-mod injection;
-#[path = "../common/list_append/mod.rs"]
-mod list_append;
-#[allow(dead_code, reason = "shared with other tests")]
-#[path = "../common/place.rs"]
-mod place;
-#[path = "../common/program.rs"]
-mod program;
-#[path = "../common/single_keys/mod.rs"]
-mod single_keys;
-#[allow(dead_code, reason = "shared with other tests")]
-#[path = "../common/wire.rs"]
-mod wire;
+#[path = "../common/mod.rs"]
+mod common;
+
+use common::{injection, list_append, place, program, wire};
 
 /// Parses an environment variable as a number.
 fn number(name: &str) -> Option<u64> {

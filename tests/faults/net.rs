@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::arena::{tool, tool_with};
+use super::common::launch::Process;
 
 /// The client port of every node.
 pub const PORT: u16 = 6379;
@@ -38,7 +39,7 @@ pub struct Layer {
 /// The virtual network of a cluster.
 pub struct Net {
     /// Idle processes that keep the network namespaces alive.
-    holders: Vec<Child>,
+    holders: Vec<Process>,
     layers: BTreeMap<u64, Layer>,
     next: u64,
 }
@@ -60,13 +61,11 @@ impl Net {
 
     fn plug_in(&mut self, node: usize) {
         let mut holder = Command::new("unshare");
-        holder
-            .args(["--net", "sleep", "infinity"])
-            .stdin(Stdio::null());
-        self.holders.push(holder.spawn().unwrap());
+        holder.args(["--net", "sleep", "infinity"]);
+        self.holders.push(Process::spawn(&mut holder));
         self.wait_for_namespace(node);
         let link = format!("link{node}");
-        let pid = self.holders[node].id().to_string();
+        let pid = self.holders[node].pid().to_string();
         tool(
             "ip",
             &[
@@ -104,7 +103,7 @@ impl Net {
 
     /// Returns the path of a node's network namespace.
     pub fn namespace(&self, node: usize) -> PathBuf {
-        format!("/proc/{}/ns/net", self.holders[node].id()).into()
+        format!("/proc/{}/ns/net", self.holders[node].pid()).into()
     }
 
     /// Applies a network fault, and returns the id with which to remove it.
@@ -152,10 +151,7 @@ impl Net {
 
 impl Drop for Net {
     fn drop(&mut self) {
-        for holder in &mut self.holders {
-            let _ = holder.kill();
-            let _ = holder.wait();
-        }
+        self.holders.clear();
         let _ = Command::new("ip").args(["link", "del", "bridge"]).status();
     }
 }

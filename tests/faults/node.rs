@@ -1,16 +1,16 @@
 //! A node process in a network namespace, with a fillable disk and an adjustable clock.
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use super::arena::tool;
+use super::common::launch::{NO_LIMIT, Process, holds_within, send_signal, threads_are};
 use super::net::{ADMIN_PORT, PEER_PORT, PORT, address, ip};
-use super::program::with_test_settings;
-use super::wire::Wire;
+use super::program::{binary, locate, with_test_settings};
+use super::wire::{Wire, page};
 
 /// The tmpfs size for nodes whose disk can be filled.
 const SMALL_DISK: &str = "size=160m";
@@ -32,7 +32,7 @@ pub struct Node {
     faketime: PathBuf,
     /// Extra command-line arguments.
     pub words: Vec<String>,
-    child: Option<Child>,
+    process: Process,
 }
 
 impl Node {
@@ -66,11 +66,11 @@ impl Node {
             name,
             home,
             namespace,
+            process: Process::logging_to(log.clone()),
             log,
             small_disk,
             faketime: faketime().expect("libfaketime is not installed"),
             words,
-            child: None,
         };
         node.set_clock(0);
         node
@@ -78,55 +78,36 @@ impl Node {
 
     /// Starts the process without waiting for it to serve clients.
     pub fn start(&mut self) {
-        assert!(self.child.is_none(), "{} runs", self.name);
-        let mut log = File::options()
-            .create(true)
-            .append(true)
-            .open(&self.log)
-            .unwrap();
-        let _ = writeln!(log, "---- started at {}", ip(self.number));
+        self.note(&format!("started at {}", ip(self.number)));
         let mut command = with_test_settings(Command::new("nsenter"));
         command
             .arg(format!("--net={}", self.namespace.display()))
-            .arg(super::program::program().get_program());
+            .arg(binary());
         command.args([
             "--bind",
             &ip(self.number).to_string(),
             "--node-name",
             &self.name,
         ]);
-        command.args([
-            "--port",
-            &PORT.to_string(),
-            "--peer-port",
-            &PEER_PORT.to_string(),
-        ]);
-        command.args(["--admin-port", &ADMIN_PORT.to_string()]);
+        locate(&mut command, [PORT, PEER_PORT, ADMIN_PORT], &self.data());
         command.args([
             "--protected-mode",
             "no",
             "--cluster-secret",
             "between ourselves",
         ]);
-        command.arg("--dir").arg(self.data()).args(&self.words);
         command
             .env("LD_PRELOAD", &self.faketime)
             .env("FAKETIME_TIMESTAMP_FILE", self.clock());
         command
             .env("FAKETIME_NO_CACHE", "1")
             .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-        command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log);
-        self.child = Some(command.spawn().unwrap());
+        self.process.start(command.args(&self.words));
     }
 
     /// Returns the exit status if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child
-            .as_mut()
-            .and_then(|child| child.try_wait().unwrap())
+        self.process.ended()
     }
 
     /// Returns whether the last start failed on a full disk. That is acceptable, but a node that is already serving must survive
@@ -151,47 +132,30 @@ impl Node {
     }
 
     pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
+        self.runs().then(|| self.process.pid())
     }
 
     pub fn runs(&self) -> bool {
-        self.child.is_some()
+        self.process.runs()
     }
 
     /// Kills the process with SIGKILL, even if it is paused.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            child.wait().unwrap();
-        }
+        self.process.kill();
     }
 
     /// Sends SIGTERM, and waits until the process has exited.
     pub fn stop(&mut self) {
-        self.signal("TERM");
-        assert!(self.child.take().unwrap().wait().unwrap().success());
+        assert!(self.process.terminate(NO_LIMIT).success());
     }
 
     /// Sends SIGSTOP, and waits until all threads have stopped.
     pub fn pause(&self) {
         self.signal("STOP");
-        let Some(child) = &self.child else { return };
-        let runs = |thread: &std::fs::DirEntry| {
-            let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-            stat.rsplit_once(") ")
-                .is_some_and(|(_, state)| !state.starts_with(['T', 'Z', 'X']))
-        };
-        let threads = || {
-            std::fs::read_dir(format!("/proc/{}/task", child.id()))
-                .into_iter()
-                .flatten()
-                .flatten()
-        };
-        let began = std::time::Instant::now();
-        while threads().any(|thread| runs(&thread)) {
-            assert!(began.elapsed().as_secs() < 120, "the process does not stop");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let Some(pid) = self.pid() else { return };
+        let has_stopped = || threads_are(pid, &['T', 'Z', 'X']);
+        let stops = holds_within(Duration::from_secs(120), 1, has_stopped);
+        assert!(stops, "the process does not stop");
     }
 
     pub fn go_on(&self) {
@@ -199,11 +163,9 @@ impl Node {
     }
 
     fn signal(&self, name: &str) {
-        if let Some(child) = &self.child {
+        if let Some(pid) = self.pid() {
             // Ignore failure: the process may just have exited, which is detected elsewhere.
-            let _ = Command::new("kill")
-                .args([&format!("-{name}"), &child.id().to_string()])
-                .status();
+            send_signal(pid, name);
         }
     }
 
@@ -217,13 +179,13 @@ impl Node {
 
     /// Deletes the data directory. The node must be stopped.
     pub fn wipe(&mut self) {
-        assert!(self.child.is_none(), "{} runs", self.name);
+        assert!(!self.runs(), "{} runs", self.name);
         let _ = fs::remove_dir_all(self.data());
     }
 
     /// Saves a copy of the data directory. The node must be stopped.
     pub fn take_snapshot(&self) {
-        assert!(self.child.is_none(), "{} runs", self.name);
+        assert!(!self.runs(), "{} runs", self.name);
         self.drop_snapshot();
         copy(&self.data(), &self.snapshot());
     }
@@ -294,7 +256,7 @@ impl Node {
 
     /// The node's log, across all restarts.
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
+        self.process.log()
     }
 
     /// Appends a marker line to the node's log.
@@ -315,12 +277,7 @@ impl Node {
 
     /// Returns the full HTTP response for `path` on the admin port.
     pub fn page(&self, path: &str) -> std::io::Result<String> {
-        let mut stream =
-            TcpStream::connect_timeout(&(ip(self.number), ADMIN_PORT).into(), ADMIN_TIMEOUT)?;
-        stream.set_read_timeout(Some(ADMIN_TIMEOUT))?;
-        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).map(|_| answer)
+        page((ip(self.number), ADMIN_PORT), path, ADMIN_TIMEOUT)
     }
 
     pub fn data(&self) -> PathBuf {

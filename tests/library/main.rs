@@ -15,3 +15,6 @@ mod metrics;
 mod module_types;
 mod resp;
 mod storage_kill;
+
+#[path = "../common/mod.rs"]
+mod common;

@@ -71,17 +71,13 @@ mod wear;
 mod whole_steps;
 mod zones;
 
-#[path = "../common/list_append/mod.rs"]
-mod list_append;
-#[path = "../common/single_keys/mod.rs"]
-mod single_keys;
-#[allow(dead_code, reason = "shared with other tests")]
-#[path = "../common/wire.rs"]
-mod wire;
+#[path = "../common/mod.rs"]
+mod common;
 
 use std::future::Future;
 
 use campaign::{choice, run_all, run_all_as, run_seed, shrink, tell};
+use common::{list_append, single_keys, wire};
 use redynamo::sim::{Choice, Plant, run};
 
 /// How many seeds a plain `cargo test` runs.

@@ -1,18 +1,19 @@
 //! Runs the Redis server that receives exports: `REDYNAMO_EXPORT_TO`, or `redis-server` by default.
 
-use std::fs::{self, File};
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::process::{eventually, free_ports, is_starting};
+use crate::common::launch::Process;
+use crate::common::program::redis_server;
+use crate::process::{TIMEOUT, answers, free_ports};
 use crate::wire::{Value, Wire};
 
 pub struct Redis {
     pub port: u16,
-    child: Child,
-    dir: TempDir,
+    process: Process,
+    _dir: TempDir,
 }
 
 /// Returns a command for a Redis program, such as `redis-cli` for `"cli"`.
@@ -25,29 +26,17 @@ impl Redis {
     pub fn start(words: &[&str]) -> Redis {
         let [port] = free_ports();
         let dir = tempfile::tempdir().unwrap();
-        let mut command = tool("server");
-        command.args([
-            "--bind",
-            "127.0.0.1",
-            "--port",
-            &port.to_string(),
-            "--save",
-            "",
-        ]);
-        command
-            .args(["--sanitize-dump-payload", "yes"])
-            .args(words)
-            .current_dir(&dir);
-        let child = command
-            .stdout(File::create(dir.path().join("log")).unwrap())
-            .spawn()
-            .expect("redis-server is not installed");
-        let redis = Redis { port, child, dir };
-        let ping = || Wire::open(port)?.try_call(&["PING"]);
-        eventually("Redis answers", || {
-            ping().is_ok_and(|answer| !is_starting(&answer))
-        });
-        redis
+        let mut command = redis_server(tool("server").get_program());
+        command.args(["--port", &port.to_string()]);
+        command.args(["--sanitize-dump-payload", "yes"]);
+        let mut process = Process::logging_to(dir.path().join("log"));
+        process.start(command.args(words).current_dir(&dir));
+        process.wait_until_ready(TIMEOUT, || answers(port));
+        Redis {
+            port,
+            process,
+            _dir: dir,
+        }
     }
 
     /// Checks a file with `redis-check-rdb`, and starts a Redis that loads it.
@@ -64,7 +53,7 @@ impl Redis {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.pid()
     }
 
     pub fn wire(&self) -> Wire {
@@ -83,14 +72,13 @@ impl Redis {
     }
 
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.dir.path().join("log")).unwrap()).into_owned()
+        self.process.log()
     }
 }
 
 impl Drop for Redis {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.process.kill();
         if std::thread::panicking() {
             eprintln!("--- Redis said:\n{}", self.log());
         }

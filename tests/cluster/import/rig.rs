@@ -2,12 +2,14 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use crate::common::launch::Process;
+use crate::common::program::redis_server;
 use crate::process::{Node, TIMEOUT, eventually, free_ports, program, signal};
 use crate::wire::{Value, Wire};
 
@@ -33,9 +35,9 @@ pub fn run(wire: &mut Wire, lines: &str) -> Value {
 
 pub struct Redis {
     pub port: u16,
-    pub dir: TempDir,
     command: Command,
-    child: Child,
+    process: Process,
+    pub dir: TempDir,
 }
 
 impl Redis {
@@ -46,28 +48,17 @@ impl Redis {
 
     pub fn start_program(program: &str, words: &[&str]) -> Redis {
         let ([port], dir) = (free_ports(), tempfile::tempdir().unwrap());
-        let mut command = Command::new(program);
-        command.args([
-            "--port",
-            &port.to_string(),
-            "--bind",
-            "127.0.0.1",
-            "--save",
-            "",
-        ]);
-        command
-            .args(["--repl-diskless-sync-delay", "0"])
-            .args(words)
-            .current_dir(&dir)
-            .stdout(Stdio::null());
-        let child = command.spawn().expect("redis-server is not installed");
-        let redis = Redis {
+        let mut command = redis_server(program);
+        command.args(["--port", &port.to_string()]);
+        command.args(["--repl-diskless-sync-delay", "0"]);
+        command.args(words).current_dir(&dir);
+        let mut redis = Redis {
             port,
-            dir,
             command,
-            child,
+            process: Process::default(),
+            dir,
         };
-        eventually("redis-server listens", || Wire::open(port).is_ok());
+        redis.start_empty();
         redis
     }
 
@@ -142,26 +133,20 @@ impl Redis {
     }
 
     pub fn kill(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
+        self.process.kill();
     }
 
     pub fn start_empty(&mut self) {
         let _ = fs::remove_file(self.path("dump.rdb"));
-        self.child = self.command.spawn().unwrap();
-        eventually("redis-server listens", || Wire::open(self.port).is_ok());
-    }
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        self.kill();
+        self.process.start(&mut self.command);
+        self.process
+            .wait_until_ready(TIMEOUT, || Wire::open(self.port).is_ok());
     }
 }
 
 /// A `redynamo import` process, killed on drop. Imports into one node share a working directory, so they can resume.
 pub struct Importer {
-    child: Child,
+    process: Process,
     out: PathBuf,
 }
 
@@ -176,13 +161,13 @@ impl Importer {
             .stdout(File::create(&out).unwrap())
             .stderr(File::create(out.with_extension("err")).unwrap());
         Importer {
-            child: command.current_dir(out.parent().unwrap()).spawn().unwrap(),
+            process: Process::spawn(command.current_dir(out.parent().unwrap())),
             out,
         }
     }
 
     pub fn signal(&self, name: &str) {
-        signal(self.child.id(), name);
+        signal(self.process.pid(), name);
     }
 
     fn said(&self) -> (String, String) {
@@ -195,7 +180,7 @@ impl Importer {
     pub fn until(mut self, wanted: &str) -> Importer {
         let deadline = Instant::now() + time_limit();
         loop {
-            let runs = self.child.try_wait().unwrap().is_none();
+            let runs = self.process.ended().is_none();
             if self.said().0.contains(wanted) {
                 return self;
             }
@@ -213,15 +198,8 @@ impl Importer {
     }
 
     fn end(mut self, code: i32) -> (String, String) {
-        eventually("the import ends", || {
-            self.child.try_wait().unwrap().is_some()
-        });
-        assert_eq!(
-            self.child.wait().unwrap().code(),
-            Some(code),
-            "{:?}",
-            self.said()
-        );
+        let status = self.process.wait_for_the_end(TIMEOUT);
+        assert_eq!(status.code(), Some(code), "{:?}", self.said());
         self.said()
     }
 
@@ -245,12 +223,5 @@ impl Importer {
             "{error}"
         );
         error
-    }
-}
-
-impl Drop for Importer {
-    fn drop(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use crate::single_keys::model::Type;
+use crate::common::single_keys::model::Type;
 
 /// A list element, unique within a history.
 pub type Element = u32;

@@ -1,7 +1,7 @@
 //! Converts workload operations to Redis commands, and replies to results.
 
 use super::history::{Account, Element, Key, Op, Outcome};
-use crate::wire::Value;
+use crate::common::wire::Value;
 
 /// A script that runs the commands in `ARGV`, so that keys can stay undeclared. Each is encoded as database, argument count and
 /// arguments.

@@ -13,10 +13,10 @@ use redynamo::base::rng::Rng;
 use super::check::check;
 use super::history::{ACCOUNTS, Account, Element, Key, Kind, Op, Outcome, Step};
 use super::requests::{Command, Connection, Keyspace, Request, answered};
-use crate::single_keys::check::Call;
-use crate::single_keys::model::{TYPES, render};
-use crate::single_keys::plan::{Drawn, SingleKeys};
-use crate::wire::Value;
+use crate::common::single_keys::check::Call;
+use crate::common::single_keys::model::{TYPES, render};
+use crate::common::single_keys::plan::{Drawn, SingleKeys};
+use crate::common::wire::Value;
 
 /// The request kinds that clients choose from at random.
 pub const KINDS: [Kind; 9] = [

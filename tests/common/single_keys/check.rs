@@ -6,7 +6,7 @@ use std::time::Duration;
 use porcupine_rs::{CheckResult, Model, Operation, check_operations_timeout};
 
 use super::model::Content;
-use crate::list_append::history::Outcome;
+use crate::common::list_append::history::Outcome;
 
 /// Far more than the longest search takes on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(120);

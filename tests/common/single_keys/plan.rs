@@ -5,7 +5,7 @@ use redynamo::base::rng::Rng;
 
 use super::check::{Call, check};
 use super::model::{TYPES, Type};
-use crate::list_append::requests::Command;
+use crate::common::list_append::requests::Command;
 
 /// The number of keys in use at a time. It is small to ensure contention.
 const ACTIVE: usize = 2;

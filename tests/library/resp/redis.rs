@@ -1,6 +1,8 @@
 //! Given equal bytes, redynamo must answer and close as a real redis-server does.
 
 use super::{decode, hostile};
+use crate::common::launch::Process;
+use crate::common::program::redis_server;
 use bytes::BytesMut;
 use redynamo::base::rng::Rng;
 use redynamo::base::{glob, num};
@@ -9,7 +11,6 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// Redis' own limits.
@@ -222,7 +223,7 @@ fn compare_commands(groups: impl Iterator<Item = Vec<Exchange>>) {
 
 /// A redis-server on a private Unix socket, killed on drop.
 struct Redis {
-    server: Child,
+    _server: Process,
     socket: PathBuf,
     _dir: tempfile::TempDir,
 }
@@ -231,39 +232,16 @@ impl Redis {
     fn start(options: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("redis.sock");
-        let server = Command::new("redis-server")
-            .args([
-                "--port",
-                "0",
-                "--save",
-                "",
-                "--appendonly",
-                "no",
-                "--unixsocket",
-            ])
-            .arg(&socket)
-            .args(options)
-            .current_dir(dir.path())
-            .stdout(Stdio::null())
-            .spawn()
-            .expect("redis-server is not installed");
-        let redis = Redis {
-            server,
+        let mut command = redis_server("redis-server");
+        command.args(["--port", "0", "--appendonly", "no", "--unixsocket"]);
+        let mut server = Process::spawn(command.arg(&socket).args(options).current_dir(&dir));
+        let listens = || UnixStream::connect(&socket).is_ok();
+        server.wait_until_ready(Duration::from_secs(10), listens);
+        Redis {
+            _server: server,
             socket,
             _dir: dir,
-        };
-        redis.wait_until_it_listens();
-        redis
-    }
-
-    fn wait_until_it_listens(&self) {
-        for _ in 0..1_000 {
-            if UnixStream::connect(&self.socket).is_ok() {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(10));
         }
-        panic!("redis-server does not listen on {}", self.socket.display());
     }
 
     /// Sends `wire` on a new connection, and reads until Redis closes it.
@@ -276,12 +254,5 @@ impl Redis {
         let mut answer = Vec::new();
         let _ = stream.read_to_end(&mut answer);
         answer
-    }
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        let _ = self.server.kill();
-        let _ = self.server.wait();
     }
 }

@@ -1,9 +1,9 @@
 //! Clients that send several commands before they read a reply.
 
 use super::{Workload, malformed};
-use crate::list_append::history::{Kind, Op, Outcome};
-use crate::list_append::requests::{Command, Connection, answered};
-use crate::wire::Value;
+use crate::common::list_append::history::{Kind, Op, Outcome};
+use crate::common::list_append::requests::{Command, Connection, answered};
+use crate::common::wire::Value;
 
 /// A connection that can pipeline commands of database 0.
 pub trait Pipelining: Connection {
