@@ -7,7 +7,7 @@ use std::fmt::Display;
 
 /// A message template with at most one `{}` placeholder.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wording(pub(crate) &'static str);
+pub struct Wording(pub(crate) &'static str);
 
 impl Wording {
     /// Returns the message with `detail` substituted for its `{}`, if it has one.

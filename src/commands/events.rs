@@ -329,12 +329,6 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
     events
 }
 
-/// Builds the keyspace event that a command declares, for `key`. Used when a multi-key command was split into single-key commands
-/// on several nodes.
-pub(crate) fn own(spec: &Spec, db: Db, key: &Bytes) -> Event {
-    Event::new(class_of(spec), own_event(spec), db, key)
-}
-
 /// Returns a key's expiry time, or `None` if the key does not exist.
 fn ends(cell: &Cell, now: u64) -> Option<Deadline> {
     let text = || Visible::of(cell.versions(), now).map(|visible| visible.deadline());

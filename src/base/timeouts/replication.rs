@@ -40,9 +40,6 @@ pub(crate) const READ_BEFORE_WRITE: PeerTimeouts = HALF;
 pub(crate) const STAND_IN_AFTER: PeerTimeouts = HALF;
 /// How long replication continues after the client has received `UNKNOWN`.
 pub(crate) const ABANDONED_WRITE: PeerTimeouts = times(10);
-/// How long a node remembers that it discarded a deposed coordinator's write. Without this record, a discarded write looks the
-/// same as one that took effect and was then overwritten.
-pub(crate) const REMOVED_VALUES_KEPT: Duration = Duration::from_secs(60);
 /// The minimum time that a read waits for a slow peer before it also asks another (a hedged read). A shorter wait would gain
 /// little, since the second request takes about this long.
 pub(crate) const LEAST_HEDGE: Duration = Duration::from_millis(1);

@@ -435,16 +435,6 @@ pub(crate) fn store(call: &Call, draft: &mut Draft) -> Answer {
     }
 }
 
-/// Returns the members that a geo search would store.
-pub(crate) fn to_store(
-    call: &Call,
-    reader: &mut impl KeyReader,
-) -> Result<Vec<Scored>, CommandError> {
-    let (asked, held) = Asked::parse(call, reader)?;
-    let found = asked.find(reader, source(call), held)?;
-    Ok(asked.stored(found))
-}
-
 fn source<'a>(call: &Call<'a>) -> &'a Bytes {
     call.arg(if call.spec.name == "GEOSEARCHSTORE" {
         2

@@ -143,14 +143,6 @@ fn noted_in_all<'a>(
     Ok(all)
 }
 
-/// Returns the encoded union of several HyperLogLogs: the read phase of `PFMERGE`.
-///
-/// # Errors
-/// Fails if a key does not hold a valid HyperLogLog.
-pub(crate) fn merged(keys: &[Bytes], view: &mut View) -> Result<Bytes, CommandError> {
-    Ok(noted_in_all(keys.iter(), view)?.encode(SPARSE_BYTES).into())
-}
-
 /// Takes the arguments `key value`, and merges the HyperLogLog `value` into `key`: the write phase of `PFMERGE`.
 ///
 /// # Errors

@@ -101,11 +101,6 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// The error if the stream at `key` lacks the reader's group.
-    pub(crate) fn no_group(key: &[u8], group: &[u8]) -> CommandError {
-        no_group(key, group, IN_READING)
-    }
-
     /// Yields each key with its unparsed id argument.
     pub(crate) fn each(&self) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> + use<'a> {
         let (keys, ids) = self

@@ -30,17 +30,6 @@ pub use members::score;
 pub(crate) use members::{RankWindow, Scored, place_at, replace, score_of};
 pub use table::TABLE;
 
-/// Computes the members that `ZRANGESTORE`, `ZUNIONSTORE`, `ZINTERSTORE` or `ZDIFFSTORE` stores.
-pub(crate) fn to_store(
-    call: &Call,
-    reader: &mut impl KeyReader,
-) -> Result<Vec<Scored>, CommandError> {
-    match call.spec.name {
-        "ZRANGESTORE" => range::to_store(call, reader),
-        _ => algebra::to_store(call, reader),
-    }
-}
-
 fn zscore(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Zset)?;
     Ok(score(view, call.arg(1), held, call.arg(2))?.map_or(Reply::Nil, Reply::Double))

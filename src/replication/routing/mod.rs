@@ -132,7 +132,6 @@ impl Router {
         );
         let steps = Arc::new(StepEngine::new(
             &core,
-            &load,
             &behind,
             &terms,
             &leases,

@@ -109,7 +109,11 @@ impl ChangeStreams {
     }
 
     /// Appends an [`Apply`](crate::peer::DeltaRequest::Apply) request to a peer's stream.
-    pub(crate) fn send(self: &Arc<Self>, peer: NodeId, change: &Request) -> Receipt {
+    pub(in crate::replication) fn send(
+        self: &Arc<Self>,
+        peer: NodeId,
+        change: &Request,
+    ) -> Receipt {
         let mut open = self.open.lock();
         let (writer, batch) = open.entry(peer).or_default();
         let (number, batch) = (writer.push(change), batch.clone());

@@ -37,7 +37,7 @@ pub(crate) enum Mode {
     Everything,
 }
 
-pub(super) struct Locks {
+pub(in crate::replication) struct Locks {
     table: Mutex<Table>,
     /// Lets reads skip the table's mutex while no lock is held or requested.
     is_in_use: AtomicBool,

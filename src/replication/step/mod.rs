@@ -79,7 +79,6 @@ use crate::replica::Replica;
 pub(crate) struct StepEngine {
     core: Arc<CoordinatorCore>,
     replica: Arc<Replica>,
-    load: Arc<Budget>,
     behind: Arc<Budget>,
     terms: Arc<HeldTerms>,
     leases: Arc<HeldLeases>,
@@ -115,7 +114,6 @@ impl StepEngine {
     #[expect(clippy::too_many_arguments)]
     pub(super) fn new(
         core: &Arc<CoordinatorCore>,
-        load: &Arc<Budget>,
         behind: &Arc<Budget>,
         terms: &Arc<HeldTerms>,
         leases: &Arc<HeldLeases>,
@@ -133,7 +131,6 @@ impl StepEngine {
         StepEngine {
             core: core.clone(),
             replica: core.replica.clone(),
-            load: load.clone(),
             behind: behind.clone(),
             terms: terms.clone(),
             leases: leases.clone(),
