@@ -29,17 +29,23 @@
 //! [`log`] writes log lines in Redis' format, and [`base`] holds the shared basics.
 
 // Lets test harnesses that are also compiled into `tests/` refer to this crate as `redynamo`.
+// A seed fixes a simulated run only if time, chance, tasks and sockets come through `Env`. The modules that are exempt below are
+// not simulated, or have a simulated counterpart.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 #[cfg(test)]
 extern crate self as redynamo;
 
 pub mod base;
 pub mod causality;
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod cli;
 pub mod cluster;
 pub mod commands;
 pub mod config;
 pub mod coordinator;
 pub mod env;
+#[allow(clippy::disallowed_methods)]
 pub mod log;
 pub mod lua;
 pub mod memory;
@@ -52,8 +58,11 @@ pub mod replica;
 pub mod replication;
 pub mod resp;
 pub mod ring;
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod runtime;
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub(crate) mod server;
-pub mod sim;
+#[allow(clippy::disallowed_methods)]
 pub mod storage;
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod tls;

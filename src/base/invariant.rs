@@ -28,8 +28,8 @@ thread_local! {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("assertion failed at {}:{}: {message}", place.file(), place.line())]
-pub(crate) struct Violation {
-    pub(crate) place: &'static Location<'static>,
+pub struct Violation {
+    pub place: &'static Location<'static>,
     pub(crate) message: String,
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn has_failed() -> bool {
 }
 
 /// Passes this thread's assertion failures to `report` and continues execution. `None` restores the default.
-pub(crate) fn report_in_this_thread(report: Option<fn(Violation)>) {
+pub fn report_in_this_thread(report: Option<fn(Violation)>) {
     REPORT.set(report);
 }
 

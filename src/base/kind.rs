@@ -83,7 +83,7 @@ impl Kind {
     }
 
     /// Returns the row tag of this type's elements.
-    pub(crate) const fn tag(self) -> Tag {
+    pub const fn tag(self) -> Tag {
         Tag(self as u8)
     }
 }
@@ -123,7 +123,7 @@ impl Tag {
     }
 
     /// The row's role within its key.
-    pub(crate) fn role(self) -> RowRole {
+    pub fn role(self) -> RowRole {
         match self {
             Tag::HEAD => RowRole::Head,
             Tag::STREAM_SIDE => RowRole::Side,

@@ -20,7 +20,7 @@ impl Wording {
 
     /// Returns the part of `text` that fills this template's `{}` placeholder, or an empty string if there is no placeholder.
     /// Returns `None` if `text` does not match the template.
-    pub(crate) fn detail_of(self, text: &str) -> Option<&str> {
+    pub fn detail_of(self, text: &str) -> Option<&str> {
         match self.0.split_once("{}") {
             Some((before, after)) => text.strip_prefix(before)?.strip_suffix(after),
             None => (text == self.0).then_some(""),

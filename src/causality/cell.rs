@@ -52,7 +52,7 @@ impl Version {
 }
 
 /// Encodes the number of versions, then each version.
-pub(crate) fn put_versions(out: &mut impl BufMut, versions: &[Version]) {
+pub fn put_versions(out: &mut impl BufMut, versions: &[Version]) {
     put_varint(out, versions.len() as u64);
     versions.iter().for_each(|version| version.put(out));
 }
@@ -237,7 +237,7 @@ impl Cell {
 
     /// Returns whether any value in the cell is a large value that is not held inline.
     #[inline]
-    pub(crate) fn has_large(&self) -> bool {
+    pub fn has_large(&self) -> bool {
         self.texts().any(|text| text.large().is_some())
     }
 
@@ -371,7 +371,7 @@ impl Cell {
     }
 
     /// Decodes the output of [`Cell::put_stored`].
-    pub(crate) fn read_stored(reader: &mut Reader) -> Decoded<Cell> {
+    pub fn read_stored(reader: &mut Reader) -> Decoded<Cell> {
         let mut cell = Cell::read(reader)?;
         if reader.remaining() > 0 {
             cell.summary = Some(Box::new(KeySummary::read(reader)?));

@@ -11,7 +11,7 @@
 //!
 //! The rules that comments cite by number and name are in `docs/causality.md`.
 
-pub(crate) mod cell;
+pub mod cell;
 pub mod clock;
 pub mod context;
 pub mod counter;
@@ -22,7 +22,7 @@ pub(crate) mod key_summary;
 pub(crate) mod payload;
 pub(crate) mod position;
 pub mod score;
-pub(crate) mod text;
+pub mod text;
 
 pub(crate) use cell::RowAnswer;
 pub use cell::{Cell, RowChange, Version};
@@ -32,4 +32,4 @@ pub use hlc::{Hlc, Moment, Stamp};
 pub(crate) use key_summary::{KeySummary, KindSummary};
 pub use payload::{CounterShare, Expiry, Payload, Value};
 pub(crate) use position::Position;
-pub(crate) use text::Text;
+pub use text::Text;

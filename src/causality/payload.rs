@@ -36,7 +36,7 @@ impl Payload {
         }
     }
 
-    pub(crate) fn text_mut(&mut self) -> Option<&mut Text> {
+    pub fn text_mut(&mut self) -> Option<&mut Text> {
         match self {
             Payload::Value(value) => Some(&mut value.data),
             _ => None,

@@ -17,7 +17,7 @@ use super::dot::Dot;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScoreReached {
     /// The bits of the `f64` score.
-    pub(crate) score: u64,
+    pub score: u64,
     /// A hash of the row's other dots at the time of the increment. The stored score is valid only while they are unchanged.
     pub(crate) beside: u64,
 }

@@ -175,7 +175,7 @@ impl Text {
         matches!(self.large(), None | Some(LargeText::Open(_)))
     }
 
-    pub(crate) fn patch(&self) -> Option<&Patch> {
+    pub fn patch(&self) -> Option<&Patch> {
         match self.large()? {
             LargeText::Patch(patch) => Some(patch),
             _ => None,
@@ -213,7 +213,7 @@ impl Text {
 
     /// Changes how the bytes are represented. The callback `other` receives the whole value or, for a patch, each of its writes,
     /// and returns a replacement, or `None` to keep that piece.
-    pub(crate) fn replace_pieces<E>(
+    pub fn replace_pieces<E>(
         &mut self,
         other: &mut impl FnMut(&Text) -> Result<Option<Text>, E>,
     ) -> Result<(), E> {

@@ -63,9 +63,9 @@ pub struct LayoutChange {
 }
 
 /// The members that take part in a layout change.
-pub(crate) struct Present {
+pub struct Present {
     /// The incarnation of each member.
-    pub(crate) incarnations: BTreeMap<NodeId, u64>,
+    pub incarnations: BTreeMap<NodeId, u64>,
     /// How many members were removed since the cluster was founded.
     pub(crate) removed: u64,
 }

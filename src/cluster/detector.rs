@@ -126,7 +126,7 @@ pub struct Opinion {
     /// The health that the peer last reported.
     pub(crate) health: Health,
     /// How far the peer's clock is ahead of this node's; `None` if the peer never replied.
-    pub(crate) ahead_ms: Option<i64>,
+    pub ahead_ms: Option<i64>,
     /// The nodes that reported that they can reach the peer.
     pub(crate) reached_by: Vec<NodeId>,
     /// The nodes that reported that they cannot reach the peer.

@@ -262,7 +262,7 @@ impl Membership {
     }
 
     /// Returns whether the cluster is so new that its layout is still recomputed whenever the member set changes.
-    pub(crate) fn is_founding(&self) -> bool {
+    pub fn is_founding(&self) -> bool {
         self.layouts.settled.is_none()
     }
 
@@ -311,7 +311,7 @@ impl Membership {
     }
 
     /// Returns the members that take part in layout changes.
-    pub(crate) fn taking_part(&self) -> Present {
+    pub fn taking_part(&self) -> Present {
         let incarnations: BTreeMap<NodeId, u64> = self
             .present()
             .map(|member| (member.id, member.incarnation))
@@ -415,7 +415,7 @@ impl Membership {
     }
 
     /// Returns a member's state, taking a requested departure into account.
-    pub(crate) fn state_of(&self, member: &Member) -> MemberState {
+    pub fn state_of(&self, member: &Member) -> MemberState {
         let leaves = self
             .layouts
             .edits
@@ -477,7 +477,7 @@ impl Membership {
     }
 
     /// Returns the changing partitions that have not switched to their new owners yet.
-    pub(crate) fn left(&self) -> Vec<Partition> {
+    pub fn left(&self) -> Vec<Partition> {
         self.course()
             .map_or(Vec::new(), |(change, course)| course.left(change).collect())
     }
@@ -530,7 +530,7 @@ impl Membership {
     }
 
     /// Returns a member's staged placement, or else its current one.
-    pub(crate) fn staged_place(&self, id: NodeId) -> Option<Placement> {
+    pub fn staged_place(&self, id: NodeId) -> Option<Placement> {
         match self.layouts.edits.get(&id) {
             Some(edit) => edit.place.clone(),
             None => self.place_of(id),

@@ -71,7 +71,7 @@ pub const SCANS_OF_REGIONS: u64 = 1 << 35;
 pub(crate) const INTERNAL_STEPS: u64 = 1 << 36;
 
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
-pub(crate) const SPREADS_COORDINATORS: u64 = 1 << 19;
+pub const SPREADS_COORDINATORS: u64 = 1 << 19;
 
 /// The feature bits of 0.3.0, the oldest supported peer version. This node announces them because a 0.3.0 peer checks each one. A
 /// peer must have them all in its handshake, but its stored member record need not, since the record may date from before an
@@ -216,7 +216,7 @@ impl Member {
     }
 
     /// Returns whether the member has not been removed.
-    pub(crate) fn is_present(&self) -> bool {
+    pub fn is_present(&self) -> bool {
         self.state != MemberState::Removed
     }
 
@@ -243,7 +243,7 @@ impl Member {
     }
 
     /// Returns `host:peer-port`.
-    pub(crate) fn peer_addr(&self) -> String {
+    pub fn peer_addr(&self) -> String {
         join_port(&self.host, self.peer_port)
     }
 

@@ -18,9 +18,10 @@ pub use demotions::{Assessment, Demotion, DemotionPhase, Demotions, Reason};
 pub(crate) use detector::{Detector, Doubt, FreeSpaceLevel, Opinion};
 pub use detector::{Health, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
+pub use member::SPREADS_COORDINATORS;
 pub(crate) use member::{
-    BACKUP_CUT, Digest, INTERNAL_STEPS, LISTINGS, NEW_ROWS, NUMBERED_MESSAGES,
-    SPREADS_COORDINATORS, SYNCED_STEPS, is_supported,
+    BACKUP_CUT, Digest, INTERNAL_STEPS, LISTINGS, NEW_ROWS, NUMBERED_MESSAGES, SYNCED_STEPS,
+    is_supported,
 };
 pub use member::{
     DEMOTIONS, FEATURES, Member, MemberState, Membership, REQUIRED_FEATURES, SCANS_OF_REGIONS,

@@ -23,7 +23,7 @@ pub struct Outlook {
     /// The node's monotonic clock: milliseconds since boot, including suspension.
     pub(crate) uptime_ms: u64,
     /// The members that the node cannot reach, or that report not being ready.
-    pub(crate) misses: Vec<NodeId>,
+    pub misses: Vec<NodeId>,
 }
 
 impl Outlook {

@@ -17,13 +17,13 @@ use crate::ring::Ring;
 /// A member's status as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standing {
-    pub(crate) member: Member,
-    pub(crate) live: bool,
+    pub member: Member,
+    pub live: bool,
     /// The health that the member last reported.
-    pub(crate) health: Health,
+    pub health: Health,
     /// If this node cannot reach the member: a relay node that reaches it and reports it ready.
     pub(crate) via: Option<NodeId>,
-    pub(crate) demotion: Option<Demotion>,
+    pub demotion: Option<Demotion>,
 }
 
 impl Standing {
@@ -481,7 +481,7 @@ impl ClusterView {
 
     /// Returns whether this node does not own the region, but owns its partition in a database with more replicas. Such a node
     /// may coordinate the region while none of the region's owners is ready.
-    pub(crate) fn is_proxy(&self, region: Region) -> bool {
+    pub fn is_proxy(&self, region: Region) -> bool {
         self.owns(region.partition) && !self.owns_region(region)
     }
 

@@ -21,7 +21,7 @@ pub mod describe;
 pub mod docs;
 pub(crate) mod dump;
 pub mod dynamo;
-pub(crate) mod elements;
+pub mod elements;
 pub mod events;
 pub mod generic;
 pub mod geo;

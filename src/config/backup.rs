@@ -15,11 +15,11 @@ use super::types::Secret;
 pub struct BackupConfig {
     /// The location that all nodes share; `None`: each node uses its data directory.
     pub location: Option<SharedLocation>,
-    pub(crate) schedule: Option<Schedule>,
+    pub schedule: Option<Schedule>,
     /// How many complete scheduled backups are kept; 0: all.
-    pub(crate) keep: usize,
+    pub keep: usize,
     /// Whether `backup-keep` was set explicitly.
-    pub(crate) keep_is_set: bool,
+    pub keep_is_set: bool,
 }
 
 /// The value of `backup-location`.

@@ -9,7 +9,7 @@ use jiff::tz::Offset;
 
 /// A cron schedule in UTC. Its methods take and return seconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Schedule(Box<Cron>);
+pub struct Schedule(Box<Cron>);
 
 impl Schedule {
     /// Returns the first scheduled time after `second`.

@@ -2,7 +2,7 @@
 //! caching, eviction and export. Replication reaches them only through its [`Hooks`].
 
 pub(crate) mod access;
-pub(crate) mod blocking;
+pub mod blocking;
 mod cluster_calls;
 mod evict;
 pub mod export;
@@ -126,7 +126,7 @@ impl Coordinator {
         &self.waiters
     }
 
-    pub(crate) fn publisher(&self) -> &Arc<Publisher> {
+    pub fn publisher(&self) -> &Arc<Publisher> {
         &self.publisher
     }
 }

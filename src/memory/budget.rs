@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use super::headroom::HEADROOM;
 
 /// Redis' error reply for insufficient memory.
-pub(crate) const NO_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+pub const NO_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 
 /// Values below this size are not counted against the memory budget, because queue limits already bound them.
 pub(crate) const COUNTED_FROM: usize = 1 << 20;

@@ -14,10 +14,10 @@ use std::sync::OnceLock;
 use super::budget::{Budget, NO_MEMORY, Share};
 
 /// Memory growth below this size is neither counted nor refused.
-pub(crate) const STEP: usize = 64 << 10;
+pub const STEP: usize = 64 << 10;
 
 /// The headroom of this process.
-pub(crate) static HEADROOM: CurrentHeadroom = CurrentHeadroom;
+pub static HEADROOM: CurrentHeadroom = CurrentHeadroom;
 
 static OF_PROCESS: Headroom = Headroom::new();
 
@@ -27,7 +27,7 @@ thread_local! {
 
 /// Dereferences to the [`Headroom`] that applies to the calling thread.
 #[derive(Debug)]
-pub(crate) struct CurrentHeadroom;
+pub struct CurrentHeadroom;
 
 impl Deref for CurrentHeadroom {
     type Target = Headroom;
@@ -40,17 +40,17 @@ impl Deref for CurrentHeadroom {
 
 /// Functions that read memory usage from the kernel and the allocator.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct MemoryGauge {
+pub struct MemoryGauge {
     /// Returns the process's resident memory in bytes. The argument is a threshold in bytes: above it, the function first tries
     /// to release unused memory.
-    pub(crate) resident: fn(usize) -> usize,
+    pub resident: fn(usize) -> usize,
     /// Returns the bytes that this thread has allocated minus those that it has freed. The value wraps.
-    pub(crate) taken_by_thread: fn() -> u64,
+    pub taken_by_thread: fn() -> u64,
 }
 
 /// The [`Budget`] of the whole process. Resident memory counts against its limit in addition to the reservations.
 #[derive(Debug)]
-pub(crate) struct Headroom {
+pub struct Headroom {
     gauge: OnceLock<MemoryGauge>,
     budget: Budget,
 }
@@ -81,14 +81,14 @@ impl Headroom {
     }
 
     /// Permanently gives the calling thread its own, initially unlimited [`Headroom`]. Idempotent.
-    pub(crate) fn separate_this_thread() {
+    pub fn separate_this_thread() {
         if std::ptr::eq(CURRENT.get(), &OF_PROCESS) {
             CURRENT.set(Box::leak(Box::new(Headroom::new())));
         }
     }
 
     /// Sets the memory limit; `usize::MAX` means none. `gauge` measures memory usage, and is ignored after the first call.
-    pub(crate) fn set_limit(&self, bytes: usize, gauge: MemoryGauge) {
+    pub fn set_limit(&self, bytes: usize, gauge: MemoryGauge) {
         self.gauge.get_or_init(|| gauge);
         self.budget.set_limit(bytes);
     }
@@ -104,7 +104,7 @@ impl Headroom {
     }
 
     #[inline]
-    pub(crate) fn is_limited(&self) -> bool {
+    pub fn is_limited(&self) -> bool {
         self.limit() != usize::MAX
     }
 

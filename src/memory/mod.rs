@@ -29,7 +29,12 @@ mod headroom;
 mod shares;
 mod turnstile;
 
-pub(crate) use budget::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, NO_MEMORY, Share};
-pub(crate) use headroom::{Growth, HEADROOM, Headroom, MemoryGauge, NoHeadroom, STEP};
+pub use budget::NO_MEMORY;
+pub(crate) use budget::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, Share};
+pub use headroom::HEADROOM;
+pub use headroom::Headroom;
+pub use headroom::MemoryGauge;
+pub use headroom::STEP;
+pub(crate) use headroom::{Growth, NoHeadroom};
 pub(crate) use shares::{MemoryShares, index_bytes, index_limit, max_clients};
 pub(crate) use turnstile::Turnstile;

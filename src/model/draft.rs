@@ -442,7 +442,7 @@ impl<'a> Draft<'a> {
 
     /// Deletes the expired data of `key`, and returns whether there was any. The predicate `may` selects which expired hash
     /// fields to delete.
-    pub(crate) fn reap(&mut self, key: &[u8], may: impl Fn(&Bytes) -> bool) -> Result<bool, Fault> {
+    pub fn reap(&mut self, key: &[u8], may: impl Fn(&Bytes) -> bool) -> Result<bool, Fault> {
         self.has_read = true;
         let mut row = self.edit(key)?;
         if row.row.more {

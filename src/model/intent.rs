@@ -119,12 +119,12 @@ impl Intent {
     }
 
     /// Returns whether any of the intent's data is in a local or remote blob.
-    pub(crate) fn is_large(&self) -> bool {
+    pub fn is_large(&self) -> bool {
         self.pieces.iter().any(|piece| piece.large().is_some())
     }
 
     /// Encodes `deltas` for an intent: first their large values, then the deltas, which refer to those values by index.
-    pub(crate) fn pieces_of(deltas: &[Delta]) -> Result<Vec<Text>, Fault> {
+    pub fn pieces_of(deltas: &[Delta]) -> Result<Vec<Text>, Fault> {
         let mut pieces = Vec::new();
         let mut body = BytesMut::with_capacity(deltas.iter().map(Delta::weight).sum());
         for delta in deltas {
@@ -146,7 +146,7 @@ impl Intent {
     }
 
     /// Decodes the delta of each part. May block on disk for a large intent.
-    pub(crate) fn deltas(&self) -> Result<Vec<Delta>, Fault> {
+    pub fn deltas(&self) -> Result<Vec<Delta>, Fault> {
         let invalid =
             || Fault::Store("a stored transaction record (intent) cannot be decoded".into());
         let (body, values) = self.pieces.split_last().ok_or_else(invalid)?;
@@ -197,7 +197,7 @@ pub(crate) fn reference(number: u64, len: usize) -> Text {
 
 /// Changes how a delta's new values are represented. Calls `other` with the row key and each value (for a patch, each written
 /// range), and replaces that data if `other` returns `Some`.
-pub(crate) fn replace_pieces(
+pub fn replace_pieces(
     delta: &mut Delta,
     mut other: impl FnMut(&Bytes, &Text) -> Result<Option<Text>, Fault>,
 ) -> Result<(), Fault> {

@@ -20,7 +20,7 @@ use crate::causality::expiry::{Deadline, elements_hidden_until, of_whole};
 use crate::causality::{Cell, KindSummary, Payload, Version};
 
 /// The default number of rows per page. Most collections fit in one page.
-pub(crate) const PAGE: usize = 256;
+pub const PAGE: usize = 256;
 
 /// An element within this distance of either end of its collection is found by scanning, without a rank lookup.
 pub(crate) const NEAR: u64 = 32;
@@ -125,7 +125,7 @@ pub struct Element {
     /// The encoded member, field or list position.
     pub name: Bytes,
     /// The element's versions, with large values fully loaded.
-    pub(crate) cell: Arc<Cell>,
+    pub cell: Arc<Cell>,
 }
 
 impl Element {

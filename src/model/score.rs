@@ -11,7 +11,7 @@ use crate::causality::score::score_of;
 pub(crate) const SCORE_BYTES: usize = 8;
 
 /// Maps a score to a number that sorts as the score does.
-pub(crate) fn place_of(score: f64) -> u64 {
+pub fn place_of(score: f64) -> u64 {
     let bits = kept(score).to_bits();
     if bits >> 63 == 0 {
         bits | 1 << 63

@@ -33,7 +33,7 @@ pub(crate) use self::backup_error::BackupError;
 pub(super) use self::inventory::read_catalog;
 pub(crate) use self::inventory::{BackupCoverage, BackupInventory};
 use self::job::Job;
-pub(crate) use self::job::Occasion;
+pub use self::job::Occasion;
 pub(crate) use self::listing::Listing;
 use self::site::Site;
 use super::handoff::Handoff;
@@ -50,7 +50,7 @@ use crate::storage::{Change, Space};
 const LAST_GOOD_KEY: &[u8] = b"last-backup";
 
 /// The settings that backups use and contain. The server has them, and outlives the node.
-pub(crate) trait BackupHost: Send + Sync {
+pub trait BackupHost: Send + Sync {
     /// Returns where backups go, and how many bytes they must leave free on the data disk.
     fn destination(&self) -> (BackupConfig, u64);
 
@@ -78,7 +78,7 @@ pub(crate) struct LastBackup {
 
 /// The status of the running or most recent backup or restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct BackupStatus {
+pub struct BackupStatus {
     pub(crate) stage: BackupStage,
     pub(crate) name: String,
     /// The start time, in milliseconds since the Unix epoch.
@@ -103,16 +103,16 @@ pub(crate) struct BackupStatus {
     pub(crate) libraries: RestoredNames,
     /// The result of restoring cluster-wide settings.
     pub(crate) settings: RestoredNames,
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
     /// Damaged files that a partial restore left out.
     pub(crate) skipped: Vec<String>,
     /// The completeness of the backup after this node wrote its file, or when the restore began.
-    pub(crate) coverage: BackupCoverage,
+    pub coverage: BackupCoverage,
 }
 
 impl BackupStatus {
     /// Whether a backup or restore is in progress.
-    pub(crate) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.began_ms > 0 && self.ended_ms == 0
     }
 
@@ -122,7 +122,7 @@ impl BackupStatus {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum BackupStage {
+pub enum BackupStage {
     /// No backup or restore has been requested.
     #[default]
     None,
@@ -192,7 +192,7 @@ impl Backups {
     }
 
     /// Connects the backups to the server's settings. Later calls have no effect.
-    pub(crate) fn set_host(&self, host: Weak<dyn BackupHost>) {
+    pub fn set_host(&self, host: Weak<dyn BackupHost>) {
         let _ = self.host.set(host);
     }
 
@@ -202,7 +202,7 @@ impl Backups {
     }
 
     /// Returns the status of the running or most recent backup or restore.
-    pub(crate) fn backup_status(&self) -> BackupStatus {
+    pub fn backup_status(&self) -> BackupStatus {
         self.backup.lock().clone()
     }
 

@@ -264,7 +264,7 @@ impl Gossip {
     }
 
     /// Records a new link to `peer` as evidence that it is live. Its health arrives with the next ping.
-    pub(crate) fn met(&self, peer: NodeId) {
+    pub fn met(&self, peer: NodeId) {
         self.core.coordinator.uptimes().doubt(peer);
         self.liveness
             .detector()

@@ -450,10 +450,7 @@ impl LayoutChanges {
     }
 
     /// Previews a layout edit: returns the resulting membership, and the members or replication factors that it changes.
-    pub(crate) fn suppose(
-        &self,
-        edit: &LayoutRequest,
-    ) -> Result<(Membership, Vec<Subject>), LayoutError> {
+    pub fn suppose(&self, edit: &LayoutRequest) -> Result<(Membership, Vec<Subject>), LayoutError> {
         let mut next = self.members.membership();
         next.settle_on(next.settled());
         let subjects = self.note_edit(&mut next, edit)?;
@@ -623,7 +620,7 @@ impl LayoutChanges {
         *self.transfer.lock()
     }
 
-    pub(crate) fn is_leaving(&self) -> bool {
+    pub fn is_leaving(&self) -> bool {
         let membership = self.members.lock();
         let own = membership.members.get(&self.core.me);
         own.is_some_and(|own| membership.state_of(own) == MemberState::Leaving)

@@ -204,7 +204,7 @@ impl Members {
     }
 
     /// Merges the membership from a handshake. It is valid even if a different member than the dialled one sent it.
-    pub(crate) fn welcomed(&self, membership: &Membership, former: Option<u64>) {
+    pub fn welcomed(&self, membership: &Membership, former: Option<u64>) {
         self.was_known(former);
         self.predecessor.get_or_init(|| former.unwrap_or_default());
         self.learn(membership);
@@ -212,7 +212,7 @@ impl Members {
 
     /// Returns the addresses at which to search for unreachable members: `seeds` and former addresses, except those of live
     /// members. The result is empty if all members are live.
-    pub(crate) fn addresses_to_search(&self, seeds: &[String]) -> BTreeSet<String> {
+    pub fn addresses_to_search(&self, seeds: &[String]) -> BTreeSet<String> {
         let view = self.core.view();
         let mut former = self.former_addresses.lock();
         if view.nodes.values().all(|it| it.live) {
@@ -251,7 +251,7 @@ impl Members {
     }
 
     /// Ends this node's membership, so that it shuts down and reports `why`.
-    pub(crate) fn dismiss(&self, why: &str) {
+    pub fn dismiss(&self, why: &str) {
         self.depart(Departure::Dismissed(why.to_owned()));
     }
 

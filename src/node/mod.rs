@@ -28,9 +28,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+pub use self::backup::BackupHost;
+pub use self::backup::Occasion;
 pub(crate) use self::backup::{
-    BackupCoverage, BackupError, BackupHost, BackupInventory, BackupStage, Backups, Listing,
-    Occasion,
+    BackupCoverage, BackupError, BackupInventory, BackupStage, Backups, Listing,
 };
 pub(crate) use self::catch_up::CatchUp;
 pub(crate) use self::current::CurrentNode;

@@ -38,7 +38,7 @@ impl Node {
     }
 
     /// Waits, up to a time limit, until peers stop forwarding commands and all forwarded commands are answered.
-    pub(crate) async fn drain_forwarded_commands(&self) {
+    pub async fn drain_forwarded_commands(&self) {
         let Resignation {
             begun, answered, ..
         } = &self.resignation;

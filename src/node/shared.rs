@@ -213,7 +213,7 @@ impl NodeCore {
     }
 
     /// Whether this node has peers and none of them is live.
-    pub(crate) fn is_isolated(&self) -> bool {
+    pub fn is_isolated(&self) -> bool {
         let view = self.view();
         !view.is_alone() && view.nodes.values().filter(|standing| standing.live).count() == 1
     }

@@ -241,7 +241,7 @@ impl Liveness {
     }
 
     /// Whether every live peer also considers this node live.
-    pub(crate) fn is_known_to_all(&self) -> bool {
+    pub fn is_known_to_all(&self) -> bool {
         let view = self.core.view();
         let detector = self.watch.detector.lock();
         let now = self.watch.now();

@@ -27,13 +27,13 @@ pub struct Acknowledgement {
     /// The number of changes that the receiver decoded from the batch.
     pub count: u32,
     /// The changes whose result is not a plain acknowledgement, sorted by their index in the batch.
-    pub(crate) exceptions: Vec<(u32, Exception)>,
+    pub exceptions: Vec<(u32, Exception)>,
 }
 
 messages! {
     /// The result of a batched change, if it is not a plain acknowledgement.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-    pub(crate) enum Exception: "exception" {
+    pub enum Exception: "exception" {
         /// The change is stored, but the receiver knows this later term.
         1 => Deposed(term: Term),
         /// The change is stored, but the row has live versions that the writer did not see.

@@ -242,7 +242,7 @@ impl Hello {
 }
 
 /// Checks that the node that accepted the handshake is the member that was dialled: see rule 15 (identity).
-pub(crate) fn check_sender(
+pub fn check_sender(
     membership: &Membership,
     sender: NodeId,
     expected: NodeId,
@@ -353,24 +353,6 @@ mod tests {
         assert_eq!(hello().objection("c", Some(ClusterId(9))), None);
         assert!(hello().objection("d", Some(ClusterId(9))).is_some());
         assert!(hello().objection("c", Some(ClusterId(8))).is_some());
-    }
-
-    #[test]
-    fn handshake_rejects_an_unidentified_peer_as_outdated_only_if_all_other_members_are() {
-        let [me, old, new] = [7, 8, 9].map(NodeId);
-        let member = |id, features| Member {
-            id,
-            features,
-            ..hello().member
-        };
-        let mut members = membership();
-        let rejects = |members: &Membership| {
-            [None, Some(old), Some(new)].map(|it| objection_to_welcome(members, me, it).is_some())
-        };
-        members.members.insert(old, member(old, 0b111_1111));
-        assert_eq!(rejects(&members), [true, true, true]);
-        members.members.insert(new, member(new, FEATURES));
-        assert_eq!(rejects(&members), [false, true, false]);
     }
 
     #[test]

@@ -25,7 +25,8 @@ mod services;
 mod weight;
 
 pub(crate) use awaited::Awaited;
-pub(crate) use batch::{Acknowledgement, BatchWriter, ChangeBatch, Exception};
+pub use batch::Acknowledgement;
+pub(crate) use batch::{BatchWriter, ChangeBatch, Exception};
 pub(crate) use changed_keys::{ChangedKeys, KeyLogPage};
 pub(crate) use export::FeedPlan;
 pub use export::FeedStep;
@@ -33,12 +34,13 @@ pub(crate) use fill::FillReport;
 pub use objection::Objection;
 pub(crate) use question::RowQuestion;
 pub use refusal::PeerRefusal;
+pub use response::Leased;
+pub(crate) use response::PendingResponse;
 pub use response::Response;
-pub(crate) use response::{Leased, PendingResponse};
+pub use services::CountUpdate;
+pub use services::LargeRequest;
 pub use services::{
     Action, BatchPosition, ClientRequest, ClusterRequest, CommandRequest, DeltaRequest,
     FetchRequest, PartState, Request, StepRequest, StepResponse, SyncRequest, TermRequest,
 };
-pub(crate) use services::{
-    Attempt, CountUpdate, Found, Gathered, LargeRequest, Query, ServerRequest, StepOptions, Topic,
-};
+pub(crate) use services::{Attempt, Found, Gathered, Query, ServerRequest, StepOptions, Topic};

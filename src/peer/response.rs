@@ -27,7 +27,7 @@ use crate::storage::backup::catalog::CatalogEntry;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leased {
     /// The duration of the leases, measured from the grant.
-    pub(crate) ms: u64,
+    pub ms: u64,
     pub partitions: Vec<Partition>,
 }
 

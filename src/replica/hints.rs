@@ -218,7 +218,7 @@ impl Hints {
     }
 
     /// Sets the total size of hints at which no more are written.
-    pub(crate) fn set_limit(&self, bytes: u64) {
+    pub fn set_limit(&self, bytes: u64) {
         self.limit_bytes.store(bytes, Ordering::Relaxed);
     }
 

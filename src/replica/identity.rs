@@ -51,7 +51,7 @@ const FORMAT: u8 = 2;
 
 /// The key in [`Space::Node`] of the row that a clean shutdown writes last, so that the next start can detect a truncated
 /// write-ahead log. Its value is the highest reserved dot counter, which is unique to that run of the node.
-pub(crate) const LAST_KEY: &[u8] = b"last";
+pub const LAST_KEY: &[u8] = b"last";
 
 /// The persisted identity: actor id, dot lease and shutdown state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -316,7 +316,7 @@ impl Identity {
     }
 
     /// Returns whether the identity file states that every acknowledged write was synced.
-    pub(crate) fn promises_synced(&self) -> bool {
+    pub fn promises_synced(&self) -> bool {
         self.synced.load(Ordering::Acquire)
     }
 

@@ -64,7 +64,8 @@ use self::doubt::delta_names_unissued;
 pub(crate) use self::expiry_index::ExpirySum;
 use self::hints::NewHint;
 pub(crate) use self::hints::{HintStats, Hints};
-pub(crate) use self::identity::{Identity, LAST_KEY};
+pub(crate) use self::identity::Identity;
+pub use self::identity::LAST_KEY;
 pub(crate) use self::intake::{Intake, IntakeGate};
 pub(crate) use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
 use self::long_work::Access;
@@ -72,7 +73,8 @@ pub(crate) use self::long_work::{Demand, Length, LongWork, ROW_BYTES};
 pub(crate) use self::observer::{ObservedRow, RowObserver};
 pub use self::open::Options;
 pub(crate) use self::open::ReplicaOpenError;
-pub(crate) use self::pages::{Pages, Prepared, load_stored};
+pub use self::pages::load_stored;
+pub(crate) use self::pages::{Pages, Prepared};
 use self::policy_switch::PolicySwitch;
 pub(crate) use self::read::RowReader;
 pub(crate) use self::read::backup::{Copied, CopiedRows};
@@ -83,7 +85,7 @@ pub(crate) use self::reclaim::sweep::Expired;
 use self::reclaim::value_space::Overgrown;
 pub(crate) use self::reclaim::victims::{RegionSize, Victim, VictimPicker};
 use self::region::RegionState;
-pub(crate) use self::region::Tally;
+pub use self::region::Tally;
 pub(crate) use self::region_table::Busy;
 use self::region_table::RegionTable;
 use self::stamps::Stamps;
@@ -259,7 +261,7 @@ impl Replica {
         region::row_hash(self.hash_seed, row, cell)
     }
 
-    pub(crate) fn actor(&self) -> ActorId {
+    pub fn actor(&self) -> ActorId {
         self.identity.actor()
     }
 

@@ -22,7 +22,7 @@ mod read;
 pub mod repair;
 pub mod routing;
 pub mod shared;
-pub(crate) mod step;
+pub mod step;
 pub(crate) mod unfenced;
 
 pub(crate) use self::shared::core::{CoordinatorCore, MAX_HOPS};

@@ -28,6 +28,6 @@ pub use self::partition::Partitions;
 pub use self::plan::plan;
 
 pub(crate) use self::preference::{MemberRole, Ring};
-pub(crate) use self::replicas::Replicas;
+pub use self::replicas::Replicas;
 pub use self::slot::Slot;
 pub(crate) use self::slot::Token;

@@ -54,7 +54,7 @@ impl Partitions {
     }
 
     /// Returns the tokens of `partition`, both ends included; none if there is no such partition.
-    pub(crate) fn tokens(self, partition: Partition) -> Option<RangeInclusive<Token>> {
+    pub fn tokens(self, partition: Partition) -> Option<RangeInclusive<Token>> {
         let slots = self.slots(partition);
         let (first, last) = (Slot::new(slots.start)?, Slot::new(slots.end - 1)?);
         Some(Token::first_of(first)..=Token::last_of(last))

@@ -107,7 +107,7 @@ impl Ring {
         &self.dbs_with_own_n
     }
 
-    pub(crate) fn owner_count(&self, region: Region) -> usize {
+    pub fn owner_count(&self, region: Region) -> usize {
         self.replicas(region, false)
             .min(self.owners(region.partition).len())
     }

@@ -58,7 +58,7 @@ impl Replicas {
     }
 
     /// Returns the largest of the default and the per-database replication factors.
-    pub(crate) fn most(&self) -> u8 {
+    pub fn most(&self) -> u8 {
         self.each().fold(self.all, u8::max)
     }
 
@@ -73,7 +73,7 @@ impl Replicas {
     }
 
     /// Sets or removes a database's override of the replication factor.
-    pub(crate) fn set_own(&mut self, db: Db, replicas: Option<u8>) {
+    pub fn set_own(&mut self, db: Db, replicas: Option<u8>) {
         match replicas {
             Some(replicas) => self.own.insert(db, replicas),
             None => self.own.remove(&db),

@@ -238,7 +238,7 @@ impl Committer {
     }
 
     /// Returns the last ticket written to the store.
-    pub(crate) fn committed(&self) -> Ticket {
+    pub fn committed(&self) -> Ticket {
         Ticket(self.0.committed.reached())
     }
 
@@ -374,7 +374,7 @@ impl Committer {
         self.set_limit(bytes.min(DEFAULT_LIMIT_BYTES));
     }
 
-    pub(crate) fn policy(&self) -> SyncPolicy {
+    pub fn policy(&self) -> SyncPolicy {
         self.0.policy()
     }
 

@@ -153,12 +153,12 @@ impl MemoryStore {
     }
 
     /// Changes the fingerprint, as if the disk had moved to another machine.
-    pub(crate) fn set_fingerprint(&self, fingerprint: Fingerprint) {
+    pub fn set_fingerprint(&self, fingerprint: Fingerprint) {
         self.disk.lock().fingerprint = fingerprint.0;
     }
 
     /// Simulates a reboot without data loss.
-    pub(crate) fn reboot(&self) {
+    pub fn reboot(&self) {
         let mut disk = self.disk.lock();
         disk.boots = disk.boots.saturating_add(1);
     }

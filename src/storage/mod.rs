@@ -46,14 +46,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub(crate) use blobs::{BlobWriter, Blobs};
+pub(crate) use blobs::BlobWriter;
+pub use blobs::Blobs;
 pub(crate) use committer::{CommitWait, Ticket};
 pub use committer::{Committer, SyncPolicy};
 pub(crate) use damage::{DAMAGE_HELP, Damage, DamagedPart};
 pub use disk::DiskStore;
 pub use disk_options::DiskOptions;
 pub use file_check::FileCheck;
-pub(crate) use format::Fingerprint;
+pub use format::Fingerprint;
 pub use format::{FORMAT_VERSION, OpenError};
 pub use memory::MemoryStore;
 pub use notes::replay_notes;

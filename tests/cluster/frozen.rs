@@ -458,16 +458,11 @@ fn peer_frames_of_0_3_0_round_trip_unchanged() {
 }
 
 #[test]
-fn requests_encoded_by_0_2_0_without_optional_features_are_decoded() {
-    for frame in frames(FRAMES_OF_0_2_0, "featureless") {
-        Request::read(frame.clone()).unwrap_or_else(|error| panic!("{frame:x}: {error}"));
-    }
-}
-
-#[test]
 fn retired_message_numbers_are_not_reused() {
-    let request = Request::read(Bytes::from_static(&[9]));
-    assert_eq!(request.err(), Some(DecodeError::Unknown("request")));
+    for number in [9, 41, 42] {
+        let request = Request::read(vec![number].into());
+        assert_eq!(request.err(), Some(DecodeError::Unknown("request")));
+    }
     let response = Response::read(Bytes::from_static(&[10]));
     assert_eq!(response.err(), Some(DecodeError::Unknown("response")));
 }

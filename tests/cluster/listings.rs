@@ -7,7 +7,7 @@ use super::process::{Cluster, SPREAD};
 use super::wire::{Value, Wire, request};
 
 /// Calls `check` with one node on four threads, three nodes, and five that all coordinate.
-fn on_each_cluster(check: impl Fn(&Cluster)) {
+pub fn on_each_cluster(check: impl Fn(&Cluster)) {
     check(&Cluster::of(1, &["--io-threads", "4"]));
     check(&Cluster::of(3, &[]));
     check(&Cluster::of(5, &SPREAD));
@@ -17,7 +17,7 @@ fn names(value: &Value) -> BTreeSet<String> {
     value.items().iter().map(Value::text).collect()
 }
 
-fn transaction(wire: &mut Wire, lines: &[&str]) -> Vec<Value> {
+pub fn transaction(wire: &mut Wire, lines: &[&str]) -> Vec<Value> {
     let lines = ["MULTI"].iter().chain(lines).chain(&["EXEC"]);
     let requests = lines.map(|line| request(&Vec::from_iter(line.split(' '))));
     let replies = wire.pipeline(&Vec::from_iter(requests));

@@ -73,6 +73,7 @@ mod upgrade;
 mod users;
 mod wait;
 mod watch;
+mod whole_scripts;
 mod wiped;
 
 #[path = "../common/mod.rs"]

@@ -207,23 +207,12 @@ mod long {
     #[test]
     #[ignore = "long: needs a build of 0.3.0 in REDYNAMO_FORMER"]
     fn old_and_new_nodes_both_restore_the_backup_of_a_mixed_version_cluster() {
-        restore_beside("REDYNAMO_FORMER");
-    }
-
-    #[test]
-    #[ignore = "long: needs a build of 0.2.0 in REDYNAMO_0_2_0"]
-    fn a_backup_beside_a_node_of_0_2_0_has_the_format_of_that_version() {
-        restore_beside("REDYNAMO_0_2_0");
-    }
-
-    /// The first node runs the build that the environment variable `build` names.
-    fn restore_beside(build: &str) {
         let shared = tempfile::tempdir().unwrap();
         for location in ["", shared.path().to_str().unwrap()] {
             let words = [&SMALL[..], &["--backup-location", location]].concat();
             let cluster = Cluster::placed(3, &words, |node| {
                 if node.name == "node-1" {
-                    node.build = Some(std::env::var_os(build).unwrap().into());
+                    node.build = Some(std::env::var_os("REDYNAMO_FORMER").unwrap().into());
                 }
             });
             let (old, new) = (&cluster.nodes[0], &cluster.nodes[1]);

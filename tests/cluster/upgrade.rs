@@ -1,4 +1,4 @@
-//! A node interoperates with peers of 0.2.0 and of the next version, and refuses peers of 0.1.0. The peer is a mock that speaks
+//! A node interoperates with peers of 0.3.0 and of the next version, and refuses older ones. The peer is a mock that speaks
 //! the wire protocol. [`long`] upgrades real nodes of the previous release.
 
 mod long;
@@ -13,7 +13,7 @@ use std::time::Instant;
 use bytes::{BufMut, Bytes, BytesMut};
 use redynamo::base::codec::{Reader, put_bytes};
 use redynamo::base::id::{ClusterId, Db, NodeId};
-use redynamo::cluster::{Health, IDENTITY, Member, MemberState, Membership, Outlook};
+use redynamo::cluster::{Health, Member, MemberState, Membership, Outlook};
 use redynamo::node::MEMBERSHIP_KEY;
 use redynamo::peer::frame::{Frame, put_frame, take_frame};
 use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
@@ -45,11 +45,15 @@ const V0_2_0: Program = Program {
 };
 
 pub const FEATURES_OF_0_3_0: u64 = 0x7a6_ffff;
+const V0_3_0: Program = Program {
+    features: FEATURES_OF_0_3_0,
+    ..V0_1_0
+};
 
 /// The node id of the mock peer.
 const OTHER: NodeId = NodeId(7);
 
-const ADVICE: &str = "node other runs 0.1.0, which works with no version after 0.2.0: upgrade all nodes to 0.2.0 first, \
+const ADVICE: &str = "node other runs a version before 0.3.0: upgrade all nodes release by release to 0.3.0 first, \
                       or stop all nodes";
 
 /// One end of a connection between nodes.
@@ -147,7 +151,7 @@ impl Program {
         else {
             panic!("a welcome")
         };
-        assert_eq!(sender.is_some(), self.features & IDENTITY != 0);
+        assert!(sender.is_some());
         membership
     }
 
@@ -189,24 +193,11 @@ fn welcome(listener: &TcpListener, membership: &Membership) -> Line {
         };
         assert!(secret().accepts(&proof, Prover::Dialler, &hello.body, &[9; 16]));
         line.step(&HandshakeStep::Welcome {
-            sender: (membership.members[&OTHER].features & IDENTITY != 0).then_some(OTHER),
+            sender: (membership.members[&OTHER].features >= FEATURES_OF_0_3_0).then_some(OTHER),
             membership: membership.clone(),
             former: None,
         });
         return line;
-    }
-}
-
-/// Returns a minimal response to `Describe` from a 0.2.0 node with this id.
-fn description(id: NodeId) -> Response {
-    let itself = Reply::map([
-        ("id", Reply::bulk(id.to_string())),
-        ("myself", Reply::Bool(true)),
-    ]);
-    let parts = vec![Reply::Nil, Reply::Nil, Reply::Array(vec![itself])];
-    Response::Reply {
-        reply: Reply::Array(parts),
-        wrote: None,
     }
 }
 
@@ -229,7 +220,6 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
                     leased: None,
                     assessment: None,
                 },
-                Request::Cluster(ClusterRequest::Describe) => description(OTHER),
                 Request::Cluster(ClusterRequest::Members(members)) => Response::Members(members),
                 Request::Delta(DeltaRequest::Apply { delta, .. }) if delta.region.db == Db(0) => {
                     if told.send(body).is_err() {
@@ -257,22 +247,21 @@ fn joined_by(program: &Program, place: &Path) -> (Node, TcpListener, Membership)
     (node, listener, membership)
 }
 
-/// Returns the first delta that a mock peer receives for a transaction that writes one key twice.
+/// Returns the first delta that a mock peer receives for a command that writes one key twice.
 fn told_to(program: &Program) -> Bytes {
     let dir = tempfile::tempdir().unwrap();
     let (node, listener, membership) = joined_by(program, dir.path());
     for member in membership.present() {
-        let checked = V0_2_0.features;
-        assert_eq!(member.features & checked, checked, "0.2.0 checks each bit");
+        let checked = V0_3_0.features;
+        assert_eq!(member.features & checked, checked, "0.3.0 checks each bit");
     }
     let (told, deltas): (_, Receiver<Bytes>) = channel();
     thread::spawn(move || serve(&listener, &membership, &told));
     let mut wire = node.wire();
     let began = Instant::now();
     loop {
-        ["MULTI", "SET k 1", "SET k 2", "EXEC"]
-            .iter()
-            .for_each(|line| drop(wire.say(line)));
+        // The mock does not take part in steps.
+        wire.say("DYNAMO.WITH W 1 MSET k 1 k 2");
         if let Ok(delta) = deltas.try_recv() {
             return delta;
         }
@@ -287,63 +276,16 @@ fn told_to(program: &Program) -> Bytes {
 fn peers_of_the_previous_and_next_version_can_join_and_receive_writes() {
     let next = Program {
         version: VERSION + 1,
-        // The mock does not implement the atomic commit protocol (`STEPS`).
-        features: !redynamo::cluster::STEPS,
+        features: u64::MAX,
         more: b"more",
     };
-    for program in [V0_2_0, next] {
+    for program in [V0_3_0, next] {
         let Ok(Request::Delta(DeltaRequest::Apply { delta, .. })) =
             Request::read(told_to(&program))
         else {
             panic!("a delta")
         };
         assert!(delta.first.is_some(), "the key was written twice");
-    }
-}
-
-#[test]
-fn links_with_a_0_2_0_peer_verify_the_member_identity() {
-    let dir = tempfile::tempdir().unwrap();
-    let (node, listener, membership) = joined_by(&V0_2_0, dir.path());
-    let mut line = welcome(&listener, &membership);
-    let Frame { id, body } = line.hear().unwrap();
-    assert!(matches!(
-        Request::read(body),
-        Ok(Request::Cluster(ClusterRequest::Describe))
-    ));
-    let mut out = BytesMut::new();
-    description(NodeId(8)).put(&mut out);
-    line.say(id, &out);
-    assert!(line.hear().is_none(), "another member is sent no request");
-
-    let own_port = listener.local_addr().unwrap().port();
-    let dial = |seeks| V0_2_0.dial(node.peer_port, own_port, Some(membership.cluster), seeks);
-    assert!(matches!(dial("node"), HandshakeStep::Welcome { .. }));
-    assert!(matches!(dial("third"), HandshakeStep::Refused(_)));
-}
-
-#[test]
-fn json_and_bloom_filters_are_refused_while_a_node_of_0_2_0_is_a_member() {
-    let dir = tempfile::tempdir().unwrap();
-    let (node, listener, membership) = joined_by(&V0_2_0, dir.path());
-    let (told, _deltas) = channel();
-    thread::spawn(move || serve(&listener, &membership, &told));
-    let mut wire = node.wire();
-    let is_refused =
-        |reply: Value| reply.is_error() && reply.error().contains("finish the upgrade");
-    eventually("the member is known", || is_refused(wire.say("JSON.GET k")));
-    for line in [
-        "JSON.SET k $ 1",
-        "BF.ADD k a",
-        "EVAL redis.call('BF.ADD',KEYS[1],1) 1 k",
-        "EVAL redis.call('JSON.SET',KEYS[1],'$',1) 1 k",
-    ] {
-        // Scripts fail with a quorum error until the link to the mock peer is up.
-        eventually(line, || {
-            let reply = wire.say(line);
-            assert!(reply.is_error(), "{line}");
-            is_refused(reply)
-        });
     }
 }
 
@@ -361,13 +303,17 @@ fn info_names_the_version_the_commit_and_the_data_format() {
 }
 
 #[test]
-fn an_incoming_link_from_a_0_1_0_peer_is_refused_with_upgrade_advice() {
+fn an_incoming_link_from_an_older_peer_is_refused_with_upgrade_advice() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, _listener, membership) = joined_by(&V0_2_0, dir.path());
-    for cluster in [None, Some(membership.cluster)] {
+    let (node, _listener, membership) = joined_by(&V0_3_0, dir.path());
+    let clusters = [None, Some(membership.cluster)];
+    for (old, cluster) in [&V0_1_0, &V0_2_0]
+        .into_iter()
+        .flat_map(|old| clusters.map(|it| (old, it)))
+    {
         let mut line =
             Line::over(TcpStream::connect((Ipv4Addr::LOCALHOST, node.peer_port)).unwrap());
-        line.say(0, &V0_1_0.hello(1, cluster, ""));
+        line.say(0, &old.hello(1, cluster, ""));
         let step = line.hear_step();
         assert!(
             matches!(&step, HandshakeStep::Refused(why) if why.to_string().starts_with(ADVICE)),
@@ -378,10 +324,10 @@ fn an_incoming_link_from_a_0_1_0_peer_is_refused_with_upgrade_advice() {
 }
 
 #[test]
-fn an_outgoing_link_to_a_0_1_0_peer_is_closed_with_upgrade_advice() {
+fn an_outgoing_link_to_an_older_peer_is_closed_with_upgrade_advice() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, listener, mut membership) = joined_by(&V0_2_0, dir.path());
-    membership.members.get_mut(&OTHER).unwrap().features = V0_1_0.features;
+    let (node, listener, mut membership) = joined_by(&V0_3_0, dir.path());
+    membership.members.get_mut(&OTHER).unwrap().features = V0_2_0.features;
     let address = listener.local_addr().unwrap().to_string();
     let is_hung_up_on = |membership: &Membership| welcome(&listener, membership).hear().is_none();
     assert!(is_hung_up_on(&membership), "a member sends it no request");
@@ -433,7 +379,7 @@ fn a_fully_stopped_0_1_0_cluster_restarts_on_this_version() {
     cluster.wait_until_whole();
     for node in &cluster.nodes {
         assert_eq!(node.wire().say("GET k"), "v".into());
-        assert!(!node.log().contains("runs 0.1.0"), "{}", node.log());
+        assert!(!node.log().contains("before 0.3.0"), "{}", node.log());
     }
 }
 

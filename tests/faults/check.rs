@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use redynamo::sim::history::{Deed, Op, Outcome, check_appends, check_contexts, check_counter};
+use simulator::history::{Deed, Op, Outcome, check_appends, check_contexts, check_counter};
 
 use super::cluster::Held;
 

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use redynamo::base::rng::Rng;
-use redynamo::sim::history::Outcome;
+use simulator::history::Outcome;
 
 use super::logbook::Logbook;
 use super::wire::{Value, Wire};

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use redynamo::base::rng::Rng;
-use redynamo::sim::history::{Deed, History, Outcome};
+use simulator::history::{Deed, History, Outcome};
 
 use super::arena::within;
 use super::check::check;
@@ -244,7 +244,7 @@ fn add_share(client: Client, outcomes: &Outcomes, begun: &AtomicU64, is_cut: &At
 }
 
 impl Outcomes {
-    fn ops(&self) -> &[redynamo::sim::history::Op] {
+    fn ops(&self) -> &[simulator::history::Op] {
         self.history.keys().next().map(|(_, ops)| ops).unwrap()
     }
 

@@ -9,7 +9,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use bytes::Bytes;
-use redynamo::sim::history::{Deed, Outcome};
+use simulator::history::{Deed, Outcome};
 
 use super::client::{Client, Told};
 use super::cluster::held;

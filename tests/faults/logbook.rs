@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use redynamo::sim::history::{Deed, History, Op, Outcome};
+use simulator::history::{Deed, History, Op, Outcome};
 
 use super::queue::HandedOut;
 

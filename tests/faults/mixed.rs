@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::logbook::STRICT_KINDS;
 use bytes::Bytes;
 use redynamo::base::rng::Rng;
-use redynamo::sim::history::{Deed, Op, Outcome};
+use simulator::history::{Deed, Op, Outcome};
 
 use super::arena::within;
 use super::check::check_all;

@@ -195,7 +195,6 @@ impl Nemesis {
         self.book.line(format_args!("HEALED"));
         let began = Instant::now();
         self.let_layouts_rest(cluster)?;
-        // Scrub only if bit flips are enabled, because 0.2.0 nodes do not support scrubbing.
         let damages = |fault: &Fault| matches!(fault, Fault::FlippedBit(_));
         let scrubbed = if self.menu.iter().any(damages) {
             cluster.scrub()

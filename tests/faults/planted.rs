@@ -4,7 +4,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use redynamo::sim::history::{Deed, History, Op, Outcome};
+use simulator::history::{Deed, History, Op, Outcome};
 
 use super::arena::within;
 use super::check::check_all;

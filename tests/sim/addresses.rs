@@ -10,8 +10,8 @@ use redynamo::cluster::Member;
 use redynamo::node::Reception;
 use redynamo::peer::Objection;
 use redynamo::resp::Reply;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World};
+use simulator::world::Crash;
+use simulator::{SimConfig, World};
 use tokio::time::sleep;
 
 use super::campaign::{run_seed, tell};

@@ -2,7 +2,7 @@
 
 use redynamo::base::invariant;
 use redynamo::base::rng::Rng;
-use redynamo::sim::{Choice, Plant, SimConfig, run};
+use simulator::{Choice, Plant, SimConfig, run};
 
 use super::campaign::run_watched;
 use super::simulate;

@@ -16,11 +16,11 @@ use redynamo::base::id::{Db, NodeId};
 use redynamo::env::CallError;
 use redynamo::peer::{Action, FeedStep, FetchRequest, Request, Response, StepRequest, SyncRequest};
 use redynamo::resp::Reply;
-use redynamo::sim::backups::{Vault, export};
-use redynamo::sim::clients::ask;
-use redynamo::sim::net::PendingCall;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World, assertions};
+use simulator::backups::{Vault, export};
+use simulator::clients::ask;
+use simulator::net::PendingCall;
+use simulator::world::Crash;
+use simulator::{SimConfig, World, assertions};
 use tokio::time::sleep;
 
 use super::campaign::watchdog;

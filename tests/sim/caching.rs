@@ -29,9 +29,9 @@ use redynamo::node::NodeOptions;
 use redynamo::peer::{ClientRequest, Request, Response};
 use redynamo::replication::Task;
 use redynamo::resp::{Arguments, Reply};
-use redynamo::sim::config::Faults;
-use redynamo::sim::layouts::Operators;
-use redynamo::sim::{SimConfig, World, assertions, nemesis};
+use simulator::config::Faults;
+use simulator::layouts::Operators;
+use simulator::{SimConfig, World, assertions, nemesis};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
@@ -353,13 +353,7 @@ impl Client {
             (&[], &args),
         );
         script::list_reads(&mut task);
-        let coordinator = self.coordinator.clone();
-        let started =
-            self.coordinator
-                .multi_key()
-                .start_step(task, ClientMode::Standalone, move |task| {
-                    coordinator.start(task)
-                });
+        let started = self.coordinator.start_step(task, ClientMode::Standalone);
         let result = self
             .coordinator
             .finish(started)

@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use redynamo::base::rng::Rng;
-use redynamo::sim::{Choice, Plant, Report, SimConfig, run};
+use simulator::{Choice, Plant, Report, SimConfig, run};
 
 use super::{number, simulate};
 
@@ -32,7 +32,6 @@ pub fn run_seed(seed: u64, plant: Option<Plant>) -> Report {
         seed,
         &Choice {
             plant,
-            unfenced: plant.map(super::plants::search::is_unfenced),
             ..choice(false)
         },
     )

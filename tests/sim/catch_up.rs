@@ -8,9 +8,9 @@ use redynamo::model::{Delta, Fault, Ttl};
 use redynamo::node::LayoutRequest;
 use redynamo::replication::shared::throttle::Rules;
 use redynamo::resp::Reply;
-use redynamo::sim::World;
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
+use simulator::World;
+use simulator::net::Cut;
+use simulator::world::Crash;
 use tokio::time::{Instant, sleep};
 
 use super::ranked::{Cluster, SLOPPY};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::model::{Delta, Draft, Ttl};
-use redynamo::sim::config::Weather;
+use simulator::config::Weather;
 use tokio::time::{sleep, timeout};
 
 use super::ranked::{Cluster, STRICT, bulk};

@@ -20,8 +20,8 @@ use redynamo::replication::routing::pipeline::Pipeline;
 use redynamo::replication::shared::transaction;
 use redynamo::replication::{Finished, Task};
 use redynamo::resp::{Arguments, Reply};
-use redynamo::sim::World;
-use redynamo::sim::net::{Cut, PendingCall};
+use simulator::World;
+use simulator::net::{Cut, PendingCall};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 

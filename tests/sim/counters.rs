@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::commands::core::session::Quorum;
 use redynamo::resp::Reply;
-use redynamo::sim::net::Cut;
+use simulator::net::Cut;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, bulk};

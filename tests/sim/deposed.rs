@@ -11,7 +11,7 @@ use redynamo::env::CallError;
 use redynamo::model::{Delta, Draft, Ttl};
 use redynamo::peer::Request;
 use redynamo::resp::Reply;
-use redynamo::sim::net::{Cut, PendingCall};
+use simulator::net::{Cut, PendingCall};
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, bulk, starts_with};

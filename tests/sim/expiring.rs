@@ -8,10 +8,10 @@ use redynamo::cluster::{FEATURES, Member};
 use redynamo::config::StrictDatabases;
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
-use redynamo::sim::clients::ask;
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World, check};
+use simulator::clients::ask;
+use simulator::net::Cut;
+use simulator::world::Crash;
+use simulator::{SimConfig, World, check};
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY};

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use redynamo::sim::{Choice, Plant, SimConfig};
+use simulator::{Choice, Plant, SimConfig};
 
 use super::campaign::{cpu_time, run_watched};
 use super::number;
 use super::plants::search::{candidates, is_ambushed, is_cheap};
 
-/// The families of keys (see `redynamo::sim::collections`) about which a seed reports a violation.
+/// The families of keys (see `simulator::collections`) about which a seed reports a violation.
 fn families_seen(plant: Plant, seed: u64) -> BTreeMap<char, String> {
     let choice = Choice {
         plant: Some(plant),

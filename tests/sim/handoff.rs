@@ -8,10 +8,10 @@ use redynamo::model::Delta;
 use redynamo::node::Node;
 use redynamo::peer::{Request, Response, SyncRequest};
 use redynamo::resp::Reply;
-use redynamo::sim::config::Weather;
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{World, check};
+use simulator::config::Weather;
+use simulator::net::Cut;
+use simulator::world::Crash;
+use simulator::{World, check};
 use tokio::time::{Instant, sleep};
 
 use super::ranked::{Cluster, SLOPPY};

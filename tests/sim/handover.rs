@@ -6,8 +6,8 @@ use std::time::Duration;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
-use redynamo::sim::World;
-use redynamo::sim::clients::{Asking, ask_as};
+use simulator::World;
+use simulator::clients::{Asking, ask_as};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

@@ -13,10 +13,10 @@ use redynamo::config::StrictDatabases;
 use redynamo::env::CallError;
 use redynamo::peer::{Action, CommandRequest, Request, Response, StepRequest, SyncRequest};
 use redynamo::resp::Reply;
-use redynamo::sim::clients::{Asking, ask_as};
-use redynamo::sim::net::PendingCall;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World};
+use simulator::clients::{Asking, ask_as};
+use simulator::net::PendingCall;
+use simulator::world::Crash;
+use simulator::{SimConfig, World};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::plants::steps::Bug;
@@ -150,7 +150,7 @@ fn check_in(config: SimConfig, bugs: &[Bug], history: impl AsyncFn(&Rig) -> bool
     for bug in [None].into_iter().chain(bugs.iter().copied().map(Some)) {
         let ended_well = simulate(async {
             if bug.is_some() {
-                redynamo::sim::assertions::note_planted();
+                simulator::assertions::note_planted();
             }
             let rig = Rig {
                 world: started(

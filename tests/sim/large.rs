@@ -11,9 +11,9 @@ use redynamo::model::TextSizes;
 use redynamo::node::LayoutRequest;
 use redynamo::replication::Task;
 use redynamo::resp::{Arguments, Reply};
-use redynamo::sim::config::Weather;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World};
+use simulator::config::Weather;
+use simulator::world::Crash;
+use simulator::{SimConfig, World};
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, coordinated_by, keys_of, send, started, unfenced};

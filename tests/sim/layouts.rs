@@ -11,11 +11,11 @@ use redynamo::config::StrictDatabases;
 use redynamo::node::{LayoutRequest, Node};
 use redynamo::resp::Reply;
 use redynamo::ring::Partitions;
-use redynamo::sim::config::Weather;
-use redynamo::sim::layouts::Operators;
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World, check};
+use simulator::config::Weather;
+use simulator::layouts::Operators;
+use simulator::net::Cut;
+use simulator::world::Crash;
+use simulator::{SimConfig, World, check};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

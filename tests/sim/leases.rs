@@ -5,8 +5,8 @@ use std::time::Duration;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::commands::core::session::Quorum;
 use redynamo::resp::Reply;
-use redynamo::sim::net::Cut;
-use redynamo::sim::{Plant, SimConfig};
+use simulator::net::Cut;
+use simulator::{Plant, SimConfig};
 use tokio::time::{Instant, sleep};
 
 use super::ranked::{Cluster, SLOPPY, STRICT, bulk};

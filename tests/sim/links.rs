@@ -10,9 +10,9 @@ use redynamo::config::StrictDatabases;
 use redynamo::model::{Delta, RowKey};
 use redynamo::resp::Reply;
 use redynamo::resp::parts::{field, items};
-use redynamo::sim::clients::ask;
-use redynamo::sim::net::Cut;
-use redynamo::sim::{Plant, World, check};
+use simulator::clients::ask;
+use simulator::net::Cut;
+use simulator::{Plant, World, check};
 use tokio::time::{Instant, sleep};
 
 use super::ranked::{self, Cluster};

@@ -30,6 +30,13 @@ const MOVE: &str = "local found = redis.call('KEYS', 'token:*') \
                     if #found == 0 then redis.call('SET', ARGV[1], 1) else redis.call('RENAME', found[1], ARGV[1]) end \
                     return #found";
 
+/// Does the same by flushing the database.
+const RELOAD: &str = "local found = redis.call('DBSIZE') redis.call('SET', 'token:flushed', 1) redis.call('FLUSHDB') \
+    redis.call('SADD', ARGV[1], 1, 2) return found";
+
+/// A database that the other clients do not use.
+const TOKENS: Db = Db(2);
+
 #[derive(Default)]
 struct Seen {
     moves: AtomicU64,
@@ -37,12 +44,14 @@ struct Seen {
     wrong: Mutex<Vec<String>>,
 }
 
-/// Sends `MOVE`, or else `KEYS`, and returns how many tokens it found. `is_step` is false to read partition by partition.
+/// Sends a script that moves the token, or else `KEYS`, and returns how many tokens it found. `is_step` is false to list without locks.
 async fn count_tokens(run: &Run, at: usize, moves: bool, is_step: bool) -> Option<usize> {
     let connection = run.connect(at).ok()?;
-    let (db, quorum, pattern) = (Db(0), Quorum::default(), Bytes::from("token:*"));
+    let (db, quorum, pattern) = (TOKENS, Quorum::default(), Bytes::from("token:*"));
     let task = if moves {
-        let program = Arc::new(Program::new(MOVE.into()).unwrap()).into();
+        let program =
+            Arc::new(Program::new([MOVE, RELOAD][run.world.below(2) as usize].into()).unwrap())
+                .into();
         let name = [format!("token:{}", run.world.below(1_000)).into()];
         script::task(
             db,
@@ -59,20 +68,16 @@ async fn count_tokens(run: &Run, at: usize, moves: bool, is_step: bool) -> Optio
     };
     let (coordinator, (tell, told)) = (connection.node.coordinator.clone(), oneshot::channel());
     connection.env.spawn(Box::pin(async move {
-        let sweeper = coordinator.clone();
-        let sweep = move |task| {
-            let call = ClusterCall::Keys(pattern);
-            Started::Later(Box::pin(async move {
-                sweeper.sweep(call, task, None.into()).await
-            }))
+        let finished = if moves || is_step {
+            coordinator
+                .finish(coordinator.start_step(task, ClientMode::Standalone))
+                .await
+        } else {
+            coordinator
+                .sweep(ClusterCall::Keys(pattern), task, None.into())
+                .await
         };
-        let (steps, mode) = (coordinator.multi_key(), ClientMode::Standalone);
-        let started = match (moves, is_step) {
-            (true, _) => steps.start_step(task, mode, script::needs_more),
-            (false, true) => steps.start_step(task, mode, sweep),
-            (false, false) => sweep(task),
-        };
-        let _ = tell.send(coordinator.finish(started).await.gathered().await);
+        let _ = tell.send(finished.gathered().await);
     }));
     let finished = timeout(TIMEOUT, told).await.ok()?.ok()?;
     match (finished.outcome, finished.reply) {
@@ -124,7 +129,7 @@ fn run_seed(shape: Shape, seed: u64, is_step: bool, totals: &mut [u64; 2]) -> Ve
 }
 
 #[test]
-fn a_key_that_is_being_renamed_is_listed_once_under_any_faults() {
+fn a_key_that_is_being_renamed_or_reloaded_is_listed_once_under_any_faults() {
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
     let (count, mut totals) = (number("REDYNAMO_SEEDS").unwrap_or(12), [0; 2]);
     for seed in first..first + count {
@@ -135,9 +140,9 @@ fn a_key_that_is_being_renamed_is_listed_once_under_any_faults() {
 }
 
 #[test]
-fn the_checker_finds_a_listing_that_reads_one_partition_after_the_other() {
+fn the_checker_finds_a_listing_without_locks() {
     let is_found = |seed| {
-        let violations = run_seed(Shape::ThreeNodes, seed, false, &mut [0; 2]);
+        let violations = run_seed(Shape::Strict, seed, false, &mut [0; 2]);
         violations.iter().any(|it| it.contains("tokens"))
     };
     assert!((0..300).any(is_found));

@@ -1,4 +1,4 @@
-//! Deterministic simulation of whole clusters: each seed injects faults, heals them, and checks the result. See `redynamo::sim`.
+//! Deterministic simulation of whole clusters: each seed injects faults, heals them, and checks the result. See `simulator`.
 //!
 //! Environment variables:
 //! - `REDYNAMO_SEEDS=n` runs n seeds, starting at `REDYNAMO_FIRST`.
@@ -77,7 +77,7 @@ use std::future::Future;
 
 use campaign::{choice, run_all, run_all_as, run_seed, shrink, tell};
 use common::{list_append, single_keys, wire};
-use redynamo::sim::{Choice, Plant, run};
+use simulator::{Choice, Plant, run};
 
 /// How many seeds a plain `cargo test` runs.
 const SEEDS: u64 = 100;
@@ -89,7 +89,7 @@ fn simulate<T>(work: impl Future<Output = T>) -> T {
         .start_paused(true)
         .build()
         .unwrap();
-    redynamo::sim::assertions::watch(move || runtime.block_on(work))
+    simulator::assertions::watch(move || runtime.block_on(work))
 }
 
 fn number(name: &str) -> Option<u64> {
@@ -157,7 +157,6 @@ fn replay(seed: u64) {
         seed,
         &Choice {
             plant,
-            unfenced: plant.map(plants::search::is_unfenced),
             ..choice(wants_collections())
         },
     ));

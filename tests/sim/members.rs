@@ -7,10 +7,10 @@ use redynamo::base::id::{NodeId, Partition, Term};
 use redynamo::cluster::{Member, MemberState, Verdict};
 use redynamo::node::{LayoutRequest, Node, Reception};
 use redynamo::peer::{PeerRefusal, Request, Response, TermRequest};
-use redynamo::sim::World;
-use redynamo::sim::config::Weather;
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
+use simulator::World;
+use simulator::config::Weather;
+use simulator::net::Cut;
+use simulator::world::Crash;
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, keys_of, send, started};

@@ -15,11 +15,11 @@ use redynamo::env::Env;
 use redynamo::peer::{ClientRequest, Request, StepRequest};
 use redynamo::replication::shared::transaction;
 use redynamo::resp::{Arguments, Reply};
-use redynamo::sim::config::Weather;
-use redynamo::sim::net::Cut;
-use redynamo::sim::subscribers::{Subscriber, message, publish, subscribe_everywhere};
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World};
+use simulator::config::Weather;
+use simulator::net::Cut;
+use simulator::subscribers::{Subscriber, message, publish, subscribe_everywhere};
+use simulator::world::Crash;
+use simulator::{SimConfig, World};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
@@ -112,8 +112,8 @@ async fn count_and_publish(world: &World, at: usize, keys: &[String], text: Stri
     let task = transaction::task(Db(0), Quorum::PLAIN, &[], in_database);
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
-        let steps = coordinator.multi_key();
-        let started = steps.start_step(task, ClientMode::Standalone, script::needs_more);
+        let steps = coordinator;
+        let started = steps.start_step(task, ClientMode::Standalone);
         let _ = tell.send(coordinator.finish(started).await.reply);
     }));
     match told.await.ok()? {

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::base::id::{Db, NodeId};
-use redynamo::cluster::{FEATURES, Member, OUTCOMES};
+use redynamo::cluster::{FEATURES, Member};
 use redynamo::commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo::commands::core::session::Quorum;
 use redynamo::coordinator::scripts::script;
 use redynamo::lua::Program;
 use redynamo::peer::{CommandRequest, Request, Response};
 use redynamo::resp::Reply;
-use redynamo::sim::world::Crash;
+use simulator::world::Crash;
 use tokio::time::sleep;
 
 use super::scenarios::{config, coordinated_by, send, started};
@@ -65,17 +65,11 @@ fn sort_by_fails_on_an_unreachable_weight_key_but_ignores_one_of_the_wrong_type(
 }
 
 #[test]
-fn a_forwarded_commands_reply_has_an_outcome_code_only_if_the_peer_supports_it() {
+fn a_forwarded_commands_reply_has_an_outcome_code() {
     simulate(async {
         let world = started(config(3, 3, 8), 1).await;
         let node = world.node(0).unwrap().0;
         let key = coordinated_by(&world, 0).next().unwrap();
-        let released = Member {
-            id: NodeId(77),
-            name: "released".into(),
-            features: FEATURES & !OUTCOMES,
-            ..node.member().unwrap()
-        };
         let execute = || {
             Request::Command(CommandRequest::Execute {
                 step: Default::default(),
@@ -91,12 +85,6 @@ fn a_forwarded_commands_reply_has_an_outcome_code_only_if_the_peer_supports_it()
         assert!(
             matches!(typed, Response::Finished { outcome, .. } if outcome == no_group),
             "{typed:?}"
-        );
-        node.members.admit(released, true).await.unwrap();
-        let plain = node.answer(NodeId(77), execute()).await;
-        assert!(
-            matches!(&plain, Response::Reply { reply, .. } if CommandOutcome::of_released(reply) == no_group),
-            "{plain:?}"
         );
         world.end();
     });

@@ -15,7 +15,7 @@ pub mod steps;
 
 use std::sync::Mutex;
 
-use redynamo::sim::{Plant, SimConfig};
+use simulator::{Plant, SimConfig};
 
 use self::scenario::Scenario;
 use super::number;
@@ -103,23 +103,6 @@ fn proof(plant: Plant) -> Proof {
         | Plant::DelayTakenForSkew
         | Plant::RowsSoughtFromTheFirst => Proof::Search,
     }
-}
-
-/// Returns whether a bug concerns only unfenced writes and their quorum reads. All others run under steps, as users' commands do.
-pub fn is_unfenced(plant: Plant) -> bool {
-    matches!(
-        plant,
-        Plant::ConflictNotReceived
-            | Plant::TwoCoordinators
-            | Plant::OwnEyesOnly
-            // Under steps this is `steps::Bug::TermNotConfirmed`.
-            | Plant::ClaimsGrantedBlindly
-            | Plant::BatchUnapplied
-            | Plant::RowsUnasked
-            | Plant::RowsWithoutDeletions
-            | Plant::RepairByTime
-            | Plant::ProxyUnanswered
-    )
 }
 
 fn check_all(check: impl Fn(Plant) -> Option<Result<String, String>> + Sync) {

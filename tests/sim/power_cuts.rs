@@ -12,11 +12,11 @@ use redynamo::base::id::{Db, Term};
 use redynamo::config::StrictDatabases;
 use redynamo::peer::{Request, StepRequest};
 use redynamo::resp::Reply;
-use redynamo::sim::clients::ask;
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World};
 use redynamo::storage::SyncPolicy;
+use simulator::clients::ask;
+use simulator::net::Cut;
+use simulator::world::Crash;
+use simulator::{SimConfig, World};
 use tokio::time::sleep;
 
 use super::scenarios::{config, send, started};

@@ -7,10 +7,10 @@ use redynamo::base::id::{Db, Partition, Region};
 use redynamo::commands::core::session::Quorum;
 use redynamo::model::RowKey;
 use redynamo::resp::Reply;
-use redynamo::sim::clients::{Asking, ask_as};
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World, check};
+use simulator::clients::{Asking, ask_as};
+use simulator::net::Cut;
+use simulator::world::Crash;
+use simulator::{SimConfig, World, check};
 use tokio::time::sleep;
 
 use super::scenarios::{config, started, started_deaf};
@@ -38,9 +38,7 @@ impl Cluster {
 
     /// Starts a cluster whose writes commit by consensus, unlike the unfenced writes of [`Cluster::of`].
     pub async fn with_steps(config: SimConfig, seed: u64) -> Cluster {
-        let cluster = Cluster::in_world(started(config, seed).await).await;
-        assert!(cluster.node(0).!coordinator.view().load().is_sole_everywhere());
-        cluster
+        Cluster::in_world(started(config, seed).await).await
     }
 
     pub async fn in_world(world: Arc<World>) -> Cluster {

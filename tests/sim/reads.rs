@@ -10,8 +10,8 @@ use redynamo::commands::core::spec::Handler;
 use redynamo::commands::{Call, resolve};
 use redynamo::model::{Delta, Draft, RowKey};
 use redynamo::resp::{Arguments, Reply};
-use redynamo::sim::Plant;
-use redynamo::sim::config::Weather;
+use simulator::Plant;
+use simulator::config::Weather;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, STRICT, bulk, starts_with};

@@ -8,8 +8,8 @@ use redynamo::base::id::Partition;
 use redynamo::cluster::Subject;
 use redynamo::node::{LayoutRequest, Node};
 use redynamo::resp::Reply;
-use redynamo::sim::World;
-use redynamo::sim::world::Crash;
+use simulator::World;
+use simulator::world::Crash;
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, send, started};

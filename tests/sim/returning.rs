@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::base::id::{Partition, Term};
-use redynamo::sim::World;
-use redynamo::sim::world::Crash;
+use simulator::World;
+use simulator::world::Crash;
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, coordinated_by, explained, started};

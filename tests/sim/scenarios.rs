@@ -14,13 +14,13 @@ use redynamo::replication::Task;
 use redynamo::replication::shared::trace::Trace;
 use redynamo::resp::{Arguments, Reply};
 use redynamo::ring::Partitions;
-use redynamo::sim::clients::ask;
-use redynamo::sim::config::Faults;
-use redynamo::sim::layouts::Operators;
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{Plant, SimConfig, World, check};
 use redynamo::storage::SyncPolicy;
+use simulator::clients::ask;
+use simulator::config::Faults;
+use simulator::layouts::Operators;
+use simulator::net::Cut;
+use simulator::world::Crash;
+use simulator::{Plant, SimConfig, World, check};
 use tokio::time::sleep;
 
 use super::simulate;
@@ -35,7 +35,6 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
         nodes,
         replicas,
         unbatched: false,
-        unfenced: false,
         spread: true,
         drift: 0,
         second: None,
@@ -67,12 +66,12 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     }
 }
 
-/// Like [`config`], but writes are unfenced: they bypass the consensus protocol.
+/// Like [`config`], with the largest W at which writes are unfenced, and an R that meets it.
 pub fn unfenced(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
-    SimConfig {
-        unfenced: true,
-        ..config(nodes, replicas, partitions)
-    }
+    let mut config = config(nodes, replicas, partitions);
+    config.options.write_quorum = (replicas / 2).max(1);
+    config.options.read_quorum = replicas + 1 - config.options.write_quorum;
+    config
 }
 
 pub async fn started(config: SimConfig, seed: u64) -> Arc<World> {
@@ -80,15 +79,13 @@ pub async fn started(config: SimConfig, seed: u64) -> Arc<World> {
 }
 
 /// Starts a cluster whose nodes ignore their peers' reachability reports. Two coordinators can then coexist for as long as a link
-/// is broken, instead of only briefly. Its writes are unfenced.
-pub async fn started_deaf(mut config: SimConfig, seed: u64) -> Arc<World> {
-    config.unfenced = true;
+/// is broken, instead of only briefly.
+pub async fn started_deaf(config: SimConfig, seed: u64) -> Arc<World> {
     started_with(config, seed, Some(Plant::OwnEyesOnly)).await
 }
 
 /// Starts a cluster, with a planted bug if one is given, and waits until it is ready.
-pub async fn started_with(mut config: SimConfig, seed: u64, plant: Option<Plant>) -> Arc<World> {
-    config.unfenced |= plant.is_some_and(super::plants::is_unfenced);
+pub async fn started_with(config: SimConfig, seed: u64, plant: Option<Plant>) -> Arc<World> {
     let world = World::new(config, Rng::new(seed), plant);
     world.start_all();
     assert!(world.settled(LONG).await);

@@ -30,11 +30,11 @@ use redynamo::replication::shared::transaction;
 use redynamo::replication::{Finished, Task};
 use redynamo::resp::{Arguments, Reply};
 use redynamo::ring::Partitions;
-use redynamo::sim::config::{Faults, Weather};
-use redynamo::sim::env::SimEnv;
-use redynamo::sim::layouts::Operators;
-use redynamo::sim::nemesis::{self, FaultName};
-use redynamo::sim::{SimConfig, World, assertions, check};
+use simulator::config::{Faults, Weather};
+use simulator::env::SimEnv;
+use simulator::layouts::Operators;
+use simulator::nemesis::{self, FaultName};
+use simulator::{SimConfig, World, assertions, check};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
@@ -63,7 +63,7 @@ pub enum Shape {
     ThreeNodes,
     /// Four to seven nodes with strict databases.
     Strict,
-    /// Three nodes whose writes bypass consensus, and so are not serializable.
+    /// Three nodes with R = W = 1, which is not serializable.
     Unfenced,
 }
 
@@ -210,7 +210,7 @@ impl Case {
     fn draw(&self, rng: &mut Rng) -> SimConfig {
         let mut drawn = std::iter::repeat_with(|| SimConfig::draw(rng).alike());
         let mut config = drawn.find(|it| it.old.is_empty() && !it.is_calm()).unwrap();
-        config.unfenced = self.shape == Shape::Unfenced;
+        config.options.databases = 3;
         if self.flaw == Some(Flaw::NoWatches) {
             config.hidden_features = WATCHES;
         }
@@ -220,6 +220,7 @@ impl Case {
             Shape::Strict => 4 + rng.below(4) as usize,
         };
         let (replicas, read, write) = match (config.nodes, rng.below(16)) {
+            _ if self.shape == Shape::Unfenced => (3, 1, 1),
             (5.., 0..=3) => (5, 3, 3),
             (5.., 4) => (5, 2, 4),
             (4.., 5) => (3, 1, 3),
@@ -572,11 +573,7 @@ async fn serve(
         }
     };
     let started = match spread {
-        Keys::Anywhere => {
-            coordinator
-                .multi_key()
-                .start_step(task, ClientMode::Standalone, script::needs_more)
-        }
+        Keys::Anywhere => coordinator.start_step(task, ClientMode::Standalone),
         Keys::OneSlot => coordinator.start(task),
     };
     coordinator.finish(started).await

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use redynamo::base::rng::Rng;
-use redynamo::sim::SimConfig;
+use simulator::SimConfig;
 
 use super::campaign::{run_seed, tell};
 

@@ -12,10 +12,10 @@ use redynamo::cluster::{DEMOTIONS, DemotionPhase, Reason};
 use redynamo::config::StrictDatabases;
 use redynamo::node::Failover;
 use redynamo::resp::Reply;
-use redynamo::sim::net::Cut;
-use redynamo::sim::sickness::Sickness;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World};
+use simulator::net::Cut;
+use simulator::sickness::Sickness;
+use simulator::world::Crash;
+use simulator::{SimConfig, World};
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, send, started};
@@ -227,7 +227,7 @@ fn violations(config: SimConfig, sickness: Sickness, sick: usize, seed: u64) -> 
             found.push(world.unready());
         }
         world.end();
-        found.extend(redynamo::sim::assertions::take());
+        found.extend(simulator::assertions::take());
         found.extend_from_slice(world.oracle.lock().violations());
         found
     })

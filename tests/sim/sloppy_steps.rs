@@ -18,8 +18,8 @@ use redynamo::node::NodeOptions;
 use redynamo::replication::shared::transaction;
 use redynamo::resp::{Arguments, Reply};
 use redynamo::ring::Partitions;
-use redynamo::sim::layouts::Operators;
-use redynamo::sim::{SimConfig, World, check, nemesis};
+use simulator::layouts::Operators;
+use simulator::{SimConfig, World, check, nemesis};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -40,7 +40,7 @@ struct Sent {
 fn draw(rng: &mut Rng) -> SimConfig {
     let mut drawn = std::iter::repeat_with(|| SimConfig::draw(rng).alike());
     let mut config = drawn.find(|it| it.old.is_empty() && !it.is_calm()).unwrap();
-    (config.unfenced, config.nodes, config.replicas) = (false, 4 + rng.below(3) as usize, 3);
+    (config.nodes, config.replicas) = (4 + rng.below(3) as usize, 3);
     (config.options.read_quorum, config.options.write_quorum) = (2, 2);
     config.options.strict = NodeOptions::default().strict;
     config.partitions = Partitions::new(8).unwrap();
@@ -84,10 +84,7 @@ pub async fn exec_with_reply(
     );
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
-        let started =
-            coordinator
-                .multi_key()
-                .start_step(task, ClientMode::Standalone, script::needs_more);
+        let started = coordinator.start_step(task, ClientMode::Standalone);
         let finished = coordinator.finish(started).await;
         let _ = tell.send((finished.outcome, finished.reply));
     }));

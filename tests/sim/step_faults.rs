@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 use redynamo::base::id::{NodeId, Partition};
 use redynamo::env::CallError;
 use redynamo::peer::{Action, CommandRequest, Request, Response, StepRequest, SyncRequest};
-use redynamo::sim::net::PendingCall;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{World, assertions};
+use simulator::net::PendingCall;
+use simulator::world::Crash;
+use simulator::{World, assertions};
 use tokio::time::sleep;
 
 use super::plants::steps::Bug;

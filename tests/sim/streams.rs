@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use redynamo::base::id::Partition;
 use redynamo::resp::Reply;
-use redynamo::sim::net::Cut;
-use redynamo::sim::{World, check};
+use simulator::net::Cut;
+use simulator::{World, check};
 use tokio::time::sleep;
 
 use super::scenarios::{config, send, started};

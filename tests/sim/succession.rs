@@ -7,8 +7,8 @@ use redynamo::causality::{Dot, Payload, RowChange, Value, Version};
 use redynamo::model::{Delta, RowKey};
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
+use simulator::net::Cut;
+use simulator::world::Crash;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, STRICT, bulk, starts_with};

@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_util::future::join3;
 use redynamo::base::id::Db;
 use redynamo::resp::Reply;
-use redynamo::sim::clients::ask;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{World, check};
+use simulator::clients::ask;
+use simulator::world::Crash;
+use simulator::{World, check};
 use tokio::time::sleep;
 
 use super::scenarios::{config, send, started};

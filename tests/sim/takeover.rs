@@ -10,8 +10,8 @@ use redynamo::commands::core::session::Quorum;
 use redynamo::config::StrictDatabases;
 use redynamo::model::{Delta, RowKey};
 use redynamo::resp::Reply;
-use redynamo::sim::clients::{Asking, ask_as};
-use redynamo::sim::net::Cut;
+use simulator::clients::{Asking, ask_as};
+use simulator::net::Cut;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, STRICT, bulk, starts_with};

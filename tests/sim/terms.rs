@@ -8,7 +8,7 @@ use redynamo::commands::core::session::Quorum;
 use redynamo::config::StrictDatabases;
 use redynamo::model::{Delta, RowKey};
 use redynamo::resp::Reply;
-use redynamo::sim::net::Cut;
+use simulator::net::Cut;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, STRICT, bulk};
@@ -276,34 +276,6 @@ fn a_database_flush_first_syncs_a_partition_that_briefly_had_another_coordinator
             assert_eq!(tokio::join!(biased; flush, claim_again).0.err(), None);
             sleep(Duration::from_secs(5)).await;
             assert_eq!(send(&world, 1, &format!("GET {key}")).await, Reply::Nil);
-            world.end();
-        });
-    }
-}
-
-#[test]
-fn replicas_remember_the_coordinator_term_only_for_unfenced_writes() {
-    for unfenced in [false, true] {
-        simulate(async {
-            let mut config = config(3, 3, 1);
-            (config.unfenced, config.options.strict) = (unfenced, StrictDatabases::All);
-            let world = started(config, 1).await;
-            assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
-            sleep(Duration::from_secs(1)).await;
-            for at in 0..3 {
-                let node = world.node(at).unwrap().0;
-                let region = node.coordinator.region_of(Db(0), b"k");
-                let cell = node
-                    .replica()
-                    .reader()
-                    .cell(region, &RowKey::head(Db(0), b"k"))
-                    .unwrap();
-                let terms = node
-                    .coordinator
-                    .writer()
-                    .written_under(region, &[cell.versions()[0].dot]);
-                assert_eq!(terms.unwrap()[0].1 != Term::NONE, unfenced, "node {at}");
-            }
             world.end();
         });
     }

@@ -8,9 +8,9 @@ use redynamo::base::id::{Db, Region};
 use redynamo::causality::expiry::Deadline;
 use redynamo::model::{Delta, Fault, Ttl};
 use redynamo::ring::Partitions;
-use redynamo::sim::layouts::Operators;
-use redynamo::sim::net::Cut;
-use redynamo::sim::{SimConfig, World, check};
+use simulator::layouts::Operators;
+use simulator::net::Cut;
+use simulator::{SimConfig, World, check};
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, started};

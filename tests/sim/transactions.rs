@@ -11,9 +11,9 @@ use redynamo::config::StrictDatabases;
 use redynamo::env::Env;
 use redynamo::replication::shared::transaction;
 use redynamo::resp::Reply;
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{World, check};
+use simulator::net::Cut;
+use simulator::world::Crash;
+use simulator::{World, check};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 

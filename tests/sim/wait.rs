@@ -13,9 +13,9 @@ use redynamo::peer::{Action, Request, StepRequest};
 use redynamo::replication::shared::throttle::Work;
 use redynamo::replication::{ConnectionWrites, Task};
 use redynamo::resp::{Arguments, Reply};
-use redynamo::sim::SimConfig;
-use redynamo::sim::net::{Cut, PendingCall};
-use redynamo::sim::world::Crash;
+use simulator::SimConfig;
+use simulator::net::{Cut, PendingCall};
+use simulator::world::Crash;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, starts_with};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use redynamo::resp::Reply;
-use redynamo::sim::World;
-use redynamo::sim::world::Crash;
+use simulator::World;
+use simulator::world::Crash;
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, send, started};

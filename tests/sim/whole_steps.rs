@@ -11,10 +11,10 @@ use redynamo::coordinator::scripts::script;
 use redynamo::lua::Program;
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
-use redynamo::sim::net::Cut;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World, check};
 use redynamo::storage::SyncPolicy;
+use simulator::net::Cut;
+use simulator::world::Crash;
+use simulator::{SimConfig, World, check};
 use tokio::time::sleep;
 
 use super::scenarios::{config, coordinated_by, send, started};
@@ -173,11 +173,7 @@ fn a_script_and_a_client_both_succeed_in_writing_a_key_that_the_script_did_not_d
         );
         let coordinator = world.node(0).unwrap().0.coordinator.clone();
         for round in 0..20 {
-            let running = coordinator.multi_key().start_step(
-                task.clone(),
-                ClientMode::Standalone,
-                script::needs_more,
-            );
+            let running = coordinator.start_step(task.clone(), ClientMode::Standalone);
             let writing = async {
                 sleep(Duration::from_millis(round % 5)).await;
                 send(world, 1, &format!("SET {busy} client")).await

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::resp::Reply;
-use redynamo::sim::World;
-use redynamo::sim::world::Crash;
+use simulator::World;
+use simulator::world::Crash;
 use tokio::time::sleep;
 
 use super::scenarios::{config, send, started};

@@ -3,7 +3,7 @@
 use super::source::{Source, Token, check, is_in_identifier};
 
 /// The modules whose errors are enums.
-const TYPED: &[&str] = &["replication", "node", "peer"];
+const TYPED: &[&str] = &["replication", "coordinator", "node", "peer"];
 
 /// The files allowed to parse message text from another process into a type. Each formats and parses with the same table.
 const BOUNDARIES: &[&str] = &[
@@ -14,9 +14,6 @@ const BOUNDARIES: &[&str] = &[
     "src/peer/objection.rs",
     "src/peer/refusal.rs",
 ];
-
-/// The function that reads an outcome from a reply, and its one caller: the receiver of a reply from a node of 0.2.0.
-const FALLBACK: (&str, &str) = ("of_released", "src/replication/finished.rs");
 
 /// Variable names assumed to hold an error message, in addition to any bound by `Reply::Error(name)`.
 const MESSAGES: &[&str] = &[
@@ -44,7 +41,7 @@ const SEARCHES: &[&str] = &[
 
 /// Returns the tokens of production code. The simulator is exempt, since its clients parse replies as real clients do.
 fn product(source: &Source) -> Vec<Token<'_>> {
-    if source.is_test() || source.room() == Some("sim") || source.path.ends_with("/fuzz.rs") {
+    if source.is_test() || source.path.ends_with("/fuzz.rs") {
         return Vec::new();
     }
     let last = source.code().last().map_or(0, |(line, _)| line);
@@ -153,7 +150,7 @@ fn decisions_by_text(source: &Source) -> Vec<String> {
             let searches = SEARCHES.contains(&next) && !reads(&rest[2..], &["(", "|"]);
             next == "detail_of" || searches && is_message()
         } else {
-            token.text == FALLBACK.0 && source.path != FALLBACK.1
+            false
         };
         if decides {
             found.push(source.report(
@@ -222,7 +219,6 @@ fn the_lint_detects_branches_on_error_text() {
         ("if !error\n.to_string()\n.contains(\"on its way\") {}", 1),
         ("text(field(&row, \"error\")).contains(\"no backup\")", 1),
         ("match error.to_string().split(' ').next() {}", 1),
-        ("CommandOutcome::of_released(&reply)", 1),
         ("A.detail_of(text)", 1),
         (
             "fn f() { let Reply::Error(text) = a; } fn g() { text.contains('/') }",

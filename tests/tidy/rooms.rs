@@ -5,8 +5,7 @@ use super::source::{Source, check, sources};
 /// The top-level modules of `src/`, lowest layer first. Each may import only itself and earlier modules.
 ///
 /// `metrics` and `config` are low because they need no higher layer. `commands` is below `replica` and `replication` because a
-/// command is a pure function over rows. `sim` replaces `server` and `runtime`, so neither side may import the other: see
-/// [`FORBIDDEN`].
+/// command is a pure function over rows.
 const ROOMS: &[&str] = &[
     "base",
     "memory",
@@ -26,8 +25,8 @@ const ROOMS: &[&str] = &[
     "peer",
     "env",
     "replication",
+    "coordinator",
     "node",
-    "sim",
     "server",
     "runtime",
     "log",
@@ -36,17 +35,6 @@ const ROOMS: &[&str] = &[
 
 /// Imports that are forbidden although the layering allows them, as (importer, imported module, reason).
 const FORBIDDEN: &[(&str, &str, &str)] = &[
-    (
-        "server",
-        "sim",
-        "the program holds nothing of the test world",
-    ),
-    (
-        "runtime",
-        "sim",
-        "the program holds nothing of the test world",
-    ),
-    ("cli", "sim", "the program holds nothing of the test world"),
     (
         "causality",
         "ring",
@@ -69,73 +57,24 @@ const FORBIDDEN: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Names that only some modules may use outside of tests, as (name, allowed modules, reason).
+/// Whole crates and modules that only some modules may use outside of tests, as (name, allowed modules, reason). Single functions
+/// and types are in `clippy.toml`.
 const RESERVED: &[(&str, &[&str], &str)] = &[
-    (
-        "tokio::net",
-        &["runtime", "server", "tls"],
-        "sockets end where the node begins",
-    ),
-    (
-        "std::net::Tcp",
-        &["cli", "runtime", "server"],
-        "sockets end where the node begins",
-    ),
-    (
-        "socket2::",
-        &["runtime", "server"],
-        "sockets end where the node begins",
-    ),
     (
         "crate::tls",
         &["cli", "runtime", "server", "storage", "tls"],
         "sockets end where the node begins; storage has the client for buckets",
+    ),
+    (
+        "tokio::fs",
+        &[],
+        "files belong to the store, which has threads of its own",
     ),
     ("fjall::", &["storage"], "other rooms know a Store"),
     (
         "redis_protocol::",
         &["resp", "ring"],
         "other rooms know a Reply",
-    ),
-    (
-        "SystemTime",
-        &["log", "runtime", "server"],
-        "time comes through Env, so that the simulator rules it",
-    ),
-    (
-        "std::time::Instant",
-        &["cli", "log", "runtime", "server", "storage"],
-        "tokio's clock is the one that the simulator rules",
-    ),
-    (
-        "tokio::spawn",
-        &["cli", "runtime", "server", "sim"],
-        "tasks begin through Env, so that the simulator orders them",
-    ),
-    (
-        "spawn_blocking",
-        &["cli", "runtime", "server", "sim", "tls"],
-        "tasks begin through Env, so that the simulator orders them",
-    ),
-    (
-        "std::thread",
-        &["cli", "runtime", "server", "storage"],
-        "tasks begin through Env, so that the simulator orders them",
-    ),
-    (
-        "getrandom::",
-        &["runtime", "server"],
-        "chance comes through Env, so that a seed is a run",
-    ),
-    (
-        "dashmap::",
-        &["runtime", "server"],
-        "its order is another one in each run",
-    ),
-    (
-        "tokio::fs",
-        &[],
-        "files belong to the store, which has threads of its own",
     ),
 ];
 
@@ -197,24 +136,12 @@ fn reserved_words(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for (line, code) in source.code() {
         for (word, rooms, why) in RESERVED {
-            if says(code, word) && !rooms.contains(&room) {
+            if code.contains(word) && !rooms.contains(&room) {
                 found.push(source.report(line, &format!("'{word}' in '{room}': {why}")));
             }
         }
     }
     found
-}
-
-/// Returns whether `code` contains `word`. `std::time::{Duration, Instant}` counts as containing `std::time::Instant`.
-fn says(code: &str, word: &str) -> bool {
-    let in_braces = || {
-        let (path, name) = word.rsplit_once("::")?;
-        let list = code.split(&format!("{path}::{{")).nth(1)?;
-        list.split(['{', '}', ','])
-            .any(|item| !name.is_empty() && item.trim() == name)
-            .then_some(())
-    };
-    code.contains(word) || in_braces().is_some()
 }
 
 #[test]
@@ -265,7 +192,11 @@ fn the_lints_detect_deliberate_violations() {
         "who runs a command counts"
     );
     assert_eq!(
-        import("src/runtime/a.rs", "use crate::sim::World;").len(),
+        import(
+            "src/replica/a.rs",
+            "#[cfg(test)]\nmod tests;\nuse crate::commands::Call;"
+        )
+        .len(),
         1
     );
     assert!(
@@ -284,23 +215,7 @@ fn the_lints_detect_deliberate_violations() {
     );
 
     let word = |path, text| found(reserved_words, path, text);
-    assert_eq!(word("src/node/a.rs", "use tokio::net::TcpStream;").len(), 1);
-    assert_eq!(
-        word("src/node/a.rs", "use std::time::{Duration, Instant};").len(),
-        1
-    );
-    assert_eq!(
-        word("src/replica/a.rs", "let now = SystemTime::now();").len(),
-        1
-    );
     assert_eq!(word("src/replica/a.rs", "use ::fjall::Database;").len(), 1);
-    assert!(
-        word(
-            "src/node/a.rs",
-            "use tokio::time::Instant;\nuse std::time::Duration;"
-        )
-        .is_empty()
-    );
     assert!(word("src/storage/fjall.rs", "use ::fjall::Database;").is_empty());
     assert!(
         word(

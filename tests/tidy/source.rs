@@ -36,14 +36,21 @@ impl Source {
 
     /// Numbered lines of code without comments and without what is compiled for tests only.
     pub fn code(&self) -> impl Iterator<Item = (usize, &str)> {
-        let lines = self
-            .text
-            .lines()
-            .enumerate()
-            .map(|(at, line)| (at + 1, line));
-        lines
-            .take_while(|(_, line)| !line.starts_with("#[cfg(test)]"))
-            .map(|(at, line)| (at, without_comment(line)))
+        const ATTRIBUTE: [&str; 7] = ["#", "[", "cfg", "(", "test", ")", "]"];
+        let tokens = self.code_tokens();
+        let lines_of_item = |at: usize| {
+            let rest = &tokens[at..];
+            let is_for_tests = rest
+                .iter()
+                .map(|it| it.text)
+                .take(ATTRIBUTE.len())
+                .eq(ATTRIBUTE);
+            is_for_tests.then(|| rest[0].line..=rest[item_length(rest) - 1].line)
+        };
+        let skipped = Vec::from_iter((0..tokens.len()).filter_map(lines_of_item));
+        (1..)
+            .zip(self.text.lines().map(without_comment))
+            .filter(move |(line, _)| !skipped.iter().any(|it| it.contains(line)))
     }
 
     /// The tokens of a Rust file, comments included. Other files have none.

@@ -15,28 +15,14 @@ const COMPOSED: &[(&str, &str)] = &[
     ("replica", "StepEvaluator"),
     ("replica", "AntiEntropy"),
     ("replica", "Reclaimer"),
-    ("replication", "Coordinator"),
-    ("replication", "StepRouter"),
+    ("replication", "Router"),
+    ("coordinator", "Coordinator"),
     ("server", "Server"),
     ("server", "Connection"),
 ];
 
 /// Structs in those fields that are plain records, and may have public fields.
 const RECORDS: &[&str] = &["Client", "CoordinatorCore", "DiskSpace"];
-
-/// Beginnings of paths in `src/replication/` whose code uses single parts, and never names the `Coordinator`.
-const BELOW_COORDINATOR: &[&str] = &[
-    "fetch/",
-    "lease/",
-    "pubsub/",
-    "read.rs",
-    "repair/sync",
-    "scripts/watched.rs",
-    "shared.rs",
-    "step/",
-    "tracking/",
-    "write/",
-];
 
 /// The declaration of a type, or an inherent `impl` block.
 struct Item<'a> {
@@ -175,21 +161,6 @@ impl<'a> Types<'a> {
     }
 }
 
-fn mentions_of_coordinator(source: &Source) -> Vec<String> {
-    let path = source.path.strip_prefix("src/replication/").unwrap_or("");
-    if source.is_test() || !BELOW_COORDINATOR.iter().any(|it| path.starts_with(it)) {
-        return Vec::new();
-    }
-    // `Acknowledged::Coordinator` is a variant of an enum.
-    let is_variant =
-        |path: &[Token]| path[1].text == "::" && path[0].text.starts_with(char::is_uppercase);
-    shipped_tokens(source)
-        .windows(3)
-        .filter(|path| path[2].text == "Coordinator" && !is_variant(path))
-        .map(|path| source.report(path[2].line, "names 'Coordinator': pass the parts instead"))
-        .collect()
-}
-
 fn module(source: &Source) -> &str {
     source.path.trim_end_matches(".rs").trim_end_matches("/mod")
 }
@@ -302,24 +273,4 @@ fn the_lint_detects_components_that_break_encapsulation() {
         assert_eq!(found.len(), violations, "{whole}, {part}, {file_of_impl}");
     }
     assert_eq!(Types::of(&[]).broken_walls("node", "Whole").len(), 1);
-}
-
-#[test]
-fn the_read_write_and_step_modules_do_not_use_the_coordinator_type() {
-    check(mentions_of_coordinator);
-}
-
-#[test]
-fn the_lint_detects_forbidden_uses_of_the_coordinator_type() {
-    for (file, text, violations) in [
-        ("write/a", "use crate::coordinator::Coordinator;", 1),
-        ("read", "fn f(_: &Coordinator) {}", 1),
-        ("read", "f(CoordinatorCore, Role::Coordinator)", 0),
-        ("step/a", "fn f(_: &Arc<Coordinator>) {}", 1),
-        ("step_router", "use super::Coordinator;", 0),
-        ("route", "use super::Coordinator;", 0),
-    ] {
-        let source = Source::new(&format!("src/replication/{file}.rs"), text);
-        assert_eq!(mentions_of_coordinator(&source).len(), violations, "{text}");
-    }
 }

@@ -5,24 +5,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::imports::{Import, imports_in};
 use super::source::{Source, assert_none, sources};
 
-/// For each module, the files that must not form an import cycle. A name also covers the folder of that name; `write/mod` is a
-/// single file.
-const NO_CIRCLE: &[(&str, &[&str])] = &[
-    (
-        "replica",
-        &[
-            "region",
-            "cache/row_cache",
-            "cache/region_rows",
-            "cache/ranks",
-            "sync/in_flight",
-        ],
-    ),
-    (
-        "replication",
-        &["write/mod", "route", "pubsub/events", "scripts/transaction"],
-    ),
-];
+/// For each module, the files that must not form an import cycle. A name also covers the folder of that name.
+const NO_CIRCLE: &[(&str, &[&str])] = &[(
+    "replica",
+    &[
+        "region",
+        "cache/row_cache",
+        "cache/region_rows",
+        "cache/ranks",
+        "sync/in_flight",
+    ],
+)];
 
 /// A module, one of its files or folders, and the others that this one must not import.
 const ONE_WAY: &[(&str, &str, &[&str])] = &[
@@ -34,10 +27,9 @@ const ONE_WAY: &[(&str, &str, &[&str])] = &[
     ),
     (
         "replication",
-        "fetch",
-        &["mod", "shared", "large", "export"],
+        "shared/fetch",
+        &["shared/core", "shared/large"],
     ),
-    ("replication", "step", &["route", "key_by_key", "reap"]),
     ("peer", "codec", &["mod", "services", "response"]),
     ("server", "clients", ABOVE_SERVER_PARTS),
     ("server", "users", ABOVE_SERVER_PARTS),
@@ -145,6 +137,31 @@ fn shortest_circle(start: usize, edges: &BTreeMap<(usize, usize), String>) -> Op
 #[test]
 fn commands_core_imports_no_other_submodule_of_commands() {
     assert_none(&imports_of_core(&sources()));
+}
+
+#[test]
+fn no_import_inside_replication_runs_upwards() {
+    const LOWEST_FIRST: [&str; 8] = [
+        "shared",
+        "leadership",
+        "fan_out",
+        "repair",
+        "read",
+        "step",
+        "unfenced",
+        "routing",
+    ];
+    let sources = sources();
+    assert_eq!(
+        BTreeSet::from_iter(children("replication", &sources)),
+        LOWEST_FIRST.into()
+    );
+    let imports = imports_in("replication", &sources);
+    let upwards =
+        |(at, part)| forbidden_imports("replication", part, &LOWEST_FIRST[at + 1..], &imports);
+    assert_none(&Vec::from_iter(
+        LOWEST_FIRST.into_iter().enumerate().flat_map(upwards),
+    ));
 }
 
 #[test]

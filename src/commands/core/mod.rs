@@ -23,5 +23,5 @@ pub(crate) mod requests;
 pub mod session;
 pub mod spec;
 pub mod syntax;
-pub(crate) mod waiting;
+pub mod waiting;
 pub(crate) mod when;

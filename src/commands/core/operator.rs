@@ -94,11 +94,11 @@ pub struct HotkeysOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restore {
     pub name: String,
-    pub(crate) how: Return,
+    pub how: Return,
     /// Continue even if files are missing or damaged.
-    pub(crate) partial: bool,
+    pub partial: bool,
     /// Restore only matching keys, and no functions or users.
-    pub(crate) pattern: Option<Bytes>,
+    pub pattern: Option<Bytes>,
 }
 
 /// The result of restoring users, function libraries or settings.
@@ -111,7 +111,7 @@ pub struct RestoredNames {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Return {
+pub enum Return {
     /// Merge the backup as if it were another replica, keeping its causal history. Data deleted since the backup stays deleted.
     AsItWas,
     /// Restore as new writes, skipping existing keys.

@@ -164,27 +164,7 @@ mod tests {
         for ((number, outcome), text) in (0..).zip(CommandOutcome::ALL).zip(RELEASED) {
             assert_eq!((outcome.number(), &*outcome.text("SCRIPT")), (number, text));
             assert_eq!(CommandOutcome::of_number(number), Some(outcome));
-            let reply = if outcome == Done {
-                Reply::bulk(text)
-            } else {
-                Reply::error(text)
-            };
-            assert_eq!(CommandOutcome::of_released(&reply), outcome);
         }
         assert_eq!(CommandOutcome::of_number(14), None);
-    }
-
-    #[test]
-    fn error_that_merely_starts_with_a_code_like_noreplicas_is_parsed_as_an_ordinary_error() {
-        for text in [
-            "UNKNOWN user",
-            "NOREPLICAS",
-            "UNAVAILABLE today",
-            "\u{1}ELSEWHERE too",
-            "",
-        ] {
-            let read = CommandOutcome::of_released(&Reply::error(text));
-            assert_eq!(read, NotDone(Obstacle::Rejected), "{text}");
-        }
     }
 }

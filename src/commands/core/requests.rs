@@ -50,9 +50,9 @@ impl fmt::Debug for MigrateTarget {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct News {
     /// Whether the channel is a shard channel.
-    pub(crate) shard: bool,
-    pub(crate) channel: Bytes,
-    pub(crate) message: Bytes,
+    pub shard: bool,
+    pub channel: Bytes,
+    pub message: Bytes,
 }
 
 impl News {

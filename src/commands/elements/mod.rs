@@ -26,7 +26,7 @@ use crate::model::{Draft, Element, Fault, KeyReader, ReadText, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 /// Returns an element's member or field name.
-pub(crate) fn member_of(element: &Element) -> Bytes {
+pub fn member_of(element: &Element) -> Bytes {
     name::member_of(&element.name)
 }
 

@@ -52,11 +52,11 @@ impl Scored {
     }
 }
 
-pub(crate) fn score_of(element: &Element, now: u64) -> f64 {
+pub fn score_of(element: &Element, now: u64) -> f64 {
     Visible::of(element.cell.versions(), now).map_or(0.0, |visible| visible.score())
 }
 
 /// Returns the name of a member's index row. `place` is the order-preserving encoding of its score.
-pub(crate) fn place_at(place: u64, member: &[u8]) -> Bytes {
+pub fn place_at(place: u64, member: &[u8]) -> Bytes {
     [&place.to_be_bytes(), member].concat().into()
 }

@@ -19,8 +19,6 @@ use crate::base::num::{format_17_places, parse_f64};
 use crate::model::{Draft, KeyReader, View};
 use crate::resp::Reply;
 
-pub(crate) use search::to_store;
-
 pub const TABLE: &[Spec] = &[
     write("GEOADD", "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", geoadd)
         .doc("Adds locations to a sorted set, or moves them.", "3.2.0", "O(N), N the number of locations")

@@ -6,7 +6,7 @@ use crate::base::num::parse_u64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
-pub(crate) use crate::commands::core::session::Follower;
+pub use crate::commands::core::session::Follower;
 use crate::commands::core::session::{ReplyMode, Session};
 use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;

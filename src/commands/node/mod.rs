@@ -11,7 +11,7 @@ pub(crate) mod command;
 pub mod config;
 pub mod connection;
 pub(crate) mod debug;
-pub(crate) mod follow;
+pub mod follow;
 pub(crate) mod hotkeys;
 pub(crate) mod info;
 pub(crate) mod latency;

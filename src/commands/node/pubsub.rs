@@ -12,7 +12,7 @@ use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, misused};
 use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
-pub(crate) use crate::commands::core::requests::Listening;
+pub use crate::commands::core::requests::Listening;
 pub use crate::commands::core::requests::News;
 use crate::commands::core::session::{ClientMode, Session, Subscription};
 use crate::commands::core::spec::{

@@ -37,7 +37,7 @@ use crate::resp::{Long, Reply, ReplyShape};
 pub(super) use changes::stream_changes;
 pub(crate) use dump::{StreamEncoder, needs_redis_8, restore_stream};
 pub(crate) use id::Id;
-pub(crate) use opened::fields;
+pub use opened::fields;
 use opened::{Opened, Way, shown};
 pub(crate) use producers::automatic_name;
 pub(crate) use read::Reading;

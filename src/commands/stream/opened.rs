@@ -433,7 +433,7 @@ pub(crate) fn shown_by(
 }
 
 /// Decodes an entry into alternating fields and values.
-pub(crate) fn fields(data: &Bytes) -> Vec<Reply> {
+pub fn fields(data: &Bytes) -> Vec<Reply> {
     field_texts(data).map(Reply::Bulk).collect()
 }
 

@@ -26,8 +26,10 @@ use crate::model::{Became, Element, Fault, KeyReader, View};
 use crate::resp::Reply;
 
 pub(crate) use add::{Conditions, add};
+pub use members::place_at;
 pub use members::score;
-pub(crate) use members::{RankWindow, Scored, place_at, replace, score_of};
+pub use members::score_of;
+pub(crate) use members::{RankWindow, Scored, replace};
 pub use table::TABLE;
 
 fn zscore(call: &Call, view: &mut View) -> Answer {

@@ -1,4 +1,4 @@
 //! Blocking commands: how a client waits for a key, and the queues that decide which client is woken next.
 
 pub(crate) mod queues;
-pub(crate) mod waiting;
+pub mod waiting;

@@ -345,13 +345,13 @@ async fn try_command(coordinator: Arc<Coordinator>, task: Task) -> Tried {
 }
 
 /// Returns whether a blocking command's reply means that it found no data.
-pub(crate) fn is_nothing(reply: &Reply) -> bool {
+pub fn is_nothing(reply: &Reply) -> bool {
     matches!(reply, Reply::Nil | Reply::NilArray | Reply::NotYet(_))
 }
 
 /// Returns the task with which to retry a blocking command that found no data. Arguments such as `$` in `XREAD` are replaced by
 /// their values at the first attempt, so that a retry sees the data added since.
-pub(crate) fn from_then_on(task: Task, reply: Reply) -> Task {
+pub fn from_then_on(task: Task, reply: Reply) -> Task {
     match reply {
         Reply::NotYet(args) => Task {
             args: args.into_iter().collect(),

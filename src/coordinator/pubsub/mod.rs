@@ -4,8 +4,8 @@ mod delivery;
 pub mod events;
 pub(crate) mod monitors;
 mod of_steps;
-pub(crate) mod publish;
-pub(crate) mod subscriber_counts;
+pub mod publish;
+pub mod subscriber_counts;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU32;
@@ -21,7 +21,7 @@ use crate::memory::Budget;
 use crate::replication::CoordinatorCore;
 
 /// Sends messages, keyspace events and `MONITOR` lines to the subscribers of all nodes.
-pub(crate) struct Publisher {
+pub struct Publisher {
     core: Arc<CoordinatorCore>,
     /// This node's subscribers.
     audience: OnceLock<Arc<dyn Audience>>,

@@ -30,7 +30,7 @@ use crate::resp::Reply;
 const EVENTS_AT_ONCE: usize = 64;
 
 /// The subscribers of this node.
-pub(crate) trait Audience: Send + Sync {
+pub trait Audience: Send + Sync {
     /// Delivers a message, and returns the number of receivers.
     fn deliver(&self, news: &News) -> usize;
 
@@ -55,12 +55,12 @@ pub(crate) trait Audience: Send + Sync {
 
 impl Publisher {
     /// Registers this node's subscribers. Later calls have no effect, since a node belongs to one server.
-    pub(crate) fn set_audience(&self, audience: Arc<dyn Audience>) {
+    pub fn set_audience(&self, audience: Arc<dyn Audience>) {
         let _ = self.audience.set(audience);
     }
 
     /// Sends a message to the subscribers of all nodes without waiting. Returns the number of local receivers.
-    pub(crate) fn publish(&self, news: News) -> usize {
+    pub fn publish(&self, news: News) -> usize {
         self.publish_batch(&MessageBatch {
             news: vec![news],
             ..MessageBatch::default()

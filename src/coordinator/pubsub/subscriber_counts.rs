@@ -25,7 +25,7 @@ type Counts = BTreeMap<Topic, usize>;
 
 /// The subscriber and monitor counts of this node and of its peers.
 #[derive(Default)]
-pub(crate) struct SubscriberCounts {
+pub struct SubscriberCounts {
     own: Mutex<Own>,
     peers: RwLock<BTreeMap<NodeId, Received>>,
     /// Whether any peer may have monitors. Cached because every command checks it.
@@ -52,7 +52,7 @@ struct Received {
     counts: Counts,
 }
 
-pub(crate) fn topic(kind: Subscription, name: &Bytes) -> Topic {
+pub fn topic(kind: Subscription, name: &Bytes) -> Topic {
     match kind {
         Subscription::Pattern => Topic::Pattern { glob: name.clone() },
         kind => channel(kind == Subscription::Shard, name),
@@ -114,7 +114,7 @@ impl SubscriberCounts {
     }
 
     /// Applies a peer's update; false if an earlier one is missing.
-    pub(crate) fn receive(&self, from: NodeId, update: CountUpdate) -> bool {
+    pub fn receive(&self, from: NodeId, update: CountUpdate) -> bool {
         let mut peers = self.peers.write();
         let known = peers.entry(from).or_default();
         if update.number == 0 {

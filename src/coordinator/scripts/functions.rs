@@ -16,6 +16,7 @@ use crate::commands::CommandError;
 use crate::commands::core::operator::RestoredNames;
 use crate::commands::dump::BAD_FOOTER;
 use crate::commands::scripting::functions::{AboutFunctions, Policy};
+use crate::commands::transactions::WatchedKey;
 use crate::coordinator::Coordinator;
 use crate::lua::functions::{Function, read_library};
 use crate::lua::{self, Overseer, Program};
@@ -265,29 +266,61 @@ impl Libraries {
         coordinator: &Arc<Coordinator>,
         asked: AboutFunctions,
     ) -> Finished {
-        let _turn = match asked {
-            AboutFunctions::Load { .. } | AboutFunctions::Restore { .. } => {
-                Some(self.adding.lock().await)
+        if !matches!(
+            asked,
+            AboutFunctions::Load { .. }
+                | AboutFunctions::Restore { .. }
+                | AboutFunctions::Delete(_)
+        ) {
+            return self.run_subcommand(coordinator, asked, &[]).await;
+        }
+        // These depend on the libraries that exist, so they start over if another node changes those meanwhile.
+        let _turn = self.adding.lock().await;
+        loop {
+            let finished = match coordinator
+                .seen(Db::OWN, OWN_QUORUM, &[LIBRARIES_KEY.into()])
+                .await
+            {
+                Ok(watched) => {
+                    self.run_subcommand(coordinator, asked.clone(), &watched)
+                        .await
+                }
+                Err(failed) => failed,
+            };
+            if finished.reply != Reply::NilArray {
+                return finished;
             }
-            _ => None,
-        };
+        }
+    }
+
+    async fn run_subcommand(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        asked: AboutFunctions,
+        watched: &[WatchedKey],
+    ) -> Finished {
         let known = match self.read_libraries(coordinator).await {
             Ok(known) => known,
             Err(failed) => return failed,
         };
         let done = match asked {
             AboutFunctions::Load { code, replace } => {
-                self.load_library(coordinator, &known, &code, replace).await
+                self.load_library(coordinator, watched, &known, &code, replace)
+                    .await
             }
             AboutFunctions::Delete(name) if !known.contains_key(&name) => {
                 Err(Reply::error("ERR Library not found").into())
             }
             AboutFunctions::Delete(name) => {
-                self.change_libraries(coordinator, &[command(&[b"HDEL", LIBRARIES_KEY, &name])])
-                    .await
+                self.change_libraries(
+                    coordinator,
+                    watched,
+                    &[command(&[b"HDEL", LIBRARIES_KEY, &name])],
+                )
+                .await
             }
             AboutFunctions::Flush => {
-                self.change_libraries(coordinator, &[command(&[b"DEL", LIBRARIES_KEY])])
+                self.change_libraries(coordinator, watched, &[command(&[b"DEL", LIBRARIES_KEY])])
                     .await
             }
             AboutFunctions::List { pattern, with_code } => {
@@ -296,7 +329,7 @@ impl Libraries {
             AboutFunctions::Stats => Ok(self.function_stats(coordinator, &known)),
             AboutFunctions::Dump => Ok(Reply::Bulk(dump(&known))),
             AboutFunctions::Restore { payload, policy } => {
-                self.restore(coordinator, Known::clone(&known), &payload, policy)
+                self.restore(coordinator, watched, Known::clone(&known), &payload, policy)
                     .await
             }
         };
@@ -329,8 +362,14 @@ impl Libraries {
         }
         if !wanted.is_empty() {
             let payload = functions_payload(wanted.iter());
-            self.restore(coordinator, Known::clone(&known), &payload, Policy::Replace)
-                .await?;
+            self.restore(
+                coordinator,
+                &[],
+                Known::clone(&known),
+                &payload,
+                Policy::Replace,
+            )
+            .await?;
         }
         Ok(restored)
     }
@@ -338,6 +377,7 @@ impl Libraries {
     async fn load_library(
         &self,
         coordinator: &Arc<Coordinator>,
+        watched: &[WatchedKey],
         known: &Known,
         code: &Bytes,
         replace: bool,
@@ -350,6 +390,7 @@ impl Libraries {
         fits(known, &library)?;
         self.change_libraries(
             coordinator,
+            watched,
             &[command(&[b"HSET", LIBRARIES_KEY, &name, code])],
         )
         .await?;
@@ -360,12 +401,13 @@ impl Libraries {
     async fn change_libraries(
         &self,
         coordinator: &Arc<Coordinator>,
+        watched: &[WatchedKey],
         commands: &[Arguments],
     ) -> Result<Reply, Finished> {
         let change = transaction::task(
             Db::OWN,
             OWN_QUORUM,
-            &[],
+            watched,
             commands.iter().map(|args| (Db::OWN, args)),
         );
         let done = Box::pin(coordinator.run(change)).await;
@@ -413,6 +455,7 @@ impl Libraries {
     async fn restore(
         &self,
         coordinator: &Arc<Coordinator>,
+        watched: &[WatchedKey],
         mut known: Known,
         payload: &Bytes,
         policy: Policy,
@@ -441,7 +484,7 @@ impl Libraries {
             ]));
             known.insert(library.name.clone(), Arc::new(library));
         }
-        self.change_libraries(coordinator, &changes).await
+        self.change_libraries(coordinator, watched, &changes).await
     }
 }
 

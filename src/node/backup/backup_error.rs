@@ -15,7 +15,7 @@ use crate::storage::StoreError;
 /// A backup or restore error. Operators see its text in a reply or in [`BackupStatus::error`](super::BackupStatus::error).
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
-pub(crate) enum BackupError {
+pub enum BackupError {
     #[error("this node may have lost data and has not caught up: back up another node")]
     Amnesiac,
     #[error("this node is still {} the backup {name}", .stage.name())]

@@ -18,11 +18,11 @@ use crate::storage::backup::{BackupDirectory, BackupReader, FramePosition};
 
 /// Whether a backup is complete, and which of its nodes have no file in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct BackupCoverage {
+pub struct BackupCoverage {
     /// Whether the backup has every acknowledged write and only whole steps: fewer than W of its files are missing, and each
     /// region is in a file that was up to date at the cut. `None` if that is unknown because nodes are unreachable, or files in
     /// their data directories have no manifest.
-    pub(crate) complete: Option<bool>,
+    pub complete: Option<bool>,
     /// The nodes whose file is missing from the backup, or shows another moment.
     pub(crate) missing: Vec<String>,
     /// The unreachable nodes, whose data directories may hold their file of the backup.
@@ -31,7 +31,7 @@ pub(crate) struct BackupCoverage {
 
 impl BackupCoverage {
     /// Describes the missing files, for use in a message.
-    pub(crate) fn gaps(&self) -> String {
+    pub fn gaps(&self) -> String {
         let (missing, unreachable) = (self.missing.join(", "), self.unreachable.join(", "));
         match (missing.is_empty(), unreachable.is_empty()) {
             (true, true) if self.complete == Some(false) => {

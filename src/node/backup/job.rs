@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_millis(100);
 
 /// Why a node starts a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Occasion {
+pub enum Occasion {
     /// A client has asked. The backup runs until all nodes have finished, so that this node's status tells the outcome.
     Command,
     /// The schedule is due. The node does not wait for its peers, so that one stuck node cannot hold up later backups.
@@ -56,7 +56,7 @@ enum Next {
 
 impl Backups {
     /// Starts a backup of the cluster.
-    pub(crate) fn begin_backup(
+    pub fn begin_backup(
         self: &Arc<Self>,
         name: &str,
         occasion: Occasion,

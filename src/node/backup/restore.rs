@@ -22,7 +22,7 @@ impl Backups {
     ///
     /// # Errors
     /// Errors from peers or from shared storage are not returned here, but reported later by [`Backups::backup_status`].
-    pub(crate) fn begin_restore(
+    pub fn begin_restore(
         self: &Arc<Self>,
         restore: Restore,
         config: BackupConfig,

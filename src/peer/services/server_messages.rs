@@ -60,7 +60,7 @@ messages! {
 #[derive(Debug, Clone)]
 pub struct CountUpdate {
     /// A random id for the sender's current series of updates. `number` counts from 0 within each series.
-    pub(crate) series: u64,
+    pub series: u64,
     /// The update's sequence number. Update 0 replaces all earlier subscriber counts of the sender.
     pub number: u64,
     /// The current subscriber count of each listed topic.

@@ -57,7 +57,7 @@ impl FrozenPages {
 }
 
 /// Loads a cell's paged values into memory, reading directly from `store`.
-pub(crate) fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
+pub fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
     if !cell.has_large() {
         return Ok(());
     }

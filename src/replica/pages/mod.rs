@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 pub(crate) use self::blob::NewBlob;
 use self::blob::{Blob, BlobStore, BlobTable};
 pub(super) use self::frozen::FrozenPages;
-pub(crate) use self::frozen::load_stored;
+pub use self::frozen::load_stored;
 use self::layout::{PageRows, PageSource};
 pub(super) use self::paging::PageChanges;
 use self::reclaim::Garbage;

@@ -21,8 +21,8 @@ use crate::storage::{Space, Ticket};
 
 /// An expired key, or a key with expired fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Expired {
-    pub(crate) key: Bytes,
+pub struct Expired {
+    pub key: Bytes,
     /// The expired fields; empty if the whole key has expired.
     pub(crate) fields: BTreeSet<Bytes>,
 }
@@ -30,12 +30,7 @@ pub(crate) struct Expired {
 impl Reclaimer<'_> {
     /// Returns about `limit` keys that have expired or have expired fields, choosing the earliest deadlines. Uses the expiry
     /// index, and scans only for keys that were evicted from that index.
-    pub(crate) fn expired(
-        &self,
-        region: Region,
-        now: u64,
-        limit: usize,
-    ) -> Result<Vec<Expired>, Fault> {
+    pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Expired>, Fault> {
         let mut due = self
             .regions
             .existing(region)

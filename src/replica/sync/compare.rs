@@ -44,7 +44,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Returns the Merkle root and clock hash of each used region of a partition. Replicas with equal values need no sync.
-    pub(crate) fn digests(&self, databases: u16, partition: Partition) -> Vec<(Region, u128, u64)> {
+    pub fn digests(&self, databases: u16, partition: Partition) -> Vec<(Region, u128, u64)> {
         let dbs = (0..databases).map(|db| Db(db as u8)).chain([Db::OWN]);
         let regions = dbs.map(|db| Region { db, partition });
         let digest = |region| {
@@ -60,7 +60,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Returns the current branch hashes of a region's Merkle tree.
-    pub(crate) fn branches(&self, region: Region) -> Vec<u128> {
+    pub fn branches(&self, region: Region) -> Vec<u128> {
         self.regions
             .existing(region)
             .map_or_else(|| vec![0; BRANCHES], |state| state.tree.branches().to_vec())

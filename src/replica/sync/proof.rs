@@ -91,7 +91,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Returns how many rows anti-entropy pulls were found to have missed since the node started. In correct operation this is 0.
-    pub(crate) fn missed(&self) -> u64 {
+    pub fn missed(&self) -> u64 {
         self.missed.0.load(Ordering::Relaxed)
     }
 

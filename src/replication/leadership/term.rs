@@ -188,7 +188,7 @@ impl HeldTerms {
     }
 
     /// Returns whether this node has pulled `partition` from enough other owners since it last may have missed writes.
-    pub(crate) fn is_caught_up(&self, partition: Partition) -> bool {
+    pub fn is_caught_up(&self, partition: Partition) -> bool {
         self.with(partition, |place| place.caught_up)
             .unwrap_or(false)
     }

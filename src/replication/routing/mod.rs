@@ -192,7 +192,7 @@ impl Router {
         self.behind.set_limit(behind.min(MAX_BYTES_BEHIND));
     }
 
-    pub(crate) fn steps(&self) -> &Arc<StepEngine> {
+    pub fn steps(&self) -> &Arc<StepEngine> {
         &self.steps
     }
 
@@ -236,7 +236,7 @@ impl Router {
         &self.given_leases
     }
 
-    pub(crate) fn transfers(&self) -> &Arc<Transfers> {
+    pub fn transfers(&self) -> &Arc<Transfers> {
         &self.transfers
     }
 

@@ -79,6 +79,7 @@ impl Router {
             matches!(handler, Handler::Read(_)),
         );
         let is_gated = || !is_read && self.gate.is_closed();
+        let shortfall = || (!is_read).then(|| self.path_without_quorum(view, home, task))?;
         if leftovers::hold_up(&self.steps, view, task) {
             return Path::Wait(Delay::Leftovers);
         }
@@ -93,7 +94,7 @@ impl Router {
                     return Path::Wait(Delay::Regions(regions));
                 }
                 Ok(regions) if is_single => return Path::SingleNode(regions),
-                Ok(_) if must_run_here(view, task) => return Path::RunHere,
+                Ok(_) if must_run_here(view, task) => return shortfall().unwrap_or(Path::RunHere),
                 Ok(_) => {}
             }
         }
@@ -155,12 +156,8 @@ impl Router {
                 return Path::Coordinate(LocalPath::LeasedRead(term, read));
             }
         }
-        if !is_read && let Err(why) = self.check_quorum_above_majority(view, home, task) {
-            if view.has_majority(home) && self.is_view_fresh() {
-                return Path::Wait(Delay::NextView);
-            }
-            metrics::WRITE_QUORUM_FAILURES.increment();
-            return refuse(Finished::not_done(why));
+        if let Some(path) = shortfall() {
+            return path;
         }
         let keys = keys();
         let is_here = |key: &KeyId| {
@@ -188,19 +185,23 @@ impl Router {
         task.quorum.report || self.quorums.read(task, owners).replicas > owners / 2 + 1
     }
 
-    fn check_quorum_above_majority(
-        &self,
-        view: &ClusterView,
-        region: Region,
-        task: &Task,
-    ) -> Result<(), WriteError> {
+    /// Returns the path of a write that asks for more than a majority, if too few replicas are reachable for that.
+    fn path_without_quorum(&self, view: &ClusterView, region: Region, task: &Task) -> Option<Path> {
         let owners = view.ring.owner_count(region);
         let need = self.quorums.write(task, owners);
-        if need.exceeds_majority(owners) {
-            check_quorum(view, region, need)
-        } else {
-            Ok(())
+        let why = need
+            .exceeds_majority(owners)
+            .then(|| check_quorum(view, region, need))?
+            .err()?;
+        // A runner need not own the keys of its step.
+        if why == WriteError::NoOwner {
+            return None;
         }
+        if view.has_majority(region) && self.is_view_fresh() {
+            return Some(Path::Wait(Delay::NextView));
+        }
+        metrics::WRITE_QUORUM_FAILURES.increment();
+        Some(refuse(Finished::not_done(why)))
     }
 
     /// Returns the regions of the keys that a task names or lists.

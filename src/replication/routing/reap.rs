@@ -44,14 +44,14 @@ type Strays = BTreeMap<NodeId, BTreeSet<Region>>;
 
 /// Deletes expired keys in the regions that this node coordinates.
 #[derive(Clone, Copy)]
-pub(crate) struct Reaper<'a> {
+pub struct Reaper<'a> {
     router: &'a Arc<Router>,
     lost_copies: &'a LostCopies,
     core: &'a CoordinatorCore,
 }
 
 impl Router {
-    pub(crate) fn reaper(self: &Arc<Self>) -> Reaper<'_> {
+    pub fn reaper(self: &Arc<Self>) -> Reaper<'_> {
         Reaper {
             router: self,
             lost_copies: &self.lost_copies,
@@ -344,7 +344,7 @@ impl Reaper<'_> {
     }
 
     /// Runs `reap` to delete an expired key or its expired fields, then replicates the deletion and publishes its events.
-    pub(crate) fn reap_key(
+    pub fn reap_key(
         self,
         region: Region,
         now: u64,

@@ -182,7 +182,7 @@ impl CoordinatorCore {
     }
 
     /// Sends each delta and row query separately, for simulations that tamper with single messages.
-    pub(crate) fn disable_batches(&self) {
+    pub fn disable_batches(&self) {
         self.batches.store(false, Ordering::Relaxed);
     }
 

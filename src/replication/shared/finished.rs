@@ -182,24 +182,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_commands_outcome_is_parsed_from_error_text_only_if_the_peer_sent_no_outcome_code() {
+    fn an_error_without_an_outcome_code_is_never_taken_as_safe_to_retry() {
         let outcome_of = |response: Response| {
             let mut frame = BytesMut::new();
             response.put(&mut frame);
             let read = Response::read(frame.freeze()).unwrap();
             Finished::received(read, identity).unwrap().outcome
         };
-        let Finished {
-            reply,
-            wrote,
-            outcome,
-        } = Finished::not_done("1 of 2 replicas reachable");
+        let Finished { reply, wrote, .. } = Finished::not_done("1 of 2 replicas reachable");
         let wrote = wrote.last();
         let released = Response::Reply {
             reply: reply.clone(),
             wrote,
         };
-        assert_eq!(outcome_of(released), outcome);
+        assert!(outcome_of(released).may_be_done());
         let outcome = CommandOutcome::Done;
         assert_eq!(
             outcome_of(Response::Finished {

@@ -8,7 +8,7 @@ pub(crate) mod fetch;
 pub(crate) mod finished;
 pub(crate) mod gate;
 pub(crate) mod hooks;
-pub(crate) mod large;
+pub mod large;
 pub(crate) mod load;
 pub(crate) mod lost_copies;
 pub(crate) mod peer_latency;

@@ -82,14 +82,14 @@ struct Entry {
 struct TokenHasher(u64);
 
 /// An entry in the lock queue: a command to batch into a round, or a plain lock request.
-pub(super) enum Waiter {
+pub enum Waiter {
     Job(Box<Job>),
     Turn(KeyIds, Mode, oneshot::Sender<Guard>),
 }
 
 /// The result of one scan of the lock queue: the requests that were granted their locks, and the commands that gave up waiting.
 #[derive(Default)]
-pub(super) struct Pass {
+pub struct Pass {
     pub(crate) rounds: Vec<Round>,
     pub(crate) turns: Vec<(Guard, oneshot::Sender<Guard>)>,
     pub(crate) expelled: Vec<Job>,

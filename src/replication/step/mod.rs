@@ -43,7 +43,7 @@ mod remote_rows;
 pub(super) mod resend;
 pub(in crate::replication) mod round;
 pub(in crate::replication) mod runner;
-pub(crate) mod scanner;
+pub mod scanner;
 mod script_turns;
 pub(crate) mod sloppy;
 pub(crate) mod sweep_error;
@@ -76,7 +76,7 @@ use crate::peer::StepOptions;
 use crate::replica::Replica;
 
 /// The state of steps, and the components that they use.
-pub(crate) struct StepEngine {
+pub struct StepEngine {
     core: Arc<CoordinatorCore>,
     replica: Arc<Replica>,
     behind: Arc<Budget>,
@@ -199,7 +199,7 @@ impl StepEngine {
     }
 
     /// Returns whether keys are locked here until the outcome of this intent is known.
-    pub(crate) fn awaits(&self, intent: &Intent) -> bool {
+    pub fn awaits(&self, intent: &Intent) -> bool {
         self.locks.has_doubt(&intent.id)
     }
 

@@ -43,7 +43,7 @@ const MOST: (usize, usize) = (128, 256 << 10);
 const ARGUMENT_BYTES: usize = 128;
 
 /// A command that waits for its round.
-pub(super) struct Job {
+pub struct Job {
     task: Task,
     home: Region,
     /// The command's declared keys, plus those discovered during evaluation.
@@ -71,7 +71,7 @@ pub(in crate::replication) enum JobEnd {
 }
 
 /// A batch of commands that share their key locks and commit as one step.
-pub(super) struct Round {
+pub struct Round {
     pub(crate) guard: Guard,
     #[allow(
         clippy::vec_box,

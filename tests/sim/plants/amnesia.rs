@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use redynamo::resp::Reply;
-use redynamo::sim::world::Crash;
 use redynamo::storage::SyncPolicy;
+use simulator::world::Crash;
 use tokio::time::sleep;
 
 use super::scenario::{Trial, Verdict, reads_show, stall, without_syncs};

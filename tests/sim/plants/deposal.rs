@@ -10,8 +10,8 @@ use redynamo::base::id::{Db, Partition, Region};
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
 use redynamo::resp::parts::{field, items};
-use redynamo::sim::SimConfig;
-use redynamo::sim::net::Cut;
+use simulator::SimConfig;
+use simulator::net::Cut;
 use tokio::time::sleep;
 
 use super::scenario::{Trial, Verdict, stall, without_syncs};
@@ -155,7 +155,6 @@ pub fn both_coordinators_increment(trial: Trial) -> Verdict {
         let cluster = with_old_value(
             trial,
             SimConfig {
-                unfenced: true,
                 ..slow_to_suspect()
             },
         )
@@ -206,14 +205,7 @@ pub fn a_deposed_coordinator_reads_siblings(trial: Trial) -> Verdict {
 /// The network delays a forwarded command until long after its client has received UNKNOWN.
 pub fn a_forwarded_command_arrives_late(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = with_old_value(
-            trial,
-            SimConfig {
-                unfenced: true,
-                ..without_syncs(3)
-            },
-        )
-        .await;
+        let cluster = with_old_value(trial, SimConfig { ..without_syncs(3) }).await;
         stall(&cluster, [SECOND]);
         assert!(cluster.ask(SECOND, STRICT, "SET k late").await.is_error());
         sleep(Duration::from_secs(10)).await;

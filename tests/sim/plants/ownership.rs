@@ -5,9 +5,9 @@ use std::time::Duration;
 use redynamo::base::id::{Db, Partition};
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
-use redynamo::sim::config::Weather;
-use redynamo::sim::world::Crash;
-use redynamo::sim::{World, check};
+use simulator::config::Weather;
+use simulator::world::Crash;
+use simulator::{World, check};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -49,7 +49,6 @@ impl Move {
     /// Writes `k`, and begins to drain its owner.
     async fn begin(trial: Trial, unfenced: bool) -> Move {
         let mut config = config(3, 1, 1);
-        config.unfenced = unfenced;
         config.options.sync_interval = Duration::from_secs(3_600);
         let cluster = trial.start(config).await;
         assert_eq!(cluster.ask(0, STRICT, "SET k v").await, Reply::ok());

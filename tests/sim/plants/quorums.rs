@@ -6,7 +6,7 @@ use std::time::Duration;
 use redynamo::base::id::Partition;
 use redynamo::config::StrictDatabases;
 use redynamo::resp::Reply;
-use redynamo::sim::config::Second;
+use simulator::config::Second;
 use tokio::time::sleep;
 
 use super::scenario::{Trial, Verdict, reads_show, stall, without_syncs};

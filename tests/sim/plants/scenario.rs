@@ -8,16 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::resp::Reply;
-use redynamo::sim::net::Cut;
-use redynamo::sim::{Plant, SimConfig, World};
+use simulator::net::Cut;
+use simulator::{Plant, SimConfig, World};
 use tokio::time::sleep;
 
 use crate::ranked::{Cluster, STRICT};
 use crate::scenarios::{config, started_with};
-
-/// A control bug that affects no scenario. With unfenced writes, planting most bugs disables batching and leases, so a run with this one separates that
-/// side effect from the bug under test.
-const INERT: Plant = Plant::JoinKeepsWeight;
 
 /// The result of a scenario. An error describes the violated guarantee.
 pub type Verdict = Result<(), String>;
@@ -29,7 +25,8 @@ pub type Scenario = fn(Trial) -> Verdict;
 pub struct Trial {
     pub plant: Option<Plant>,
     pub seed: u64,
-    unfenced: bool,
+    /// Whether batches and leases are off, as some bugs need. They are then also off in the run without the bug.
+    unbatched: bool,
 }
 
 impl Trial {
@@ -39,32 +36,25 @@ impl Trial {
     }
 
     pub async fn start_world(self, mut config: SimConfig) -> Arc<World> {
-        config.unfenced |= self.unfenced;
+        config.unbatched |= self.unbatched;
         started_with(config, self.seed, self.plant).await
     }
 }
 
 /// Checks that, for each seed, the scenario fails with the planted bug and passes without it.
 pub fn check(scenario: Scenario, plant: Plant, seeds: Range<u64>) -> Result<String, String> {
-    let (mut sound, unfenced) = (vec![None], super::is_unfenced(plant));
-    if unfenced && !plant.is_about_streams_or_leases() {
-        sound = vec![Some(INERT)];
-    }
     let mut broken = String::new();
     for seed in seeds {
-        let run = |plant, unfenced| {
+        let unbatched = plant.needs_single_messages();
+        let run = |plant| {
             scenario(Trial {
                 plant,
                 seed,
-                unfenced,
+                unbatched,
             })
         };
-        let under_steps = unfenced.then_some((None, false));
-        for (plant, unfenced) in sound.iter().map(|it| (*it, unfenced)).chain(under_steps) {
-            run(plant, unfenced)
-                .map_err(|why| format!("seed {seed} fails without the bug: {why}"))?;
-        }
-        broken = run(Some(plant), unfenced)
+        run(None).map_err(|why| format!("seed {seed} fails without the bug: {why}"))?;
+        broken = run(Some(plant))
             .err()
             .ok_or(format!("seed {seed} breaks no promise"))?;
     }

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use redynamo::base::rng::Rng;
-use redynamo::sim::config::Second;
-use redynamo::sim::{Choice, Plant, SimConfig};
+use simulator::config::Second;
+use simulator::{Choice, Plant, SimConfig};
 
 use crate::campaign::{choice, cpu_time, run_watched};
 use crate::number;
@@ -132,24 +132,12 @@ pub fn find(plant: Plant, seeds: impl Iterator<Item = u64>) -> Result<String, St
     Err(format!("none of {tries} seeds shows it"))
 }
 
-/// Returns whether seeds with this bug use unfenced writes. Steps have a second guard against some bugs, so that only their
-/// scenarios show them there.
-pub fn is_unfenced(plant: Plant) -> bool {
-    super::is_unfenced(plant)
-        || matches!(
-            plant,
-            Plant::RemovedNodeAccepted | Plant::CommandsWithoutEnd
-        )
-}
-
 /// Returns a seed's first violation with the planted bug, provided that the seed passes without it.
 fn shows(plant: Plant, seed: u64) -> Option<String> {
     let collections = plant.is_about_collections();
-    let unfenced = Some(is_unfenced(plant));
     let run = |plant| {
         let choice = Choice {
             plant,
-            unfenced,
             ..choice(collections)
         };
         run_watched(seed, &choice)

@@ -25,7 +25,8 @@ use std::sync::Arc;
 
 use self::lines::Lines;
 use self::loans::Loans;
-pub(crate) use self::receiving::{TransferError, Versions};
+pub(crate) use self::receiving::TransferError;
+pub use self::receiving::Versions;
 use super::running_scripts::Runnings;
 use crate::base::id::Region;
 use crate::base::timeouts;

@@ -40,7 +40,7 @@ pub(crate) enum TransferError {
 }
 
 /// Gives access to the values in a message that carries rows, so that large ones can be transferred separately.
-pub(crate) trait Versions: Send {
+pub trait Versions: Send {
     /// Iterates over the values of all versions, each with its row key and dot.
     fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)>;
 }

@@ -136,7 +136,7 @@ impl Transfers {
     }
 
     /// Returns all bytes of a loan, so that the simulator can inspect data that a message only refers to.
-    pub(crate) fn lent(&self, loan: Loan) -> Option<Bytes> {
+    pub fn lent(&self, loan: Loan) -> Option<Bytes> {
         load_open(&self.loans.touch(loan.number)?.text).ok()
     }
 

@@ -1,0 +1,301 @@
+//! A script or transaction is one step whatever it calls: a flush, a question to the node, `MIGRATE`, or a login.
+
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+use super::listings::{on_each_cluster, transaction};
+use super::process::{Cluster, SPREAD, eventually};
+use super::wire::{Value, Wire, request};
+
+fn eval(wire: &mut Wire, script: &str) -> Value {
+    wire.call(&["EVAL", script, "0"])
+}
+
+fn run(wire: &mut Wire, lines: &[&str]) {
+    for line in lines {
+        let reply = wire.say(line);
+        assert!(!reply.is_error(), "{line}: {reply:?}");
+    }
+}
+
+/// Calls `write` over and over, and checks through every node that `a` and `b` always exist and are equal.
+fn assert_isolated(cluster: &Cluster, write: impl Fn(&mut Wire, u64) + Sync) {
+    let (mut writer, is_over) = (
+        cluster.nodes.last().unwrap().wire(),
+        &AtomicBool::new(false),
+    );
+    write(&mut writer, 0);
+    let read = |mut wire: Wire| {
+        while !is_over.load(SeqCst) {
+            let pair = wire.say("MGET a b");
+            assert!(
+                pair.items()[0] == pair.items()[1] && pair.items()[0] != Value::Nil,
+                "{pair:?}"
+            );
+        }
+    };
+    std::thread::scope(|scope| {
+        for wire in cluster.nodes.iter().take(2).map(|node| node.wire()) {
+            scope.spawn(|| read(wire));
+        }
+        let written = scope
+            .spawn(|| (1..25).for_each(|round| write(&mut writer, round)))
+            .join();
+        is_over.store(true, SeqCst);
+        written.unwrap();
+    });
+    assert_eq!(writer.say("GET b"), "24".into());
+}
+
+#[test]
+fn no_reader_sees_the_empty_database_between_a_flush_and_its_reload() {
+    on_each_cluster(|cluster| {
+        assert_isolated(cluster, |wire, n| {
+            transaction(
+                wire,
+                &["FLUSHDB", &format!("SET a {n}"), &format!("SET b {n}")],
+            );
+        });
+        assert_isolated(cluster, |wire, n| {
+            eval(
+                wire,
+                &format!("redis.call('FLUSHALL') redis.call('MSET', 'a', {n}, 'b', {n})"),
+            );
+        });
+    });
+}
+
+#[test]
+fn a_flush_within_a_transaction_hides_all_earlier_data_also_after_a_crash() {
+    let members = Vec::from_iter((0..300).map(|n| format!("{n} m{n}"))).join(" ");
+    let large = format!("ZADD z {members}");
+    let before = [
+        &large,
+        "SET gone 1",
+        "INCRBY n 5",
+        "RPUSH l a b",
+        "HSET h old 1",
+        "XADD s 5-1 f v",
+        "SET t 1 EX 900",
+    ];
+    let after = [
+        "ZADD z 7 new",
+        "INCR n",
+        "RPUSH l c",
+        "HSET h new 1",
+        "XADD s 1-1 f v",
+        "APPEND t 2",
+    ];
+    let reads = [
+        "DBSIZE",
+        "ZRANGE z 0 -1",
+        "ZRANK z new",
+        "GET n",
+        "LRANGE l 0 -1",
+        "HKEYS h",
+        "XLEN s",
+        "TTL t",
+        "KEYS *o*",
+    ];
+    for mut cluster in [
+        Cluster::of(1, &[]),
+        Cluster::of(3, &[]),
+        Cluster::of(5, &SPREAD),
+    ] {
+        let mut wire = cluster.nodes.last().unwrap().wire();
+        run(&mut wire, &[&["SELECT 1"], &after[..]].concat());
+        let expected = reads.map(|line| wire.say(line));
+        run(&mut wire, &[&["SELECT 0"], &before[..]].concat());
+        let own = [
+            "SET own 1",
+            "ZADD z 1 own",
+            "ZRANGE z 0 1",
+            "FLUSHDB",
+            "SADD own a",
+            "FLUSHDB ASYNC",
+        ];
+        let replies = transaction(&mut wire, &[&own[..], &after, &reads].concat());
+        assert_eq!(replies[own.len() + after.len()..], expected);
+        assert_eq!(reads.map(|line| wire.say(line)), expected);
+        cluster.nodes.iter_mut().for_each(|node| node.kill());
+        cluster.nodes.iter_mut().for_each(|node| node.serve());
+        cluster.wait_until_whole();
+        let mut wire = cluster.nodes[0].wire();
+        for db in ["SELECT 0", "SELECT 1"] {
+            run(&mut wire, &[db]);
+            assert_eq!(reads.map(|line| wire.say(line)), expected, "{db}");
+        }
+    }
+}
+
+#[test]
+fn a_script_lists_and_flushes_while_stand_ins_serve_a_part_of_the_database() {
+    let mut cluster = Cluster::of(5, &[]);
+    let mut wire = cluster.nodes[0].wire();
+    (0..40).for_each(|n| run(&mut wire, &[&format!("DYNAMO.WITH W 3 SET key:{n} 1")]));
+    cluster.nodes[3..].iter_mut().for_each(|node| node.kill());
+    eventually("all keys are listed", || {
+        eval(&mut wire, "return #redis.call('KEYS', '*')") == Value::Int(40)
+    });
+    assert_eq!(
+        eval(
+            &mut wire,
+            "redis.call('FLUSHDB') return redis.call('SET', 'new', 1)"
+        ),
+        "OK".into()
+    );
+    assert_eq!(wire.say("KEYS *").items(), ["new".into()]);
+}
+
+#[test]
+fn a_script_that_asks_the_node_is_isolated() {
+    on_each_cluster(|cluster| {
+        for question in [
+            "'INFO', 'server'",
+            "'PUBSUB', 'NUMSUB', 'c'",
+            "'PUBSUB', 'CHANNELS'",
+            "'DYNAMO.WITH', 'W', 3, 'GET', 'c'",
+            "'SELECT', 99",
+        ] {
+            assert_isolated(cluster, |wire, n| {
+                eval(
+                    wire,
+                    &format!(
+                        "redis.call('SET', 'a', {n}) redis.pcall({question}) redis.call('SET', 'b', {n})"
+                    ),
+                );
+            });
+        }
+    });
+}
+
+#[test]
+fn a_script_gets_the_answers_that_its_client_would_and_takes_effect_once() {
+    on_each_cluster(|cluster| {
+        let (mut subscriber, node) = (cluster.nodes[0].wire(), cluster.nodes.last().unwrap());
+        let mut wire = node.wire();
+        subscriber.say("SUBSCRIBE c1500");
+        let script = "local count, names = redis.call('INCR', 'runs'), 0 \
+            for n = 1, 2000 do names = names + #redis.call('PUBSUB', 'CHANNELS', 'c' .. n) end \
+            return {count, names, redis.call('PUBSUB', 'NUMSUB', 'c1500')[2], redis.call('CLUSTER', 'KEYSLOT', 'somekey'), \
+            tonumber(string.match(redis.call('INFO', 'server'), 'tcp_port:(%d+)'))}";
+        assert_eq!(
+            eval(&mut wire, script).items(),
+            [1, 1, 1, 11058, node.port.into()].map(Value::Int)
+        );
+        assert_eq!(wire.say("GET runs"), "1".into());
+    });
+}
+
+#[test]
+fn a_transaction_with_a_login_a_new_script_or_a_refused_command_is_isolated() {
+    let cluster = Cluster::of(3, &[]);
+    run(
+        &mut cluster.nodes[0].wire(),
+        &["ACL SETUSER app on >secret ~a ~b +@all"],
+    );
+    let long = format!("GET {}", "k".repeat(40_000));
+    for between in [
+        &["SCRIPT LOAD return", "EVAL return 0"][..],
+        &[&long],
+        &["MOVE a 99"],
+        &["DYNAMO.WITH W 3 INCR c"],
+        &["AUTH app secret"],
+    ] {
+        assert_isolated(&cluster, |wire, n| {
+            transaction(
+                wire,
+                &[&[&*format!("SET a {n}")], between, &[&format!("SET b {n}")]].concat(),
+            );
+        });
+    }
+    let replies = transaction(
+        &mut cluster.nodes[1].wire(),
+        &[
+            "SET c 1",
+            "ACL WHOAMI",
+            "AUTH app secret",
+            "SET c 2",
+            "ACL WHOAMI",
+        ],
+    );
+    assert_eq!(replies[..3], ["OK", "default", "OK"].map(Value::from));
+    assert!(replies[3].error().starts_with("NOPERM"));
+    assert_eq!(replies[4], "app".into());
+}
+
+#[test]
+fn a_quorum_within_a_step_holds_for_all_of_it() {
+    let mut cluster = Cluster::of(3, &[]);
+    cluster.nodes[2].kill();
+    let mut wire = cluster.nodes[0].wire();
+    let is_refused = |reply: Value| reply.is_error() && reply.error().starts_with("NOREPLICAS");
+    eventually("the node is missed", || {
+        is_refused(wire.say("DYNAMO.WITH W 3 SET probe 1"))
+    });
+    run(&mut wire, &["MULTI", "SET a 1", "DYNAMO.WITH W 3 SET b 1"]);
+    assert!(is_refused(wire.say("EXEC")));
+    assert!(is_refused(eval(
+        &mut wire,
+        "redis.call('SET', 'a', 1) redis.call('DYNAMO.WITH', 'W', 3, 'SET', 'b', 1)"
+    )));
+    assert_eq!(wire.say("EXISTS a b"), Value::Int(0));
+}
+
+#[test]
+fn migrate_sends_what_its_step_has_written_and_deletes_it_within_the_step() {
+    let target = Cluster::of(1, &[]);
+    let port = target.nodes[0].port;
+    on_each_cluster(|cluster| {
+        let (mut wire, mut there) = (cluster.nodes.last().unwrap().wire(), target.nodes[0].wire());
+        run(&mut there, &["FLUSHALL", "SET key:20 theirs"]);
+        let replies = transaction(
+            &mut wire,
+            &[
+                "SET k new",
+                &format!("MIGRATE 127.0.0.1 {port} k 0 9000"),
+                "GET k",
+            ],
+        );
+        assert_eq!(replies[1..], ["OK".into(), Value::Nil]);
+        assert_eq!(there.say("GET k"), "new".into());
+        // The script ends at the key that the target refuses, so no later one may be sent.
+        let script = format!(
+            "for n = 1, 40 do redis.call('SET', 'key:' .. n, n) redis.call('MIGRATE', '127.0.0.1', {port}, 'key:' .. n, 0, 9000) end"
+        );
+        assert!(eval(&mut wire, &script).error().contains("BUSYKEY"));
+        assert_eq!(wire.say("KEYS *").items(), ["key:20".into()]);
+        assert_eq!(there.say("DBSIZE"), Value::Int(21));
+    });
+}
+
+#[test]
+fn a_listing_in_a_script_does_not_repeat_the_event_of_the_write_before_it() {
+    let cluster = Cluster::of(1, &["--notify-keyspace-events", "Kg$"]);
+    let (mut wire, mut subscriber) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+    subscriber.say("SUBSCRIBE __keyspace@0__:k");
+    eval(
+        &mut wire,
+        "redis.call('SET', 'k', 1) redis.call('DEL', 'k') redis.call('KEYS', '*') redis.call('SET', 'k', 2)",
+    );
+    let events = [(); 3].map(|()| subscriber.read().unwrap().items()[2].text());
+    assert_eq!(events, ["set", "del", "set"]);
+}
+
+#[test]
+fn a_library_that_is_loaded_through_all_nodes_at_once_has_one_winner() {
+    let cluster = Cluster::of(3, &[]);
+    let mut wires = Vec::from_iter(cluster.nodes.iter().map(|node| node.wire()));
+    for name in 0..20 {
+        for (at, wire) in wires.iter_mut().enumerate() {
+            let code = format!(
+                "#!lua name=l{name}\nredis.register_function('f{name}', function() return {at} end)"
+            );
+            wire.send(&request(&["FUNCTION", "LOAD", &code])).unwrap();
+        }
+        let winners = Vec::from_iter((0..3).filter(|at| !wires[*at].read().unwrap().is_error()));
+        assert_eq!(
+            winners,
+            [wires[0].say(&format!("FCALL f{name} 0")).int() as usize]
+        );
+    }
+}

@@ -1,0 +1,153 @@
+//! Backups and exports of a simulated cluster. Backup files are real, in a directory that all nodes share.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, FutureExt};
+use tokio::time::sleep;
+
+use super::config::Faults;
+use super::layouts::Operators;
+use super::{SimConfig, World};
+use redynamo::base::id::ClusterId;
+use redynamo::cluster::Membership;
+use redynamo::commands::core::operator::{Restore, RestoredNames, Return};
+use redynamo::commands::node::follow::Follower;
+use redynamo::config::{BackupConfig, SharedLocation};
+use redynamo::coordinator::export::{Export, ExportError};
+use redynamo::node::{BackupHost, Occasion};
+use redynamo::replication::step::scanner::ScanScope;
+
+const POLL: Duration = Duration::from_millis(5);
+
+/// A `backup-location`, in place of the server's settings.
+pub struct Vault(BackupConfig);
+
+impl BackupHost for Vault {
+    fn destination(&self) -> (BackupConfig, u64) {
+        (self.0.clone(), 0)
+    }
+
+    fn shared_settings(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
+    fn restore_settings(
+        &self,
+        _: BTreeMap<String, String>,
+        _: bool,
+    ) -> BoxFuture<'_, RestoredNames> {
+        ready(RestoredNames::default()).boxed()
+    }
+}
+
+impl Vault {
+    pub fn new(directory: &Path) -> Arc<Vault> {
+        Arc::new(Vault(BackupConfig {
+            location: Some(SharedLocation::Directory(directory.to_owned())),
+            schedule: None,
+            keep: 0,
+            keep_is_set: true,
+        }))
+    }
+
+    /// Configures the running nodes, including those that have restarted since the last call.
+    fn connect(self: &Arc<Self>, world: &World) {
+        for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
+            node.backups.set_host(Arc::<Vault>::downgrade(self));
+        }
+    }
+
+    /// Asks node `at` for a backup, and waits until it has ended. Succeeds if the node reports it as complete.
+    pub async fn back_up(
+        self: &Arc<Self>,
+        world: &World,
+        at: usize,
+        name: &str,
+    ) -> Result<(), String> {
+        let (node, _) = world.node(at).ok_or("the node is down")?;
+        let begun = node.backups.begin_backup(name, Occasion::Command);
+        begun.map_err(|error| error.to_string())?;
+        while world.node(at).is_some_and(|it| Arc::ptr_eq(&it.0, &node)) {
+            self.connect(world);
+            let status = node.backups.backup_status();
+            if !status.is_running() {
+                status.error.map_or(Ok(()), Err)?;
+                let is_complete = status.coverage.complete == Some(true);
+                return is_complete.then_some(()).ok_or(status.coverage.gaps());
+            }
+            sleep(POLL).await;
+        }
+        Err("the node has stopped".to_owned())
+    }
+
+    /// Restores a backup of `source` into a new cluster of one node, with its history or as new writes. Returns `None` if the
+    /// restore finds the backup incomplete.
+    pub async fn restore(
+        self: &Arc<Self>,
+        source: &World,
+        name: &str,
+        as_new_writes: bool,
+    ) -> Result<Option<Arc<World>>, String> {
+        let config = SimConfig {
+            nodes: 1,
+            second: None,
+            faults: Faults::default(),
+            operators: Operators::default(),
+            ..source.config.clone()
+        };
+        let world = World::new(config, source.fork(), None);
+        let membership = Membership {
+            cluster: ClusterId(8),
+            ..world.founders()
+        };
+        world.seed_membership(0, membership);
+        world.start_all();
+        self.connect(&world);
+        let (node, _) = world.node(0).ok_or("the new node does not start")?;
+        let restore = Restore {
+            name: name.to_owned(),
+            how: if as_new_writes {
+                Return::Missing
+            } else {
+                Return::AsItWas
+            },
+            partial: false,
+            pattern: None,
+        };
+        let begun = node.backups.begin_restore(restore, self.0.clone());
+        begun.map_err(|error| error.to_string())?;
+        while node.backups.backup_status().is_running() {
+            sleep(POLL).await;
+        }
+        let status = node.backups.backup_status();
+        let Some(error) = status.error else {
+            return Ok(Some(world));
+        };
+        world.end();
+        if status.coverage.complete == Some(true) {
+            Err(error)
+        } else {
+            Ok(None)
+        }
+    }
+}
+
+/// Exports the cluster through node `at`, and returns the records of the RDB file.
+pub async fn export(world: &World, at: usize) -> Result<Vec<u8>, ExportError> {
+    let (node, _) = world.node(at).ok_or(ExportError::Lost)?;
+    let export = Export::begin(
+        &node.coordinator,
+        ScanScope::Everywhere,
+        &Follower::default(),
+    )
+    .await?;
+    let (mut round, mut records) = (export.round(), Vec::new());
+    while let Some(chunk) = round.next().await? {
+        records.extend_from_slice(&chunk);
+    }
+    Ok(records)
+}

@@ -1,0 +1,58 @@
+//! The safety check for read leases, and a deliberate lease bug that tests the simulator.
+//!
+//! A client notices an invalid lease only if it happens to read the affected key at the affected node in time, so the check
+//! inspects all nodes directly.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::world::World;
+use redynamo::base::id::Region;
+use redynamo::causality::Dot;
+use redynamo::node::Node;
+use redynamo::peer::Leased;
+
+/// Checks that every node with read leases on `region` has the write `dot`, which a quorum of owners acknowledged. The node
+/// must have applied the write, or hold its intent with the keys locked, so that reads of them wait until it is applied.
+pub(crate) fn holders_have(world: &World, region: Region, dot: Dot) -> Result<(), String> {
+    let lacks = |at: &usize| {
+        world.node(*at).is_some_and(|(node, _)| {
+            let is_locked = node.replica().intents().all().iter().any(|intent| {
+                intent
+                    .parts()
+                    .any(|part| (part.region, part.dot) == (region, dot))
+                    && node.coordinator.steps().awaits(intent)
+            });
+            node.coordinator.leases().hold(region)
+                && !node.replica().clock(region).contains(dot)
+                && !is_locked
+        })
+    };
+    match (0..world.len()).find(lacks) {
+        Some(at) => Err(format!(
+            "node {at} reads {region} under leases, and lacks the acknowledged {dot:?}"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Implements the planted bug [`Plant::LeaseKeptOverLayouts`](super::Plant): once a layout change begins, the node keeps renewing
+/// its read leases without asking the owners.
+pub(super) async fn keep_over_layouts(node: Arc<Node>) {
+    let (leases, view) = (node.coordinator.leases(), node.coordinator.view());
+    let ms = node.options().peer_timeout.as_millis() as u64 / 4;
+    let pause = Duration::from_millis(ms / 2);
+    while !view.load().epoch.is_changing() {
+        sleep(pause).await;
+    }
+    loop {
+        for peer in view.load_full().nodes.keys() {
+            let asked = leases.request(*peer);
+            let partitions = asked.terms.iter().map(|(at, _)| *at).collect();
+            leases.take(&asked, &Leased { ms, partitions });
+        }
+        sleep(pause).await;
+    }
+}

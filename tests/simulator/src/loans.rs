@@ -1,0 +1,69 @@
+//! Reassembles deltas that are transferred in parts, so that the oracle always sees complete deltas.
+
+use std::convert::Infallible;
+
+use parking_lot::Mutex;
+
+use super::oracle::Oracle;
+use redynamo::causality::Text;
+use redynamo::causality::text::{LargeText, Patch};
+use redynamo::model::Delta;
+use redynamo::node::Node;
+use redynamo::peer::{DeltaRequest, LargeRequest, Request};
+use redynamo::replication::shared::large::Versions;
+
+/// Reports the deltas in an outgoing request to the oracle.
+pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, request: &Request) {
+    let transfers = node.coordinator.transfers();
+    if let Request::Delta(DeltaRequest::Changes(batch)) = request {
+        let show = |change| show_delta(oracle, at_ms, node, &change);
+        return batch.changes().for_each(show);
+    }
+    if let Request::Large(LargeRequest::Lent { loan, .. }) = request
+        && let Some(Ok(lent)) = transfers.lent(*loan).map(Request::read)
+    {
+        return show_delta(oracle, at_ms, node, &lent);
+    }
+    if let Request::Step(step) = request
+        && let redynamo::peer::StepRequest::Accept { intent }
+        | redynamo::peer::StepRequest::AcceptNumbered { intent, .. } = &**step
+        && let Some(stored) = node.replica().intents().get(&intent.id)
+    {
+        for mut delta in stored.deltas().unwrap_or_default() {
+            let whole = |_: &_, piece: &Text| Ok(piece.read(0..piece.len()).ok().map(Text::from));
+            let _ = redynamo::model::intent::replace_pieces(&mut delta, whole);
+            oracle
+                .lock()
+                .sees_delta(at_ms, node.replica().actor(), &delta, false);
+        }
+    }
+    let Some(mut delta) = request.delta().cloned() else {
+        return;
+    };
+    let mut fetch = |piece: &Text| match piece.large() {
+        Some(LargeText::Lent(loan)) => Ok::<_, Infallible>(transfers.lent(*loan).map(Text::from)),
+        _ => Ok(None),
+    };
+    for (.., text) in delta.texts() {
+        let Ok(()) = text.replace_pieces(&mut fetch);
+    }
+    let is_repair = matches!(
+        request,
+        Request::Delta(DeltaRequest::Apply { term: None, .. })
+    );
+    let actor = node.replica().actor();
+    oracle.lock().sees_delta(at_ms, actor, &delta, is_repair);
+}
+
+/// Injects a deliberate bug: removes from each patch in a delta the reference to the version that it applies to.
+pub(super) fn forget_bases(delta: &mut Delta) {
+    for (.., text) in delta.texts() {
+        if let Some(patch) = text.patch().cloned() {
+            *text = LargeText::Patch(Patch {
+                base: None,
+                ..patch
+            })
+            .into();
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Simulated subscribers: one on each node, which receives the messages of one channel.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::world::World;
+use redynamo::base::id::Db;
+use redynamo::commands::Call;
+use redynamo::commands::core::session::Subscription;
+use redynamo::commands::node::pubsub::{Listening, News};
+use redynamo::coordinator::pubsub::publish::Audience;
+use redynamo::coordinator::pubsub::subscriber_counts::{SubscriberCounts, topic};
+use redynamo::peer::CountUpdate;
+use redynamo::resp::Reply;
+
+const CHANNEL: Bytes = Bytes::from_static(b"channel");
+
+/// A subscriber of one run of a node.
+#[derive(Default)]
+pub struct Subscriber {
+    /// The messages so far. `None` stands for a disconnection, after which the client subscribes again.
+    pub received: Mutex<Vec<Option<Bytes>>>,
+    counts: SubscriberCounts,
+}
+
+/// Adds a subscriber to each node, all of which must be up.
+pub fn subscribe_everywhere(world: &World) -> Vec<Arc<Subscriber>> {
+    let subscribe = |at| {
+        let subscriber = Arc::<Subscriber>::default();
+        for peer in (0..world.len()).filter(|peer| *peer != at) {
+            let update = CountUpdate {
+                series: 0,
+                number: 0,
+                counts: vec![(topic(Subscription::Channel, &CHANNEL), 1)],
+            };
+            subscriber.counts.receive(world.id(peer), update);
+        }
+        let (node, _) = world.node(at)?;
+        let publisher = node.coordinator.publisher();
+        publisher.set_audience(subscriber.clone());
+        Some(subscriber)
+    };
+    (0..world.len()).filter_map(subscribe).collect()
+}
+
+/// Returns a message for the subscribers.
+pub fn message(text: impl Into<Bytes>) -> News {
+    News {
+        shard: false,
+        channel: CHANNEL,
+        message: text.into(),
+    }
+}
+
+/// Publishes a message through a node, as `PUBLISH` does.
+pub fn publish(world: &World, at: usize, text: impl Into<Bytes>) {
+    if let Some((node, _)) = world.node(at) {
+        node.coordinator.publisher().publish(message(text));
+    }
+}
+
+impl Audience for Subscriber {
+    fn deliver(&self, news: &News) -> usize {
+        self.received.lock().push(Some(news.message.clone()));
+        1
+    }
+
+    fn disconnect_all(&self) {
+        self.received.lock().push(None);
+    }
+
+    fn count(&self, _: &News) -> usize {
+        1
+    }
+
+    fn listening(&self, _: &Listening) -> Reply {
+        Reply::Array(Vec::new())
+    }
+
+    fn subscribers(&self) -> &SubscriberCounts {
+        &self.counts
+    }
+
+    fn line_of_script(&self, _: Db, _: &Call) -> Option<Bytes> {
+        None
+    }
+
+    fn show(&self, _: &[Bytes]) {}
+}
