@@ -236,7 +236,28 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
         ("partitions-at-risk", at_risk),
         ("partitions-lost", lost),
         ("also-down", down),
+        ("warning", sloppy_warning(node, &settled, &next)),
     ]))
+}
+
+/// Warns of the databases that are not strict and get their first stand-ins in the layout `next`; nil if there are none.
+fn sloppy_warning(node: &Node, settled: &Layout, next: &Layout) -> Reply {
+    let has_stand_ins =
+        |layout: &Layout, db: Db| layout.members().len() > usize::from(layout.replicas().of(db));
+    let numbers: Vec<String> = (0..node.options().databases)
+        .map(|db| Db(db as u8))
+        .filter(|db| !has_stand_ins(settled, *db) && has_stand_ins(next, *db))
+        .filter(|db| !node.coordinator.quorums().is_strict(*db))
+        .map(|db| db.0.to_string())
+        .collect();
+    if numbers.is_empty() {
+        return Reply::Nil;
+    }
+    Reply::bulk(format!(
+        "databases {} become sloppy, so both sides of a network partition may accept writes. \
+         To prevent that, run CONFIG SET strict-databases all",
+        numbers.join(" ")
+    ))
 }
 
 /// Reports a layout change's data transfers: the progress of each new owner, and how much this node has pulled.

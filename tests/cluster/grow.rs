@@ -510,3 +510,24 @@ mod long {
             .for_each(|node| check(&mut node.wire(), &written));
     }
 }
+
+#[test]
+fn the_plan_for_a_fourth_node_warns_of_sloppy_databases() {
+    let mut cluster = Growing::of_one();
+    let mut wire = cluster.nodes[0].wire();
+    assert_eq!(wire.say("SET key 1"), Value::from("OK"));
+    let mut warning_with = |strict: &str| {
+        let reply = wire.call(&["CONFIG", "SET", "strict-databases", strict]);
+        assert_eq!(reply, Value::from("OK"));
+        wire.say("DYNAMO.LAYOUT PLAN").field("warning").clone()
+    };
+    for staged in 1..=3 {
+        assert_eq!(warning_with("1"), Value::Nil);
+        cluster.add(&["--join-staged", "yes"]);
+        cluster.wait_until_staged(0, staged);
+    }
+    let warning = warning_with("1").text();
+    assert!(warning.starts_with("databases 0 2 3 "), "{warning}");
+    assert!(warning.ends_with("strict-databases all"), "{warning}");
+    assert_eq!(warning_with("all"), Value::Nil);
+}
