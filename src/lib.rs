@@ -1,4 +1,4 @@
-//! redynamo: Amazon's Dynamo (SOSP 2007), rebuilt as a drop-in Redis.
+//! redynamo: a replacement for Redis with Sentinel, which partitions and repairs data like Amazon's Dynamo (SOSP 2007).
 //!
 //! This page introduces the modules in the order in which a request passes through them. `docs/architecture.md` describes the
 //! design, `docs/causality.md` is the specification, and `tests/tidy` enforces the layering.

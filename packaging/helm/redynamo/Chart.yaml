@@ -1,6 +1,6 @@
 apiVersion: v2
 name: redynamo
-description: Amazon's Dynamo as a drop-in Redis
+description: A replacement for Redis with Sentinel that keeps confirmed writes, holds more than memory, and grows
 type: application
 # Both are the version of Cargo.toml.
 version: 0.4.0

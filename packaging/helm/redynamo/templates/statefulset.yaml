@@ -60,7 +60,7 @@ spec:
             {{- end }}
             - {name: peer, containerPort: 16379}
             - {name: admin, containerPort: 9121}
-          # A start reads all data, and has an hour for it.
+          # A start is quick, but has an hour in case it must upgrade the data format.
           startupProbe:
             httpGet: {path: /health, port: admin, scheme: {{ $scheme }}}
             periodSeconds: 2
