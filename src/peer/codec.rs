@@ -133,7 +133,7 @@ macro_rules! messages {
         $($(#[$other_doc:meta])* $($other_number:literal)|+ => $other:ident $fields:tt,)*
     })?) => {
         $(#[$meta])*
-        pub $vis enum $name {
+        $vis enum $name {
             $($(#[$doc])* $variant $({ $($(#[$field_doc])* $field: $type),* })? $(( $($item_type),* ))?,)*
             $($($(#[$other_doc])* $other $fields,)*)?
         }

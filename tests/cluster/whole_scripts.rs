@@ -117,7 +117,7 @@ fn a_flush_within_a_transaction_hides_all_earlier_data_also_after_a_crash() {
         assert_eq!(replies[own.len() + after.len()..], expected);
         assert_eq!(reads.map(|line| wire.say(line)), expected);
         cluster.nodes.iter_mut().for_each(|node| node.kill());
-        cluster.nodes.iter_mut().for_each(|node| node.serve());
+        cluster.nodes.iter_mut().for_each(|node| _ = node.serve());
         cluster.wait_until_whole();
         let mut wire = cluster.nodes[0].wire();
         for db in ["SELECT 0", "SELECT 1"] {

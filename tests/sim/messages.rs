@@ -112,8 +112,7 @@ async fn count_and_publish(world: &World, at: usize, keys: &[String], text: Stri
     let task = transaction::task(Db(0), Quorum::PLAIN, &[], in_database);
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
-        let steps = coordinator;
-        let started = steps.start_step(task, ClientMode::Standalone);
+        let started = coordinator.start_step(task, ClientMode::Standalone);
         let _ = tell.send(coordinator.finish(started).await.reply);
     }));
     match told.await.ok()? {

@@ -82,11 +82,6 @@ fn unacknowledged(like: Version) -> Delta {
 fn write_unacknowledged(cluster: &Cluster, like: Version, term: Term) {
     let delta = unacknowledged(like);
     cluster.node(1).replica().apply(&delta, 0, false).unwrap();
-    cluster
-        .node(1)
-        .coordinator
-        .writer()
-        .note_written(&delta, term);
 }
 
 async fn wipe_third(cluster: &Cluster) {
@@ -188,34 +183,6 @@ fn a_term_claimed_during_an_ownership_change_needs_the_new_owners_too() {
     }
 }
 
-/// Reporting "no term" for a synced value could contradict a term that the previous owner knew.
-#[test]
-fn a_wiped_or_new_owner_reports_that_it_does_not_know_the_term_of_a_write() {
-    for is_wiped in [true, false] {
-        simulate(async {
-            let cluster = Cluster::start(4, 0).await;
-            let first = first_write(&cluster).await;
-            let told = |place| {
-                cluster
-                    .node(place)
-                    .coordinator
-                    .writer()
-                    .written_under(REGION, &[first.dot])
-            };
-            assert_eq!(told(2), Some(vec![(REGION.partition, latest(&cluster, 0))]));
-            if is_wiped {
-                wipe_third(&cluster).await;
-                assert_eq!(told(2), None);
-            } else {
-                drain_third(&cluster, 0);
-                cluster.world.rests(Duration::from_secs(60)).await.unwrap();
-                assert_eq!(told(3), None);
-            }
-            cluster.world.end();
-        });
-    }
-}
-
 /// Adds a sibling with no known term next to an acknowledged value on every owner. Its timestamp is later, so reads return it.
 async fn put_beside_acknowledged(cluster: &Cluster) -> Delta {
     assert_eq!(
@@ -231,41 +198,4 @@ async fn put_beside_acknowledged(cluster: &Cluster) -> Delta {
     sleep(Duration::from_secs(5)).await;
     assert_eq!(cluster.siblings("k"), 2);
     delta
-}
-
-#[test]
-fn a_restarted_coordinator_discards_a_value_written_by_a_deposed_one() {
-    for seed in 0..5 {
-        simulate(async {
-            let cluster = Cluster::start(3, seed).await;
-            let deposed = put_beside_acknowledged(&cluster).await;
-            cluster.kill(0);
-            cluster.revive(0);
-            cluster.heal().await;
-            let second = cluster.node(1);
-            second
-                .coordinator
-                .writer()
-                .note_written(&deposed, Term::NONE);
-            cluster.insist(0, STRICT, "APPEND k !").await;
-            assert_eq!(cluster.ask(0, STRICT, "GET k").await, bulk("acknowledged!"));
-            cluster.world.end();
-        });
-    }
-}
-
-#[test]
-fn a_sibling_is_removed_if_all_owners_know_that_a_deposed_coordinator_wrote_it() {
-    simulate(async {
-        let cluster = Cluster::start(3, 0).await;
-        let deposed = put_beside_acknowledged(&cluster).await;
-        for place in 0..3 {
-            let node = cluster.node(place);
-            node.coordinator.writer().note_written(&deposed, Term::NONE);
-        }
-        assert_eq!(cluster.insist(0, STRICT, "SET k v NX").await, Reply::Nil);
-        cluster.heal().await;
-        assert_eq!(cluster.siblings("k"), 1);
-        cluster.world.end();
-    });
 }

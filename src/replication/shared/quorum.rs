@@ -300,7 +300,7 @@ mod tests {
     use crate::commands::core::session::Quorum;
 
     fn task(db: u8, quorum: Quorum) -> Task {
-        let args = super::super::arguments(
+        let args = crate::replication::arguments(
             ["set", "k", "v"].map(|arg| Bytes::from_static(arg.as_bytes())),
         );
         Task::new(crate::commands::find(b"set").unwrap(), args, Db(db), quorum)
