@@ -147,7 +147,7 @@ fn grow() {
             "| {} to {count} | {} | {} |",
             last.members().len(),
             last.moves(&next).len(),
-            next.least_moves(&last)
+            next.min_moves(&last)
         );
         last = next;
     }
@@ -179,7 +179,7 @@ fn large() {
         let (next, more) = timed(&members, Some(&first));
         members.pop();
         let moved = first.moves(&next).len();
-        let least = next.least_moves(&first);
+        let least = next.min_moves(&first);
         println!(
             "- Q = {parts}: planned in {fresh:.2} s; one more in {more:.2} s, {moved} moved, {least} at least"
         );

@@ -100,7 +100,7 @@ fn fifty_tasks_submit_and_wait_in_memory(bencher: Bencher) {
 
 fn group_commit(bencher: Bencher, store: Arc<dyn Store>, policy: SyncPolicy) {
     let committer = Committer::new(store, policy).unwrap();
-    committer.let_waiters_lead();
+    committer.enable_commit_by_waiters();
     let bodies: [fn(&Committer); 2] = [Committer::run, Committer::run_sync];
     let threads = bodies.map(|body| {
         let committer = committer.clone();

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
 
-use super::clock::{Clock, Known};
+use super::clock::{Clock, KnownDots};
 use super::dot::{Dot, put_dots, read_dots};
 use super::hlc::Stamp;
 use super::key_summary::KeySummary;
@@ -120,10 +120,10 @@ impl Cell {
 
     /// Merges several replicas' copies of a row, each given with its replica's clock. A version is kept unless one of the
     /// replicas has seen it superseded.
-    pub(crate) fn of_copies(copies: &[(&Cell, Known<'_>)]) -> Cell {
+    pub(crate) fn of_copies(copies: &[(&Cell, KnownDots<'_>)]) -> Cell {
         let stays = |version: &&Version| {
             copies.iter().all(|(cell, known)| {
-                cell.shows(version.dot, *known) || !known.contains(version.dot)
+                cell.is_visible(version.dot, *known) || !known.contains(version.dot)
             })
         };
         Cell::of(
@@ -141,7 +141,7 @@ impl Cell {
     }
 
     /// Prefetches the cell, which spans several CPU cache lines.
-    pub(crate) fn touch(&self) -> usize {
+    pub(crate) fn prefetch(&self) -> usize {
         let first = self.versions.first();
         let seen = first.map_or(0, |it| it.dot.counter as usize ^ it.payload.data_len());
         seen ^ usize::from(self.summary.is_some())
@@ -172,7 +172,7 @@ impl Cell {
     }
 
     /// Returns the range tombstones in this cell, with their dots.
-    pub(crate) fn cleared(&self) -> impl Iterator<Item = (Dot, &Clock)> {
+    pub(crate) fn range_tombstones(&self) -> impl Iterator<Item = (Dot, &Clock)> {
         self.versions
             .iter()
             .filter_map(|version| match &version.payload {
@@ -182,14 +182,14 @@ impl Cell {
     }
 
     /// Returns the dots that this head row's range tombstones hide in the key's other rows. Nearly always `None`.
-    pub fn hides(&self) -> Option<Cow<'_, Clock>> {
+    pub fn hidden_dots(&self) -> Option<Cow<'_, Clock>> {
         let hidden = self
             .summary
             .as_ref()
             .and_then(|summary| summary.hidden.as_ref());
         let mut all = hidden
             .into_iter()
-            .chain(self.cleared().map(|(_, clock)| clock));
+            .chain(self.range_tombstones().map(|(_, clock)| clock));
         let first = all.next()?;
         Some(all.fold(Cow::Borrowed(first), |mut hides, more| {
             hides.to_mut().join(more);
@@ -198,11 +198,11 @@ impl Cell {
     }
 
     /// Returns whether this head row records a deleted collection that still needs garbage collection.
-    pub(crate) fn is_ended(&self) -> bool {
+    pub(crate) fn needs_collection_cleanup(&self) -> bool {
         self.summary
             .as_ref()
             .is_some_and(|summary| summary.remembers)
-            || self.hides().is_some()
+            || self.hidden_dots().is_some()
     }
 
     /// Returns the versions, sorted by dot.
@@ -237,7 +237,7 @@ impl Cell {
 
     /// Returns whether any value in the cell is a large value that is not held inline.
     #[inline]
-    pub fn has_large(&self) -> bool {
+    pub fn has_large_value(&self) -> bool {
         self.texts().any(|text| text.large().is_some())
     }
 
@@ -251,8 +251,8 @@ impl Cell {
     }
 
     /// Returns whether the cell holds `dot` and no range tombstone hides it.
-    fn shows(&self, dot: Dot, known: Known<'_>) -> bool {
-        self.holds(dot) && !known.clears(dot)
+    fn is_visible(&self, dot: Dot, known: KnownDots<'_>) -> bool {
+        self.holds(dot) && !known.tombstone_covers(dot)
     }
 
     /// Adds a version, unless the cell already has one with the same dot.
@@ -287,7 +287,7 @@ impl Cell {
             clock.add(*dot);
         }
         for version in &change.new {
-            if !(Known { clock, clear }).contains(version.dot) {
+            if !(KnownDots { clock, clear }).contains(version.dot) {
                 self.insert(version.clone());
                 changed = true;
             }
@@ -304,12 +304,14 @@ impl Cell {
         clock: &mut Clock,
         clear: Option<&Clock>,
         theirs: &Cell,
-        peer: Known<'_>,
+        peer: KnownDots<'_>,
     ) {
         self.versions
-            .retain(|mine| theirs.shows(mine.dot, peer) || !peer.contains(mine.dot));
+            .retain(|mine| theirs.is_visible(mine.dot, peer) || !peer.contains(mine.dot));
         for version in &theirs.versions {
-            if !peer.clears(version.dot) && !(Known { clock, clear }).contains(version.dot) {
+            if !peer.tombstone_covers(version.dot)
+                && !(KnownDots { clock, clear }).contains(version.dot)
+            {
                 self.insert(version.clone());
             }
             clock.add(version.dot);
@@ -318,9 +320,10 @@ impl Cell {
 
     /// Compares this cell with the dots of a peer's cell. Returns the versions that the peer lacks, the peer's dots that are
     /// superseded here, and those that this replica has not seen. The cells are equal once the peer applies the result and this
-    /// replica applies the peer's [`Cell::reply`]. Versions hidden by a range tombstone count as deleted.
-    pub fn answer(&self, known: Known<'_>, theirs: &[Dot]) -> RowAnswer {
-        let lacking = |mine: &&Version| !theirs.contains(&mine.dot) && !known.clears(mine.dot);
+    /// replica applies the peer's [`Cell::change_for_peer`]. Versions hidden by a range tombstone count as deleted.
+    pub fn compare_dots(&self, known: KnownDots<'_>, theirs: &[Dot]) -> RowAnswer {
+        let lacking =
+            |mine: &&Version| !theirs.contains(&mine.dot) && !known.tombstone_covers(mine.dot);
         let mut answer = RowAnswer {
             digest: self.summary.as_ref().map_or(0, |summary| summary.digest()),
             ..RowAnswer::default()
@@ -329,7 +332,7 @@ impl Cell {
             .change
             .new
             .extend(self.versions.iter().filter(lacking).cloned());
-        for dot in theirs.iter().filter(|dot| !self.shows(**dot, known)) {
+        for dot in theirs.iter().filter(|dot| !self.is_visible(**dot, known)) {
             if known.contains(*dot) {
                 answer.change.superseded.push(*dot);
             } else {
@@ -341,14 +344,16 @@ impl Cell {
 
     /// Builds the change to send back to the peer that sent `answer`: the versions that the peer has not seen, and the dots in
     /// `answer` that are superseded here. May be called before or after applying `answer`.
-    pub fn reply(&self, known: Known<'_>, answer: &RowAnswer) -> RowChange {
+    pub fn change_for_peer(&self, known: KnownDots<'_>, answer: &RowAnswer) -> RowChange {
         let answered = answer.change.new.iter().map(|version| version.dot);
         let named = answered.chain(answer.unseen.iter().copied());
-        let unseen = |mine: &&Version| answer.unseen.contains(&mine.dot) && !known.clears(mine.dot);
+        let unseen = |mine: &&Version| {
+            answer.unseen.contains(&mine.dot) && !known.tombstone_covers(mine.dot)
+        };
         RowChange {
             new: self.versions.iter().filter(unseen).cloned().collect(),
             superseded: named
-                .filter(|dot| known.contains(*dot) && !self.shows(*dot, known))
+                .filter(|dot| known.contains(*dot) && !self.is_visible(*dot, known))
                 .collect(),
         }
     }
@@ -459,11 +464,11 @@ mod tests {
                 copies.iter().map(|(has, seen, clears)| (cell(of(has & seen)), clock(of(*seen)), clock(of(clears & seen & !has)))).collect();
             let (mut merged, mut known) = (Cell::default(), Clock::default());
             for (cell, clock, clear) in &copies {
-                merged.merge(&mut known, None, cell, Known { clock, clear: Some(clear) });
+                merged.merge(&mut known, None, cell, KnownDots { clock, clear: Some(clear) });
                 known.join(clock);
             }
-            let copies: Vec<(&Cell, Known)> =
-                copies.iter().map(|(cell, clock, clear)| (cell, Known { clock, clear: Some(clear) })).collect();
+            let copies: Vec<(&Cell, KnownDots)> =
+                copies.iter().map(|(cell, clock, clear)| (cell, KnownDots { clock, clear: Some(clear) })).collect();
             prop_assert_eq!(Cell::of_copies(&copies), merged);
         }
     }
@@ -508,7 +513,7 @@ mod tests {
             &mut known,
             None,
             &theirs,
-            Known {
+            KnownDots {
                 clock: &peer,
                 clear: None,
             },
@@ -521,8 +526,8 @@ mod tests {
     #[test]
     fn row_comparison_reports_missing_superseded_and_unseen_versions() {
         let (held, known) = (cell([1, 4, 5]), clock([1, 2, 4, 5]));
-        let answer = held.answer(
-            Known {
+        let answer = held.compare_dots(
+            KnownDots {
                 clock: &known,
                 clear: None,
             },
@@ -532,8 +537,8 @@ mod tests {
         assert_eq!(answer.unseen.as_slice(), [dot(3)]);
         let (asking, clock) = (cell([1, 2, 3]), clock([1, 2, 3, 4]));
         assert_eq!(
-            asking.reply(
-                Known {
+            asking.change_for_peer(
+                KnownDots {
                     clock: &clock,
                     clear: None
                 },
@@ -546,12 +551,15 @@ mod tests {
     #[test]
     fn versions_under_a_peers_range_tombstone_are_neither_sent_nor_merged() {
         let (held, known, hidden) = (cell([1, 2]), clock([1, 2]), clock([1]));
-        let peer = Known {
+        let peer = KnownDots {
             clock: &known,
             clear: Some(&hidden),
         };
-        assert_eq!(held.answer(peer, &[]).change, change(&[2], &[]));
-        assert_eq!(held.answer(peer, &[dot(1)]).change, change(&[2], &[1]));
+        assert_eq!(held.compare_dots(peer, &[]).change, change(&[2], &[]));
+        assert_eq!(
+            held.compare_dots(peer, &[dot(1)]).change,
+            change(&[2], &[1])
+        );
         let (mut mine, mut seen) = (cell([1]), clock([1]));
         mine.merge(&mut seen, None, &held, peer);
         assert_eq!(mine, cell([2]));
@@ -571,7 +579,7 @@ mod tests {
             &mut seen,
             Some(&hidden),
             &held,
-            Known {
+            KnownDots {
                 clock: &known,
                 clear: None,
             },
@@ -582,8 +590,8 @@ mod tests {
             ..RowAnswer::default()
         };
         assert_eq!(
-            held.reply(
-                Known {
+            held.change_for_peer(
+                KnownDots {
                     clock: &known,
                     clear: Some(&hidden)
                 },

@@ -29,7 +29,7 @@ impl Clock {
 
     pub fn contains(&self, dot: Dot) -> bool {
         self.intervals(dot.actor)
-            .is_some_and(|intervals| holds(intervals, dot.counter, dot.counter))
+            .is_some_and(|intervals| contains_interval(intervals, dot.counter, dot.counter))
     }
 
     /// Adds a dot, and returns whether it was new.
@@ -56,7 +56,9 @@ impl Clock {
     pub fn join(&mut self, other: &Clock) {
         for (actor, intervals) in &other.actors {
             match self.actors.iter_mut().find(|(id, _)| id == actor) {
-                Some((_, mine)) if intervals.len() > FEW => *mine = merged(mine, intervals),
+                Some((_, mine)) if intervals.len() > MAX_INTERVALS_INSERTED_SINGLY => {
+                    *mine = union_intervals(mine, intervals)
+                }
                 _ => intervals
                     .iter()
                     .for_each(|(low, high)| _ = self.add_interval(*actor, *low, *high)),
@@ -95,7 +97,9 @@ impl Clock {
             let Some(mine) = self.intervals(*actor) else {
                 return theirs.is_empty();
             };
-            theirs.iter().all(|(low, high)| holds(mine, *low, *high))
+            theirs
+                .iter()
+                .all(|(low, high)| contains_interval(mine, *low, *high))
         })
     }
 
@@ -109,18 +113,18 @@ impl Clock {
         let mine = self.intervals(actor);
         theirs
             .map(|(low, high)| (*low, counter.min(*high)))
-            .all(|(low, high)| mine.is_some_and(|mine| holds(mine, low, high)))
+            .all(|(low, high)| mine.is_some_and(|mine| contains_interval(mine, low, high)))
     }
 
     /// Returns the highest counter of `actor` in this clock, or 0.
-    pub fn highest(&self, actor: ActorId) -> u64 {
+    pub fn highest_counter(&self, actor: ActorId) -> u64 {
         self.intervals(actor)
             .and_then(|intervals| intervals.last())
             .map_or(0, |(_, high)| *high)
     }
 
     /// Returns whether the clock contains any counter of `actor` in `first..=last`.
-    pub(crate) fn touches(&self, actor: ActorId, (first, last): (u64, u64)) -> bool {
+    pub(crate) fn overlaps_interval(&self, actor: ActorId, (first, last): (u64, u64)) -> bool {
         let meets = |(low, high): &(u64, u64)| *low <= last && first <= *high;
         first <= last
             && self
@@ -226,12 +230,12 @@ impl FromIterator<Dot> for Clock {
 }
 
 /// Merging two clocks inserts up to this many intervals one by one. Longer lists are merged in one pass.
-const FEW: usize = 8;
+const MAX_INTERVALS_INSERTED_SINGLY: usize = 8;
 
 /// Returns whether a single interval contains all of `low..=high`. Uses binary search, because there can be as many intervals as
 /// rows: a sync delivers a large collection's dots out of order, which leaves gaps in the clock, and a range tombstone written
 /// meanwhile copies those gaps.
-fn holds(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
+fn contains_interval(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
     // Nearly every lookup falls in the last interval.
     let last = intervals.last().filter(|(from, _)| *from <= low);
     let holding = last.or_else(|| {
@@ -245,7 +249,7 @@ fn holds(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
 }
 
 /// Returns the union of two interval lists.
-fn merged(one: &Intervals, other: &Intervals) -> Intervals {
+fn union_intervals(one: &Intervals, other: &Intervals) -> Intervals {
     let mut all = Intervals::new();
     let mut one = one.iter().peekable();
     let mut other = other.iter().peekable();
@@ -300,20 +304,20 @@ fn insert(intervals: &mut Intervals, low: u64, high: u64) -> bool {
 /// tombstone is kept until the clock covers it and the hidden rows are purged; otherwise those rows would reappear. See rule 2
 /// (range tombstones).
 #[derive(Debug, Clone, Copy)]
-pub struct Known<'a> {
+pub struct KnownDots<'a> {
     pub clock: &'a Clock,
     /// The dots deleted by a range tombstone, if there is one.
     pub clear: Option<&'a Clock>,
 }
 
-impl Known<'_> {
+impl KnownDots<'_> {
     /// Returns whether the replica has seen the dot or a range tombstone covers it.
     pub fn contains(&self, dot: Dot) -> bool {
-        self.clock.contains(dot) || self.clears(dot)
+        self.clock.contains(dot) || self.tombstone_covers(dot)
     }
 
     /// Returns whether the range tombstone covers the dot.
-    pub fn clears(&self, dot: Dot) -> bool {
+    pub fn tombstone_covers(&self, dot: Dot) -> bool {
         self.clear.is_some_and(|clear| clear.contains(dot))
     }
 }
@@ -321,7 +325,7 @@ impl Known<'_> {
 /// Returns whether the range tombstone `clear` hides every version that a replica can hold. `clock` is the replica's clock before
 /// the tombstone's delta. If true, the key's digest and count can be reset without reading its rows. Otherwise a version may
 /// survive, and the key must be scanned first: see rule 9 (digests).
-pub fn clear_hides_all(clock: &Clock, clear: &Clock) -> bool {
+pub fn tombstone_hides_all(clock: &Clock, clear: &Clock) -> bool {
     clear.covers(clock)
 }
 
@@ -422,16 +426,19 @@ mod tests {
     #[test]
     fn a_range_tombstone_hides_all_versions_only_if_it_contains_every_dot_seen_so_far() {
         let clear: Clock = [dot(1, 1), dot(1, 2), dot(2, 1)].into_iter().collect();
-        assert!(clear_hides_all(&Clock::new(), &clear));
-        assert!(clear_hides_all(
+        assert!(tombstone_hides_all(&Clock::new(), &clear));
+        assert!(tombstone_hides_all(
             &[dot(1, 2), dot(2, 1)].into_iter().collect(),
             &clear
         ));
-        assert!(!clear_hides_all(
+        assert!(!tombstone_hides_all(
             &[dot(1, 2), dot(2, 2)].into_iter().collect(),
             &clear
         ));
-        assert!(!clear_hides_all(&[dot(3, 1)].into_iter().collect(), &clear));
+        assert!(!tombstone_hides_all(
+            &[dot(3, 1)].into_iter().collect(),
+            &clear
+        ));
     }
 
     /// This test would take minutes if each lookup scanned all intervals.

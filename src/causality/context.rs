@@ -9,7 +9,7 @@ use subtle::ConstantTimeEq;
 
 use super::cell::Version;
 use super::clock::Clock;
-use super::counter::{Seen, seen_by_replacing};
+use super::counter::{CancelledSums, cancelled_by_replacing};
 use super::dot::{Dot, put_dots, read_dots};
 use super::payload::Payload;
 use crate::base::codec::{Decoded, Reader, to_hex};
@@ -56,7 +56,7 @@ pub struct Context {
     /// The dots of the versions that the client read.
     pub dots: Vec<Dot>,
     /// The per-actor counter sums that the client read.
-    pub seen: Seen,
+    pub seen: CancelledSums,
     /// For a collection, the region's clock at the time of the read. The client has seen every element version that it covers.
     pub clear: Option<Clock>,
 }
@@ -64,7 +64,7 @@ pub struct Context {
 impl Context {
     /// Returns the context of a client that has read `versions`.
     pub fn of(versions: &[Version]) -> Context {
-        let seen = seen_by_replacing(versions.iter());
+        let seen = cancelled_by_replacing(versions.iter());
         let named = versions
             .iter()
             .filter(|version| !matches!(version.payload, Payload::RangeTombstone(_)));
@@ -78,7 +78,7 @@ impl Context {
     /// Signs the context and encodes it as lower-case hex for the client.
     pub fn seal(&self, sealer: &Sealer, db: Db, name: &[u8]) -> String {
         let mut out = self.body();
-        let tag = tag(sealer, db, name, &out);
+        let tag = compute_mac(sealer, db, name, &out);
         out.extend_from_slice(&tag);
         to_hex(&out)
     }
@@ -98,7 +98,7 @@ impl Context {
             .ok_or(ContextError::Malformed)?;
         let (body, given) = raw.split_at(split);
         // Compare in constant time.
-        if !bool::from(tag(sealer, db, name, body).ct_eq(given)) {
+        if !bool::from(compute_mac(sealer, db, name, body).ct_eq(given)) {
             return Err(ContextError::Foreign);
         }
         Self::read(Bytes::copy_from_slice(body)).map_err(|_| ContextError::Malformed)
@@ -123,7 +123,7 @@ impl Context {
         let mut reader = Reader::new(body);
         let of_collection = reader.u8()? == FORMAT_OF_COLLECTION;
         let dots = read_dots(&mut reader)?;
-        let seen = Seen::read(&mut reader)?;
+        let seen = CancelledSums::read(&mut reader)?;
         let clear = of_collection
             .then(|| Clock::read(&mut reader))
             .transpose()?;
@@ -133,7 +133,7 @@ impl Context {
     }
 }
 
-fn tag(sealer: &Sealer, db: Db, name: &[u8], body: &[u8]) -> [u8; TAG_BYTES] {
+fn compute_mac(sealer: &Sealer, db: Db, name: &[u8], body: &[u8]) -> [u8; TAG_BYTES] {
     let mut hasher = blake3::Hasher::new_keyed(&sealer.key.0);
     hasher.update(&sealer.cluster.0.to_be_bytes());
     hasher.update(&[db.0]);
@@ -161,8 +161,8 @@ mod tests {
     use crate::base::id::ActorId;
 
     fn sample() -> Context {
-        let mut seen = Seen::default();
-        seen.note(Dot::new(ActorId(7), 3), 9, -4);
+        let mut seen = CancelledSums::default();
+        seen.record_sum(Dot::new(ActorId(7), 3), 9, -4);
         let clear = Some([Dot::new(ActorId(7), 8)].into_iter().collect());
         Context {
             dots: vec![Dot::new(ActorId(7), 9), Dot::new(ActorId(8), 1)],

@@ -21,7 +21,7 @@ use crate::base::codec::{Decoded, Reader, put_varint};
 /// the latest version that the write saw: its dot's counter and its sum. The dot's actor is not stored, because all dots of a
 /// share have the same actor.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct CancelledSums {
     #[expect(
         clippy::box_collection,
         reason = "almost always empty, and the box keeps every value small"
@@ -29,7 +29,7 @@ pub struct Seen {
     shares: Option<Box<Vec<(Dot, u64, i128)>>>,
 }
 
-impl Seen {
+impl CancelledSums {
     pub fn is_empty(&self) -> bool {
         self.shares.is_none()
     }
@@ -42,7 +42,7 @@ impl Seen {
 
     /// Records that `share`, one actor's part of a counter, had the value `sum` at dot `counter`. The later dot wins, not the
     /// larger sum, because a decrement lowers the sum.
-    pub fn note(&mut self, share: Dot, counter: u64, sum: i128) {
+    pub fn record_sum(&mut self, share: Dot, counter: u64, sum: i128) {
         let shares = self.shares.get_or_insert_default();
         match shares.binary_search_by_key(&share, |(name, ..)| *name) {
             Ok(at) if shares[at].1 < counter => shares[at] = (share, counter, sum),
@@ -52,15 +52,15 @@ impl Seen {
     }
 
     /// Merges the counter shares listed in `other` into this list. If both list a share, the more recent sum is kept.
-    pub fn merge(&mut self, other: &Seen) {
+    pub fn merge(&mut self, other: &CancelledSums) {
         other
             .iter()
-            .for_each(|(share, counter, sum)| self.note(*share, *counter, *sum));
+            .for_each(|(share, counter, sum)| self.record_sum(*share, *counter, *sum));
     }
 
     /// Returns the state in which the write saw the counter share whose first dot is `share`: the sequence number of the share's
     /// latest dot, and its sum.
-    pub fn of(&self, share: Dot) -> Option<(u64, i128)> {
+    pub fn get(&self, share: Dot) -> Option<(u64, i128)> {
         self.iter()
             .find(|(name, ..)| *name == share)
             .map(|(_, counter, sum)| (*counter, *sum))
@@ -84,11 +84,11 @@ impl Seen {
         }
     }
 
-    /// Decodes the output of [`Seen::put`].
-    pub fn read(reader: &mut Reader) -> Decoded<Seen> {
-        let mut seen = Seen::default();
+    /// Decodes the output of [`CancelledSums::put`].
+    pub fn read(reader: &mut Reader) -> Decoded<CancelledSums> {
+        let mut seen = CancelledSums::default();
         for _ in 0..reader.count()? {
-            seen.note(Dot::read(reader)?, reader.varint()?, reader.i128()?);
+            seen.record_sum(Dot::read(reader)?, reader.varint()?, reader.i128()?);
         }
         Ok(seen)
     }
@@ -103,7 +103,7 @@ pub fn share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
 }
 
 /// Returns the per-actor counter sums that `version` overwrote or deleted, if any.
-pub(crate) fn seen_in(version: &Version) -> Option<&Seen> {
+pub(crate) fn cancelled_by_version(version: &Version) -> Option<&CancelledSums> {
     let seen = match &version.payload {
         Payload::Value(value) => &value.seen,
         Payload::CounterTombstone(seen) => seen,
@@ -114,30 +114,35 @@ pub(crate) fn seen_in(version: &Version) -> Option<&Seen> {
 
 /// Returns the per-actor counter sums that a write cancels by replacing `versions`, including the sums that those versions had
 /// cancelled themselves.
-pub fn seen_by_replacing<'a>(versions: impl Iterator<Item = &'a Version> + Clone) -> Seen {
-    let mut seen = seen_over(versions.clone());
+pub fn cancelled_by_replacing<'a>(
+    versions: impl Iterator<Item = &'a Version> + Clone,
+) -> CancelledSums {
+    let mut seen = cancelled_by_versions(versions.clone());
     for version in versions {
         if let Some((share, CounterShare { sum, .. })) = share_of(version) {
-            seen.note(share, version.dot.counter, *sum);
+            seen.record_sum(share, version.dot.counter, *sum);
         }
     }
     seen
 }
 
 /// Returns the per-actor counter sums that the writes and deletions in `versions` have cancelled.
-pub fn seen_over<'a>(versions: impl Iterator<Item = &'a Version>) -> Seen {
-    let mut seen = Seen::default();
+pub fn cancelled_by_versions<'a>(versions: impl Iterator<Item = &'a Version>) -> CancelledSums {
+    let mut seen = CancelledSums::default();
     versions
-        .filter_map(seen_in)
+        .filter_map(cancelled_by_version)
         .for_each(|more| seen.merge(more));
     seen
 }
 
 /// Returns the total of a counter's per-actor sums (`shares`), less the amounts that SET or DEL cancelled (`seen`). Returns
 /// `None` if every increment was cancelled.
-pub fn total<'a>(shares: impl Iterator<Item = &'a Version>, seen: &Seen) -> Option<i128> {
+pub fn net_total<'a>(
+    shares: impl Iterator<Item = &'a Version>,
+    seen: &CancelledSums,
+) -> Option<i128> {
     let mut total = None;
-    for (sum, replaced) in counted(shares, seen) {
+    for (sum, replaced) in live_share_sums(shares, seen) {
         // Saturate so that invalid data from a peer cannot cause a panic. Real increments never reach the limit.
         let added = sum.saturating_sub(replaced.unwrap_or(0));
         total = Some(added.saturating_add(total.unwrap_or(0)));
@@ -146,9 +151,9 @@ pub fn total<'a>(shares: impl Iterator<Item = &'a Version>, seen: &Seen) -> Opti
 }
 
 /// Returns, in dot order, each live counter share's sum and the part of that sum that a `SET` or `DEL` has cancelled, if any.
-pub(crate) fn counted<'a>(
+pub(crate) fn live_share_sums<'a>(
     shares: impl Iterator<Item = &'a Version>,
-    seen: &Seen,
+    seen: &CancelledSums,
 ) -> impl Iterator<Item = (i128, Option<i128>)> {
     let mut live: SmallVec<[(Dot, u64, i128); 4]> = SmallVec::new();
     for version in shares {
@@ -164,7 +169,7 @@ pub(crate) fn counted<'a>(
         }
     }
     live.into_iter()
-        .filter_map(move |(share, counter, sum)| match seen.of(share) {
+        .filter_map(move |(share, counter, sum)| match seen.get(share) {
             Some((covered, _)) if counter <= covered => None,
             replaced => Some((sum, replaced.map(|(_, sum)| sum))),
         })
@@ -200,15 +205,15 @@ mod tests {
         )
     }
 
-    fn seen(shares: &[(u64, u64, i128)]) -> Seen {
-        let mut seen = Seen::default();
+    fn seen(shares: &[(u64, u64, i128)]) -> CancelledSums {
+        let mut seen = CancelledSums::default();
         shares
             .iter()
-            .for_each(|(share, counter, sum)| seen.note(dot(*share), *counter, *sum));
+            .for_each(|(share, counter, sum)| seen.record_sum(dot(*share), *counter, *sum));
         seen
     }
 
-    fn value(counter: u64, seen: Seen) -> Version {
+    fn value(counter: u64, seen: CancelledSums) -> Version {
         version(
             dot(counter),
             Payload::Value(Value {
@@ -220,14 +225,17 @@ mod tests {
 
     #[test]
     fn counter_total_is_the_sum_of_its_shares_or_none_without_shares() {
-        let none = Seen::default();
-        assert_eq!(total([].iter(), &none), None);
-        assert_eq!(total([share(1, None, 0)].iter(), &none), Some(0));
+        let none = CancelledSums::default();
+        assert_eq!(net_total([].iter(), &none), None);
+        assert_eq!(net_total([share(1, None, 0)].iter(), &none), Some(0));
         assert_eq!(
-            total([share(1, None, 5), share(7, Some(2), -2)].iter(), &none),
+            net_total([share(1, None, 5), share(7, Some(2), -2)].iter(), &none),
             Some(3)
         );
-        assert_eq!(total([value(1, Seen::default())].iter(), &none), None);
+        assert_eq!(
+            net_total([value(1, CancelledSums::default())].iter(), &none),
+            None
+        );
     }
 
     #[test]
@@ -237,28 +245,34 @@ mod tests {
             share(1, None, 5),
             share(4, Some(1), 2),
         ];
-        assert_eq!(total(versions.iter(), &Seen::default()), Some(2));
-        assert_eq!(total(versions.iter().rev(), &Seen::default()), Some(2));
+        assert_eq!(
+            net_total(versions.iter(), &CancelledSums::default()),
+            Some(2)
+        );
+        assert_eq!(
+            net_total(versions.iter().rev(), &CancelledSums::default()),
+            Some(2)
+        );
     }
 
     #[test]
     fn counter_total_excludes_overwritten_increments_and_includes_later_ones() {
         assert_eq!(
-            total([share(5, Some(1), 9)].iter(), &seen(&[(1, 3, 4)])),
+            net_total([share(5, Some(1), 9)].iter(), &seen(&[(1, 3, 4)])),
             Some(5)
         );
         assert_eq!(
-            total([share(3, Some(1), 4)].iter(), &seen(&[(1, 3, 4)])),
+            net_total([share(3, Some(1), 4)].iter(), &seen(&[(1, 3, 4)])),
             None,
             "covered"
         );
         assert_eq!(
-            total([share(2, Some(1), 3)].iter(), &seen(&[(1, 3, 4)])),
+            net_total([share(2, Some(1), 3)].iter(), &seen(&[(1, 3, 4)])),
             None,
             "covered by a later one"
         );
         assert_eq!(
-            total([share(5, Some(1), 9)].iter(), &seen(&[(2, 3, 4)])),
+            net_total([share(5, Some(1), 9)].iter(), &seen(&[(2, 3, 4)])),
             Some(9),
             "another run"
         );
@@ -269,11 +283,11 @@ mod tests {
         let mut one = seen(&[(1, 3, 9)]);
         one.merge(&seen(&[(1, 4, 2), (6, 6, 1)]));
         assert_eq!(
-            (one.of(dot(1)), one.of(dot(6)), one.of(dot(7))),
+            (one.get(dot(1)), one.get(dot(6)), one.get(dot(7))),
             (Some((4, 2)), Some((6, 1)), None)
         );
         one.merge(&seen(&[(1, 3, 9)]));
-        assert_eq!(one.of(dot(1)), Some((4, 2)));
+        assert_eq!(one.get(dot(1)), Some((4, 2)));
     }
 
     #[test]
@@ -287,9 +301,12 @@ mod tests {
             share(8, Some(1), 7),
             share(9, None, 1),
         ];
-        assert_eq!(seen_over(versions.iter()), seen(&[(1, 3, 4), (2, 2, 1)]));
         assert_eq!(
-            seen_by_replacing(versions.iter()),
+            cancelled_by_versions(versions.iter()),
+            seen(&[(1, 3, 4), (2, 2, 1)])
+        );
+        assert_eq!(
+            cancelled_by_replacing(versions.iter()),
             seen(&[(1, 8, 7), (2, 2, 1), (9, 9, 1)])
         );
     }
@@ -304,14 +321,14 @@ mod tests {
             share_of(&share(4, Some(2), 1)).map(|(name, _)| name),
             Some(dot(2))
         );
-        assert_eq!(share_of(&value(4, Seen::default())), None);
+        assert_eq!(share_of(&value(4, CancelledSums::default())), None);
     }
 
     #[test]
     fn counter_total_saturates_instead_of_overflowing() {
         let row = [share(2, None, i128::MAX), share(4, Some(3), i128::MAX)];
         assert_eq!(
-            total(row.iter(), &seen(&[(3, 3, i128::MIN)])),
+            net_total(row.iter(), &seen(&[(3, 3, i128::MIN)])),
             Some(i128::MAX)
         );
     }
@@ -323,7 +340,7 @@ mod tests {
         assert_eq!(seen.iter().count(), 1);
         seen.retain(|_| false);
         assert!(seen.is_empty());
-        assert_eq!(seen, Seen::default());
+        assert_eq!(seen, CancelledSums::default());
     }
 
     fn notes() -> impl Strategy<Value = Vec<(Dot, u64)>> {
@@ -331,10 +348,10 @@ mod tests {
     }
 
     /// Builds test records of counter sums. Each sum is derived from its dot, so equal dots have equal sums.
-    fn noted(notes: &[(Dot, u64)]) -> Seen {
-        let mut seen = Seen::default();
+    fn noted(notes: &[(Dot, u64)]) -> CancelledSums {
+        let mut seen = CancelledSums::default();
         notes.iter().for_each(|(share, counter)| {
-            seen.note(*share, *counter, i128::from(*counter * 7 % 5) - 2)
+            seen.record_sum(*share, *counter, i128::from(*counter * 7 % 5) - 2)
         });
         seen
     }
@@ -359,7 +376,7 @@ mod tests {
             let mut out = Vec::new();
             seen.put(&mut out);
             let mut reader = Reader::new(out.into());
-            prop_assert_eq!(Seen::read(&mut reader), Ok(seen));
+            prop_assert_eq!(CancelledSums::read(&mut reader), Ok(seen));
             prop_assert_eq!(reader.finish(), Ok(()));
         }
     }

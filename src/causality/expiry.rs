@@ -2,7 +2,7 @@
 //!
 //! The deadline of a SET is part of its version. EXPIRE and PERSIST write a separate version that applies only to the values that
 //! they saw, identified by [`generation`]. Among concurrent expiries the latest deadline wins, and PERSIST beats any deadline. An
-//! expiry hides only versions stamped at or before its deadline, or its own stamp if that is later: see [`Deadline::reach`].
+//! expiry hides only versions stamped at or before its deadline, or its own stamp if that is later: see [`Deadline::write_cutoff_ms`].
 
 use super::cell::Version;
 use super::dot::Dot;
@@ -34,7 +34,7 @@ impl Deadline {
 
     /// Returns the write time up to which this deadline of `row` hides versions once it has passed. That is the deadline itself,
     /// unless EXPIRE met versions from a clock that was ahead of it. The expiry then has their stamp, so that they expire too.
-    pub(crate) fn reach(self, row: &[Version]) -> Option<u64> {
+    pub(crate) fn write_cutoff_ms(self, row: &[Version]) -> Option<u64> {
         let ahead = row.iter().filter_map(|version| match &version.payload {
             Payload::Expiry(expiry) if expiry.deadline? < version.stamp.ms() => {
                 Some(version.stamp.ms())
@@ -44,29 +44,29 @@ impl Deadline {
         Some(ahead.fold(self.ms()?, u64::max))
     }
 
-    /// Returns the [reach](Self::reach) of this deadline if it has passed at `now`. As in Redis, a deadline passes at the end of
+    /// Returns the [reach](Self::write_cutoff_ms) of this deadline if it has passed at `now`. As in Redis, a deadline passes at the end of
     /// its millisecond, so a later write has a later stamp and stays visible.
-    pub(crate) fn hidden_until(self, row: &[Version], now: u64) -> Option<u64> {
-        (self < Deadline::At(now)).then(|| self.reach(row))?
+    pub(crate) fn expired_cutoff_ms(self, row: &[Version], now: u64) -> Option<u64> {
+        (self < Deadline::At(now)).then(|| self.write_cutoff_ms(row))?
     }
 
     /// Returns whether a version of `row` that was written at `stamp` has expired at `now`.
     pub fn hides(self, stamp: Stamp, row: &[Version], now: u64) -> bool {
-        self.hidden_until(row, now)
+        self.expired_cutoff_ms(row, now)
             .is_some_and(|until| stamp.ms() <= until)
     }
 }
 
 /// A sentinel in `Expiry::generations` that makes the expiry apply to the whole key.
-pub(crate) const WHOLE: Dot = Dot {
+pub(crate) const WHOLE_KEY: Dot = Dot {
     actor: ActorId(0),
     counter: 0,
 };
 
 /// Returns the key-level deadline, which applies to collections and to counters without a base value.
-pub(crate) fn of_whole(row: &[Version]) -> Deadline {
+pub(crate) fn key_level_deadline(row: &[Version]) -> Deadline {
     let binds =
-        |expiry: &&Expiry| expiry.generations.is_empty() || expiry.generations.contains(&WHOLE);
+        |expiry: &&Expiry| expiry.generations.is_empty() || expiry.generations.contains(&WHOLE_KEY);
     expiries(row)
         .filter(binds)
         .map(|expiry| Deadline::from(expiry.deadline))
@@ -76,7 +76,7 @@ pub(crate) fn of_whole(row: &[Version]) -> Deadline {
 
 /// Returns the write time up to which a key's elements have expired with it, given the versions of its head row.
 pub(crate) fn elements_hidden_until(head: &[Version], now: u64) -> Option<u64> {
-    of_whole(head).hidden_until(head, now)
+    key_level_deadline(head).expired_cutoff_ms(head, now)
 }
 
 /// Returns a value's generation: the dot of the write that last reset its time to live.
@@ -85,7 +85,7 @@ pub fn generation(version: &Version, value: &Value) -> Dot {
 }
 
 /// Returns the effective deadline of a value, given all versions of its row.
-pub fn of_value(version: &Version, value: &Value, row: &[Version]) -> Deadline {
+pub fn value_deadline(version: &Version, value: &Value, row: &[Version]) -> Deadline {
     let generation = generation(version, value);
     expiries(row)
         .filter(|expiry| expiry.generations.contains(&generation))
@@ -96,12 +96,12 @@ pub fn of_value(version: &Version, value: &Value, row: &[Version]) -> Deadline {
 
 /// Returns the latest deadline among the key's values, or the key-level deadline if there is no value. Counter shares expire at
 /// this time.
-pub fn of_key(row: &[Version]) -> Deadline {
+pub fn latest_deadline(row: &[Version]) -> Deadline {
     let values = row.iter().filter_map(|version| match &version.payload {
-        Payload::Value(value) => Some(of_value(version, value, row)),
+        Payload::Value(value) => Some(value_deadline(version, value, row)),
         _ => None,
     });
-    values.max().unwrap_or_else(|| of_whole(row))
+    values.max().unwrap_or_else(|| key_level_deadline(row))
 }
 
 fn expiries(row: &[Version]) -> impl Iterator<Item = &Expiry> {
@@ -152,7 +152,7 @@ mod tests {
     /// Returns the deadline of the first value in `row`.
     fn of_first(row: &[Version]) -> Deadline {
         match &row[0].payload {
-            Payload::Value(value) => of_value(&row[0], value, row),
+            Payload::Value(value) => value_deadline(&row[0], value, row),
             _ => unreachable!("a row that begins with a value"),
         }
     }
@@ -201,22 +201,22 @@ mod tests {
     #[test]
     fn a_key_expires_with_its_last_value_or_without_values_at_its_latest_expire_deadline() {
         assert_eq!(
-            of_key(&[value(1, Some(50), None), value(2, Some(20), None)]),
+            latest_deadline(&[value(1, Some(50), None), value(2, Some(20), None)]),
             Deadline::At(50)
         );
         assert_eq!(
-            of_key(&[value(1, Some(50), None), expiry(2, Some(90), &[])]),
+            latest_deadline(&[value(1, Some(50), None), expiry(2, Some(90), &[])]),
             Deadline::At(50)
         );
         assert_eq!(
-            of_key(&[
+            latest_deadline(&[
                 expiry(2, Some(20), &[]),
                 expiry(3, Some(90), &[]),
                 expiry(4, None, &[7])
             ]),
             Deadline::At(90)
         );
-        assert_eq!(of_key(&[]), Deadline::Never);
+        assert_eq!(latest_deadline(&[]), Deadline::Never);
     }
 
     #[test]

@@ -65,16 +65,16 @@ pub(crate) struct Bounds {
 }
 
 /// Flag bits in the header of an encoded summary.
-const HIDDEN: u8 = 1;
-const REMEMBERS: u8 = 2;
+const HAS_HIDDEN_DOTS: u8 = 1;
+const HAS_CANCELLED_SUMS: u8 = 2;
 
 impl KeySummary {
-    pub fn part(&self, kind: Kind) -> Option<&KindSummary> {
+    pub fn kind_summary(&self, kind: Kind) -> Option<&KindSummary> {
         self.parts.iter().find(|part| part.kind == kind)
     }
 
     /// Returns the summary of `kind`, creating it if necessary.
-    pub(crate) fn part_mut(&mut self, kind: Kind) -> &mut KindSummary {
+    pub(crate) fn kind_summary_mut(&mut self, kind: Kind) -> &mut KindSummary {
         let at = self
             .parts
             .iter()
@@ -100,7 +100,9 @@ impl KeySummary {
     pub fn put(&self, out: &mut impl BufMut) {
         put_varint(out, self.under);
         let is = |yes: bool, bit: u8| if yes { bit } else { 0 };
-        out.put_u8(is(self.hidden.is_some(), HIDDEN) | is(self.remembers, REMEMBERS));
+        out.put_u8(
+            is(self.hidden.is_some(), HAS_HIDDEN_DOTS) | is(self.remembers, HAS_CANCELLED_SUMS),
+        );
         if let Some(hidden) = &self.hidden {
             hidden.put(out);
         }
@@ -112,7 +114,7 @@ impl KeySummary {
     pub fn read(reader: &mut Reader) -> Decoded<KeySummary> {
         let under = reader.varint()?;
         let is = reader.u8()?;
-        let hidden = if is & HIDDEN == 0 {
+        let hidden = if is & HAS_HIDDEN_DOTS == 0 {
             None
         } else {
             Some(Clock::read(reader)?)
@@ -120,7 +122,7 @@ impl KeySummary {
         Ok(KeySummary {
             parts: reader.list(KindSummary::read)?,
             hidden,
-            remembers: is & REMEMBERS != 0,
+            remembers: is & HAS_CANCELLED_SUMS != 0,
             under,
         })
     }
@@ -144,8 +146,8 @@ impl KindSummary {
     }
 
     /// Returns whether the collection is absent and its remaining rows are only counter tombstones.
-    pub fn is_spent(&self) -> bool {
-        !self.is_there() && self.rows == self.shares
+    pub fn has_only_tombstones(&self) -> bool {
+        !self.exists() && self.rows == self.shares
     }
 
     /// Returns whether the collection may contain counters whose latest totals this node does not know: an actor other than
@@ -157,12 +159,12 @@ impl KindSummary {
     }
 
     /// Returns whether the collection exists, ignoring expiry.
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.count > 0 || self.side > 0
     }
 
     /// Raises the collection's highest dot and last write time to include a new version.
-    pub fn note(&mut self, dot: Dot, ms: u64) {
+    pub fn record_write(&mut self, dot: Dot, ms: u64) {
         self.latest = self.latest.max(ms);
         match self
             .highest
@@ -175,7 +177,7 @@ impl KindSummary {
     }
 
     /// Widens a list's bounds to include an element.
-    pub fn reach(&mut self, name: &[u8]) {
+    pub fn widen_bounds(&mut self, name: &[u8]) {
         let Some(bounds) = &mut self.bounds else {
             let name = Bytes::copy_from_slice(name);
             self.bounds = Some(Arc::new(Bounds {
@@ -196,7 +198,7 @@ impl KindSummary {
     }
 
     /// Returns whether the range tombstone `clear` covers every version that these rows can hold, given the region's `clock`.
-    pub(crate) fn lies_within(&self, clear: &Clock, clock: &Clock) -> bool {
+    pub(crate) fn is_covered_by(&self, clear: &Clock, clock: &Clock) -> bool {
         self.highest
             .iter()
             .all(|(actor, highest)| clear.covers_until(clock, *actor, *highest))
@@ -299,9 +301,11 @@ mod tests {
                         ..KindSummary::new(kind)
                     };
                     dots.into_iter().for_each(|(actor, counter)| {
-                        part.note(Dot::new(ActorId(actor), counter), 0)
+                        part.record_write(Dot::new(ActorId(actor), counter), 0)
                     });
-                    names.into_iter().for_each(|name| part.reach(&[name]));
+                    names
+                        .into_iter()
+                        .for_each(|name| part.widen_bounds(&[name]));
                     part
                 },
             )
@@ -329,7 +333,7 @@ mod tests {
     fn collection_summaries_are_sorted_by_data_type() {
         let mut summary = KeySummary::default();
         for kind in [Kind::Set, Kind::Stream, Kind::Hash, Kind::Set] {
-            summary.part_mut(kind).rows += 1;
+            summary.kind_summary_mut(kind).rows += 1;
         }
         let kinds: Vec<_> = summary
             .parts

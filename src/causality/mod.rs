@@ -26,7 +26,7 @@ pub mod text;
 
 pub(crate) use cell::RowAnswer;
 pub use cell::{Cell, RowChange, Version};
-pub use clock::{Clock, Known};
+pub use clock::{Clock, KnownDots};
 pub use dot::Dot;
 pub use hlc::{Hlc, Moment, Stamp};
 pub(crate) use key_summary::{KeySummary, KindSummary};

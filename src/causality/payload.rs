@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes};
 
 use super::clock::Clock;
-use super::counter::Seen;
+use super::counter::CancelledSums;
 use super::dot::{Dot, put_dots, read_dots};
 use super::score::ScoreReached;
 use super::text::Text;
@@ -19,7 +19,7 @@ pub enum Payload {
     Share(CounterShare),
     /// Marks a counter as deleted. It records the sums of the counter shares that the deletion saw, so that only concurrent
     /// increments still count: see rule 3 (counters).
-    CounterTombstone(Seen),
+    CounterTombstone(CancelledSums),
     /// The result of EXPIRE or PERSIST, which applies to the values that the command saw: see rule 10 (expiry).
     Expiry(Expiry),
     /// Deletes a collection by superseding every element version whose dot is in this clock: see rule 2 (range tombstones). It
@@ -43,9 +43,9 @@ impl Payload {
         }
     }
 
-    /// Returns the approximate size of the value's data ([`Text::weight`]), or 0 for other payloads.
+    /// Returns the approximate size of the value's data ([`Text::approx_bytes`]), or 0 for other payloads.
     pub(crate) fn data_len(&self) -> usize {
-        self.text().map_or(0, Text::weight)
+        self.text().map_or(0, Text::approx_bytes)
     }
 
     pub(crate) fn is_tombstone(&self) -> bool {
@@ -66,7 +66,7 @@ pub struct Value {
     /// For an overwritten element of a small hash or set, a synthetic dot that encodes insertion order: see `model::order`.
     pub generation: Option<Dot>,
     /// The per-actor counter sums that this value replaced.
-    pub seen: Seen,
+    pub seen: CancelledSums,
 }
 
 impl Value {
@@ -76,7 +76,7 @@ impl Value {
             data: data.into(),
             deadline: None,
             generation: None,
-            seen: Seen::default(),
+            seen: CancelledSums::default(),
         }
     }
 }
@@ -108,12 +108,12 @@ pub struct Expiry {
     /// Milliseconds since the Unix epoch. `None` records a PERSIST, which is a write of its own and not a removal.
     pub deadline: Option<u64>,
     /// The values to which this expiry applies, each identified by the write that last reset its TTL. If empty, the expiry
-    /// applies to the whole key. [`WHOLE`](super::expiry::WHOLE) in the list stands for the key's collections.
+    /// applies to the whole key. [`WHOLE`](super::expiry::WHOLE_KEY) in the list stands for the key's collections.
     pub generations: Vec<Dot>,
 }
 
 pub(super) const VALUE: u8 = 1;
-const VALUE_WITH_MORE: u8 = 2;
+const VALUE_WITH_METADATA: u8 = 2;
 const SHARE_FIRST: u8 = 3;
 const SHARE: u8 = 4;
 const SHARE_WIDE: u8 = 5;
@@ -149,14 +149,14 @@ impl Payload {
     pub fn read(reader: &mut Reader) -> Decoded<Payload> {
         Ok(match reader.u8()? {
             VALUE => Payload::Value(Value::plain(reader.bytes()?)),
-            tag @ (VALUE_WITH_MORE | LARGE_VALUE) => Payload::Value(Value {
+            tag @ (VALUE_WITH_METADATA | LARGE_VALUE) => Payload::Value(Value {
                 data: match tag {
                     LARGE_VALUE => Text::decode(reader)?,
                     _ => reader.bytes()?.into(),
                 },
                 deadline: read_deadline(reader)?,
                 generation: read_optional_dot(reader)?,
-                seen: Seen::read(reader)?,
+                seen: CancelledSums::read(reader)?,
             }),
             SHARE_FIRST => Payload::Share(CounterShare::of(None, reader.signed()?.into())),
             SHARE => Payload::Share(CounterShare::of(
@@ -179,7 +179,7 @@ impl Payload {
                     reached,
                 })
             }
-            COUNTER_TOMBSTONE => Payload::CounterTombstone(Seen::read(reader)?),
+            COUNTER_TOMBSTONE => Payload::CounterTombstone(CancelledSums::read(reader)?),
             EXPIRY => Payload::Expiry(Expiry {
                 deadline: read_deadline(reader)?,
                 generations: read_dots(reader)?,
@@ -198,7 +198,7 @@ fn put_value(value: &Value, out: &mut impl BufMut) {
             return put_bytes(out, data);
         }
         Text::Whole(data) => {
-            out.put_u8(VALUE_WITH_MORE);
+            out.put_u8(VALUE_WITH_METADATA);
             put_bytes(out, data);
         }
         large => {
@@ -276,9 +276,9 @@ pub(crate) mod tests {
     pub(crate) fn any_payload() -> impl Strategy<Value = Payload> {
         let seen = || {
             proptest::collection::vec((any_dot(), 1u64..50, -5i128..5), 0..3).prop_map(|all| {
-                let mut seen = Seen::default();
+                let mut seen = CancelledSums::default();
                 all.into_iter()
-                    .for_each(|(share, counter, sum)| seen.note(share, counter, sum));
+                    .for_each(|(share, counter, sum)| seen.record_sum(share, counter, sum));
                 seen
             })
         };

@@ -17,11 +17,11 @@ use crate::base::id::ActorId;
 
 /// The position of a list element: a path in a tree, which sorts in list order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position(SmallVec<[Step; 1]>);
+pub(crate) struct Position(SmallVec<[PathComponent; 1]>);
 
 /// One level of a list position's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Step {
+struct PathComponent {
     place: i64,
     actor: ActorId,
     /// The dot counter of the inserting write, which with `actor` makes the position unique. It is negated for an insertion
@@ -30,45 +30,45 @@ struct Step {
 }
 
 /// Replaces a missing neighbour (as `-FAR` or `FAR`) when computing the midpoint between two list positions.
-const FAR: i64 = 1 << 62;
+const OPEN_END_PLACE: i64 = 1 << 62;
 
 impl Position {
     /// Returns a position between `left` and `right` for an element written with `dot`. `None` stands for that end of the list.
     pub(crate) fn between(left: Option<&Position>, right: Option<&Position>, dot: Dot) -> Position {
         match (left, right) {
-            (None, None) => Position::default().below(dot),
+            (None, None) => Position::default().child(dot),
             (Some(left), None) => left
-                .beside(0, |step| step.behind(dot))
-                .unwrap_or_else(|| left.below(dot)),
+                .sibling_at_depth(0, |step| step.successor(dot))
+                .unwrap_or_else(|| left.child(dot)),
             (None, Some(right)) => right
-                .beside(0, |step| step.before(dot))
-                .unwrap_or_else(|| Position::default().below(dot)),
-            (Some(left), Some(right)) => Position::inside(left, right, dot),
+                .sibling_at_depth(0, |step| step.predecessor(dot))
+                .unwrap_or_else(|| Position::default().child(dot)),
+            (Some(left), Some(right)) => Position::between_neighbours(left, right, dot),
         }
     }
 
-    fn inside(left: &Position, right: &Position, dot: Dot) -> Position {
+    fn between_neighbours(left: &Position, right: &Position, dot: Dot) -> Position {
         // Further insertions are likely next to the more recently inserted neighbour, so leave space on that side.
         let age = |side: &Position| side.0.last().map(|step| step.counter.unsigned_abs());
         let counter = if age(right) > age(left) {
-            -signed(dot)
+            -signed_counter(dot)
         } else {
-            signed(dot)
+            signed_counter(dot)
         };
-        let step = |place| Step {
+        let step = |place| PathComponent {
             place,
             actor: dot.actor,
             counter,
         };
         let neighbour = if counter < 0 { right } else { left };
-        let goes_on = neighbour.beside(neighbour.0.len().saturating_sub(1), |last| {
-            last.goes_on(dot, counter)
+        let goes_on = neighbour.sibling_at_depth(neighbour.0.len().saturating_sub(1), |last| {
+            last.continue_run(dot, counter)
         });
         if let Some(position) = goes_on.filter(|position| left < position && position < right) {
             return position;
         }
         let middle = (0..left.0.len().max(right.0.len()))
-            .find_map(|depth| Position::middle(left, right, depth));
+            .find_map(|depth| Position::midpoint_at_depth(left, right, depth));
         // If no number fits between the neighbours, extend the path of `left` by a level that still sorts before `right`.
         let next = right
             .0
@@ -82,11 +82,11 @@ impl Position {
     /// Finds a list position between `left` and `right`. A position is a path of numbered components; this returns the first
     /// `depth` components, and a number halfway between the neighbours' for the next one. Returns `None` if no number is free at
     /// that depth.
-    fn middle<'a>(
+    fn midpoint_at_depth<'a>(
         left: &'a Position,
         right: &'a Position,
         depth: usize,
-    ) -> Option<(&'a [Step], i64)> {
+    ) -> Option<(&'a [PathComponent], i64)> {
         let above = right
             .0
             .get(..depth)
@@ -96,22 +96,26 @@ impl Position {
             Some(step) if side.0.starts_with(above) => step.place,
             _ => end,
         };
-        let (low, high) = (place(left, -FAR), place(right, FAR));
+        let (low, high) = (place(left, -OPEN_END_PLACE), place(right, OPEN_END_PLACE));
         let middle = low.midpoint(high);
         (low < middle && middle < high).then_some((above, middle))
     }
 
     /// Returns a new list position that sorts after this one, by appending one component to this position's path.
-    fn below(&self, dot: Dot) -> Position {
-        let step = Step {
+    fn child(&self, dot: Dot) -> Position {
+        let step = PathComponent {
             place: 0,
             actor: dot.actor,
-            counter: signed(dot),
+            counter: signed_counter(dot),
         };
         Position(self.0.iter().copied().chain([step]).collect())
     }
 
-    fn beside(&self, depth: usize, way: impl FnOnce(Step) -> Option<Step>) -> Option<Position> {
+    fn sibling_at_depth(
+        &self,
+        depth: usize,
+        way: impl FnOnce(PathComponent) -> Option<PathComponent>,
+    ) -> Option<Position> {
         let above = self.0.get(..depth)?;
         let step = *self.0.get(depth)?;
         Some(Position(
@@ -123,9 +127,9 @@ impl Position {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.0.len() * 16);
         for step in &self.0 {
-            put_sorted(&mut out, step.place);
+            put_sortable_int(&mut out, step.place);
             out.put_u64(step.actor.0);
-            put_sorted(&mut out, step.counter);
+            put_sortable_int(&mut out, step.counter);
         }
         out.freeze()
     }
@@ -134,49 +138,49 @@ impl Position {
     pub(crate) fn decode(mut raw: &[u8]) -> Option<Position> {
         let mut steps = SmallVec::new();
         while !raw.is_empty() {
-            let place = take_sorted(&mut raw)?;
+            let place = read_sortable_int(&mut raw)?;
             let (actor, rest) = raw.split_first_chunk()?;
             raw = rest;
-            steps.push(Step {
+            steps.push(PathComponent {
                 place,
                 actor: ActorId(u64::from_be_bytes(*actor)),
-                counter: take_sorted(&mut raw)?,
+                counter: read_sortable_int(&mut raw)?,
             });
         }
         (!steps.is_empty()).then_some(Position(steps))
     }
 }
 
-impl Step {
+impl PathComponent {
     /// Returns a list position component that sorts after `self`, for an element that the write `dot` appends. Returns `None` if
     /// the component's integer `place` would overflow.
-    fn behind(self, dot: Dot) -> Option<Step> {
-        let next = Step {
-            counter: signed(dot),
+    fn successor(self, dot: Dot) -> Option<PathComponent> {
+        let next = PathComponent {
+            counter: signed_counter(dot),
             actor: dot.actor,
             ..self
         };
         if dot.actor == self.actor && next > self {
             return Some(next);
         }
-        Some(Step {
+        Some(PathComponent {
             place: self.place.checked_add(1)?,
             ..next
         })
     }
 
-    /// A list position is a sequence of [`Step`]s. Returns one that sorts before `self`, to position an element written with
+    /// A list position is a sequence of [`PathComponent`]s. Returns one that sorts before `self`, to position an element written with
     /// `dot`; `None` if the field `place` would underflow.
-    fn before(self, dot: Dot) -> Option<Step> {
-        let next = Step {
-            counter: -signed(dot),
+    fn predecessor(self, dot: Dot) -> Option<PathComponent> {
+        let next = PathComponent {
+            counter: -signed_counter(dot),
             actor: dot.actor,
             ..self
         };
         if dot.actor == self.actor && next < self {
             return Some(next);
         }
-        Some(Step {
+        Some(PathComponent {
             place: self.place.checked_sub(1)?,
             ..next
         })
@@ -185,19 +189,19 @@ impl Step {
     /// Returns the position component for an element inserted next to this one by the same actor: a copy with the new `counter`.
     /// Returns `None` if `dot` belongs to another actor, or if one insert appends and the other prepends (the counters' signs
     /// differ).
-    fn goes_on(self, dot: Dot, counter: i64) -> Option<Step> {
+    fn continue_run(self, dot: Dot, counter: i64) -> Option<PathComponent> {
         let same = self.actor == dot.actor && self.counter.signum() == counter.signum();
-        same.then_some(Step { counter, ..self })
+        same.then_some(PathComponent { counter, ..self })
     }
 }
 
-fn signed(dot: Dot) -> i64 {
+fn signed_counter(dot: Dot) -> i64 {
     i64::try_from(dot.counter).unwrap_or(i64::MAX)
 }
 
 /// Encodes a number in 1 to 9 bytes, preserving order. The first byte is `0x80 + length`, or `0x7f - length` for a negative
 /// number. The big-endian bytes follow.
-fn put_sorted(out: &mut impl BufMut, number: i64) {
+fn put_sortable_int(out: &mut impl BufMut, number: i64) {
     let magnitude = if number < 0 { !number } else { number };
     let len = 8 - magnitude.leading_zeros() as usize / 8;
     out.put_u8(if number < 0 {
@@ -208,7 +212,7 @@ fn put_sorted(out: &mut impl BufMut, number: i64) {
     out.put_slice(&number.to_be_bytes()[8 - len..]);
 }
 
-fn take_sorted(raw: &mut &[u8]) -> Option<i64> {
+fn read_sortable_int(raw: &mut &[u8]) -> Option<i64> {
     let (first, rest) = raw.split_first()?;
     let negative = *first < 0x80;
     let len = usize::from(if negative { 0x7f - first } else { first - 0x80 });
@@ -233,7 +237,7 @@ mod tests {
 
     fn any_position() -> impl Strategy<Value = Position> {
         let step = (any::<i64>(), 0u64..3, any::<i64>());
-        let step = step.prop_map(|(place, actor, counter)| Step {
+        let step = step.prop_map(|(place, actor, counter)| PathComponent {
             place,
             actor: ActorId(actor),
             counter,

@@ -10,7 +10,7 @@
 use xxhash_rust::xxh3::Xxh3;
 
 use super::cell::Version;
-use super::counter::{counted, seen_over, share_of};
+use super::counter::{cancelled_by_versions, live_share_sums, share_of};
 use super::dot::Dot;
 
 /// A sorted-set member's score after an actor's last increment.
@@ -24,7 +24,7 @@ pub struct ScoreReached {
 
 /// Hashes the dots of a sorted set member's versions other than `own`. The hash is used to detect that those versions have
 /// changed since a score was computed from them.
-pub(crate) fn beside(row: &[Version], own: Option<Dot>) -> u64 {
+pub(crate) fn hash_other_dots(row: &[Version], own: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
     for dot in row
         .iter()
@@ -46,13 +46,13 @@ pub(crate) fn score_of(row: &[Version], base: Option<f64>) -> f64 {
     if shares.peek().is_none() {
         return base.unwrap_or(0.0);
     }
-    let reached = shares.find(|(dot, reached)| reached.beside == beside(row, Some(*dot)));
+    let reached = shares.find(|(dot, reached)| reached.beside == hash_other_dots(row, Some(*dot)));
     if let Some((_, reached)) = reached {
         return f64::from_bits(reached.score);
     }
-    let seen = seen_over(row.iter());
+    let seen = cancelled_by_versions(row.iter());
     let double = |sum: i128| f64::from_bits(sum as u64);
-    let added = counted(row.iter(), &seen)
+    let added = live_share_sums(row.iter(), &seen)
         .map(|(sum, replaced)| double(sum) - replaced.map_or(0.0, double));
     added.fold(base.unwrap_or(0.0), add)
 }
@@ -94,7 +94,7 @@ mod tests {
         }]);
         let reached = |score: f64| ScoreReached {
             score: score.to_bits(),
-            beside: beside(row.versions(), None),
+            beside: hash_other_dots(row.versions(), None),
         };
         // A base score of 0.1 is incremented by 0.2 and then 0.3. The share stores both the sum of the increments (0.5) and the
         // resulting score, which differs from 0.1 + 0.5 by rounding.

@@ -5,8 +5,8 @@
 //! | representation | used in | content |
 //! |---|---|---|
 //! | whole | anywhere | the bytes, inline |
-//! | [`Paged`] | this replica's rows | the location of the pages; read under the region's lock |
-//! | [`Edited`] | a draft | uncommitted writes on top of a base value |
+//! | [`PagedText`] | this replica's rows | the location of the pages; read under the region's lock |
+//! | [`EditedText`] | a draft | uncommitted writes on top of a base value |
 //! | [`Patch`] | a delta | the same writes, with the dot of the base version |
 //! | open | memory, outside the lock | a [`TextSource`], which is an immutable snapshot |
 //! | [`Loan`] | a message | an id with which to fetch the bytes from the sender |
@@ -35,9 +35,9 @@ pub enum Text {
 #[derive(Debug, PartialEq, Eq)]
 pub enum LargeText {
     /// The bytes are in this replica's store.
-    Paged(Paged),
+    Paged(PagedText),
     /// Uncommitted writes on top of a base value.
-    Edited(Edited),
+    Edited(EditedText),
     /// A difference from the superseded version, as sent to replicas.
     Patch(Patch),
     /// An immutable snapshot that can be read without a lock.
@@ -67,7 +67,7 @@ pub trait TextSource: Any + Send + Sync {
 
 /// A large value in the store. Its layers are, from lowest to highest precedence: zeros, blob extents, pages and sectors.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Paged {
+pub struct PagedText {
     /// The id under which the value's pages are stored.
     pub id: u64,
     pub len: usize,
@@ -93,7 +93,7 @@ pub(crate) struct Extent {
 
 /// A value with uncommitted partial writes. Cloning is cheap, so a script can take a savepoint before each command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Edited {
+pub struct EditedText {
     /// The stored version to which the writes apply. If `None`, all bytes that were not written are zero.
     pub base: Option<(Dot, Text)>,
     len: usize,
@@ -129,8 +129,8 @@ impl Text {
         match self {
             Text::Whole(bytes) => bytes.len(),
             Text::Large(large) => match &**large {
-                LargeText::Paged(Paged { len, .. })
-                | LargeText::Edited(Edited { len, .. })
+                LargeText::Paged(PagedText { len, .. })
+                | LargeText::Edited(EditedText { len, .. })
                 | LargeText::Patch(Patch { len, .. })
                 | LargeText::Lent(Loan { len, .. }) => *len,
                 LargeText::Open(source) => source.size(),
@@ -144,8 +144,8 @@ impl Text {
 
     /// Returns the approximate size of this representation in memory, in a row or in a message.
     #[inline]
-    pub fn weight(&self) -> usize {
-        let write = |(_, text): &(usize, Text)| 16 + text.weight();
+    pub fn approx_bytes(&self) -> usize {
+        let write = |(_, text): &(usize, Text)| 16 + text.approx_bytes();
         match self {
             Text::Whole(bytes) => bytes.len(),
             Text::Large(large) => match &**large {
@@ -163,7 +163,7 @@ impl Text {
         }
     }
 
-    pub(crate) fn paged(&self) -> Option<&Paged> {
+    pub(crate) fn paged(&self) -> Option<&PagedText> {
         match self.large()? {
             LargeText::Paged(paged) => Some(paged),
             _ => None,
@@ -171,7 +171,7 @@ impl Text {
     }
 
     /// Returns whether [`Text::read`] can read the value: it is inline or opened for reading.
-    pub(crate) fn is_at_hand(&self) -> bool {
+    pub(crate) fn is_readable(&self) -> bool {
         matches!(self.large(), None | Some(LargeText::Open(_)))
     }
 
@@ -184,7 +184,7 @@ impl Text {
 
     /// Returns the bytes of a value that is known to be inline: a number, a score, or the value of a loaded cell. A large value
     /// yields empty bytes, which are not a valid number or score.
-    pub fn whole(&self) -> &Bytes {
+    pub fn inline_bytes(&self) -> &Bytes {
         static NONE: Bytes = Bytes::new();
         match self {
             Text::Whole(bytes) => bytes,
@@ -240,7 +240,7 @@ impl Text {
         match self.large() {
             None => {
                 out.put_u8(WHOLE);
-                put_bytes(out, self.whole());
+                put_bytes(out, self.inline_bytes());
             }
             Some(LargeText::Paged(paged)) => {
                 out.put_u8(PAGED);
@@ -261,7 +261,7 @@ impl Text {
     /// Decodes the output of [`Text::put`].
     pub fn decode(reader: &mut Reader) -> Decoded<Text> {
         match reader.u8()? {
-            PAGED => Ok(LargeText::Paged(Paged::read(reader)?).into()),
+            PAGED => Ok(LargeText::Paged(PagedText::read(reader)?).into()),
             PATCH => Ok(LargeText::Patch(Patch::read(reader)?).into()),
             form => Text::decode_piece(form, reader),
         }
@@ -315,10 +315,10 @@ impl PartialEq for dyn TextSource {
 
 impl Eq for dyn TextSource {}
 
-impl Edited {
+impl EditedText {
     /// Starts an edit of `base` with no writes.
-    pub fn over(base: Option<(Dot, Text)>) -> Edited {
-        Edited {
+    pub fn from_base(base: Option<(Dot, Text)>) -> EditedText {
+        EditedText {
             len: base.as_ref().map_or(0, |(_, text)| text.len()),
             base,
             writes: RedBlackTreeMapSync::new_sync(),
@@ -369,7 +369,7 @@ impl Edited {
 }
 
 /// Copies the overlapping part of the write `(offset, bytes)` into `out`, which holds the value's bytes from `start` on.
-pub(crate) fn lay_over(out: &mut [u8], start: usize, (offset, bytes): (usize, &[u8])) {
+pub(crate) fn copy_overlap(out: &mut [u8], start: usize, (offset, bytes): (usize, &[u8])) {
     let (from, to) = (
         start.max(offset),
         (start + out.len()).min(offset + bytes.len()),
@@ -379,9 +379,9 @@ pub(crate) fn lay_over(out: &mut [u8], start: usize, (offset, bytes): (usize, &[
     }
 }
 
-impl Paged {
-    pub fn new(id: u64) -> Paged {
-        Paged {
+impl PagedText {
+    pub fn new(id: u64) -> PagedText {
+        PagedText {
             id,
             len: 0,
             has_pages: false,
@@ -407,7 +407,7 @@ impl Paged {
         }
     }
 
-    fn read(reader: &mut Reader) -> Decoded<Paged> {
+    fn read(reader: &mut Reader) -> Decoded<PagedText> {
         let (id, len, rows) = (reader.u64()?, read_len(reader)?, reader.u8()?);
         let extents = (0..reader.count()?).map(|_| {
             Ok(Extent {
@@ -416,7 +416,7 @@ impl Paged {
                 blob: reader.u64()?,
             })
         });
-        Ok(Paged {
+        Ok(PagedText {
             id,
             len,
             has_pages: rows & 1 != 0,
@@ -491,21 +491,21 @@ mod tests {
     proptest! {
         #[test]
         fn overlapping_writes_keep_the_last_value_of_each_byte(writes in writes(), start in 0usize..50, len in 1usize..50) {
-            let (mut edited, mut plain) = (Edited::over(None), vec![0; 100]);
+            let (mut edited, mut plain) = (EditedText::from_base(None), vec![0; 100]);
             for (offset, bytes) in writes {
-                lay_over(&mut plain, 0, (offset, &bytes));
+                copy_overlap(&mut plain, 0, (offset, &bytes));
                 edited.write(offset, bytes.into());
             }
             let mut read = vec![0; len];
             // `writes_in` must return disjoint writes. Apply them in reverse order, so that an overlap would make the test fail.
             let found: Vec<_> = edited.writes_in(start..start + len).collect();
-            found.into_iter().rev().for_each(|(at, bytes)| lay_over(&mut read, start, (at, bytes)));
+            found.into_iter().rev().for_each(|(at, bytes)| copy_overlap(&mut read, start, (at, bytes)));
             prop_assert_eq!(read, &plain[start..start + len]);
         }
 
         #[test]
         fn patch_encoding_round_trips(writes in writes()) {
-            let mut edited = Edited::over(None);
+            let mut edited = EditedText::from_base(None);
             writes.into_iter().for_each(|(offset, bytes)| edited.write(offset, bytes.into()));
             let (text, mut out) = (Text::from(LargeText::Patch(edited.to_patch())), Vec::new());
             text.put(&mut out);

@@ -170,7 +170,7 @@ fn shortfall(outcomes: &[NodeOutcome]) -> Option<String> {
         .collect::<Option<_>>()?;
     let best = seen.iter().min_by_key(|coverage| coverage.missing.len())?;
     (best.complete == Some(false)).then(|| {
-        format!("the backup is incomplete: {}, so the nodes do not share one backup-location or do not reach each other", best.gaps())
+        format!("the backup is incomplete: {}, so the nodes do not share one backup-location or do not reach each other", best.describe_missing())
     })
 }
 
@@ -255,7 +255,9 @@ pub(super) async fn restore(
             .coverage()
             .filter(|coverage| coverage.complete != Some(true));
         warnings.extend(
-            doubted.map(|coverage| format!("The backup may lack keys: {}", coverage.gaps())),
+            doubted.map(|coverage| {
+                format!("The backup may lack keys: {}", coverage.describe_missing())
+            }),
         );
     }
     // If some node has restored data, a node whose backup files are all damaged does not make the restore fail.

@@ -13,7 +13,7 @@ use super::client::{NodeClient, STARTING, field, items, text};
 use super::mistakes::with_cure;
 use crate::base::timeouts::cli::NODE_REPLY_TIMEOUT;
 use crate::config::Config;
-use crate::peer::Objection;
+use crate::peer::HandshakeRefusal;
 use crate::resp::Reply;
 use crate::server::observe::survey::NoReport;
 pub(crate) use crate::server::observe::survey::{Own, Survey, SurveyedNode};
@@ -150,7 +150,7 @@ fn check_identity(members: &Reply, member: &SurveyedNode) -> io::Result<()> {
     let is_itself = |node: &&Reply| *field(node, "myself") == Reply::Bool(true);
     match items(members).iter().find(is_itself).map(SurveyedNode::of) {
         Some(found) if found.id == member.id => Ok(()),
-        Some(found) => Err(io::Error::other(Objection::OtherMember(found.name))),
+        Some(found) => Err(io::Error::other(HandshakeRefusal::OtherMember(found.name))),
         None => Err(io::Error::other(
             "the node at this address does not identify itself",
         )),

@@ -20,7 +20,7 @@
 //! knows of no change, and adopts another proposal only if that proposal wins. So once all members write to the owners of one
 //! proposal, no other can beat it, and only then do reads switch to those owners. An unreachable member therefore blocks a change
 //! until it returns or is removed. A removal counts once all other members know of it, since until then one of them might accept
-//! messages from the removed member. If all new owners are removed, other nodes replace them ([`Course`]), and the old owners
+//! messages from the removed member. If all new owners are removed, other nodes replace them ([`ChangePlan`]), and the old owners
 //! stay active until the replacements hold the data.
 //!
 //! Merging two nodes' records of a layout change is commutative, associative and idempotent. `tests/library/causality` models the
@@ -63,7 +63,7 @@ pub struct LayoutChange {
 }
 
 /// The members that take part in a layout change.
-pub struct Present {
+pub struct ChangeMembers {
     /// The incarnation of each member.
     pub incarnations: BTreeMap<NodeId, u64>,
     /// How many members were removed since the cluster was founded.
@@ -71,7 +71,7 @@ pub struct Present {
 }
 
 /// A layout change, adjusted for members that were removed since it was proposed.
-pub struct Course {
+pub struct ChangePlan {
     /// The layout that is being replaced.
     pub(crate) settled: Arc<Layout>,
     /// The effective target layout: [`LayoutChange::next`], with [`crate::ring::replacements`] for regions whose owners were all
@@ -79,24 +79,24 @@ pub struct Course {
     pub next: Arc<Layout>,
     /// The partitions whose owners change.
     pub changing: Vec<Partition>,
-    pub(crate) present: Present,
+    pub(crate) present: ChangeMembers,
 }
 
-impl Course {
+impl ChangePlan {
     /// Returns the changing partitions that have not switched to their new owners yet.
-    pub(crate) fn left<'a>(
+    pub(crate) fn unswitched_partitions<'a>(
         &'a self,
         change: &'a LayoutChange,
     ) -> impl Iterator<Item = Partition> + 'a {
         self.changing
             .iter()
             .copied()
-            .filter(|at| !change.has_flipped(*at, self))
+            .filter(|at| !change.has_switched(*at, self))
     }
 }
 
 impl LayoutChange {
-    pub fn to(next: Layout) -> LayoutChange {
+    pub fn with_target(next: Layout) -> LayoutChange {
         LayoutChange {
             next: Arc::new(next),
             reported: BTreeMap::new(),
@@ -107,19 +107,19 @@ impl LayoutChange {
 
     /// Returns whether a partition is known to have switched to its new owners. If the removal of a member has altered the
     /// planned owners, at least one of the new owners must also have fully copied the partition.
-    pub fn has_flipped(&self, partition: Partition, course: &Course) -> bool {
+    pub fn has_switched(&self, partition: Partition, course: &ChangePlan) -> bool {
         let owners = course.next.owners(partition);
         let is_held = || {
             owners
                 .iter()
-                .any(|owner| self.is_held(*owner, partition, &course.present))
+                .any(|owner| self.has_copied(*owner, partition, &course.present))
         };
         self.flipped.contains(&partition) && (self.next.owners(partition) == owners || is_held())
     }
 
     /// Records that `member` has reached phase `step` of the layout change, at a time when it knew of `removed` removed members.
     /// Returns false if the same or a later report was already recorded.
-    pub fn say(&mut self, member: NodeId, step: LayoutStep, removed: u64) -> bool {
+    pub fn record_phase(&mut self, member: NodeId, step: LayoutStep, removed: u64) -> bool {
         let reported = self.reported.get(&member).copied();
         let now = reported.max(Some((removed, step)));
         self.reported.extend(now.map(|now| (member, now)));
@@ -127,10 +127,10 @@ impl LayoutChange {
     }
 
     /// Returns the members that have not reached phase `step` of the layout change, or do not know of all member removals.
-    pub(crate) fn behind<'a>(
+    pub(crate) fn members_behind<'a>(
         &'a self,
         step: LayoutStep,
-        present: &'a Present,
+        present: &'a ChangeMembers,
     ) -> impl Iterator<Item = NodeId> + 'a {
         let has = move |id: &&NodeId| {
             self.reported
@@ -145,7 +145,7 @@ impl LayoutChange {
     }
 
     /// Records that this incarnation of a new owner has fully copied `partitions`. Returns whether any was added.
-    pub fn hold(
+    pub fn record_copied(
         &mut self,
         owner: NodeId,
         incarnation: u64,
@@ -163,7 +163,12 @@ impl LayoutChange {
 
     /// Returns whether an owner has fully copied a partition. Reports from earlier incarnations are ignored, since the disk may
     /// have been replaced.
-    pub(crate) fn is_held(&self, owner: NodeId, partition: Partition, present: &Present) -> bool {
+    pub(crate) fn has_copied(
+        &self,
+        owner: NodeId,
+        partition: Partition,
+        present: &ChangeMembers,
+    ) -> bool {
         let held = self
             .holds
             .get(&owner)
@@ -172,16 +177,17 @@ impl LayoutChange {
     }
 
     /// Switches each fully copied partition to its new owners. Returns whether any partition was switched.
-    pub(crate) fn flip(&mut self, course: &Course) -> bool {
+    pub(crate) fn switch_copied_partitions(&mut self, course: &ChangePlan) -> bool {
         let present = &course.present;
         let ready = |partition: &Partition| {
             let owners = course.next.owners(*partition).iter();
             let mut owners = owners
                 .filter(|id| present.incarnations.contains_key(id))
                 .peekable();
-            owners.peek().is_some() && owners.all(|owner| self.is_held(*owner, *partition, present))
+            owners.peek().is_some()
+                && owners.all(|owner| self.has_copied(*owner, *partition, present))
         };
-        let ready: Vec<Partition> = course.left(self).filter(ready).collect();
+        let ready: Vec<Partition> = course.unswitched_partitions(self).filter(ready).collect();
         self.flipped.extend(&ready);
         !ready.is_empty()
     }
@@ -199,7 +205,7 @@ impl LayoutChange {
             *reported = (*reported).max(*theirs);
         }
         for (owner, (incarnation, partitions)) in &other.holds {
-            self.hold(*owner, *incarnation, partitions.iter().copied());
+            self.record_copied(*owner, *incarnation, partitions.iter().copied());
         }
         self.flipped.extend(&other.flipped);
     }

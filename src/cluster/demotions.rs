@@ -19,7 +19,7 @@ const FAILURES_KEPT_MS: u64 = 2 * 3_600_000;
 
 /// Why a node was demoted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
+pub enum DemotionReason {
     /// It had restarted, or its store was full or damaged.
     NotReady,
     /// A majority of the members could not reach it.
@@ -38,7 +38,7 @@ pub enum Reason {
     Request,
 }
 
-wire!(enum Reason {
+wire!(enum DemotionReason {
     0 => NotReady {},
     1 => Unreachable {},
     2 => Slow {},
@@ -49,40 +49,40 @@ wire!(enum Reason {
     7 => Request {},
 });
 
-impl Reason {
+impl DemotionReason {
     /// The reasons for which a node can be sick while it runs and serves clients.
-    pub(crate) const AILMENTS: [Reason; 4] = [
-        Reason::Slow,
-        Reason::CutOff,
-        Reason::StalledDisk,
-        Reason::WrongClock,
+    pub(crate) const RUNNING_FAULTS: [DemotionReason; 4] = [
+        DemotionReason::Slow,
+        DemotionReason::CutOff,
+        DemotionReason::StalledDisk,
+        DemotionReason::WrongClock,
     ];
 
     /// Returns the name used in `INFO` and in metrics.
-    pub(crate) fn word(self) -> &'static str {
-        self.wording().0
+    pub(crate) fn name(self) -> &'static str {
+        self.name_and_description().0
     }
 
     /// Returns what happened to the node, to follow its name.
-    pub(crate) fn phrase(self) -> &'static str {
-        self.wording().1
+    pub(crate) fn description(self) -> &'static str {
+        self.name_and_description().1
     }
 
-    fn wording(self) -> (&'static str, &'static str) {
+    fn name_and_description(self) -> (&'static str, &'static str) {
         match self {
-            Reason::NotReady => ("not-ready", "was not ready"),
-            Reason::Unreachable => ("unreachable", "was unreachable"),
-            Reason::Slow => ("slow", "was much slower than the other nodes"),
-            Reason::CutOff => ("cut-off", "could not reach enough other nodes"),
-            Reason::StalledDisk => ("stalled-disk", "had a stalled disk"),
-            Reason::WrongClock => ("wrong-clock", "had a wrong clock"),
-            Reason::Stopping => ("stopping", "was stopping"),
-            Reason::Request => ("request", "gave up its role on request"),
+            DemotionReason::NotReady => ("not-ready", "was not ready"),
+            DemotionReason::Unreachable => ("unreachable", "was unreachable"),
+            DemotionReason::Slow => ("slow", "was much slower than the other nodes"),
+            DemotionReason::CutOff => ("cut-off", "could not reach enough other nodes"),
+            DemotionReason::StalledDisk => ("stalled-disk", "had a stalled disk"),
+            DemotionReason::WrongClock => ("wrong-clock", "had a wrong clock"),
+            DemotionReason::Stopping => ("stopping", "was stopping"),
+            DemotionReason::Request => ("request", "gave up its role on request"),
         }
     }
 
     fn is_failure(self) -> bool {
-        !matches!(self, Reason::Stopping | Reason::Request)
+        !matches!(self, DemotionReason::Stopping | DemotionReason::Request)
     }
 }
 
@@ -109,7 +109,7 @@ pub struct Demotion {
     /// Greater than the number of every demotion that was known when this one was made.
     pub(crate) number: u64,
     pub phase: DemotionPhase,
-    pub reason: Reason,
+    pub reason: DemotionReason,
     /// How often the node has failed recently, including this time.
     pub(crate) failures: u64,
     /// The wall time of the demotion.
@@ -130,7 +130,7 @@ impl Demotion {
     }
 
     /// Returns the reason if the node is still sick.
-    pub fn sickness(self) -> Option<Reason> {
+    pub fn active_fault(self) -> Option<DemotionReason> {
         (self.phase == DemotionPhase::Sick).then_some(self.reason)
     }
 }
@@ -151,8 +151,8 @@ impl Demotions {
     }
 
     /// Returns why `node` is sick, if it is.
-    pub(crate) fn sickness(&self, node: NodeId) -> Option<Reason> {
-        self.of(node)?.sickness()
+    pub(crate) fn active_fault(&self, node: NodeId) -> Option<DemotionReason> {
+        self.of(node)?.active_fault()
     }
 
     /// Keeps the later state of each demotion.
@@ -169,16 +169,16 @@ impl Demotions {
     }
 
     /// Moves `nodes` behind all others, and keeps their order among themselves equal to the usual one.
-    pub(crate) fn demote(&mut self, nodes: &[NodeId], reason: Reason, now_ms: u64) {
+    pub(crate) fn demote(&mut self, nodes: &[NodeId], reason: DemotionReason, now_ms: u64) {
         let latest = self.0.values().map(|it| it.number).max().unwrap_or(0);
         for node in nodes {
             let former = self.of(*node);
             let recent = former.filter(|it| now_ms.abs_diff(it.at_ms) < FAILURES_KEPT_MS);
-            let is_new_failure = reason.is_failure() && self.sickness(*node).is_none();
+            let is_new_failure = reason.is_failure() && self.active_fault(*node).is_none();
             let demotion = Demotion {
                 number: latest.saturating_add(1),
                 phase: match reason {
-                    Reason::Request => DemotionPhase::Recovered,
+                    DemotionReason::Request => DemotionPhase::Recovered,
                     _ => DemotionPhase::Sick,
                 },
                 reason,
@@ -231,10 +231,10 @@ mod tests {
     #[test]
     fn a_recovered_node_stays_behind_until_its_demotion_is_lifted() {
         let mut demotions = Demotions::default();
-        demotions.demote(&[A], Reason::Unreachable, 0);
+        demotions.demote(&[A], DemotionReason::Unreachable, 0);
         demotions.advance(A, DemotionPhase::Recovered);
         assert_eq!(order(&demotions), [B, C, A]);
-        demotions.demote(&[B], Reason::Request, 0);
+        demotions.demote(&[B], DemotionReason::Request, 0);
         assert_eq!(order(&demotions), [C, A, B]);
         demotions.advance(A, DemotionPhase::Lifted);
         assert_eq!(order(&demotions), [A, C, B]);
@@ -243,8 +243,8 @@ mod tests {
     #[test]
     fn a_sick_node_ranks_behind_one_that_was_demoted_later_and_has_recovered() {
         let mut demotions = Demotions::default();
-        demotions.demote(&[A], Reason::Slow, 0);
-        demotions.demote(&[B], Reason::Stopping, 0);
+        demotions.demote(&[A], DemotionReason::Slow, 0);
+        demotions.demote(&[B], DemotionReason::Stopping, 0);
         demotions.advance(B, DemotionPhase::Recovered);
         assert_eq!(order(&demotions), [C, B, A]);
     }
@@ -259,11 +259,11 @@ mod tests {
             }
             demotions.of(A).unwrap().failures
         };
-        assert_eq!(fail(Reason::Unreachable, 0, false), 1);
-        assert_eq!(fail(Reason::CutOff, 1, true), 1, "the same fault");
-        assert_eq!(fail(Reason::Stopping, 2, true), 1, "no fault");
-        assert_eq!(fail(Reason::Slow, 3, true), 2);
-        assert_eq!(fail(Reason::Slow, 3 + FAILURES_KEPT_MS, true), 1);
+        assert_eq!(fail(DemotionReason::Unreachable, 0, false), 1);
+        assert_eq!(fail(DemotionReason::CutOff, 1, true), 1, "the same fault");
+        assert_eq!(fail(DemotionReason::Stopping, 2, true), 1, "no fault");
+        assert_eq!(fail(DemotionReason::Slow, 3, true), 2);
+        assert_eq!(fail(DemotionReason::Slow, 3 + FAILURES_KEPT_MS, true), 1);
     }
 
     fn any_demotions() -> impl Strategy<Value = Demotions> {
@@ -271,7 +271,11 @@ mod tests {
         prop::collection::vec(change, 0..6).prop_map(|changes| {
             let mut demotions = Demotions::default();
             for (node, reason, phase, now_ms) in changes {
-                demotions.demote(&[NodeId(node)], Reason::AILMENTS[reason], now_ms);
+                demotions.demote(
+                    &[NodeId(node)],
+                    DemotionReason::RUNNING_FAULTS[reason],
+                    now_ms,
+                );
                 let phase = [
                     DemotionPhase::Sick,
                     DemotionPhase::Recovered,

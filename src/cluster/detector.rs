@@ -5,7 +5,7 @@
 //! network. A peer that is silent for the configured timeout is down regardless of phi.
 //!
 //! Errors act faster than silence. A broken link or an unanswered call makes a peer suspect at once. A refused connection, or two
-//! consecutive failures to send, mark it as down. Reports from other nodes ([`Detector::testified`]) are only shown to the
+//! consecutive failures to send, mark it as down. Reports from other nodes ([`Detector::note_indirect_probe`]) are only shown to the
 //! operator: a peer is live if *this* node reaches it.
 
 use std::cell::Cell;
@@ -19,15 +19,16 @@ use crate::base::id::NodeId;
 use crate::base::timeouts;
 
 /// The phi threshold at which a peer is down: a live peer is silent this long with a probability of 10^-8.
-const AWAY: f64 = 8.0;
+const DOWN_PHI: f64 = 8.0;
 /// The suspicion level (phi of the accrual failure detector) at which a peer is suspect.
-const SUSPECT: f64 = 1.0;
+const SUSPECT_PHI: f64 = 1.0;
 /// The upper bound of the suspicion level (phi) that the failure detector reports.
-const MOST: f64 = 99.0;
+const MAX_PHI: f64 = 99.0;
 /// The number of reply intervals kept for each peer.
-const WINDOW: usize = 64;
+const INTERVALS_KEPT: usize = 64;
 /// The number of pings sent within one failure timeout: (to a healthy peer, to a suspect peer).
-const PINGS: (u32, u32) = (8, 32);
+const PINGS_PER_TIMEOUT: u32 = 8;
+const SUSPECT_PINGS_PER_TIMEOUT: u32 = 32;
 
 /// The health that a node reports about itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -54,7 +55,7 @@ pub enum FreeSpaceLevel {
 
 impl Health {
     /// The health of a fully operational node.
-    pub const WELL: Health = Health {
+    pub const HEALTHY: Health = Health {
         ready: true,
         votes: true,
         room: FreeSpaceLevel::Enough,
@@ -80,7 +81,7 @@ impl Health {
 
 /// An error which suggests, but does not prove, that a peer is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Doubt {
+pub(crate) enum SuspicionCause {
     /// A call was not answered, or the link broke.
     Unanswered,
     /// A call could not be sent.
@@ -104,7 +105,7 @@ pub enum Verdict {
 
 impl Verdict {
     /// Returns the display name.
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Verdict::Live => "live",
             Verdict::Suspect => "suspect",
@@ -117,7 +118,7 @@ impl Verdict {
 
 /// The status of a peer, with the evidence for it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Opinion {
+pub struct PeerDiagnosis {
     pub verdict: Verdict,
     /// The suspicion level: -log10 of the probability of the peer's silence, at most 99.
     pub(crate) phi: f64,
@@ -183,18 +184,18 @@ impl Detector {
     }
 
     /// Records a reply from `node` and the health that it reported.
-    pub(crate) fn answered(&mut self, node: NodeId, now: Duration, health: Health) {
+    pub(crate) fn note_health_reply(&mut self, node: NodeId, now: Duration, health: Health) {
         self.note_response(node, now);
         self.peer(node).health = health;
     }
 
     /// Records the clock offset of `node`. Returns the previous offset.
-    pub(crate) fn compared(&mut self, node: NodeId, ahead_ms: i64) -> Option<i64> {
+    pub(crate) fn note_clock_offset(&mut self, node: NodeId, ahead_ms: i64) -> Option<i64> {
         self.peer(node).ahead_ms.replace(ahead_ms)
     }
 
     /// Returns the last measured clock offset of `node`.
-    pub(crate) fn ahead_ms(&self, node: NodeId) -> Option<i64> {
+    pub(crate) fn clock_offset_ms(&self, node: NodeId) -> Option<i64> {
         self.peers.get(&node).and_then(|peer| peer.ahead_ms)
     }
 
@@ -210,7 +211,7 @@ impl Detector {
         if let Some(interval) = interval.filter(|interval| *interval <= timeout) {
             peer.intervals.push_back(interval.as_millis() as u64);
             peer.rhythm.set(None);
-            if peer.intervals.len() > WINDOW {
+            if peer.intervals.len() > INTERVALS_KEPT {
                 peer.intervals.pop_front();
             }
         }
@@ -220,18 +221,23 @@ impl Detector {
     }
 
     /// Resets the health and the clock offset of `node` after it has restarted.
-    pub(crate) fn began(&mut self, node: NodeId) {
+    pub(crate) fn note_restart(&mut self, node: NodeId) {
         let peer = self.peer(node);
         (peer.health, peer.ahead_ms) = (Health::default(), None);
     }
 
     /// Records which members `node` reported as unreachable. `misses` is `None` if its member list differs from this node's.
-    pub(crate) fn note_misses(&mut self, node: NodeId, now: Duration, misses: Option<Vec<NodeId>>) {
+    pub(crate) fn note_unavailable_report(
+        &mut self,
+        node: NodeId,
+        now: Duration,
+        misses: Option<Vec<NodeId>>,
+    ) {
         self.peer(node).misses = misses.map(|misses| (now, misses));
     }
 
     /// Returns whether `witness` recently reported `node` as unreachable or not ready.
-    pub(crate) fn misses(&self, witness: NodeId, node: NodeId, now: Duration) -> bool {
+    pub(crate) fn reports_unavailable(&self, witness: NodeId, node: NodeId, now: Duration) -> bool {
         let reported = self.peers.get(&witness).and_then(|it| it.misses.as_ref());
         reported.is_some_and(|(at, misses)| {
             now.saturating_sub(*at) <= self.timeout && misses.contains(&node)
@@ -241,14 +247,15 @@ impl Detector {
     /// Returns a live node among `others` that can relay messages to `node`, because it recently reported reaching `node`.
     /// Relaying lets all nodes keep the same coordinator when only one link is broken. If `node` refused a connection it has
     /// probably stopped, so reports count only if they arrived over two ping intervals later.
-    pub(crate) fn way_to(
+    pub(crate) fn find_relay(
         &self,
         node: NodeId,
         now: Duration,
         mut others: impl Iterator<Item = NodeId>,
     ) -> Option<NodeId> {
         let refused = self.peers.get(&node).and_then(|peer| peer.refused);
-        let knows = |at: Duration| refused.is_none_or(|refused| at > refused + 2 * self.period());
+        let knows =
+            |at: Duration| refused.is_none_or(|refused| at > refused + 2 * self.ping_interval());
         let reaches = |other: &NodeId| {
             let reported = self.peers.get(other).and_then(|peer| peer.misses.as_ref());
             let fresh = |at: Duration| now.saturating_sub(at) <= self.timeout && knows(at);
@@ -258,13 +265,13 @@ impl Detector {
     }
 
     /// Makes a ping to every peer due at once, to spread a state change.
-    pub(crate) fn hurry(&mut self) {
+    pub(crate) fn make_pings_due(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.pinged = None);
     }
 
     /// Records a ping from `node`; `sees_me` is whether it considers this node live. This does not make `node` live, since it may
     /// be unreachable from here.
-    pub(crate) fn asked(&mut self, node: NodeId, now: Duration, health: Health, sees_me: bool) {
+    pub(crate) fn note_ping(&mut self, node: NodeId, now: Duration, health: Health, sees_me: bool) {
         let peer = self.peer(node);
         if sees_me {
             peer.asked = Some(now);
@@ -275,7 +282,7 @@ impl Detector {
     }
 
     /// Returns whether a ping from `node`, no older than the failure timeout, said that `node` considers this node live.
-    pub(crate) fn has_asked(&self, node: NodeId, now: Duration) -> bool {
+    pub(crate) fn sees_me_live(&self, node: NodeId, now: Duration) -> bool {
         self.ping_expiry(node).is_some_and(|expiry| now <= expiry)
     }
 
@@ -285,7 +292,7 @@ impl Detector {
     }
 
     /// Returns whether `node` reported after `since` that it considers this node live.
-    pub(crate) fn has_asked_since(&self, node: NodeId, since: Duration) -> bool {
+    pub(crate) fn saw_me_live_since(&self, node: NodeId, since: Duration) -> bool {
         self.peers
             .get(&node)
             .and_then(|peer| peer.asked)
@@ -295,12 +302,17 @@ impl Detector {
     /// Records a failed call to `node`.
     ///
     /// Returns whether this is the first failure since the last reply from `node`.
-    pub(crate) fn doubted(&mut self, node: NodeId, now: Duration, doubt: Doubt) -> bool {
-        let again = self.period();
+    pub(crate) fn note_failed_call(
+        &mut self,
+        node: NodeId,
+        now: Duration,
+        doubt: SuspicionCause,
+    ) -> bool {
+        let again = self.ping_interval();
         let peer = self.peer(node);
         // A call that could not be sent leaves the peer's liveness unknown: the link may still be connecting.
-        peer.tried |= doubt == Doubt::Unanswered;
-        if doubt == Doubt::Unsent {
+        peer.tried |= doubt == SuspicionCause::Unanswered;
+        if doubt == SuspicionCause::Unsent {
             // Treat the peer as refusing connections only after sends have failed for a whole ping period. A link that merely
             // broke reconnects sooner.
             let first = *peer.unsent.get_or_insert(now);
@@ -313,7 +325,7 @@ impl Detector {
     }
 
     /// Marks `node` as down at once, because it refused a connection or is unreachable.
-    pub(crate) fn refused(&mut self, node: NodeId, now: Duration) {
+    pub(crate) fn mark_down(&mut self, node: NodeId, now: Duration) {
         let peer = self.peer(node);
         (peer.at, peer.tried) = (None, true);
         peer.refused.get_or_insert(now);
@@ -325,7 +337,7 @@ impl Detector {
     }
 
     /// Records the report of `witness` on how long ago `node` last replied to it, if ever.
-    pub(crate) fn testified(
+    pub(crate) fn note_indirect_probe(
         &mut self,
         node: NodeId,
         witness: NodeId,
@@ -337,14 +349,14 @@ impl Detector {
     }
 
     /// Returns the nodes to ping at `now`, and the time until the next ping is due.
-    pub(crate) fn due(&mut self, nodes: &[NodeId], now: Duration) -> (Vec<NodeId>, Duration) {
+    pub(crate) fn due_pings(&mut self, nodes: &[NodeId], now: Duration) -> (Vec<NodeId>, Duration) {
         let mut due = Vec::new();
-        let mut wait = self.period();
+        let mut wait = self.ping_interval();
         for node in nodes {
             let pace = if self.is_suspect(*node, now) {
-                self.timeout / PINGS.1
+                self.timeout / SUSPECT_PINGS_PER_TIMEOUT
             } else {
-                self.period()
+                self.ping_interval()
             };
             let peer = self.peer(*node);
             let left = peer.pinged.map_or(Duration::ZERO, |at| {
@@ -360,7 +372,7 @@ impl Detector {
     }
 
     /// Returns the down or suspect nodes that are due for an indirect probe through other peers.
-    pub(crate) fn questionable(&mut self, nodes: &[NodeId], now: Duration) -> Vec<NodeId> {
+    pub(crate) fn due_indirect_probes(&mut self, nodes: &[NodeId], now: Duration) -> Vec<NodeId> {
         let again = timeouts::node::probe_retry(self.timeout);
         let is_due = |detector: &Detector, node: &NodeId| {
             let probed = detector.peers.get(node).and_then(|peer| peer.probed);
@@ -378,29 +390,30 @@ impl Detector {
     }
 
     pub(crate) fn is_live(&self, node: NodeId, now: Duration) -> bool {
-        self.silence(node, now)
+        self.time_since_reply(node, now)
             .is_some_and(|silence| silence <= self.timeout)
-            && self.phi(node, now) < AWAY
+            && self.phi(node, now) < DOWN_PHI
     }
 
     /// Returns whether `node` is still considered live but has a failed call or an overdue reply.
     pub(crate) fn is_suspect(&self, node: NodeId, now: Duration) -> bool {
         let doubted = self.peers.get(&node).is_some_and(|peer| peer.doubted);
-        self.is_live(node, now) && (doubted || self.phi(node, now) >= SUSPECT)
+        self.is_live(node, now) && (doubted || self.phi(node, now) >= SUSPECT_PHI)
     }
 
     /// Returns the time since `node` last replied; `None` if it never did or is known to be down.
-    pub(crate) fn silence(&self, node: NodeId, now: Duration) -> Option<Duration> {
+    pub(crate) fn time_since_reply(&self, node: NodeId, now: Duration) -> Option<Duration> {
         Some(now.saturating_sub(self.peers.get(&node)?.at?))
     }
 
     /// Returns -log10 of the probability that a live `node` stays silent this long.
     pub(crate) fn phi(&self, node: NodeId, now: Duration) -> f64 {
-        let (Some(peer), Some(silence)) = (self.peers.get(&node), self.silence(node, now)) else {
-            return MOST;
+        let (Some(peer), Some(silence)) = (self.peers.get(&node), self.time_since_reply(node, now))
+        else {
+            return MAX_PHI;
         };
-        let (mean, deviation) = peer.rhythm(self.period());
-        improbability((millis(silence) - mean) / deviation)
+        let (mean, deviation) = peer.interval_stats(self.ping_interval());
+        phi_of_deviations((millis(silence) - mean) / deviation)
     }
 
     /// Returns the health that `node` last reported.
@@ -412,7 +425,7 @@ impl Detector {
     }
 
     /// Returns the status of `node`, with the evidence for it.
-    pub(crate) fn opinion(&self, node: NodeId, now: Duration) -> Opinion {
+    pub(crate) fn diagnosis(&self, node: NodeId, now: Duration) -> PeerDiagnosis {
         let fresh =
             |at: Duration| now.saturating_sub(at) <= timeouts::node::probe_result(self.timeout);
         let (mut reached_by, mut missed_by) = (Vec::new(), Vec::new());
@@ -435,10 +448,10 @@ impl Detector {
         } else {
             Verdict::Away
         };
-        Opinion {
+        PeerDiagnosis {
             verdict,
             phi: self.phi(node, now),
-            silence: self.silence(node, now),
+            silence: self.time_since_reply(node, now),
             health: self.health(node),
             ahead_ms: self.peers.get(&node).and_then(|peer| peer.ahead_ms),
             reached_by,
@@ -452,8 +465,8 @@ impl Detector {
     }
 
     /// Returns the ping interval for a healthy peer.
-    fn period(&self) -> Duration {
-        self.timeout / PINGS.0
+    fn ping_interval(&self) -> Duration {
+        self.timeout / PINGS_PER_TIMEOUT
     }
 
     fn peer(&mut self, node: NodeId) -> &mut Peer {
@@ -464,16 +477,16 @@ impl Detector {
 impl Peer {
     /// Returns the mean and deviation of the reply intervals, in milliseconds. Both are at least `period`, so that the faster
     /// pings to a suspect peer do not skew them.
-    fn rhythm(&self, period: Duration) -> (f64, f64) {
+    fn interval_stats(&self, period: Duration) -> (f64, f64) {
         if let Some(known) = self.rhythm.get() {
             return known;
         }
-        let rhythm = self.rhythm_of_all(period);
+        let rhythm = self.compute_interval_stats(period);
         self.rhythm.set(Some(rhythm));
         rhythm
     }
 
-    fn rhythm_of_all(&self, period: Duration) -> (f64, f64) {
+    fn compute_interval_stats(&self, period: Duration) -> (f64, f64) {
         let period = millis(period).max(1.0);
         let intervals = || {
             self.intervals
@@ -492,11 +505,11 @@ impl Peer {
 
 /// Returns -log10 of the probability that a normal variable exceeds its mean by `deviations` standard deviations. Uses the
 /// logistic approximation, whose error is below 0.00014.
-fn improbability(deviations: f64) -> f64 {
+fn phi_of_deviations(deviations: f64) -> f64 {
     // Below -4 deviations phi is practically 0, and the exponential could overflow.
     let deviations = deviations.max(-4.0);
     let e = (-deviations * (1.5976 + 0.070566 * deviations * deviations)).exp();
-    (-(e / (1.0 + e)).log10()).min(MOST)
+    (-(e / (1.0 + e)).log10()).min(MAX_PHI)
 }
 
 fn millis(time: Duration) -> f64 {

@@ -23,7 +23,7 @@ struct Watch {
 impl Watch {
     fn new(seed: u64, loss: f64) -> Watch {
         let mut detector = Detector::new(TIMEOUT);
-        detector.answered(NODE, at(0), Health::WELL);
+        detector.note_health_reply(NODE, at(0), Health::HEALTHY);
         Watch {
             detector,
             rng: Rng::new(seed),
@@ -35,7 +35,7 @@ impl Watch {
 
     /// Advances to the next ping. Returns whether the peer is then considered live.
     fn step(&mut self, answers: bool) -> bool {
-        let (due, wait) = self.detector.due(&[NODE], at(self.now));
+        let (due, wait) = self.detector.due_pings(&[NODE], at(self.now));
         for _ in due {
             let lost = self.rng.chance(self.loss) || self.rng.chance(self.loss);
             if answers && !lost {
@@ -48,7 +48,8 @@ impl Watch {
         let next = self.now + (wait.as_millis() as u64).max(1);
         let later = self.arriving.split_off(&(next + 1));
         for (when, _) in std::mem::replace(&mut self.arriving, later) {
-            self.detector.answered(NODE, at(when), Health::WELL);
+            self.detector
+                .note_health_reply(NODE, at(when), Health::HEALTHY);
         }
         self.now = next;
         self.detector.is_live(NODE, at(self.now))
@@ -111,12 +112,12 @@ fn silent_peer_is_marked_down_within_three_seconds_despite_earlier_message_loss(
 #[test]
 fn unanswered_call_makes_a_peer_suspect_until_it_replies() {
     let mut detector = Detector::new(TIMEOUT);
-    detector.answered(NODE, at(1_000), Health::WELL);
+    detector.note_health_reply(NODE, at(1_000), Health::HEALTHY);
     assert!(!detector.is_suspect(NODE, at(1_010)));
-    let pace = detector.due(&[NODE], at(1_010)).1;
-    assert!(detector.doubted(NODE, at(1_010), Doubt::Unanswered));
+    let pace = detector.due_pings(&[NODE], at(1_010)).1;
+    assert!(detector.note_failed_call(NODE, at(1_010), SuspicionCause::Unanswered));
     assert!(
-        (0..50).all(|_| !detector.doubted(NODE, at(1_010), Doubt::Unanswered)),
+        (0..50).all(|_| !detector.note_failed_call(NODE, at(1_010), SuspicionCause::Unanswered)),
         "the first is news"
     );
     assert!(
@@ -124,53 +125,53 @@ fn unanswered_call_makes_a_peer_suspect_until_it_replies() {
         "suspect, not dead"
     );
     assert_eq!(
-        detector.due(&[NODE], at(1_010)).1,
+        detector.due_pings(&[NODE], at(1_010)).1,
         pace / 4,
         "it is asked more often"
     );
-    detector.answered(NODE, at(1_100), Health::WELL);
+    detector.note_health_reply(NODE, at(1_100), Health::HEALTHY);
     assert!(!detector.is_suspect(NODE, at(1_100)));
 }
 
 #[test]
 fn two_send_failures_or_a_refused_connection_mark_a_peer_down() {
     let mut detector = Detector::new(TIMEOUT);
-    detector.answered(NODE, at(1_000), Health::WELL);
-    detector.doubted(NODE, at(1_001), Doubt::Unsent);
-    detector.doubted(NODE, at(1_002), Doubt::Unsent);
+    detector.note_health_reply(NODE, at(1_000), Health::HEALTHY);
+    detector.note_failed_call(NODE, at(1_001), SuspicionCause::Unsent);
+    detector.note_failed_call(NODE, at(1_002), SuspicionCause::Unsent);
     assert!(
         detector.is_live(NODE, at(1_002)),
         "calls that fail together are one failure"
     );
-    detector.doubted(NODE, at(1_251), Doubt::Unsent);
+    detector.note_failed_call(NODE, at(1_251), SuspicionCause::Unsent);
     assert!(!detector.is_live(NODE, at(1_251)));
     detector.note_response(NODE, at(1_260));
-    assert!(detector.is_live(NODE, at(1_260)) && detector.health(NODE) == Health::WELL);
-    detector.began(NODE);
+    assert!(detector.is_live(NODE, at(1_260)) && detector.health(NODE) == Health::HEALTHY);
+    detector.note_restart(NODE);
     assert_eq!(
         detector.health(NODE),
         Health::default(),
         "a restarted node has not reported its health yet"
     );
-    detector.refused(NODE, at(1_261));
+    detector.mark_down(NODE, at(1_261));
     assert!(!detector.is_live(NODE, at(1_261)));
-    assert_eq!(detector.opinion(NODE, at(1_261)).silence, None);
+    assert_eq!(detector.diagnosis(NODE, at(1_261)).silence, None);
 }
 
 #[test]
 fn incoming_ping_does_not_mark_its_sender_live() {
     let mut detector = Detector::new(TIMEOUT);
-    assert!(!detector.has_asked(NODE, at(0)));
-    detector.asked(NODE, at(900), Health::WELL, false);
+    assert!(!detector.sees_me_live(NODE, at(0)));
+    detector.note_ping(NODE, at(900), Health::HEALTHY, false);
     assert!(
-        !detector.has_asked(NODE, at(900)),
+        !detector.sees_me_live(NODE, at(900)),
         "it does not know whether this node is there"
     );
-    detector.asked(NODE, at(1_000), Health::WELL, true);
-    assert!(detector.has_asked(NODE, at(3_000)) && !detector.has_asked(NODE, at(3_001)));
+    detector.note_ping(NODE, at(1_000), Health::HEALTHY, true);
+    assert!(detector.sees_me_live(NODE, at(3_000)) && !detector.sees_me_live(NODE, at(3_001)));
     assert!(!detector.is_live(NODE, at(1_000)) && !detector.health(NODE).ready);
-    detector.answered(NODE, at(1_100), Health::default());
-    detector.asked(NODE, at(1_200), Health::WELL, true);
+    detector.note_health_reply(NODE, at(1_100), Health::default());
+    detector.note_ping(NODE, at(1_200), Health::HEALTHY, true);
     assert!(detector.health(NODE).ready);
 }
 
@@ -179,14 +180,14 @@ fn indirect_probes_tell_a_broken_link_from_a_crash_but_never_mark_a_peer_live() 
     let x = NodeId(7);
     let y = NodeId(8);
     let mut detector = Detector::new(TIMEOUT);
-    let verdict = |detector: &Detector, now| detector.opinion(NODE, at(now)).verdict;
+    let verdict = |detector: &Detector, now| detector.diagnosis(NODE, at(now)).verdict;
     assert_eq!(verdict(&detector, 0), Verdict::Away);
-    detector.answered(NODE, at(1_000), Health::WELL);
+    detector.note_health_reply(NODE, at(1_000), Health::HEALTHY);
     assert_eq!(verdict(&detector, 1_100), Verdict::Live);
     assert_eq!(verdict(&detector, 1_800), Verdict::Suspect);
-    detector.testified(NODE, x, at(4_000), Some(at(100)));
-    detector.testified(NODE, y, at(4_000), None);
-    let opinion = detector.opinion(NODE, at(4_000));
+    detector.note_indirect_probe(NODE, x, at(4_000), Some(at(100)));
+    detector.note_indirect_probe(NODE, y, at(4_000), None);
+    let opinion = detector.diagnosis(NODE, at(4_000));
     assert_eq!(
         (opinion.verdict, opinion.reached_by, opinion.missed_by),
         (Verdict::Cut, vec![x], vec![y])
@@ -195,7 +196,7 @@ fn indirect_probes_tell_a_broken_link_from_a_crash_but_never_mark_a_peer_live() 
         !detector.is_live(NODE, at(4_000)),
         "others' word makes nobody live"
     );
-    detector.testified(NODE, x, at(6_000), Some(at(2_100)));
+    detector.note_indirect_probe(NODE, x, at(6_000), Some(at(2_100)));
     assert_eq!(verdict(&detector, 6_000), Verdict::Dead);
     assert_eq!(
         verdict(&detector, 20_000),
@@ -207,26 +208,26 @@ fn indirect_probes_tell_a_broken_link_from_a_crash_but_never_mark_a_peer_live() 
 #[test]
 fn suspect_peer_is_periodically_probed_through_other_nodes() {
     let mut detector = Detector::new(TIMEOUT);
-    detector.answered(NODE, at(0), Health::WELL);
+    detector.note_health_reply(NODE, at(0), Health::HEALTHY);
     let asked: Vec<u64> = (0..100)
         .map(|n| n * 100)
-        .filter(|now| !detector.questionable(&[NODE], at(*now)).is_empty())
+        .filter(|now| !detector.due_indirect_probes(&[NODE], at(*now)).is_empty())
         .collect();
     assert_eq!(asked, [600, 4_600, 8_600]);
-    detector.answered(NODE, at(9_000), Health::WELL);
-    assert!(detector.questionable(&[NODE], at(9_100)).is_empty());
-    detector.doubted(NODE, at(9_200), Doubt::Unanswered);
-    assert_eq!(detector.questionable(&[NODE], at(9_200)), [NODE]);
+    detector.note_health_reply(NODE, at(9_000), Health::HEALTHY);
+    assert!(detector.due_indirect_probes(&[NODE], at(9_100)).is_empty());
+    detector.note_failed_call(NODE, at(9_200), SuspicionCause::Unanswered);
+    assert_eq!(detector.due_indirect_probes(&[NODE], at(9_200)), [NODE]);
 }
 
 #[test]
 fn phi_approximates_negative_log10_of_the_normal_tail_probability() {
     for (deviations, phi) in [(0.0, 0.301), (1.2816, 1.0), (2.3263, 2.0), (3.719, 4.0)] {
-        let found = improbability(deviations);
+        let found = phi_of_deviations(deviations);
         assert!((found - phi).abs() < 0.3, "{deviations}: {found}");
     }
-    assert_eq!(improbability(100.0), MOST);
-    assert!(improbability(-100.0) < 0.01);
+    assert_eq!(phi_of_deviations(100.0), MAX_PHI);
+    assert!(phi_of_deviations(-100.0) < 0.01);
 }
 
 #[test]
@@ -234,35 +235,36 @@ fn peer_is_reached_through_a_third_node_unless_a_refused_connection_suggests_it_
     let mut detector = Detector::new(TIMEOUT);
     let other = NodeId(70);
     let third = NodeId(71);
-    let way =
-        |detector: &Detector, now| detector.way_to(NODE, at(now), [NODE, other, third].into_iter());
+    let way = |detector: &Detector, now| {
+        detector.find_relay(NODE, at(now), [NODE, other, third].into_iter())
+    };
     [NODE, other]
         .iter()
-        .for_each(|node| detector.answered(*node, at(1_000), Health::WELL));
+        .for_each(|node| detector.note_health_reply(*node, at(1_000), Health::HEALTHY));
     assert_eq!(way(&detector, 1_000), None, "no node has reported yet");
-    detector.note_misses(third, at(1_000), Some(Vec::new()));
+    detector.note_unavailable_report(third, at(1_000), Some(Vec::new()));
     assert_eq!(
         way(&detector, 1_000),
         None,
         "one that is away itself is no way"
     );
-    detector.note_misses(other, at(1_000), Some(vec![NODE]));
+    detector.note_unavailable_report(other, at(1_000), Some(vec![NODE]));
     assert_eq!(way(&detector, 1_000), None);
-    detector.note_misses(other, at(1_000), Some(Vec::new()));
+    detector.note_unavailable_report(other, at(1_000), Some(Vec::new()));
     assert_eq!(way(&detector, 1_000), Some(other));
-    detector.refused(NODE, at(1_001));
+    detector.mark_down(NODE, at(1_001));
     assert_eq!(
         way(&detector, 1_002),
         None,
         "it has ended, and the others have yet to notice"
     );
-    detector.answered(other, at(1_900), Health::WELL);
-    detector.note_misses(other, at(1_900), Some(Vec::new()));
+    detector.note_health_reply(other, at(1_900), Health::HEALTHY);
+    detector.note_unavailable_report(other, at(1_900), Some(Vec::new()));
     assert_eq!(
         way(&detector, 1_900),
         Some(other),
         "they should have: only the link is broken"
     );
-    detector.note_misses(other, at(1_900), None);
+    detector.note_unavailable_report(other, at(1_900), None);
     assert_eq!(way(&detector, 1_900), None, "it knows of other members");
 }

@@ -6,31 +6,31 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use super::member::SPREADS_COORDINATORS;
-use super::view::Standing;
+use super::view::MemberStatus;
 use crate::base::id::{NodeId, Partition};
 use crate::ring::Ring;
 
 type Owners = SmallVec<[NodeId; 4]>;
 
 /// Decides in which order the owners of a partition become its coordinator, if none is [demoted](super::demotions).
-pub(super) struct Succession {
+pub(super) struct CoordinatorOrder {
     /// Each member's position when sorted by name. Empty if owners become coordinator in preference list order instead.
     ranks: BTreeMap<NodeId, usize>,
 }
 
-impl Succession {
-    pub(crate) fn new(ring: &Ring, nodes: &BTreeMap<NodeId, Standing>) -> Succession {
-        let keeps_ring_order = |Standing { member, .. }: &Standing| {
+impl CoordinatorOrder {
+    pub(crate) fn new(ring: &Ring, nodes: &BTreeMap<NodeId, MemberStatus>) -> CoordinatorOrder {
+        let keeps_ring_order = |MemberStatus { member, .. }: &MemberStatus| {
             member.features & SPREADS_COORDINATORS != 0 || member.cluster_port > 0
         };
         // If databases have different replication factors, choose coordinators in preference list order instead of by name: only
         // the first owners store every database.
         let mut members = Vec::new();
         if ring.dbs_with_own_n().is_empty() && !nodes.values().any(keeps_ring_order) {
-            members.extend(ring.preference(Partition(0)));
+            members.extend(ring.preference_list(Partition(0)));
         }
         members.sort_by_key(|id| (nodes.get(id).map(|it| &it.member.name), *id));
-        Succession {
+        CoordinatorOrder {
             ranks: members.into_iter().zip(0..).collect(),
         }
     }
@@ -61,7 +61,10 @@ impl Succession {
 }
 
 /// Maps each partition to the first partition with the same owners and pending owners in every database.
-pub(super) fn groups(ring: &Ring, pending: &BTreeMap<Partition, Vec<NodeId>>) -> Vec<Partition> {
+pub(super) fn group_by_owners(
+    ring: &Ring,
+    pending: &BTreeMap<Partition, Vec<NodeId>>,
+) -> Vec<Partition> {
     let set = |owners: &[NodeId]| {
         let mut owners = Owners::from_slice(owners);
         if ring.dbs_with_own_n().is_empty() {

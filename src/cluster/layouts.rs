@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::BufMut;
 
-use super::change::{Course, LayoutChange, LayoutStep, Present};
+use super::change::{ChangeMembers, ChangePlan, LayoutChange, LayoutStep};
 use super::member::{Member, MemberState, Membership};
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{Db, NodeId, Partition};
@@ -36,7 +36,7 @@ pub struct Layouts {
     /// The layout change in progress.
     change: Option<LayoutChange>,
     /// The latest requested placement of each member.
-    edits: BTreeMap<NodeId, StagedPlace>,
+    edits: BTreeMap<NodeId, StagedPlacement>,
     /// The default replication factor requested for the next layout, as (version of the request, N).
     replicas: Option<(u64, u8)>,
     /// The requested replication factor of individual databases, as (request version, N). N = 0 means no override.
@@ -45,7 +45,7 @@ pub struct Layouts {
 
 /// A member's requested placement in the next layout.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-struct StagedPlace {
+struct StagedPlacement {
     /// The version of this entry, incremented each time a placement is requested for the member.
     decision: u64,
     /// The requested weight and zone; `None` excludes the member from the layout.
@@ -65,7 +65,7 @@ pub struct Placement {
 
 /// What a staged layout change modifies: a member or a replication factor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Subject {
+pub enum EditTarget {
     Member(NodeId),
     /// The cluster's replication factor.
     Replicas,
@@ -75,7 +75,7 @@ pub enum Subject {
 
 /// The current partition owners, from which a cluster view is built.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InForce {
+pub struct CurrentOwners {
     /// The layout whose owners answer reads and coordinate.
     pub layout: Layout,
     /// The second owner set of each changing partition, in which writes also need a quorum: the new owners before the switch, the
@@ -139,7 +139,7 @@ impl Layouts {
     }
 
     /// Returns whether a per-database replication factor was ever requested. Older formats cannot encode one.
-    pub(super) fn has_own_replicas(&self) -> bool {
+    pub(super) fn has_replica_overrides(&self) -> bool {
         !self.own_replicas.is_empty()
     }
 
@@ -166,7 +166,7 @@ impl Layouts {
         let (decision, replicas) = self.replicas.unwrap_or_default();
         put_varint(out, decision);
         out.put_u8(replicas);
-        if self.has_own_replicas() {
+        if self.has_replica_overrides() {
             put_varint(out, self.own_replicas.len() as u64);
             for (db, (decision, replicas)) in &self.own_replicas {
                 out.put_u8(db.0);
@@ -196,7 +196,7 @@ impl Layouts {
             };
             Ok((
                 id,
-                StagedPlace {
+                StagedPlacement {
                     decision,
                     place,
                     leaves: bits & 2 != 0,
@@ -220,61 +220,61 @@ impl Layouts {
 
 impl Membership {
     /// Returns the active layout; during a change, the layout that is being replaced.
-    pub fn settled(&self) -> Arc<Layout> {
+    pub fn active_layout(&self) -> Arc<Layout> {
         self.layouts
             .settled
             .clone()
-            .unwrap_or_else(|| Arc::new(self.founding()))
+            .unwrap_or_else(|| Arc::new(self.provisional_layout()))
     }
 
     /// Returns the target layout of the change in progress, or else the active layout.
-    pub fn latest(&self) -> Arc<Layout> {
-        self.next().unwrap_or_else(|| self.settled())
+    pub fn latest_layout(&self) -> Arc<Layout> {
+        self.target_layout().unwrap_or_else(|| self.active_layout())
     }
 
     /// Returns the target layout of the change in progress, adjusted for removed members.
-    fn next(&self) -> Option<Arc<Layout>> {
+    fn target_layout(&self) -> Option<Arc<Layout>> {
         let next = &self.layouts.change.as_ref()?.next;
         let is_left = |id: NodeId| self.members.get(&id).is_some_and(Member::is_present);
-        if !next.has_orphans(is_left) {
+        if !next.has_ownerless_region(is_left) {
             return Some(next.clone());
         }
         let replacements = next
             .with_replacements(is_left)
-            .unwrap_or_else(|| self.settled().instead_of(next));
+            .unwrap_or_else(|| self.active_layout().with_version_of(next));
         Some(Arc::new(replacements))
     }
 
     /// Returns the layout change in progress and its plan, adjusted for removed members.
-    fn course(&self) -> Option<(&LayoutChange, Course)> {
-        let next = self.next()?;
-        let settled = self.settled();
-        let changing = settled.changes_to(&next).collect();
+    fn change_plan(&self) -> Option<(&LayoutChange, ChangePlan)> {
+        let next = self.target_layout()?;
+        let settled = self.active_layout();
+        let changing = settled.changed_partitions(&next).collect();
         Some((
             self.layouts.change.as_ref()?,
-            Course {
+            ChangePlan {
                 settled,
                 next,
                 changing,
-                present: self.taking_part(),
+                present: self.change_members(),
             },
         ))
     }
 
     /// Returns whether the cluster is so new that its layout is still recomputed whenever the member set changes.
-    pub fn is_founding(&self) -> bool {
+    pub fn has_provisional_layout(&self) -> bool {
         self.layouts.settled.is_none()
     }
 
     /// Freezes `layout` as the active layout, so that only a layout change can replace it. Does nothing if a layout is already
     /// frozen.
-    pub fn settle_on(&mut self, layout: Arc<Layout>) {
+    pub fn freeze_layout(&mut self, layout: Arc<Layout>) {
         self.layouts.settled.get_or_insert(layout);
     }
 
     /// Computes the layout from the member set, for a cluster that has no data yet.
-    fn founding(&self) -> Layout {
-        let members = self.present().map(|member| LayoutMember {
+    fn provisional_layout(&self) -> Layout {
+        let members = self.current_members().map(|member| LayoutMember {
             id: member.id,
             weight: member.weight,
             zone: member.zone.clone(),
@@ -288,35 +288,35 @@ impl Membership {
     }
 
     /// Returns the current owners of all partitions.
-    pub fn in_force(&self) -> InForce {
-        let Some((change, course)) = self.course() else {
-            return InForce {
-                layout: Layout::clone(&self.settled()),
+    pub fn current_owners(&self) -> CurrentOwners {
+        let Some((change, course)) = self.change_plan() else {
+            return CurrentOwners {
+                layout: Layout::clone(&self.active_layout()),
                 pending_owners: BTreeMap::new(),
                 change: None,
             };
         };
         let settled = &course.settled;
         let next = &course.next;
-        let kept: BTreeSet<Partition> = course.left(change).collect();
+        let kept: BTreeSet<Partition> = course.unswitched_partitions(change).collect();
         let pending_owners = course.changing.iter().map(|at| {
             let others = if kept.contains(at) { next } else { settled };
             (*at, others.owners(*at).to_vec())
         });
-        InForce {
-            layout: settled.between(next, &kept),
+        CurrentOwners {
+            layout: settled.transitional(next, &kept),
             pending_owners: pending_owners.collect(),
             change: Some(next.hash()),
         }
     }
 
     /// Returns the members that take part in layout changes.
-    pub fn taking_part(&self) -> Present {
+    pub fn change_members(&self) -> ChangeMembers {
         let incarnations: BTreeMap<NodeId, u64> = self
-            .present()
+            .current_members()
             .map(|member| (member.id, member.incarnation))
             .collect();
-        Present {
+        ChangeMembers {
             removed: (self.members.len() - incarnations.len()) as u64,
             incarnations,
         }
@@ -324,8 +324,8 @@ impl Membership {
 
     /// Advances node `me` through the phases of the layout change, and returns whether anything changed. `drained` means that
     /// `me` uses the current owners, and that all commands that it started with earlier owners have ended.
-    pub fn advance(&mut self, me: NodeId, drained: bool) -> bool {
-        let Some((_, course)) = self.course() else {
+    pub fn advance_change(&mut self, me: NodeId, drained: bool) -> bool {
+        let Some((_, course)) = self.change_plan() else {
             return false;
         };
         let Some(change) = &mut self.layouts.change else {
@@ -333,19 +333,29 @@ impl Membership {
         };
         let present = &course.present;
         let mut news = false;
-        let has_flipped = |change: &LayoutChange| course.left(change).next().is_none();
+        let has_flipped =
+            |change: &LayoutChange| course.unswitched_partitions(change).next().is_none();
         if drained {
             let step = if has_flipped(change) {
                 LayoutStep::Flipped
             } else {
                 LayoutStep::Joint
             };
-            news |= change.say(me, step, present.removed);
+            news |= change.record_phase(me, step, present.removed);
         }
-        if change.behind(LayoutStep::Joint, present).next().is_none() {
-            news |= change.flip(&course);
+        if change
+            .members_behind(LayoutStep::Joint, present)
+            .next()
+            .is_none()
+        {
+            news |= change.switch_copied_partitions(&course);
         }
-        if has_flipped(change) && change.behind(LayoutStep::Flipped, present).next().is_none() {
+        if has_flipped(change)
+            && change
+                .members_behind(LayoutStep::Flipped, present)
+                .next()
+                .is_none()
+        {
             self.layouts.settled = Some(course.next);
             self.layouts.change = None;
             return true;
@@ -354,10 +364,10 @@ impl Membership {
     }
 
     /// Returns whether all members write to both old and new owners, so that the new owners may start copying data.
-    pub(crate) fn is_joint(&self) -> bool {
-        self.course().is_some_and(|(change, course)| {
+    pub(crate) fn is_in_joint_phase(&self) -> bool {
+        self.change_plan().is_some_and(|(change, course)| {
             change
-                .behind(LayoutStep::Joint, &course.present)
+                .members_behind(LayoutStep::Joint, &course.present)
                 .next()
                 .is_none()
         })
@@ -365,16 +375,20 @@ impl Membership {
 
     /// Returns the partitions that `me` must copy, each with the old owners to copy from. Empty until all members also write to
     /// the new owners.
-    pub fn to_pull(&self, me: NodeId) -> BTreeMap<Partition, Vec<NodeId>> {
-        let Some((change, course)) = self.course() else {
+    pub fn partitions_to_pull(&self, me: NodeId) -> BTreeMap<Partition, Vec<NodeId>> {
+        let Some((change, course)) = self.change_plan() else {
             return BTreeMap::new();
         };
         let present = &course.present;
-        if change.behind(LayoutStep::Joint, present).next().is_some() {
+        if change
+            .members_behind(LayoutStep::Joint, present)
+            .next()
+            .is_some()
+        {
             return BTreeMap::new();
         }
         let lacks = |at: &Partition| {
-            course.next.owners(*at).contains(&me) && !change.is_held(me, *at, present)
+            course.next.owners(*at).contains(&me) && !change.has_copied(me, *at, present)
         };
         let from = |at: Partition| {
             let owners = course.settled.owners(at).iter();
@@ -386,29 +400,33 @@ impl Membership {
                     .collect(),
             )
         };
-        course.left(change).filter(lacks).map(from).collect()
+        course
+            .unswitched_partitions(change)
+            .filter(lacks)
+            .map(from)
+            .collect()
     }
 
     /// Records that `me` has fully copied `partitions`. Returns whether any was added.
-    pub fn hold(&mut self, me: NodeId, partitions: &[Partition]) -> bool {
+    pub fn record_copied(&mut self, me: NodeId, partitions: &[Partition]) -> bool {
         let incarnation = self.members.get(&me).map_or(0, |member| member.incarnation);
         self.layouts
             .change
             .as_mut()
-            .is_some_and(|change| change.hold(me, incarnation, partitions.iter().copied()))
+            .is_some_and(|change| change.record_copied(me, incarnation, partitions.iter().copied()))
     }
 
     /// Stages a placement for a member; `None` excludes it from the layout.
     pub fn stage_edit(&mut self, id: NodeId, place: Option<Placement>) {
-        self.decide(id, place, false);
+        self.record_edit(id, place, false);
     }
 
     /// Stages a member's departure: it hands off its data and leaves the cluster.
     pub(crate) fn stage_departure(&mut self, id: NodeId) {
-        self.decide(id, None, true);
+        self.record_edit(id, None, true);
     }
 
-    fn decide(&mut self, id: NodeId, place: Option<Placement>, leaves: bool) {
+    fn record_edit(&mut self, id: NodeId, place: Option<Placement>, leaves: bool) {
         let edit = self.layouts.edits.entry(id).or_default();
         edit.decision = edit.decision.saturating_add(1);
         (edit.place, edit.leaves) = (place, leaves);
@@ -442,21 +460,23 @@ impl Membership {
 
     /// Returns the nodes that block the layout change: members that have not reached the required phase, or new owners that are
     /// still copying data.
-    pub fn waits_for(&self) -> BTreeSet<NodeId> {
-        let Some((change, course)) = self.course() else {
+    pub fn nodes_blocking_change(&self) -> BTreeSet<NodeId> {
+        let Some((change, course)) = self.change_plan() else {
             return BTreeSet::new();
         };
         let present = &course.present;
-        let behind: BTreeSet<NodeId> = change.behind(LayoutStep::Joint, present).collect();
+        let behind: BTreeSet<NodeId> = change.members_behind(LayoutStep::Joint, present).collect();
         if !behind.is_empty() {
             return behind;
         }
-        let left: Vec<Partition> = course.left(change).collect();
+        let left: Vec<Partition> = course.unswitched_partitions(change).collect();
         if left.is_empty() {
-            return change.behind(LayoutStep::Flipped, present).collect();
+            return change
+                .members_behind(LayoutStep::Flipped, present)
+                .collect();
         }
         let lacks = |at: &Partition, owner: &NodeId| {
-            present.incarnations.contains_key(owner) && !change.is_held(*owner, *at, present)
+            present.incarnations.contains_key(owner) && !change.has_copied(*owner, *at, present)
         };
         left.iter()
             .flat_map(|at| {
@@ -471,29 +491,31 @@ impl Membership {
     }
 
     /// Returns the partitions whose owners are changing.
-    pub(crate) fn changing(&self) -> Vec<Partition> {
-        self.course()
+    pub(crate) fn changing_partitions(&self) -> Vec<Partition> {
+        self.change_plan()
             .map_or(Vec::new(), |(_, course)| course.changing)
     }
 
     /// Returns the changing partitions that have not switched to their new owners yet.
-    pub fn left(&self) -> Vec<Partition> {
-        self.course()
-            .map_or(Vec::new(), |(change, course)| course.left(change).collect())
+    pub fn unswitched_partitions(&self) -> Vec<Partition> {
+        self.change_plan().map_or(Vec::new(), |(change, course)| {
+            course.unswitched_partitions(change).collect()
+        })
     }
 
     /// Returns, for each new owner, how many partitions it gains in the layout change and how many of them it has copied.
-    pub fn gains(&self) -> BTreeMap<NodeId, (usize, usize)> {
+    pub fn transfer_counts(&self) -> BTreeMap<NodeId, (usize, usize)> {
         let mut gains = BTreeMap::new();
-        let Some((change, course)) = self.course() else {
+        let Some((change, course)) = self.change_plan() else {
             return gains;
         };
         for at in course.changing.iter().copied() {
-            for owner in course.settled.gainers(at, &course.next) {
+            for owner in course.settled.new_owners(at, &course.next) {
                 let (due, held) = gains.entry(owner).or_default();
                 *due += 1;
                 *held += usize::from(
-                    change.has_flipped(at, &course) || change.is_held(owner, at, &course.present),
+                    change.has_switched(at, &course)
+                        || change.has_copied(owner, at, &course.present),
                 );
             }
         }
@@ -502,16 +524,22 @@ impl Membership {
 
     /// Returns the staged replication factor, or else the current one.
     pub(crate) fn staged_replicas(&self) -> u8 {
-        self.layouts
-            .replicas
-            .map_or_else(|| self.latest().replicas().all(), |(_, replicas)| replicas)
+        self.layouts.replicas.map_or_else(
+            || self.latest_layout().replicas().default_factor(),
+            |(_, replicas)| replicas,
+        )
     }
 
     /// Returns a database's staged replication factor, or else its current one; `None` if it uses the cluster's.
     pub(crate) fn staged_replicas_of(&self, db: Db) -> Option<u8> {
         match self.layouts.own_replicas.get(&db) {
             Some((_, replicas)) => Some(*replicas).filter(|replicas| *replicas > 0),
-            None => self.latest().replicas().own().get(&db).copied(),
+            None => self
+                .latest_layout()
+                .replicas()
+                .overrides()
+                .get(&db)
+                .copied(),
         }
     }
 
@@ -521,8 +549,8 @@ impl Membership {
     }
 
     /// Returns a member's placement in the latest layout.
-    pub fn place_of(&self, id: NodeId) -> Option<Placement> {
-        let latest = self.latest();
+    pub fn placement_of(&self, id: NodeId) -> Option<Placement> {
+        let latest = self.latest_layout();
         latest.member(id).map(|member| Placement {
             weight: member.weight,
             zone: member.zone.clone(),
@@ -530,48 +558,51 @@ impl Membership {
     }
 
     /// Returns a member's staged placement, or else its current one.
-    pub fn staged_place(&self, id: NodeId) -> Option<Placement> {
+    pub fn staged_placement(&self, id: NodeId) -> Option<Placement> {
         match self.layouts.edits.get(&id) {
             Some(edit) => edit.place.clone(),
-            None => self.place_of(id),
+            None => self.placement_of(id),
         }
     }
 
     /// Returns the changes that are staged but not committed.
-    pub fn staged(&self) -> Vec<Subject> {
+    pub fn staged_edits(&self) -> Vec<EditTarget> {
         let staged_for =
-            |member: &&Member| self.staged_place(member.id) != self.place_of(member.id);
+            |member: &&Member| self.staged_placement(member.id) != self.placement_of(member.id);
         let gone = |id: &NodeId| !self.members.get(id).is_some_and(Member::is_present);
-        let latest = self.latest();
-        let members = self.present().filter(staged_for).map(|member| member.id);
+        let latest = self.latest_layout();
+        let members = self
+            .current_members()
+            .filter(staged_for)
+            .map(|member| member.id);
         let removed = latest.members().iter().map(|member| member.id).filter(gone);
         let replicas = self
             .layouts
             .replicas
-            .filter(|(_, replicas)| *replicas != latest.replicas().all());
-        let own = latest.replicas().own();
+            .filter(|(_, replicas)| *replicas != latest.replicas().default_factor());
+        let own = latest.replicas().overrides();
         let differs = |db: &&Db| self.staged_replicas_of(**db) != own.get(*db).copied();
         let of_databases = self
             .layouts
             .own_replicas
             .keys()
             .filter(differs)
-            .map(|db| Subject::ReplicasOf(*db));
-        let members = members.chain(removed).map(Subject::Member);
+            .map(|db| EditTarget::ReplicasOf(*db));
+        let members = members.chain(removed).map(EditTarget::Member);
         members
-            .chain(replicas.map(|_| Subject::Replicas))
+            .chain(replicas.map(|_| EditTarget::Replicas))
             .chain(of_databases)
             .collect()
     }
 
     /// Plans the layout that results from applying the given staged changes to the latest layout. Removed members are excluded.
-    pub(crate) fn planned(&self, edits: &[Subject]) -> Layout {
-        let latest = self.latest();
+    pub(crate) fn plan_layout(&self, edits: &[EditTarget]) -> Layout {
+        let latest = self.latest_layout();
         let member = |member: &Member| {
-            let place = if edits.contains(&Subject::Member(member.id)) {
-                self.staged_place(member.id)
+            let place = if edits.contains(&EditTarget::Member(member.id)) {
+                self.staged_placement(member.id)
             } else {
-                self.place_of(member.id)
+                self.placement_of(member.id)
             };
             place.map(|Placement { weight, zone }| LayoutMember {
                 id: member.id,
@@ -579,7 +610,7 @@ impl Membership {
                 zone,
             })
         };
-        let members: Vec<LayoutMember> = self.present().filter_map(member).collect();
+        let members: Vec<LayoutMember> = self.current_members().filter_map(member).collect();
         plan(
             &members,
             self.partitions,
@@ -588,43 +619,52 @@ impl Membership {
         )
     }
 
-    fn planned_replicas(&self, edits: &[Subject]) -> Replicas {
-        let mut replicas = self.latest().replicas().clone();
+    fn planned_replicas(&self, edits: &[EditTarget]) -> Replicas {
+        let mut replicas = self.latest_layout().replicas().clone();
         for subject in edits {
             match subject {
-                Subject::Member(_) => {}
-                Subject::Replicas => replicas.set_all(self.staged_replicas()),
-                Subject::ReplicasOf(db) => replicas.set_own(*db, self.staged_replicas_of(*db)),
+                EditTarget::Member(_) => {}
+                EditTarget::Replicas => replicas.set_default(self.staged_replicas()),
+                EditTarget::ReplicasOf(db) => {
+                    replicas.set_override(*db, self.staged_replicas_of(*db))
+                }
             }
         }
         replicas
     }
 
     /// Starts a layout change that applies the given staged changes.
-    pub fn propose(&mut self, edits: &[Subject]) -> Result<Arc<Layout>, ProposalError> {
+    pub fn propose(&mut self, edits: &[EditTarget]) -> Result<Arc<Layout>, ProposalError> {
         if let Some(change) = &self.layouts.change {
             return Err(ProposalError::ChangeUnderWay(change.next.version()));
         }
-        let next = self.planned(edits);
+        let next = self.plan_layout(edits);
         if next.members().iter().all(|member| member.weight == 0) {
             return Err(ProposalError::NoOwners);
         }
-        let settled = self.settled();
+        let settled = self.active_layout();
         self.layouts.settled = Some(settled);
-        let change = LayoutChange::to(next);
+        let change = LayoutChange::with_target(next);
         let next = change.next.clone();
         self.layouts.change = Some(change);
         Ok(next)
     }
 
     /// Discards the staged changes. Removed members stay removed.
-    pub(crate) fn revert(&mut self) {
-        for subject in self.staged() {
+    pub(crate) fn discard_staged_edits(&mut self) {
+        for subject in self.staged_edits() {
             match subject {
-                Subject::Member(id) => self.stage_edit(id, self.place_of(id)),
-                Subject::Replicas => self.stage_replicas(self.latest().replicas().all()),
-                Subject::ReplicasOf(db) => {
-                    let own = self.latest().replicas().own().get(&db).copied();
+                EditTarget::Member(id) => self.stage_edit(id, self.placement_of(id)),
+                EditTarget::Replicas => {
+                    self.stage_replicas(self.latest_layout().replicas().default_factor())
+                }
+                EditTarget::ReplicasOf(db) => {
+                    let own = self
+                        .latest_layout()
+                        .replicas()
+                        .overrides()
+                        .get(&db)
+                        .copied();
                     self.stage_replicas_of(db, own);
                 }
             }

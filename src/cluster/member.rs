@@ -20,11 +20,11 @@ use crate::ring::{Layout, Partitions};
 /// The membership encoding version. Format 1 lacks member lengths, features and states, 2 lacks layouts, and 3 lacks per-database
 /// replication factors. Formats 2 and 3 are written while they suffice, so that older versions can read them.
 const FORMAT: u8 = 4;
-const ALIKE: u8 = 3;
-const UNDECIDED: u8 = 2;
+const FORMAT_WITHOUT_OVERRIDES: u8 = 3;
+const FORMAT_WITHOUT_LAYOUTS: u8 = 2;
 
 /// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
-/// peers that announce it ([`super::ClusterView::can`]). No bit is ever cleared or reused.
+/// peers that announce it ([`super::ClusterView::supports`]). No bit is ever cleared or reused.
 pub const FEATURES: u64 = REQUIRED_FEATURES
     | NEW_ROWS
     | BACKUP_CUT
@@ -97,7 +97,7 @@ pub enum MemberState {
 
 impl MemberState {
     /// Returns the display name.
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             MemberState::Up => "up",
             MemberState::Leaving => "leaving",
@@ -146,13 +146,13 @@ pub struct Member {
 impl Member {
     /// Encodes the member with a length prefix, so that readers can skip fields added by later versions.
     pub fn put(&self, out: &mut impl BufMut) {
-        self.put_with(&[], out);
+        self.put_with_extension(&[], out);
     }
 
     /// Encodes the member record, and embeds `more` in it as an optional field that older redynamo versions ignore.
-    pub fn put_with(&self, more: &[u8], out: &mut impl BufMut) {
+    pub fn put_with_extension(&self, more: &[u8], out: &mut impl BufMut) {
         let mut own = Vec::with_capacity(64);
-        self.put_described(&mut own);
+        self.put_base_fields(&mut own);
         put_varint(&mut own, self.features);
         own.put_u8(self.state as u8);
         put_varint(&mut own, self.decision);
@@ -166,13 +166,13 @@ impl Member {
     }
 
     pub fn read(reader: &mut Reader) -> Decoded<Member> {
-        Member::read_with(reader).map(|(member, _)| member)
+        Member::read_with_extension(reader).map(|(member, _)| member)
     }
 
     /// Decodes a member and the extension bytes that follow its fields.
-    pub(crate) fn read_with(reader: &mut Reader) -> Decoded<(Member, Bytes)> {
+    pub(crate) fn read_with_extension(reader: &mut Reader) -> Decoded<(Member, Bytes)> {
         let mut own = Reader::new(reader.bytes()?);
-        let mut member = Member::read_described(&mut own)?;
+        let mut member = Member::read_base_fields(&mut own)?;
         member.features = own.varint()?;
         member.state = MemberState::of(own.u8()?)?;
         member.decision = own.varint()?;
@@ -185,7 +185,7 @@ impl Member {
         Ok((member, more))
     }
 
-    fn put_described(&self, out: &mut impl BufMut) {
+    fn put_base_fields(&self, out: &mut impl BufMut) {
         out.put_u64(self.id.0);
         put_varint(out, self.incarnation);
         put_bytes(out, self.name.as_bytes());
@@ -197,7 +197,7 @@ impl Member {
     }
 
     /// Decodes the member fields that all versions of the membership encoding have.
-    fn read_described(reader: &mut Reader) -> Decoded<Member> {
+    fn read_base_fields(reader: &mut Reader) -> Decoded<Member> {
         Ok(Member {
             id: NodeId(reader.u64()?),
             incarnation: reader.varint()?,
@@ -227,7 +227,7 @@ impl Member {
         // Break ties deterministically: two nodes may see different addresses for the same incarnation.
         let described = |member: &Member| {
             let mut out = Vec::new();
-            member.put_described(&mut out);
+            member.put_base_fields(&mut out);
             (
                 member.incarnation,
                 out,
@@ -295,7 +295,7 @@ impl Membership {
         }
         let mut changed = false;
         for (id, theirs) in &other.members {
-            changed |= self.take_over(*id, theirs);
+            changed |= self.merge_member(*id, theirs);
         }
         if self.layouts != other.layouts {
             let before = self.layouts.clone();
@@ -305,7 +305,7 @@ impl Membership {
         changed
     }
 
-    fn take_over(&mut self, id: NodeId, theirs: &Member) -> bool {
+    fn merge_member(&mut self, id: NodeId, theirs: &Member) -> bool {
         match self.members.get_mut(&id) {
             Some(mine) if mine == theirs => false,
             Some(mine) => {
@@ -332,13 +332,13 @@ impl Membership {
     }
 
     /// Returns the members that have not been removed.
-    pub fn present(&self) -> impl Iterator<Item = &Member> {
+    pub fn current_members(&self) -> impl Iterator<Item = &Member> {
         self.members.values().filter(|member| member.is_present())
     }
 
     /// Looks up a current member by name.
-    pub fn named(&self, name: &str) -> Option<&Member> {
-        self.present().find(|member| member.name == name)
+    pub fn member_named(&self, name: &str) -> Option<&Member> {
+        self.current_members().find(|member| member.name == name)
     }
 
     /// Returns a digest with which nodes compare their membership and layout.
@@ -352,11 +352,11 @@ impl Membership {
 
     pub fn put(&self, out: &mut impl BufMut) {
         out.put_u8(if self.layouts.is_untouched() {
-            UNDECIDED
-        } else if self.layouts.has_own_replicas() {
+            FORMAT_WITHOUT_LAYOUTS
+        } else if self.layouts.has_replica_overrides() {
             FORMAT
         } else {
-            ALIKE
+            FORMAT_WITHOUT_OVERRIDES
         });
         out.put_u64(self.cluster.0);
         out.put_slice(&self.key);
@@ -372,8 +372,8 @@ impl Membership {
     pub fn read(reader: &mut Reader) -> Decoded<Membership> {
         let format = reader.u8()?;
         let member: fn(&mut Reader) -> Decoded<Member> = match format {
-            1 => Member::read_described,
-            UNDECIDED | ALIKE | FORMAT => Member::read,
+            1 => Member::read_base_fields,
+            FORMAT_WITHOUT_LAYOUTS | FORMAT_WITHOUT_OVERRIDES | FORMAT => Member::read,
             _ => return Err(DecodeError::Unknown("membership")),
         };
         let cluster = ClusterId(reader.u64()?);
@@ -384,7 +384,7 @@ impl Membership {
         let replicas = reader.u8()?;
         let members = reader.list(|it| member(it).map(|member| (member.id, member)))?;
         let layouts = match format {
-            ALIKE | FORMAT => Layouts::read(reader, format == FORMAT)?,
+            FORMAT_WITHOUT_OVERRIDES | FORMAT => Layouts::read(reader, format == FORMAT)?,
             _ => Layouts::default(),
         };
         Ok(Membership {
@@ -430,7 +430,7 @@ impl Digest {
     }
 
     /// Returns whether `other` has the same members but a different layout.
-    pub(crate) fn disputes(&self, other: &Digest) -> bool {
+    pub(crate) fn has_layout_mismatch(&self, other: &Digest) -> bool {
         self.members == other.members && self.layout != other.layout
     }
 }
@@ -517,7 +517,7 @@ mod tests {
         #[test]
         fn a_removed_member_stays_removed(a in any_membership(), others in prop::collection::vec(any_membership(), 0..6)) {
             let mut removed = a.clone();
-            let gone: Vec<NodeId> = removed.present().map(|member| member.id).collect();
+            let gone: Vec<NodeId> = removed.current_members().map(|member| member.id).collect();
             gone.iter().for_each(|id| assert!(removed.remove(*id) && !removed.remove(*id)));
             let all = merged(others.iter().chain([&removed]).chain(&others));
             prop_assert!(gone.iter().all(|id| all.members[id].state == MemberState::Removed));
@@ -587,8 +587,8 @@ mod tests {
     fn removed_member_owns_no_partition_and_frees_its_name() {
         let mut all = of([member(1), member(2)]);
         assert!(all.remove(NodeId(2)));
-        assert!(all.named("n2").is_none() && all.present().count() == 1);
-        let layout = all.settled();
+        assert!(all.member_named("n2").is_none() && all.current_members().count() == 1);
+        let layout = all.active_layout();
         assert!(
             layout
                 .partitions()
@@ -608,7 +608,7 @@ mod tests {
         put_varint(&mut out, all.members.len() as u64);
         all.members
             .values()
-            .for_each(|member| member.put_described(&mut out));
+            .for_each(|member| member.put_base_fields(&mut out));
         let read = Membership::read(&mut Reader::new(out.into())).unwrap();
         let expected = of([1, 2].map(|id| Member {
             features: 0,
@@ -631,18 +631,18 @@ mod tests {
     #[test]
     fn gossip_digests_conflict_only_if_the_same_membership_yields_different_layouts() {
         let all = of([member(1), member(2)]);
-        let digest = all.digest(&all.settled());
+        let digest = all.digest(&all.active_layout());
         let mut wire = Vec::new();
         digest.put(&mut wire);
         assert_eq!(Digest::read(&mut Reader::new(wire.into())), Ok(digest));
         assert!(
-            digest.disputes(&Digest {
+            digest.has_layout_mismatch(&Digest {
                 layout: 1,
                 ..digest
-            }) && !digest.disputes(&digest)
+            }) && !digest.has_layout_mismatch(&digest)
         );
         assert!(
-            !digest.disputes(&Digest {
+            !digest.has_layout_mismatch(&Digest {
                 members: 1,
                 layout: 1,
                 ..digest

@@ -14,10 +14,10 @@ pub(crate) mod slots;
 pub(crate) mod symptoms;
 pub(crate) mod view;
 
-pub use demotions::{Assessment, Demotion, DemotionPhase, Demotions, Reason};
-pub(crate) use detector::{Detector, Doubt, FreeSpaceLevel, Opinion};
+pub use demotions::{Assessment, Demotion, DemotionPhase, DemotionReason, Demotions};
+pub(crate) use detector::{Detector, FreeSpaceLevel, PeerDiagnosis, SuspicionCause};
 pub use detector::{Health, Verdict};
-pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
+pub use layouts::{CurrentOwners, EditTarget, Layouts, Placement, ProposalError};
 pub use member::SPREADS_COORDINATORS;
 pub(crate) use member::{
     BACKUP_CUT, Digest, INTERNAL_STEPS, LISTINGS, NEW_ROWS, NUMBERED_MESSAGES, SYNCED_STEPS,
@@ -27,6 +27,6 @@ pub use member::{
     DEMOTIONS, FEATURES, Member, MemberState, Membership, REQUIRED_FEATURES, SCANS_OF_REGIONS,
     WATCHES,
 };
-pub use outlook::Outlook;
+pub use outlook::PingReport;
 pub(crate) use outlook::Uptimes;
 pub(crate) use view::ClusterView;

@@ -13,33 +13,33 @@ use crate::base::id::NodeId;
 
 /// The length of one period of samples of a peer's clock offset. Only the current and the previous period are used, because
 /// clocks drift.
-const KEPT_MS: u64 = 60_000;
+const SAMPLE_PERIOD_MS: u64 = 60_000;
 /// The maximum number of unreachable members decoded from one ping.
-const MOST: usize = 1 << 16;
+const MAX_UNREACHABLE_MEMBERS: usize = 1 << 16;
 
 /// A node's clock reading and unreachable members, sent with each ping.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Outlook {
+pub struct PingReport {
     /// The node's monotonic clock: milliseconds since boot, including suspension.
     pub(crate) uptime_ms: u64,
     /// The members that the node cannot reach, or that report not being ready.
     pub misses: Vec<NodeId>,
 }
 
-impl Outlook {
+impl PingReport {
     pub fn put(&self, out: &mut impl BufMut) {
         out.put_u64(self.uptime_ms);
         put_varint(out, self.misses.len() as u64);
         self.misses.iter().for_each(|id| out.put_u64(id.0));
     }
 
-    pub fn read(reader: &mut Reader) -> Decoded<Outlook> {
+    pub fn read(reader: &mut Reader) -> Decoded<PingReport> {
         let uptime_ms = reader.u64()?;
         let count = reader.varint()? as usize;
-        let misses: Decoded<Vec<NodeId>> = (0..count.min(MOST))
+        let misses: Decoded<Vec<NodeId>> = (0..count.min(MAX_UNREACHABLE_MEMBERS))
             .map(|_| reader.u64().map(NodeId))
             .collect();
-        Ok(Outlook {
+        Ok(PingReport {
             uptime_ms,
             misses: misses?,
         })
@@ -52,11 +52,11 @@ impl Outlook {
 /// gives a lower bound on that offset, and the largest bound is the most accurate. The estimate is never ahead of the peer's
 /// clock.
 #[derive(Debug, Default)]
-pub(crate) struct Uptimes(Mutex<BTreeMap<NodeId, Sight>>);
+pub(crate) struct Uptimes(Mutex<BTreeMap<NodeId, OffsetBounds>>);
 
 /// Lower bounds on a peer's clock offset, from the replies of the current and the previous minute.
 #[derive(Debug, Clone, Copy)]
-struct Sight {
+struct OffsetBounds {
     began_ms: u64,
     ahead: i64,
     before: Option<i64>,
@@ -69,7 +69,7 @@ impl Uptimes {
     pub(crate) fn note(&self, node: NodeId, theirs_ms: u64, own_ms: u64) {
         let ahead = theirs_ms.cast_signed().wrapping_sub(own_ms.cast_signed());
         let mut sights = self.0.lock();
-        let fresh = Sight {
+        let fresh = OffsetBounds {
             began_ms: own_ms,
             ahead,
             before: None,
@@ -78,8 +78,8 @@ impl Uptimes {
         let sight = sights.entry(node).or_insert(fresh);
         if sight.stale {
             *sight = fresh;
-        } else if own_ms.saturating_sub(sight.began_ms) >= KEPT_MS {
-            *sight = Sight {
+        } else if own_ms.saturating_sub(sight.began_ms) >= SAMPLE_PERIOD_MS {
+            *sight = OffsetBounds {
                 before: Some(sight.ahead),
                 ..fresh
             };
@@ -89,7 +89,7 @@ impl Uptimes {
 
     /// Marks the estimate of a peer's uptime clock as stale, since the peer may have rebooted. The estimate stays in use until
     /// the peer's next reply, because without one, commands forwarded on a new link could not be given a deadline.
-    pub(crate) fn doubt(&self, node: NodeId) {
+    pub(crate) fn mark_stale(&self, node: NodeId) {
         self.0
             .lock()
             .entry(node)
@@ -97,9 +97,9 @@ impl Uptimes {
     }
 
     /// Returns a lower bound on a peer's clock at local time `own_ms`; `None` without a sample.
-    pub(crate) fn of(&self, node: NodeId, own_ms: u64) -> Option<u64> {
+    pub(crate) fn lower_bound_ms(&self, node: NodeId, own_ms: u64) -> Option<u64> {
         let sights = self.0.lock();
-        let Sight { ahead, before, .. } = sights.get(&node)?;
+        let OffsetBounds { ahead, before, .. } = sights.get(&node)?;
         Some(own_ms.saturating_add_signed(before.map_or(*ahead, |before| before.max(*ahead))))
     }
 }
@@ -112,23 +112,27 @@ mod tests {
     fn peer_clock_estimate_uses_the_fastest_reply_and_is_never_ahead() {
         let uptimes = Uptimes::default();
         let peer = NodeId(1);
-        assert_eq!(uptimes.of(peer, 1_000), None);
+        assert_eq!(uptimes.lower_bound_ms(peer, 1_000), None);
         // The peer's clock is 5,000 ms ahead, and replies take 40, 1 and 900 ms.
         for (sent, took) in [(1_000, 40), (2_000, 1), (3_000, 900)] {
             uptimes.note(peer, sent + 5_000, sent + took);
         }
-        assert_eq!(uptimes.of(peer, 10_000), Some(14_999));
+        assert_eq!(uptimes.lower_bound_ms(peer, 10_000), Some(14_999));
         // Neither a reply delayed by a minute nor the start of a new sampling window changes the estimate.
         uptimes.note(peer, 15_000, 70_000);
-        assert_eq!(uptimes.of(peer, 70_000), Some(74_999));
+        assert_eq!(uptimes.lower_bound_ms(peer, 70_000), Some(74_999));
         uptimes.note(peer, 75_000, 70_002);
         uptimes.note(peer, 145_000, 140_002);
-        assert_eq!(uptimes.of(peer, 150_000), Some(154_998));
-        uptimes.doubt(peer);
-        assert_eq!(uptimes.of(peer, 150_000), Some(154_998), "over a new link");
+        assert_eq!(uptimes.lower_bound_ms(peer, 150_000), Some(154_998));
+        uptimes.mark_stale(peer);
+        assert_eq!(
+            uptimes.lower_bound_ms(peer, 150_000),
+            Some(154_998),
+            "over a new link"
+        );
         uptimes.note(peer, 20, 150_000);
         assert_eq!(
-            uptimes.of(peer, 150_000),
+            uptimes.lower_bound_ms(peer, 150_000),
             Some(20),
             "its machine has started again"
         );
@@ -136,7 +140,7 @@ mod tests {
 
     #[test]
     fn ping_payload_of_uptime_and_unreachable_members_round_trips() {
-        let sent = Outlook {
+        let sent = PingReport {
             uptime_ms: 7,
             misses: vec![NodeId(3), NodeId(u64::MAX)],
         };
@@ -144,7 +148,7 @@ mod tests {
         sent.put(&mut wire);
         let mut reader = Reader::new(wire.freeze());
         assert_eq!(
-            (Outlook::read(&mut reader), reader.remaining()),
+            (PingReport::read(&mut reader), reader.remaining()),
             (Ok(sent), 0)
         );
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::view::Standing;
+use super::view::MemberStatus;
 use crate::base::id::{NodeId, Partition};
 use crate::ring::Ring;
 
@@ -33,7 +33,7 @@ impl SlotMap {
     /// Builds the slot map from the ring, the members' status and each partition's coordinator.
     pub(super) fn new(
         ring: &Ring,
-        nodes: &BTreeMap<NodeId, Standing>,
+        nodes: &BTreeMap<NodeId, MemberStatus>,
         coordinator: impl Fn(Partition) -> Option<NodeId>,
     ) -> SlotMap {
         let has_cluster_mode = |id: &NodeId| {
@@ -48,7 +48,7 @@ impl SlotMap {
         let mut ranges: Vec<SlotRange> = Vec::new();
         for partition in ring.partitions().iter() {
             let others = ring
-                .preference(partition)
+                .preference_list(partition)
                 .iter()
                 .copied()
                 .filter(|id| is_live(id));
@@ -86,13 +86,13 @@ impl SlotMap {
     }
 }
 
-fn hash_of(ranges: &[SlotRange], nodes: &BTreeMap<NodeId, Standing>) -> u64 {
+fn hash_of(ranges: &[SlotRange], nodes: &BTreeMap<NodeId, MemberStatus>) -> u64 {
     let mut text = Vec::new();
     for SlotRange { first, last, node } in ranges {
         text.extend([first.to_be_bytes(), last.to_be_bytes()].concat());
         text.extend(node.0.to_be_bytes());
     }
-    for (id, Standing { member, .. }) in nodes {
+    for (id, MemberStatus { member, .. }) in nodes {
         if ranges.iter().any(|range| range.node == *id) {
             text.extend(member.host.as_bytes());
             text.extend(member.cluster_port.to_be_bytes());

@@ -9,7 +9,7 @@ use crate::base::timeouts;
 /// The number of pings from which a peer's usual delay is taken: six seconds with the default settings.
 const PINGS_KEPT: usize = 24;
 /// A peer is slow only if its delay is this many times that of another peer. Otherwise this node or all nodes are slow.
-const SLOWER_BY: u32 = 8;
+const SLOW_DELAY_FACTOR: u32 = 8;
 /// A process that uses at least this share of one core, in percent, is busy.
 const BUSY_PERCENT: u64 = 25;
 /// The shortest period over which the use of the CPU is measured.
@@ -59,7 +59,7 @@ impl PingDelays {
         let measured = |peer: &NodeId| Some((*peer, self.0.get(peer)?.median_delay()?));
         let delays: Vec<_> = peers.iter().filter_map(measured).collect();
         let least = delays.iter().map(|it| it.1).min().unwrap_or_default();
-        let limit = timeouts::node::slow_ping(failure_timeout).max(least * SLOWER_BY);
+        let limit = timeouts::node::slow_ping(failure_timeout).max(least * SLOW_DELAY_FACTOR);
         let slow = delays.into_iter().filter(|(_, delay)| *delay > limit);
         slow.map(|(peer, _)| peer).collect()
     }
@@ -105,15 +105,15 @@ impl CpuUse {
 
 /// Measures for how long a condition has held without a break or a change.
 #[derive(Debug)]
-pub(crate) struct Lasting<T>(Option<(T, Duration)>);
+pub(crate) struct ConditionTimer<T>(Option<(T, Duration)>);
 
-impl<T> Default for Lasting<T> {
+impl<T> Default for ConditionTimer<T> {
     fn default() -> Self {
-        Lasting(None)
+        ConditionTimer(None)
     }
 }
 
-impl<T: PartialEq> Lasting<T> {
+impl<T: PartialEq> ConditionTimer<T> {
     /// Records the condition's `state` at `now`. Returns for how long it has been the same, or `None` if it does not hold.
     pub(crate) fn note(&mut self, state: Option<T>, now: Duration) -> Option<Duration> {
         self.0 = match (self.0.take(), state) {

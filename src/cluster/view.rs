@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::demotions::{Demotion, Reason};
+use super::demotions::{Demotion, DemotionReason};
 use super::detector::Health;
-use super::groups::{Succession, groups};
-use super::layouts::InForce;
+use super::groups::{CoordinatorOrder, group_by_owners};
+use super::layouts::CurrentOwners;
 use super::member::{DEMOTIONS, Member};
 use super::slots::SlotMap;
 use crate::base::id::{Db, NodeId, Partition, Region};
@@ -16,7 +16,7 @@ use crate::ring::Ring;
 
 /// A member's status as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct MemberStatus {
     pub member: Member,
     pub live: bool,
     /// The health that the member last reported.
@@ -26,16 +26,20 @@ pub struct Standing {
     pub demotion: Option<Demotion>,
 }
 
-impl Standing {
+impl MemberStatus {
     /// Returns whether the member can coordinate: it has caught up, and has found no fault in itself that would stop commands or
     /// make them wrong. A member that only a third node reaches can too. If this node chose another, the two coordinators would
     /// keep deposing each other.
     fn is_fit(&self) -> bool {
-        let sickness = self.demotion.and_then(Demotion::sickness);
+        let sickness = self.demotion.and_then(Demotion::active_fault);
         (self.live && self.health.ready || self.via.is_some())
             && !matches!(
                 sickness,
-                Some(Reason::CutOff | Reason::StalledDisk | Reason::WrongClock)
+                Some(
+                    DemotionReason::CutOff
+                        | DemotionReason::StalledDisk
+                        | DemotionReason::WrongClock
+                )
             )
     }
 }
@@ -81,7 +85,7 @@ impl ReplicaSlot {
     }
 
     /// Returns this replica slot with `node` as a stand-in for its owner.
-    pub(crate) fn taken_by(&self, node: NodeId) -> ReplicaSlot {
+    pub(crate) fn with_stand_in(&self, node: NodeId) -> ReplicaSlot {
         let owner = self.stands_in_for.unwrap_or(self.node);
         let roles = self.roles.map(|side| {
             if side == QuorumRole::Neither {
@@ -100,7 +104,7 @@ impl ReplicaSlot {
 
     /// Returns whether this replica counts in a quorum: that of the current owners (`side` 0), or the second one that writes need
     /// during a layout change (`side` 1). `strict` excludes stand-ins.
-    pub(crate) fn counts(&self, side: usize, strict: bool) -> bool {
+    pub(crate) fn counts_in_quorum(&self, side: usize, strict: bool) -> bool {
         let side = self.roles.get(side).copied().unwrap_or(QuorumRole::Neither);
         self.votes && (side == QuorumRole::Owner || (side == QuorumRole::StandIn && !strict))
     }
@@ -117,7 +121,7 @@ pub(crate) struct ReplicaSlots {
 impl ReplicaSlots {
     /// Fills vacant replica slots during a layout change when no stand-in is left: an outgoing owner stands in for an incoming
     /// owner, and vice versa.
-    fn let_others_sit(&mut self, vacant: impl Iterator<Item = ReplicaSlot>) {
+    fn fill_vacant_slots(&mut self, vacant: impl Iterator<Item = ReplicaSlot>) {
         let one_sided = |replica_slot: &&mut ReplicaSlot| {
             replica_slot.votes
                 && replica_slot.stands_in_for.is_none()
@@ -168,14 +172,14 @@ pub struct OwnershipEpoch {
 
 impl OwnershipEpoch {
     /// Captures the current owners. Reuses the preference lists of `former` if the layout is unchanged.
-    pub fn new(force: InForce, former: Option<&OwnershipEpoch>) -> OwnershipEpoch {
+    pub fn new(force: CurrentOwners, former: Option<&OwnershipEpoch>) -> OwnershipEpoch {
         let ring = former
             .map(|epoch| &epoch.ring)
             .filter(|ring| *ring.layout() == force.layout)
             .cloned();
         let ring = ring.unwrap_or_else(|| Arc::new(Ring::new(force.layout)));
         OwnershipEpoch {
-            groups: groups(&ring, &force.pending_owners),
+            groups: group_by_owners(&ring, &force.pending_owners),
             ring,
             pending_owners: force.pending_owners,
             change: force.change,
@@ -196,7 +200,7 @@ pub struct ClusterView {
     /// The current owners, and the pending ones that writes must reach as well.
     pub epoch: Arc<OwnershipEpoch>,
     /// All members, including this node.
-    pub nodes: BTreeMap<NodeId, Standing>,
+    pub nodes: BTreeMap<NodeId, MemberStatus>,
     /// The coordinator of each partition, by partition number; `None` if no candidate is live.
     coordinators: Vec<Option<NodeId>>,
     /// The slot map for Redis Cluster clients.
@@ -211,22 +215,26 @@ pub struct ClusterView {
 
 impl ClusterView {
     /// Builds the view of node `me` from the status of all members.
-    pub fn new(me: NodeId, epoch: Arc<OwnershipEpoch>, nodes: BTreeMap<NodeId, Standing>) -> Self {
+    pub fn new(
+        me: NodeId,
+        epoch: Arc<OwnershipEpoch>,
+        nodes: BTreeMap<NodeId, MemberStatus>,
+    ) -> Self {
         let ring = epoch.ring.clone();
-        let succession = Succession::new(&ring, &nodes);
+        let succession = CoordinatorOrder::new(&ring, &nodes);
         let coordinators = ring.partitions().iter().map(|partition| {
-            let first = |list: &[NodeId], fits: fn(&Standing) -> bool| {
+            let first = |list: &[NodeId], fits: fn(&MemberStatus) -> bool| {
                 let mut list = list.iter().copied();
                 list.find(|id| nodes.get(id).is_some_and(fits))
             };
-            let votes = |it: &Standing| it.live && it.health.votes;
-            let owners = &ranked(
+            let votes = |it: &MemberStatus| it.live && it.health.votes;
+            let owners = &sort_demoted_last(
                 succession.of(ring.owners(partition)),
                 (&ring, partition),
                 &nodes,
             );
             // An owner that has not caught up coordinates only if no owner is fit. See rule 25 (leadership).
-            first(owners, Standing::is_fit)
+            first(owners, MemberStatus::is_fit)
                 .or_else(|| first(owners, votes))
                 .or_else(|| first(ring.stand_ins(partition), votes))
                 .or_else(|| first(owners, |it| it.live))
@@ -247,28 +255,32 @@ impl ClusterView {
             slots,
         };
         let partitions = view.ring.partitions();
-        let sole: Vec<u8> = partitions.iter().map(|at| view.sole_up_to(at)).collect();
+        let sole: Vec<u8> = partitions
+            .iter()
+            .map(|at| view.max_n_as_sole_replica(at))
+            .collect();
         let is_sole_everywhere = view.is_alone() && sole.iter().all(|most| *most == u8::MAX);
-        let counts = |node: &NodeId| view.counts(*node);
+        let counts = |node: &NodeId| view.counts_in_quorum(*node);
         ClusterView {
             is_sole_everywhere,
-            has_demotions: !view.is_alone() && view.all_can(DEMOTIONS),
+            has_demotions: !view.is_alone() && view.all_support(DEMOTIONS),
             is_whole: !view.epoch.is_changing()
-                && view.ring.preference(Partition(0)).iter().all(counts),
+                && view.ring.preference_list(Partition(0)).iter().all(counts),
             sole,
             ..view
         }
     }
 
-    fn sole_up_to(&self, partition: Partition) -> u8 {
+    fn max_n_as_sole_replica(&self, partition: Partition) -> u8 {
         let others = self
             .ring
-            .preference(partition)
+            .preference_list(partition)
             .iter()
             .filter(|id| **id != self.me);
         // A sole owner is not always the only replica: while it is excluded from quorums, writes also go to a stand-in, if one is
         // available.
-        let sits_alone = self.counts(self.me) || !others.into_iter().any(|id| self.counts(*id));
+        let sits_alone = self.counts_in_quorum(self.me)
+            || !others.into_iter().any(|id| self.counts_in_quorum(*id));
         match self.ring.owners(partition) {
             [first, more @ ..]
                 if *first == self.me
@@ -294,7 +306,7 @@ impl ClusterView {
     }
 
     /// Returns the next hop to `node`: the node itself, or a relay if it is not directly reachable.
-    pub(crate) fn way_to(&self, node: NodeId) -> NodeId {
+    pub(crate) fn next_hop(&self, node: NodeId) -> NodeId {
         self.nodes
             .get(&node)
             .and_then(|standing| standing.via)
@@ -321,28 +333,30 @@ impl ClusterView {
         self.epoch
             .pending_owners
             .get(&region.partition)
-            .map_or(&[], |others| self.ring.others_of(region, others))
+            .map_or(&[], |others| {
+                self.ring.owners_in_other_layout(region, others)
+            })
     }
 
     /// Returns a region's owners; during a layout change, both the old and the new ones.
-    pub(crate) fn holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+    pub(crate) fn joint_owners(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         union(self.ring.owners_of(region), self.pending_owners(region))
     }
 
     /// Returns whether this node owns a region; during a layout change, in either the old or the new layout.
-    pub fn holds(&self, region: Region) -> bool {
+    pub fn is_joint_owner(&self, region: Region) -> bool {
         self.owns_region(region) || self.pending_owners(region).contains(&self.me)
     }
 
     /// Returns a region's live owners except this node; during a layout change, both the old and the new ones.
-    pub(crate) fn live_holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
-        let mut holders = self.holders(region);
+    pub(crate) fn live_joint_peers(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+        let mut holders = self.joint_owners(region);
         holders.retain(|id| *id != self.me && self.is_live(*id));
         holders
     }
 
     /// Returns the owners of `partition` in any database; during a layout change, both the old and the new ones.
-    pub(crate) fn sharers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
+    pub(crate) fn joint_partition_owners(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
         let pending = self.epoch.pending_owners.get(&partition);
         union(self.ring.owners(partition), pending.map_or(&[], |it| it))
     }
@@ -374,19 +388,23 @@ impl ClusterView {
             .ring
             .stand_ins_of(region)
             .iter()
-            .filter(|id| self.counts(**id) && !pending_owners.contains(id));
+            .filter(|id| self.counts_in_quorum(**id) && !pending_owners.contains(id));
         let mut vacant = vacant.into_iter();
         replica_slots.list.extend(
             stand_ins
                 .zip(vacant.by_ref())
-                .map(|(node, replica_slot)| replica_slot.taken_by(*node)),
+                .map(|(node, replica_slot)| replica_slot.with_stand_in(*node)),
         );
-        replica_slots.let_others_sit(vacant);
+        replica_slots.fill_vacant_slots(vacant);
         replica_slots
     }
 
     /// Returns every node that could accept a write for a region: the current replicas and the unused stand-ins.
-    pub(crate) fn takers(&self, region: Region, replica_slots: &ReplicaSlots) -> Vec<ReplicaSlot> {
+    pub(crate) fn write_candidates(
+        &self,
+        region: Region,
+        replica_slots: &ReplicaSlots,
+    ) -> Vec<ReplicaSlot> {
         let sits = |node: NodeId| {
             replica_slots
                 .iter()
@@ -396,7 +414,7 @@ impl ClusterView {
             .ring
             .stand_ins_of(region)
             .iter()
-            .filter(|node| self.counts(**node) && !sits(**node));
+            .filter(|node| self.counts_in_quorum(**node) && !sits(**node));
         let replica_slot = |node: &NodeId| ReplicaSlot {
             node: *node,
             stands_in_for: None,
@@ -412,18 +430,20 @@ impl ClusterView {
 
     /// Finds a stand-in in the same zone as `owner`, and returns the owner's replica slot filled by it. The stand-in must count
     /// in quorums and satisfy `is_free`.
-    pub(crate) fn stand_in_beside(
+    pub(crate) fn stand_in_from_same_zone(
         &self,
         region: Region,
         owner: NodeId,
         is_free: impl Fn(NodeId) -> bool,
     ) -> Option<ReplicaSlot> {
         let fits = |node: &NodeId| {
-            self.counts(*node) && self.zone_of(*node) == self.zone_of(owner) && is_free(*node)
+            self.counts_in_quorum(*node)
+                && self.zone_of(*node) == self.zone_of(owner)
+                && is_free(*node)
         };
         let node = self.ring.stand_ins_of(region).iter().copied().find(fits)?;
         let owner_sets = [self.ring.owners_of(region), self.pending_owners(region)];
-        Some(ReplicaSlot::of_owner(owner, false, owner_sets).taken_by(node))
+        Some(ReplicaSlot::of_owner(owner, false, owner_sets).with_stand_in(node))
     }
 
     /// Returns a node's zone from the layout, or its self-reported zone if it is not in the layout.
@@ -452,19 +472,19 @@ impl ClusterView {
     }
 
     /// Returns whether `node` has announced support for `feature`, one of the bits of [`super::FEATURES`].
-    pub(crate) fn can(&self, node: NodeId, feature: u64) -> bool {
+    pub(crate) fn supports(&self, node: NodeId, feature: u64) -> bool {
         self.nodes
             .get(&node)
             .is_some_and(|standing| standing.member.features & feature != 0)
     }
 
     /// Whether all members announce a feature.
-    pub(crate) fn all_can(&self, feature: u64) -> bool {
-        self.nodes.keys().all(|node| self.can(*node, feature))
+    pub(crate) fn all_support(&self, feature: u64) -> bool {
+        self.nodes.keys().all(|node| self.supports(*node, feature))
     }
 
     /// Whether `node` is live and counts in quorums.
-    pub fn counts(&self, node: NodeId) -> bool {
+    pub fn counts_in_quorum(&self, node: NodeId) -> bool {
         self.nodes
             .get(&node)
             .is_some_and(|standing| standing.live && standing.health.votes)
@@ -481,12 +501,12 @@ impl ClusterView {
 
     /// Returns whether this node does not own the region, but owns its partition in a database with more replicas. Such a node
     /// may coordinate the region while none of the region's owners is ready.
-    pub fn is_proxy(&self, region: Region) -> bool {
+    pub fn owns_partition_but_not_region(&self, region: Region) -> bool {
         self.owns(region.partition) && !self.owns_region(region)
     }
 
     /// Returns whether this node is the only replica of a region.
-    pub(crate) fn is_sole(&self, region: Region) -> bool {
+    pub(crate) fn is_sole_replica(&self, region: Region) -> bool {
         match self.sole.get(usize::from(region.partition.0)).copied() {
             None | Some(0) => false,
             Some(u8::MAX) => true,
@@ -500,17 +520,17 @@ impl ClusterView {
 
     /// Whether all members know the short cursors of scans.
     pub(crate) fn has_short_cursors(&self) -> bool {
-        self.all_can(super::member::SHORT_CURSORS)
+        self.all_support(super::member::SHORT_CURSORS)
     }
 
     /// Returns the owners of a region, in the order in which they become its coordinator.
-    pub(crate) fn succession(&self, region: Region) -> SmallVec<[NodeId; 4]> {
-        let usual = Succession::new(&self.ring, &self.nodes).of(self.ring.owners_of(region));
-        ranked(usual, (&self.ring, region.partition), &self.nodes)
+    pub(crate) fn coordinator_order(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+        let usual = CoordinatorOrder::new(&self.ring, &self.nodes).of(self.ring.owners_of(region));
+        sort_demoted_last(usual, (&self.ring, region.partition), &self.nodes)
     }
 
     /// Returns whether all members take part in [demotions](super::demotions) and pre-votes.
-    pub(crate) fn has_demotions(&self) -> bool {
+    pub(crate) fn all_support_demotions(&self) -> bool {
         self.has_demotions
     }
 
@@ -519,17 +539,21 @@ impl ClusterView {
     }
 
     /// Returns why `node` is sick, if it is.
-    pub fn sickness(&self, node: NodeId) -> Option<Reason> {
-        self.demotion(node)?.sickness()
+    pub fn active_fault(&self, node: NodeId) -> Option<DemotionReason> {
+        self.demotion(node)?.active_fault()
     }
 
     /// Returns whether `node` is reachable, has caught up, and has no fault that keeps it from coordinating.
     pub(crate) fn is_fit(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(Standing::is_fit)
+        self.nodes.get(&node).is_some_and(MemberStatus::is_fit)
     }
 
     /// Returns whether a fit node other than `candidate` coordinates `partition`.
-    pub(crate) fn prefers_other(&self, partition: Partition, candidate: NodeId) -> bool {
+    pub(crate) fn has_other_fit_coordinator(
+        &self,
+        partition: Partition,
+        candidate: NodeId,
+    ) -> bool {
         let coordinator = self.coordinator(partition);
         coordinator.is_some_and(|node| node != candidate && self.is_fit(node))
     }
@@ -540,19 +564,20 @@ impl ClusterView {
 
     /// Returns whether `node` usually coordinates some partitions and other nodes the rest, so that its role spreads the load.
     pub(crate) fn shares_coordination(&self, node: NodeId) -> bool {
-        (1..usize::from(self.ring.partitions().count())).contains(&self.led_by(node))
+        (1..usize::from(self.ring.partitions().count()))
+            .contains(&self.usual_coordinated_count(node))
     }
 
     /// Returns how many partitions a node coordinates when all nodes are ready and none is demoted.
-    pub(crate) fn led_by(&self, node: NodeId) -> usize {
-        let succession = Succession::new(&self.ring, &self.nodes);
+    pub(crate) fn usual_coordinated_count(&self, node: NodeId) -> usize {
+        let succession = CoordinatorOrder::new(&self.ring, &self.nodes);
         let leads = |at: &Partition| succession.of(self.ring.owners(*at)).first() == Some(&node);
         self.ring.partitions().iter().filter(leads).count()
     }
 
     /// Returns the lowest-numbered partition with the same owners as `partition`. It identifies the group of partitions that
     /// share these owners.
-    pub(crate) fn group(&self, partition: Partition) -> Partition {
+    pub(crate) fn owner_group(&self, partition: Partition) -> Partition {
         self.epoch
             .groups
             .get(usize::from(partition.0))
@@ -561,8 +586,11 @@ impl ClusterView {
     }
 
     /// Returns a key that is equal only for regions with the same owners.
-    pub(crate) fn owner_set(&self, region: Region) -> (Partition, usize) {
-        (self.group(region.partition), self.ring.owner_count(region))
+    pub(crate) fn owner_set_key(&self, region: Region) -> (Partition, usize) {
+        (
+            self.owner_group(region.partition),
+            self.ring.owner_count(region),
+        )
     }
 
     /// Returns whether the nodes selected by `is_among` are a majority of both the active and the pending owners of a region.
@@ -577,20 +605,20 @@ impl ClusterView {
     /// Returns whether a majority of a region's owners is live and counts in quorums.
     #[inline]
     pub(crate) fn has_majority(&self, region: Region) -> bool {
-        self.is_whole || self.is_majority(region, |node| self.counts(node))
+        self.is_whole || self.is_majority(region, |node| self.counts_in_quorum(node))
     }
 
     /// Returns whether a majority of a region's owners is available, either directly or through a relay node.
     pub(crate) fn reaches_majority(&self, region: Region) -> bool {
         self.is_whole
             || self.is_majority(region, |node| {
-                self.counts(node) || self.way_to(node) != node
+                self.counts_in_quorum(node) || self.next_hop(node) != node
             })
     }
 
     /// Whether this node reaches a member, directly or through another.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
-        node == self.me || self.is_live(self.way_to(node))
+        node == self.me || self.is_live(self.next_hop(node))
     }
 
     /// Returns whether any node besides the owners could accept writes for a region.
@@ -612,10 +640,10 @@ impl ClusterView {
 
 /// Moves the demoted nodes to the end of `owners`. An owner that stores more databases of the partition stays ahead of one that
 /// stores fewer, which could not run steps in the others.
-fn ranked(
+fn sort_demoted_last(
     mut owners: SmallVec<[NodeId; 4]>,
     (ring, partition): (&Ring, Partition),
-    nodes: &BTreeMap<NodeId, Standing>,
+    nodes: &BTreeMap<NodeId, MemberStatus>,
 ) -> SmallVec<[NodeId; 4]> {
     let databases_lacked = |id: &NodeId| {
         let kinds = ring.dbs_with_own_n().iter().copied().chain([Db::OWN]);
@@ -640,7 +668,7 @@ mod tests {
     use crate::ring::partition::Partitions;
     use crate::ring::{LayoutMember, plan};
 
-    fn standing(id: u64, live: bool, votes: bool) -> (NodeId, Standing) {
+    fn standing(id: u64, live: bool, votes: bool) -> (NodeId, MemberStatus) {
         let member = Member {
             id: NodeId(id),
             incarnation: 1,
@@ -658,7 +686,7 @@ mod tests {
         };
         (
             NodeId(id),
-            Standing {
+            MemberStatus {
                 member,
                 live,
                 health: Health {
@@ -672,7 +700,7 @@ mod tests {
     }
 
     /// Returns for how many of 16 partitions the first node is the only replica.
-    fn sole(replicas: u8, nodes: &[(NodeId, Standing)]) -> usize {
+    fn sole(replicas: u8, nodes: &[(NodeId, MemberStatus)]) -> usize {
         let members: Vec<_> = nodes
             .iter()
             .map(|(id, _)| LayoutMember {
@@ -683,7 +711,7 @@ mod tests {
             .collect();
         let layout = plan(&members, Partitions::new(16).unwrap(), replicas, None);
         let epoch = OwnershipEpoch::new(
-            InForce {
+            CurrentOwners {
                 layout,
                 pending_owners: BTreeMap::new(),
                 change: None,
@@ -695,7 +723,7 @@ mod tests {
             .partitions()
             .iter()
             .filter(|at| {
-                view.is_sole(Region {
+                view.is_sole_replica(Region {
                     db: Db(0),
                     partition: *at,
                 })

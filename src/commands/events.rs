@@ -14,9 +14,9 @@ use super::core::spec::{Flags, Group, Handler, Spec};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::causality::Cell;
-use crate::causality::expiry::{Deadline, of_whole};
+use crate::causality::expiry::{Deadline, key_level_deadline};
 use crate::model::key_reader::kind_of_head;
-use crate::model::{Became, Draft, RowKey, View, Visible};
+use crate::model::{Draft, KeyTransition, RowKey, View, Visible};
 
 /// The flags of `notify-keyspace-events`: which events are published, and to which channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -152,7 +152,7 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     if matches!(call.spec.in_step(), Handler::Read(_)) {
         return events;
     }
-    for became in draft.working_set().changed_since() {
+    for became in draft.working_set().changes_since_savepoint() {
         if let Ok(row) = RowKey::decode(became.head.clone()) {
             events.extend(of_key(call, draft.now(), &row, &became));
         }
@@ -187,7 +187,7 @@ pub(crate) fn may_change_nothing(spec: &Spec) -> bool {
 }
 
 /// Returns whether a command wrote a key's rows without a change that `WATCH` detects, such as `SADD` of an existing member.
-pub(crate) fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
+pub(crate) fn has_changed_nothing(spec: &Spec, became: &KeyTransition, now: u64) -> bool {
     if spec.has(Mark::Bookkeeping) {
         !super::stream::has_changed_entries(became)
     } else {
@@ -200,7 +200,7 @@ pub(crate) fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> boo
 pub(crate) fn of_reaping(draft: &Draft) -> Vec<Event> {
     let now = draft.now();
     let mut events = Vec::new();
-    for became in draft.working_set().changed_since() {
+    for became in draft.working_set().changes_since_savepoint() {
         let Ok(row) = RowKey::decode(became.head.clone()) else {
             continue;
         };
@@ -217,7 +217,7 @@ pub(crate) fn of_reaping(draft: &Draft) -> Vec<Event> {
 }
 
 /// The event for the expired key or fields that a change has removed.
-fn of_expired(row: &RowKey, became: &Became, now: u64) -> Option<Event> {
+fn of_expired(row: &RowKey, became: &KeyTransition, now: u64) -> Option<Event> {
     if became.has_expired(now) {
         return Some(Event::new(
             Classes::EXPIRED,
@@ -237,7 +237,7 @@ fn of_fields(row: &RowKey, name: &'static str, fields: Vec<Bytes>) -> Option<Eve
 }
 
 /// Returns the keyspace events that a command run at time `now` causes for one key.
-fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Event; 2]> {
+fn of_key(call: &Call, now: u64, row: &RowKey, became: &KeyTransition) -> SmallVec<[Event; 2]> {
     let (spec, db, key) = (call.spec, row.db, &row.key);
     let (before, after) = (ends(&became.before, now), ends(&became.after, now));
     let mut events = SmallVec::from_iter(of_expired(row, became, now));
@@ -334,7 +334,7 @@ fn ends(cell: &Cell, now: u64) -> Option<Deadline> {
     let text = || Visible::of(cell.versions(), now).map(|visible| visible.deadline());
     match kind_of_head(cell, now)? {
         Kind::Text => text(),
-        _ => Some(of_whole(cell.versions())),
+        _ => Some(key_level_deadline(cell.versions())),
     }
 }
 
@@ -360,7 +360,7 @@ fn class_of(spec: &Spec) -> Classes {
 
 /// Returns the names of the keyspace events that the command's declaration specifies for one key. The default is the command's
 /// name.
-fn own_events(call: &Call, became: &Became, now: u64) -> SmallVec<[Bytes; 2]> {
+fn own_events(call: &Call, became: &KeyTransition, now: u64) -> SmallVec<[Bytes; 2]> {
     match call.spec.events {
         Some(Events::Computed(names)) => names(call, became, now)
             .into_iter()

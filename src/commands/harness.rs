@@ -42,7 +42,7 @@ struct Rows {
 }
 
 impl RowSource for Rows {
-    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+    fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         Ok(self.shown(row))
     }
 
@@ -67,7 +67,7 @@ impl RowSource for Rows {
         self.clock.clone()
     }
 
-    fn chance(&mut self) -> u64 {
+    fn next_random(&mut self) -> u64 {
         self.draws += 1;
         self.draws.wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
@@ -80,7 +80,7 @@ impl Rows {
         if let Some(head) = RowKey::head_of(row)
             .filter(|head| head != row)
             .and_then(|head| self.cells.get(&head))
-            && let Some(hides) = head.hides()
+            && let Some(hides) = head.hidden_dots()
         {
             Arc::make_mut(&mut cell).retain(|version| !hides.contains(version.dot));
         }
@@ -97,7 +97,7 @@ impl Rows {
             let hides = self
                 .cells
                 .get(&head)
-                .and_then(|head| head.hides().map(|hides| hides.into_owned()));
+                .and_then(|head| head.hidden_dots().map(|hides| hides.into_owned()));
             let mut cell = Cell::clone(&self.shown(row));
             let before = cell.clone();
             cell.apply(
@@ -105,10 +105,10 @@ impl Rows {
                 hides.as_ref().filter(|_| head != *row),
                 change,
             );
-            if head == *row && summarize::fresh_clears(&before, &cell).next().is_some() {
-                let clear = summarize::cleared_by(&before, &cell);
-                for (row, cell) in
-                    reindex::of_key(self, &head, clear.as_ref(), &[]).expect("rows in memory")
+            if head == *row && summarize::added_tombstones(&before, &cell).next().is_some() {
+                let clear = summarize::added_tombstone_union(&before, &cell);
+                for (row, cell) in reindex::updates_for_key(self, &head, clear.as_ref(), &[])
+                    .expect("rows in memory")
                 {
                     if cell.is_empty() {
                         self.cells.remove(&row)
@@ -116,14 +116,14 @@ impl Rows {
                         self.cells.insert(row, cell)
                     };
                 }
-                let mut summary = summarize::recount(&before, &cell);
+                let mut summary = summarize::begin_recount(&before, &cell);
                 summary.hidden = summary
                     .hidden
                     .filter(|_| self.rows_of(&head).next().is_some());
                 cell.set_summary(Some(Box::new(summary)));
             }
-            if let Some((tag, _)) = RowKey::split(row) {
-                let index = |cell: &Cell| summarize::index_of(&head, tag, row, cell);
+            if let Some((tag, _)) = RowKey::tag_and_element(row) {
+                let index = |cell: &Cell| summarize::index_row_of(&head, tag, row, cell);
                 index(&before)
                     .into_iter()
                     .for_each(|(row, _)| drop(self.cells.remove(&row)));
@@ -143,14 +143,14 @@ impl Rows {
 
     fn rows_of(&self, head: &Bytes) -> impl Iterator<Item = &Bytes> {
         self.cells
-            .range(head.clone()..RowKey::after_key(head))
+            .range(head.clone()..RowKey::key_upper_bound(head))
             .map(|(row, _)| row)
             .skip_while(|row| RowKey::is_head(row))
     }
 
     fn count(&mut self, head: Bytes) {
         let mut cell = Cell::clone(&self.shown(&head));
-        let mut summary = summarize::recount(&cell, &cell);
+        let mut summary = summarize::begin_recount(&cell, &cell);
         for row in self.rows_of(&head).cloned().collect::<Vec<_>>() {
             summarize::count_row(&mut summary, &row, &self.shown(&row), |_, _| 0);
         }
@@ -254,7 +254,7 @@ impl TestReplica {
         };
         let call = Call { spec, args: &args };
         let events = self.edit(self.session.db, |draft| {
-            draft.editor().save();
+            draft.editor().set_savepoint();
             run(&call, draft)?;
             Ok(events::of(&call, draft))
         });
@@ -284,7 +284,9 @@ impl TestReplica {
     /// Returns the stored versions of a key in the selected database.
     pub(crate) fn cell(&mut self, key: &str) -> Arc<Cell> {
         let row = RowKey::head(self.session.db, key.as_bytes());
-        self.rows(self.session.db).head(&row).unwrap_or_default()
+        self.rows(self.session.db)
+            .read_row(&row)
+            .unwrap_or_default()
     }
 
     /// Returns the causal clock of the selected database.
@@ -589,7 +591,7 @@ impl TestReplica {
             return Err(DB_OUT_OF_RANGE.into());
         }
         let db = self.session.db;
-        let holds = self.view(db, |view| view.holds(key))?;
+        let holds = self.view(db, |view| view.contents(key))?;
         if holds.kind().is_none() {
             return Ok(false);
         }
@@ -609,7 +611,7 @@ impl TestReplica {
             if let Some(image) = &image {
                 draft.put_image(name, image)?;
             }
-            draft.end_at(name, holds.text, holds.ends)?;
+            draft.set_copy_deadline(name, holds.text, holds.ends)?;
             draft
                 .editor()
                 .put_exported_elements(name, exported_elements)?;

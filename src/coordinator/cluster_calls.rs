@@ -13,7 +13,7 @@ use crate::cluster::ClusterView;
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::{ClusterCall, Flags};
 use crate::model::RowKey;
-use crate::replication::routing::start::REPORT_OF_SEVERAL;
+use crate::replication::routing::start::MULTI_PARTITION_REPORT_ERROR;
 use crate::replication::shared::wrote::ConnectionWrites;
 use crate::replication::step::entry;
 use crate::replication::step::scanner::ScanScope;
@@ -23,7 +23,7 @@ use crate::ring::{MemberRole, Token};
 
 impl Coordinator {
     /// Starts a client's command that involves many partitions or nodes: as one step if it can be one, and otherwise as a
-    /// [sweep](Coordinator::sweep).
+    /// [sweep](Coordinator::run_cluster_call).
     pub fn start_cluster_call(
         self: &Arc<Self>,
         mode: ClientMode,
@@ -47,27 +47,27 @@ impl Coordinator {
             return self.start_step(task, mode);
         }
         let (this, writes) = (self.clone(), task.spec.flags.has(Flags::WRITE));
-        let sweeping = async move { this.sweep_in(scope, call, task, wrote).await };
+        let sweeping = async move { this.run_cluster_call_in(scope, call, task, wrote).await };
         Started::Later(if writes {
-            self.detached(sweeping)
+            self.spawn_detached(sweeping)
         } else {
             Box::pin(sweeping)
         })
     }
 
     /// Runs a command that involves many partitions or nodes. `wrote` lists the connection's writes, for `WAIT`.
-    pub async fn sweep(
+    pub async fn run_cluster_call(
         self: &Arc<Self>,
         call: ClusterCall,
         task: Task,
         wrote: ConnectionWrites,
     ) -> Finished {
-        self.sweep_in(ScanScope::Everywhere, call, task, wrote)
+        self.run_cluster_call_in(ScanScope::Everywhere, call, task, wrote)
             .await
     }
 
     /// Runs a call that concerns many partitions, limited to those of `scope`.
-    async fn sweep_in(
+    async fn run_cluster_call_in(
         self: &Arc<Self>,
         scope: ScanScope,
         call: ClusterCall,
@@ -76,7 +76,7 @@ impl Coordinator {
     ) -> Finished {
         let db = task.db;
         if task.quorum.report {
-            return Reply::error(REPORT_OF_SEVERAL).into();
+            return Reply::error(MULTI_PARTITION_REPORT_ERROR).into();
         }
         let scanner = self.scanner();
         let reply = match call {
@@ -93,7 +93,7 @@ impl Coordinator {
                 .map(|keys| Reply::Int(keys as i64)),
             ClusterCall::RandomKey => scanner.random_key(scope, db).await,
             ClusterCall::Flush(which) => {
-                let _flushing = self.tracking.flushing();
+                let _flushing = self.tracking.begin_flush();
                 if self.view().load().is_sole_everywhere() {
                     return self
                         .finish(self.start_step(task, ClientMode::Standalone))
@@ -114,10 +114,12 @@ impl Coordinator {
                 return Finished::not_done("this command is available only on a client connection");
             }
             ClusterCall::Listening(asked) if scope == ScanScope::OwnSlots => {
-                Ok(asked.combine(vec![self.publisher.listening_here(&asked)]))
+                Ok(asked.combine(vec![self.publisher.query_local_subscriptions(&asked)]))
             }
-            ClusterCall::Listening(asked) => Ok(self.publisher.listening(&asked).await),
-            ClusterCall::Scripts(asked) => return self.script_catalog().about_scripts(asked).await,
+            ClusterCall::Listening(asked) => Ok(self.publisher.query_subscriptions(&asked).await),
+            ClusterCall::Scripts(asked) => {
+                return self.script_catalog().run_subcommand(asked).await;
+            }
             ClusterCall::CountInSlot(slot) => scanner
                 .keys_in_slot(db, slot, usize::MAX)
                 .await
@@ -126,7 +128,7 @@ impl Coordinator {
                 .keys_in_slot(db, slot, count)
                 .await
                 .map(|keys| Reply::array(keys.into_iter().map(Reply::Bulk))),
-            ClusterCall::Where(key) => Ok(self.where_is(db, &key).await),
+            ClusterCall::Where(key) => Ok(self.key_placement(db, &key).await),
             ClusterCall::CopyTo { .. } | ClusterCall::Move { .. } | ClusterCall::Swap(_) => {
                 return self
                     .finish(self.start_step(task, ClientMode::Standalone))
@@ -157,7 +159,7 @@ impl Coordinator {
             && view.ring.partitions().iter().any(|partition| {
                 let (steps, db) = (self.steps(), task.db);
                 let region = Region { db, partition };
-                entry::is_weak(&self, view, region, task.quorum, true)
+                entry::has_weak_quorums(&self, view, region, task.quorum, true)
                     || !view.reaches_majority(region)
                         && (view.ring.owner_count(region) <= 2
                             || entry::may_go_unfenced(steps, region, task.quorum, true))
@@ -165,7 +167,7 @@ impl Coordinator {
     }
 
     /// Reports a key's placement: its preference list, which nodes are live, and the versions that each owner holds.
-    async fn where_is(&self, db: Db, key: &Bytes) -> Reply {
+    async fn key_placement(&self, db: Db, key: &Bytes) -> Reply {
         let region = self.region_of(db, key);
         let token = Token::of(key);
         let view = self.view().load_full();
@@ -174,7 +176,7 @@ impl Coordinator {
             let view = view.clone();
             async move {
                 let (role, held) = if role == MemberRole::Owner {
-                    ("owner", self.held_at(node, region, key).await)
+                    ("owner", self.key_dots_at(node, region, key).await)
                 } else {
                     ("stand-in", None)
                 };
@@ -204,7 +206,7 @@ impl Coordinator {
     }
 
     /// Returns the dots of a key's versions on `node`; `None` if it does not respond.
-    async fn held_at(&self, node: NodeId, region: Region, key: &Bytes) -> Option<Vec<Reply>> {
+    async fn key_dots_at(&self, node: NodeId, region: Region, key: &Bytes) -> Option<Vec<Reply>> {
         let row = RowKey::head(region.db, key);
         let shown = |dot: Dot| Reply::bulk(dot.to_string());
         if node == self.view().load().me {
@@ -213,7 +215,7 @@ impl Coordinator {
         }
         let asking = self.syncs().ask_row(node, region, &row, Vec::new());
         let mut held = timeout(self.timeout(), asking).await.ok()?.ok()?;
-        self.transfers().decline(node, &mut held);
+        self.transfers().decline_loans(node, &mut held);
         let versions = held.rows.iter().flat_map(|(_, change)| &change.new);
         Some(versions.map(|version| shown(version.dot)).collect())
     }

@@ -19,7 +19,7 @@ use crate::replication::{Task, arguments};
 use crate::resp::Reply;
 
 /// The number of deletions to start before yielding to other tasks.
-const AT_ONCE: usize = 128;
+const DELETIONS_PER_YIELD: usize = 128;
 
 pub(super) static EVICT: Spec = Spec::new(
     ".EVICT",
@@ -37,7 +37,7 @@ pub(super) static EVICT: Spec = Spec::new(
 fn evict(call: &Call, draft: &mut Draft) -> Answer {
     let (key, written, is_volatile) = (call.arg(1), call.int(2)?, call.int(3)? != 0);
     let Some(deadline) = draft.deadline(key)? else {
-        draft.reap(key, |_| true)?;
+        draft.delete_expired(key, |_| true)?;
         return Ok(Reply::Int(0));
     };
     let head = draft.cell(key)?;
@@ -58,7 +58,7 @@ impl Coordinator {
     ) -> bool {
         let number = |number: i64| Bytes::from(number.to_string());
         let mut deletions = Vec::with_capacity(victims.len());
-        for some in victims.chunks(AT_ONCE) {
+        for some in victims.chunks(DELETIONS_PER_YIELD) {
             for victim in some {
                 let written = if insists {
                     i64::MAX

@@ -16,12 +16,12 @@ use crate::replication::{Finished, Task};
 use crate::resp::Reply;
 use crate::resp::parts::items;
 
-pub(super) static DUMP: Spec = element_export::read(".DUMP", "key", dump).arity(2);
+pub(super) static DUMP: Spec = element_export::read_spec(".DUMP", "key", dump).arity(2);
 pub(super) static DELETE_IF: Spec =
-    element_export::write(".DELIF", "key fingerprint", delete_if).arity(3);
+    element_export::write_spec(".DELIF", "key fingerprint", delete_if).arity(3);
 
 /// A key serialized for `MIGRATE`.
-pub(crate) struct Dumped {
+pub(crate) struct DumpedKey {
     pub(crate) key: Bytes,
     /// The value in `DUMP` format.
     pub(crate) payload: Bytes,
@@ -36,17 +36,17 @@ impl Coordinator {
         self: &Arc<Self>,
         task: &Task,
         key: Bytes,
-    ) -> Result<Option<Dumped>, Finished> {
+    ) -> Result<Option<DumpedKey>, Finished> {
         let done = self
             .key_by_key(task)
-            .run_named(task.db, &DUMP, vec![key.clone()])
+            .run_spec(task.db, &DUMP, vec![key.clone()])
             .await?;
         match items(&done.reply) {
             [
                 Reply::Bulk(payload),
                 Reply::Int(ttl_ms),
                 Reply::Bulk(fingerprint),
-            ] => Ok(Some(Dumped {
+            ] => Ok(Some(DumpedKey {
                 key,
                 payload: payload.clone(),
                 ttl_ms: *ttl_ms,
@@ -63,11 +63,11 @@ impl Coordinator {
     pub(crate) async fn delete_dumped(
         self: &Arc<Self>,
         task: &Task,
-        dumped: &Dumped,
+        dumped: &DumpedKey,
     ) -> Result<Option<Finished>, Finished> {
         let done = self
             .key_by_key(task)
-            .run_named(
+            .run_spec(
                 task.db,
                 &DELETE_IF,
                 vec![dumped.key.clone(), dumped.fingerprint.clone()],
@@ -84,16 +84,16 @@ impl Coordinator {
     }
 }
 
-impl Dumped {
+impl DumpedKey {
     /// Serializes a key; `None` if it does not exist.
-    pub(crate) fn of(view: &mut View, key: &Bytes) -> Result<Option<Dumped>, CommandError> {
+    pub(crate) fn of(view: &mut View, key: &Bytes) -> Result<Option<DumpedKey>, CommandError> {
         let (Some(encoded), now) = (encode_whole(view, key)?, view.now()) else {
             return Ok(None);
         };
         let ttl_ms = encoded
             .expires_ms
             .map_or(0, |ms| ms.saturating_sub(now).max(1));
-        Ok(Some(Dumped {
+        Ok(Some(DumpedKey {
             key: key.clone(),
             payload: encoded.value.payload(),
             ttl_ms: ttl_ms.try_into().unwrap_or(i64::MAX),
@@ -104,14 +104,14 @@ impl Dumped {
 
 /// `.DUMP key`: returns the key's `DUMP` payload, time to live and fingerprint.
 fn dump(call: &Call, view: &mut View) -> Answer {
-    let parts = |it: Dumped| {
+    let parts = |it: DumpedKey| {
         [
             Reply::Bulk(it.payload),
             Reply::Int(it.ttl_ms),
             Reply::Bulk(it.fingerprint),
         ]
     };
-    Ok(Dumped::of(view, call.arg(1))?
+    Ok(DumpedKey::of(view, call.arg(1))?
         .map(parts)
         .map_or(Reply::Nil, Reply::array))
 }

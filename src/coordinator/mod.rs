@@ -102,7 +102,7 @@ impl Coordinator {
 
     /// Sets the byte limits for commands in progress, for deltas still replicating after their reply, and for the script cache.
     pub(crate) fn limit_queues(&self, under_way: usize, behind: usize, scripts: usize) {
-        self.scripts.keep_at_most(scripts);
+        self.scripts.set_max_bytes(scripts);
         self.limit_load(under_way, behind);
     }
 
@@ -137,12 +137,12 @@ pub(crate) fn internal_command(name: &[u8]) -> Option<&'static Spec> {
         &transaction::EXEC,
         &transaction::BATCH,
         &transaction::READS,
-        &transaction::SEEN,
+        &transaction::FINGERPRINT,
         &script_call::EVAL,
         &evict::EVICT,
         &migrate::DUMP,
         &migrate::DELETE_IF,
     ];
     let found = own.into_iter().find(|spec| spec.name.as_bytes() == name);
-    found.or_else(|| element_export::internal(name))
+    found.or_else(|| element_export::internal_spec(name))
 }

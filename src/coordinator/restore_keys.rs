@@ -13,7 +13,7 @@ use crate::commands::core::operator::RestoredNames;
 use crate::commands::core::session::Quorum;
 use crate::model::key_reader::{KeyReader, RowPage};
 use crate::model::{Fault, RowKey, RowSource, View, summarize};
-use crate::replication::routing::key_by_key::element_export::{self, internal};
+use crate::replication::routing::key_by_key::element_export::{self, internal_spec};
 use crate::replication::{CoordinatorCore, Finished, Task, arguments};
 use crate::resp::Reply;
 
@@ -30,10 +30,10 @@ impl Coordinator {
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
     ) -> Result<Option<bool>, Finished> {
-        let (task, mut rows) = (task_in(db)?, BackedUpKey::of(rows));
+        let (task, mut rows) = (put_task(db)?, BackedUpKey::of(rows));
         let fallback = self.key_by_key(&task);
-        let read = rows.read(self, db, |view| Ok((view.holds(key)?, view.image(key)?)));
-        let (holds, image) = read.map_err(unreadable)?;
+        let read = rows.read(self, db, |view| Ok((view.contents(key)?, view.image(key)?)));
+        let (holds, image) = read.map_err(unreadable_error)?;
         if holds.kind().is_none() {
             return Ok(None);
         }
@@ -47,12 +47,12 @@ impl Coordinator {
             }
         }
         let mut from = Some(Bytes::new()).filter(|_| !holds.parts.is_empty());
-        let mut ends = element_export::text_of(holds.ends);
+        let mut ends = element_export::deadline_argument(holds.ends);
         let flag = |is_set: bool| Bytes::from(if is_set { "1" } else { "0" });
         while let Some(first) = from {
             let (page, next) = rows
                 .read(self, db, |view| view.exported_elements(key, &first))
-                .map_err(unreadable)?;
+                .map_err(unreadable_error)?;
             from = next;
             if page.is_empty() {
                 continue;
@@ -87,7 +87,7 @@ impl Coordinator {
                 .read(self, Db::OWN, |view| {
                     view.exported_elements(LIBRARIES_KEY, &first)
                 })
-                .map_err(unreadable)?;
+                .map_err(unreadable_error)?;
             codes.extend(page.into_iter().map(|field| field.image.winner.0));
             from = next;
         }
@@ -95,8 +95,8 @@ impl Coordinator {
     }
 }
 
-fn task_in(db: Db) -> Result<Task, Finished> {
-    let spec = internal(b".PUT").ok_or_else(|| {
+fn put_task(db: Db) -> Result<Task, Finished> {
+    let spec = internal_spec(b".PUT").ok_or_else(|| {
         Finished::not_done(
             "an internal command is missing from the command table; this is a bug in redynamo",
         )
@@ -104,7 +104,7 @@ fn task_in(db: Db) -> Result<Task, Finished> {
     Ok(Task::new(spec, arguments([]), db, Quorum::default()))
 }
 
-fn unreadable(fault: Fault) -> Finished {
+fn unreadable_error(fault: Fault) -> Finished {
     Finished::not_done(fault.to_string())
 }
 
@@ -134,11 +134,11 @@ impl BackedUpKey {
             .filter(|(row, _)| *row == head)
             .map(|(_, cell)| cell.clone())
             .unwrap_or_default();
-        let mut summary = summarize::recount(&cell, &cell);
+        let mut summary = summarize::begin_recount(&cell, &cell);
         for (row, cell) in rows.into_iter().filter(|(row, _)| *row != head) {
             summarize::count_row(&mut summary, &row, &cell, |_, _| 0);
-            let index = RowKey::split(&row)
-                .and_then(|(tag, _)| summarize::index_of(&head, tag, &row, &cell));
+            let index = RowKey::tag_and_element(&row)
+                .and_then(|(tag, _)| summarize::index_row_of(&head, tag, &row, &cell));
             key.0.extend(index.map(|(row, cell)| (row, Arc::new(cell))));
             key.0.insert(row, Arc::new(cell));
         }
@@ -149,7 +149,7 @@ impl BackedUpKey {
 }
 
 impl RowSource for BackedUpKey {
-    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+    fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         Ok(self.0.get(row).cloned().unwrap_or_default())
     }
 

@@ -41,12 +41,12 @@ impl WriteCredit {
     }
 
     /// Returns whether a node was above `max-data` when last measured, and no key could be evicted.
-    pub(crate) fn is_full(&self) -> bool {
+    pub(crate) fn is_data_limit_reached(&self) -> bool {
         self.is_full.load(SeqCst)
     }
 
     /// Records that no node is above `max-data` any more.
-    pub(crate) fn note_room(&self) {
+    pub(crate) fn note_below_data_limit(&self) {
         self.is_full.store(false, SeqCst);
         self.turn_due.notify_one();
     }
@@ -103,7 +103,7 @@ impl WriteCredit {
     }
 
     /// Returns the notification that wakes the eviction task.
-    pub(crate) fn turn_due(&self) -> &Notify {
+    pub(crate) fn eviction_wake_up(&self) -> &Notify {
         &self.turn_due
     }
 }

@@ -3,8 +3,8 @@
 
 use super::delta::{Delta, adds_shares};
 use super::visible::Visible;
-use crate::causality::counter::{seen_over, share_of};
-use crate::causality::expiry::of_key;
+use crate::causality::counter::{cancelled_by_versions, share_of};
+use crate::causality::expiry::latest_deadline;
 use crate::causality::{Cell, Dot, Payload, RowChange, Value, Version};
 
 /// Whether the versions that a command wrote are still live, were replaced, or conflict with a concurrent write.
@@ -39,7 +39,7 @@ impl Delta {
             cell.versions()
                 .iter()
                 .filter(unknown)
-                .any(|version| counts(version, cell, now))
+                .any(|version| contributes_to_counter(version, cell, now))
         };
         let deadlines = || {
             cell.versions()
@@ -70,7 +70,7 @@ impl Delta {
         } else if cell
             .versions()
             .iter()
-            .any(|version| goes_on_from(version, change))
+            .any(|version| derives_from(version, change))
         {
             // This is no conflict: the row holds a version that was derived from this write, for example by `APPEND`, although
             // the versions in between have not arrived yet.
@@ -82,7 +82,7 @@ impl Delta {
 }
 
 /// Returns whether `version` derives from a value that `change` wrote, through commands such as APPEND.
-fn goes_on_from(version: &Version, change: &RowChange) -> bool {
+fn derives_from(version: &Version, change: &RowChange) -> bool {
     let Payload::Value(Value {
         generation: Some(first),
         ..
@@ -104,7 +104,7 @@ fn sets_values(change: &RowChange) -> bool {
 }
 
 /// Returns whether a version contributes to a counter: it holds an actor's latest sum, and is neither cancelled nor expired.
-fn counts(version: &Version, cell: &Cell, now: u64) -> bool {
+fn contributes_to_counter(version: &Version, cell: &Cell, now: u64) -> bool {
     let Some((share, _)) = share_of(version) else {
         return false;
     };
@@ -112,10 +112,10 @@ fn counts(version: &Version, cell: &Cell, now: u64) -> bool {
     let later = |other: &Version| {
         share_of(other).is_some_and(|(name, _)| name == share) && other.dot.counter > counter
     };
-    let spent = seen_over(cell.versions().iter())
-        .of(share)
+    let spent = cancelled_by_versions(cell.versions().iter())
+        .get(share)
         .is_some_and(|(covered, _)| counter <= covered);
     !spent
         && !cell.versions().iter().any(later)
-        && !of_key(cell.versions()).hides(version.stamp, cell.versions(), now)
+        && !latest_deadline(cell.versions()).hides(version.stamp, cell.versions(), now)
 }

@@ -22,7 +22,7 @@ pub struct Delta {
     pub kept: Vec<Dot>,
     /// The first dot that the command issued, set if it overwrote versions that it had written itself. Those versions are never
     /// sent, and this dot lets replicas distinguish them from writes that they missed. In the delta of a flush the field has
-    /// another use: see [`Delta::dot_of_clear`].
+    /// another use: see [`Delta::marker_dot`].
     pub first: Option<Dot>,
 }
 
@@ -53,7 +53,7 @@ impl Delta {
 
     /// Returns whether the delta contains only counter increments. Increments commute, so after a conflict such a write is kept,
     /// and only its reply to the client is recomputed.
-    pub(crate) fn only_shares(&self) -> bool {
+    pub(crate) fn has_only_increments(&self) -> bool {
         self.clear.is_none()
             && !self.rows.is_empty()
             && self.rows.iter().all(|(_, change)| adds_shares(change))
@@ -78,14 +78,14 @@ impl Delta {
 
     /// Returns whether `dot`, which this delta supersedes, was issued by the delta's own command, as when a transaction writes a
     /// key twice.
-    pub(crate) fn passed(&self, dot: Dot) -> bool {
+    pub(crate) fn is_own_dot(&self, dot: Dot) -> bool {
         self.first
             .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
     }
 
     /// Returns the dot issued for a flush or a delta without rows, so that `WAIT` can check which replicas applied the delta. No
     /// version has this dot.
-    pub(crate) fn dot_of_clear(&self) -> Option<Dot> {
+    pub(crate) fn marker_dot(&self) -> Option<Dot> {
         self.first
             .filter(|_| self.clear.is_some() || self.rows.is_empty())
     }
@@ -95,7 +95,7 @@ impl Delta {
     }
 
     /// Returns the approximate size in bytes.
-    pub fn weight(&self) -> usize {
+    pub fn approx_bytes(&self) -> usize {
         let change = |change: &RowChange| {
             change
                 .new
@@ -105,7 +105,7 @@ impl Delta {
         };
         self.rows
             .iter()
-            .map(|(row, changed)| ROW_BYTES + row.len() + change(changed))
+            .map(|(row, changed)| ROW_OVERHEAD_BYTES + row.len() + change(changed))
             .sum()
     }
 
@@ -162,7 +162,7 @@ impl Delta {
 }
 
 /// The estimated overhead per row in a delta, excluding key and data.
-const ROW_BYTES: usize = 64;
+const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Returns whether a change increments a counter and sets no value.
 pub(super) fn adds_shares(change: &RowChange) -> bool {

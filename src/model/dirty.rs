@@ -8,14 +8,14 @@ use bytes::Bytes;
 use super::key_reader::kind_of_head;
 use crate::base::kind::Kind;
 use crate::causality::Cell;
-use crate::causality::expiry::{Deadline, of_whole};
+use crate::causality::expiry::{Deadline, key_level_deadline};
 
 /// Changed rows of a collection, each as it was before its first change.
 pub type FormerRows = BTreeMap<Bytes, Arc<Cell>>;
 
 /// A key that has changed.
 #[derive(Debug)]
-pub enum Dirty {
+pub enum DirtyKey {
     /// The follower needs the key's entire value, or a deletion if the key no longer exists.
     Whole,
     /// Only some rows of a collection have changed.
@@ -28,14 +28,14 @@ pub enum Dirty {
     },
 }
 
-impl Dirty {
+impl DirtyKey {
     /// Starts tracking a key, given its head row before the change.
-    pub fn new(head: &Cell) -> Dirty {
+    pub fn new(head: &Cell) -> DirtyKey {
         match kind_of_head(head, 0) {
-            None | Some(Kind::Text) => Dirty::Whole,
-            Some(kind) => Dirty::Rows {
+            None | Some(Kind::Text) => DirtyKey::Whole,
+            Some(kind) => DirtyKey::Rows {
                 kind,
-                deadline: of_whole(head.versions()),
+                deadline: key_level_deadline(head.versions()),
                 former: FormerRows::new(),
             },
         }

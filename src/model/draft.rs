@@ -21,25 +21,27 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-pub(crate) use self::collections::WALKED;
+pub(crate) use self::collections::EAGER_COUNTER_DELETE_MAX_ROWS;
 use self::key_changes::KeyChanges;
 pub(crate) use self::regions::{DraftScope, RegionChanges};
-pub(crate) use self::working_set::{Became, WorkingSet};
+pub(crate) use self::working_set::{KeyTransition, WorkingSet};
 use super::delta::Delta;
 use super::image::Image;
-use super::key_reader::{KeyReader, Parts};
+use super::key_reader::{KeyReader, KindSummaries};
 use super::long_member;
 use super::order;
 use super::row::RowKey;
 use super::text::ReadText;
-use super::view::{Fault, KeyUsage, RowSource, SharedFeatures, UNISSUED};
+use super::view::{Fault, KeyUsage, RowSource, SharedFeatures, UNISSUED_DOT_MESSAGE};
 use super::visible::Visible;
 use crate::base::id::{ActorId, Db, Region};
 use crate::base::invariant::{self, check};
 use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
 use crate::causality::context::{Context, ContextError, Sealer};
-use crate::causality::counter::{Seen, seen_by_replacing, seen_in, seen_over, share_of};
+use crate::causality::counter::{
+    CancelledSums, cancelled_by_replacing, cancelled_by_version, cancelled_by_versions, share_of,
+};
 use crate::causality::expiry::{self, Deadline};
 use crate::causality::{
     Cell, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, Text, Value, Version,
@@ -131,12 +133,12 @@ struct Collections {
     /// Whether the draft has deleted all stored rows with a range tombstone.
     cleared: bool,
     /// The current summary of each data type.
-    parts: Parts,
+    parts: KindSummaries,
 }
 
 /// A row that a draft changed.
 #[derive(Debug, Clone)]
-pub struct Changed {
+pub struct ChangedRow {
     pub row: Bytes,
     pub before: Arc<Cell>,
     pub after: Arc<Cell>,
@@ -146,7 +148,7 @@ pub struct Changed {
     pub superseded: SmallVec<[Dot; 2]>,
 }
 
-impl Changed {
+impl ChangedRow {
     /// Returns the change to send to other replicas.
     pub fn change(&self) -> RowChange {
         let new = self
@@ -163,7 +165,7 @@ impl Changed {
     }
 
     /// Returns whether the change discarded a counter's increments, as SET or DEL does.
-    pub(crate) fn takes_sums(&self) -> bool {
+    pub(crate) fn cancels_increments(&self) -> bool {
         let goes_on = |name: Dot| {
             self.after
                 .versions()
@@ -180,7 +182,7 @@ impl Changed {
     }
 
     /// Returns the dots of the versions that the change left in place.
-    pub(crate) fn kept(&self) -> impl Iterator<Item = Dot> + '_ {
+    pub(crate) fn kept_dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.before.dots().filter(|dot| self.after.holds(*dot))
     }
 }
@@ -217,7 +219,7 @@ impl<'a> Draft<'a> {
 
     /// Returns whether a client's context contained a dot of this node's actor that the node has no record of issuing. If so, the
     /// node may have lost writes: see rule 6 (amnesia).
-    pub(crate) fn names_unissued(&self) -> bool {
+    pub(crate) fn saw_unissued_dot(&self) -> bool {
         self.names_unissued
     }
 
@@ -227,10 +229,10 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns a signed causal context for `key`, including the draft's changes.
-    pub fn seal(&mut self, key: &[u8]) -> Result<String, Fault> {
+    pub fn seal_context(&mut self, key: &[u8]) -> Result<String, Fault> {
         self.has_read = true;
         let (sealer, db) = (self.sealer, self.scope.context().region.db);
-        let more = !self.known(key)?.parts().is_empty();
+        let more = !self.head_facts(key)?.kind_summaries().is_empty();
         let clear = more.then(|| self.row_source.clock(&self.head_row(key)));
         Ok(Context {
             clear,
@@ -302,7 +304,7 @@ impl<'a> Draft<'a> {
         if !row.more {
             return Ok(text);
         }
-        let holds = self.holds(key)?;
+        let holds = self.contents(key)?;
         Ok(if holds.parts.is_empty() {
             text
         } else {
@@ -318,9 +320,9 @@ impl<'a> Draft<'a> {
 
     /// Returns the committed head row of `key`, ignoring the draft's changes. Unlike other reads, this does not make the command
     /// [conditional](Self::is_conditional).
-    pub(crate) fn stored(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
+    pub(crate) fn stored_head(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         let row = RowKey::head(self.db(), key);
-        self.row_source.head(&row)
+        self.row_source.read_row(&row)
     }
 
     /// Returns the visible string values of `key` with their deadlines.
@@ -339,10 +341,10 @@ impl<'a> Draft<'a> {
     /// Like [`Draft::set`], but also accepts a large value that is opened for reading.
     pub(crate) fn set_text(&mut self, key: &[u8], data: Text, ttl: Ttl) -> Result<(), Fault> {
         self.has_read |= ttl == Ttl::Keep;
-        let at = self.editor().locate(key)?;
-        let carried = match (ttl, self.rows.at(at).more) {
+        let at = self.editor().locate_head(key)?;
+        let carried = match (ttl, self.rows.row_at(at).more) {
             (_, false) => ttl,
-            (ttl, true) => self.end_collections(key, ttl)?,
+            (ttl, true) => self.clear_for_overwrite(key, ttl)?,
         };
         self.rows.edit(at, &mut self.scope).set(data, carried);
         Ok(())
@@ -350,16 +352,16 @@ impl<'a> Draft<'a> {
 
     /// Replaces the string that the command read with `data`, and keeps its time to live, as APPEND does. Its siblings are kept:
     /// they may be acknowledged writes, and `data` was not derived from them.
-    pub(crate) fn amend(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
-        self.amend_text(key, data.into())
+    pub(crate) fn replace_winner(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
+        self.replace_winner_text(key, data.into())
     }
 
-    fn amend_text(&mut self, key: &[u8], data: Text) -> Result<(), Fault> {
+    fn replace_winner_text(&mut self, key: &[u8], data: Text) -> Result<(), Fault> {
         self.has_read = true;
         if self.row(key)?.more {
-            self.end_collections(key, Ttl::Keep)?;
+            self.clear_for_overwrite(key, Ttl::Keep)?;
         }
-        self.edit(key)?.amend(data);
+        self.edit(key)?.replace_winner(data);
         Ok(())
     }
 
@@ -367,7 +369,7 @@ impl<'a> Draft<'a> {
     pub fn increment(&mut self, key: &[u8], by: i64) -> Result<i64, IncrError> {
         self.has_read = true;
         if self.row(key)?.more {
-            self.begin(key, Kind::Text)?;
+            self.prepare_write(key, Kind::Text)?;
         }
         self.edit(key)?.increment(by)
     }
@@ -377,12 +379,12 @@ impl<'a> Draft<'a> {
         self.has_read = true;
         let mut row = self.edit(key)?;
         if row.row.more {
-            return self.remove_all(key);
+            return self.remove_collection_key(key);
         }
         if row.visible().is_none() {
             return Ok(false);
         }
-        row.clear_out();
+        row.delete_content();
         Ok(true)
     }
 
@@ -390,7 +392,7 @@ impl<'a> Draft<'a> {
     pub fn expire(&mut self, key: &[u8], deadline: Deadline) -> Result<bool, Fault> {
         self.has_read = true;
         if self.row(key)?.more {
-            return self.expire_all(key, deadline);
+            return self.expire_collection_key(key, deadline);
         }
         let shared = self.row_source.shared_features();
         let mut row = self.edit(key)?;
@@ -404,7 +406,7 @@ impl<'a> Draft<'a> {
     /// Replaces all content of `key` with the values in `image`, preserving siblings.
     pub fn put_image(&mut self, key: &[u8], image: &Image) -> Result<(), Fault> {
         if self.row(key)?.more {
-            self.end_collections(key, Ttl::Set(Deadline::Never))?;
+            self.clear_for_overwrite(key, Ttl::Set(Deadline::Never))?;
         }
         self.edit(key)?.put_image(image);
         Ok(())
@@ -419,7 +421,7 @@ impl<'a> Draft<'a> {
         context: &Context,
     ) -> Result<(), Fault> {
         self.check_issued(key, context)?;
-        self.editor().clear_named(key, context)?;
+        self.editor().delete_elements_in_context(key, context)?;
         self.edit(key)?.put_with_context(data, deadline, context);
         Ok(())
     }
@@ -431,7 +433,7 @@ impl<'a> Draft<'a> {
         context: &Context,
     ) -> Result<bool, Fault> {
         self.check_issued(key, context)?;
-        self.editor().clear_named(key, context)?;
+        self.editor().delete_elements_in_context(key, context)?;
         let mut row = self.edit(key)?;
         row.remove_with_context(context);
         if row.row.more {
@@ -442,22 +444,26 @@ impl<'a> Draft<'a> {
 
     /// Deletes the expired data of `key`, and returns whether there was any. The predicate `may` selects which expired hash
     /// fields to delete.
-    pub fn reap(&mut self, key: &[u8], may: impl Fn(&Bytes) -> bool) -> Result<bool, Fault> {
+    pub fn delete_expired(
+        &mut self,
+        key: &[u8],
+        may: impl Fn(&Bytes) -> bool,
+    ) -> Result<bool, Fault> {
         self.has_read = true;
         let mut row = self.edit(key)?;
         if row.row.more {
-            return self.reap_collections(key, &may, super::key_reader::PAGE as u64);
+            return self.delete_expired_collections(key, &may, super::key_reader::PAGE_ROWS as u64);
         }
         let spent = |version: &Version| version.payload.is_tombstone();
         if row.row.cell.versions().iter().all(spent) || row.visible().is_some() {
             return Ok(false);
         }
-        row.clear_out();
+        row.delete_content();
         Ok(true)
     }
 
     /// Returns the number of concurrent values of `key`, for enforcing the sibling limit.
-    pub fn siblings(&mut self, key: &[u8]) -> Result<usize, Fault> {
+    pub fn sibling_count(&mut self, key: &[u8]) -> Result<usize, Fault> {
         Ok(self
             .row(key)?
             .cell
@@ -468,11 +474,11 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the changed rows and the last dot counter issued.
-    pub fn finish(mut self) -> (SmallVec<[Changed; 1]>, u64) {
+    pub fn finish(mut self) -> (SmallVec<[ChangedRow; 1]>, u64) {
         if invariant::is_checking() {
             self.rows
                 .iter()
-                .for_each(|row| row.check(self.scope.context()));
+                .for_each(|row| row.assert_delta_matches(self.scope.context()));
         }
         // Use a plain loop, because an iterator chain would copy each row in memory more often.
         let mut changed = SmallVec::new();
@@ -485,12 +491,12 @@ impl<'a> Draft<'a> {
     }
 
     fn row(&mut self, key: &[u8]) -> Result<&Row, Fault> {
-        let at = self.editor().locate(key)?;
-        Ok(self.rows.at(at))
+        let at = self.editor().locate_head(key)?;
+        Ok(self.rows.row_at(at))
     }
 
     fn edit(&mut self, key: &[u8]) -> Result<Edit<'_>, Fault> {
-        let at = self.editor().locate(key)?;
+        let at = self.editor().locate_head(key)?;
         Ok(self.rows.edit(at, &mut self.scope))
     }
 
@@ -504,12 +510,12 @@ impl<'a> Draft<'a> {
         self.names_unissued |= context
             .clear
             .as_ref()
-            .is_some_and(|clear| clear.highest(actor) > counter);
+            .is_some_and(|clear| clear.highest_counter(actor) > counter);
         self.names_unissued |= shares
             .chain(context.dots.iter().copied())
             .any(|dot| dot.actor == actor && dot.counter > counter);
         if self.names_unissued {
-            Err(Fault::NoDots(UNISSUED))
+            Err(Fault::NoDots(UNISSUED_DOT_MESSAGE))
         } else {
             Ok(())
         }
@@ -517,7 +523,7 @@ impl<'a> Draft<'a> {
 }
 
 /// Up to this many rows, a linear search is faster than a map.
-const FEW: usize = 16;
+const LINEAR_SEARCH_MAX_ROWS: usize = 16;
 
 impl Row {
     fn is_changed(&self) -> bool {
@@ -525,7 +531,7 @@ impl Row {
     }
 
     /// Asserts that the row's delta reproduces the draft's change on other replicas.
-    fn check(&self, context: &DraftContext) {
+    fn assert_delta_matches(&self, context: &DraftContext) {
         let DraftContext {
             actor,
             counter,
@@ -573,7 +579,7 @@ impl Row {
         }
     }
 
-    fn finish(self) -> Changed {
+    fn finish(self) -> ChangedRow {
         let Row {
             key,
             before,
@@ -582,7 +588,7 @@ impl Row {
             superseded,
             ..
         } = self;
-        Changed {
+        ChangedRow {
             row: key,
             before,
             after: strings::with_patches(cell),
@@ -592,7 +598,7 @@ impl Row {
     }
 
     /// Removes the versions that match `replaced`, and records their dots as superseded. Range tombstones are kept: see
-    /// [`Row::supersede_clears`].
+    /// [`Row::supersede_range_tombstones`].
     fn supersede(&mut self, replaced: impl Fn(&Version) -> bool) {
         let replaced = |version: &Version| {
             !matches!(version.payload, Payload::RangeTombstone(_)) && replaced(version)

@@ -24,7 +24,7 @@ struct Rows {
 }
 
 impl RowSource for Rows {
-    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+    fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         if self.broken {
             return Err(Fault::Store("gone".into()));
         }
@@ -53,11 +53,11 @@ impl Rows {
     }
 
     /// Runs and commits a draft, and returns the changes to apply on the other replica.
-    fn edit(&mut self, share: impl FnOnce(&mut Draft)) -> Vec<Changed> {
+    fn edit(&mut self, share: impl FnOnce(&mut Draft)) -> Vec<ChangedRow> {
         self.edit_at(NOW, share)
     }
 
-    fn edit_at(&mut self, now: u64, share: impl FnOnce(&mut Draft)) -> Vec<Changed> {
+    fn edit_at(&mut self, now: u64, share: impl FnOnce(&mut Draft)) -> Vec<ChangedRow> {
         let sealer = sealer();
         let context = self.context(now);
         let mut draft = Draft::new(self, &sealer, context);
@@ -92,7 +92,7 @@ impl Rows {
         }
     }
 
-    fn apply(&mut self, changed: &Changed) {
+    fn apply(&mut self, changed: &ChangedRow) {
         let cell = Arc::make_mut(self.cells.entry(changed.row.clone()).or_default());
         cell.apply(&mut self.clock, None, &changed.change());
     }
@@ -107,7 +107,7 @@ impl Rows {
     }
 
     fn text(&mut self, key: &str) -> Option<String> {
-        self.read(|draft| draft.text(key.as_bytes()).unwrap())
+        self.read(|draft| draft.string_bytes(key.as_bytes()).unwrap())
             .map(|text| String::from_utf8_lossy(&text).into_owned())
     }
 
@@ -145,10 +145,10 @@ fn set(draft: &mut Draft, key: &str, value: &str) {
 fn a_draft_reads_its_own_writes() {
     let mut rows = Rows::new(1);
     rows.edit(|draft| {
-        assert_eq!(draft.text(b"k"), Ok(None));
+        assert_eq!(draft.string_bytes(b"k"), Ok(None));
         set(draft, "k", "41");
         assert_eq!(draft.increment(b"k", 1), Ok(42));
-        assert_eq!(draft.text(b"k"), Ok(Some("42".into())));
+        assert_eq!(draft.string_bytes(b"k"), Ok(Some("42".into())));
         assert_eq!(draft.expire(b"k", Deadline::At(NOW + 5)), Ok(true));
         assert_eq!(draft.deadline(b"k"), Ok(Some(Deadline::At(NOW + 5))));
         assert_eq!(draft.remove(b"k"), Ok(true));
@@ -185,7 +185,7 @@ fn no_op_writes_produce_no_change_and_do_not_advance_the_dot_counter() {
     let changed = rows.edit(|draft| {
         assert_eq!(draft.remove(b"k"), Ok(false));
         assert_eq!(draft.expire(b"k", Deadline::Never), Ok(false));
-        assert_eq!(draft.reap(b"k", |_| true), Ok(false));
+        assert_eq!(draft.delete_expired(b"k", |_| true), Ok(false));
     });
     assert!(changed.is_empty());
     assert_eq!(rows.counter, 0);
@@ -199,7 +199,7 @@ fn draft_reads_and_writes_propagate_store_errors() {
     let context = rows.context(NOW);
     let mut draft = Draft::new(&mut rows, &sealer, context);
     let gone = Fault::Store("gone".into());
-    assert_eq!(draft.text(b"k"), Err(gone.clone()));
+    assert_eq!(draft.string_bytes(b"k"), Err(gone.clone()));
     assert_eq!(draft.set(b"k", Bytes::new(), Ttl::Keep), Err(gone.clone()));
     assert_eq!(
         draft.increment(b"k", 1),
@@ -255,7 +255,7 @@ fn deleting_a_counter_leaves_a_tombstone_only_for_other_actors_increments() {
     assert_eq!(mine.payloads("k").len(), 1);
     assert_eq!(mine.text("k"), None);
     assert!(
-        mine.edit(|draft| assert_eq!(draft.reap(b"k", |_| true), Ok(false)))
+        mine.edit(|draft| assert_eq!(draft.delete_expired(b"k", |_| true), Ok(false)))
             .is_empty(),
         "a void is not reaped"
     );
@@ -293,12 +293,12 @@ fn an_expired_key_is_deleted_once_and_a_new_value_does_not_inherit_its_ttl() {
     };
     rows.edit(|draft| until(draft, NOW + 10));
     rows.edit_at(NOW + 10, |draft| {
-        assert_eq!(draft.reap(b"k", |_| true), Ok(false))
+        assert_eq!(draft.delete_expired(b"k", |_| true), Ok(false))
     });
     rows.edit_at(NOW + 11, |draft| {
         assert_eq!(draft.exists(b"k"), Ok(false));
-        assert_eq!(draft.reap(b"k", |_| true), Ok(true));
-        assert_eq!(draft.reap(b"k", |_| true), Ok(false));
+        assert_eq!(draft.delete_expired(b"k", |_| true), Ok(true));
+        assert_eq!(draft.delete_expired(b"k", |_| true), Ok(false));
     });
     rows.edit(|draft| until(draft, NOW + 10));
     rows.edit_at(NOW + 11, |draft| {
@@ -331,9 +331,9 @@ fn append_keeps_siblings_and_its_result_remains_the_winning_value() {
     assert_eq!(one.text("k").as_deref(), Some("ahead;"));
     for (word, value) in [("a;", "ahead;a;"), ("b;", "ahead;a;b;")] {
         one.edit(|draft| {
-            let old = draft.text(b"k").unwrap().unwrap();
+            let old = draft.string_bytes(b"k").unwrap().unwrap();
             draft
-                .amend(b"k", [&old[..], word.as_bytes()].concat().into())
+                .replace_winner(b"k", [&old[..], word.as_bytes()].concat().into())
                 .unwrap();
         });
         assert_eq!(one.text("k").as_deref(), Some(value));
@@ -356,12 +356,12 @@ fn append_keeps_the_deadline_of_the_value_that_it_replaces() {
         draft
             .put_with_context(b"k", "b".into(), Deadline::At(NOW + 7), &Context::default())
             .unwrap();
-        draft.amend(b"k", "bc".into()).unwrap();
-        assert_eq!(draft.text(b"k"), Ok(Some("bc".into())));
+        draft.replace_winner(b"k", "bc".into()).unwrap();
+        assert_eq!(draft.string_bytes(b"k"), Ok(Some("bc".into())));
         assert_eq!(draft.deadline(b"k"), Ok(Some(Deadline::At(NOW + 7))));
     });
     rows.edit_at(NOW + 8, |draft| {
-        assert_eq!(draft.text(b"k"), Ok(Some("a".into())))
+        assert_eq!(draft.string_bytes(b"k"), Ok(Some("a".into())))
     });
 }
 
@@ -381,7 +381,7 @@ fn copying_a_key_preserves_siblings_and_deadlines() {
         set(draft, "l", "in the way");
         draft.put_image(b"l", &image).unwrap();
         assert_eq!(draft.image(b"l"), Ok(Some(image)));
-        assert_eq!(draft.siblings(b"l"), Ok(2));
+        assert_eq!(draft.sibling_count(b"l"), Ok(2));
     });
 }
 
@@ -389,7 +389,7 @@ fn copying_a_key_preserves_siblings_and_deadlines() {
 fn a_write_supersedes_the_versions_in_its_context_even_if_they_are_replicated_later() {
     let (mut one, mut other) = (Rows::new(1), Rows::new(2));
     let early = one.edit(|draft| set(draft, "k", "early"));
-    let text = one.read(|draft| draft.seal(b"k").unwrap());
+    let text = one.read(|draft| draft.seal_context(b"k").unwrap());
     let put = other.edit(|draft| {
         let context = draft.open_context(b"k", text.as_bytes()).unwrap();
         draft
@@ -469,7 +469,7 @@ fn perform(verb: &Verb, draft: &mut Draft, key: &[u8]) {
                 .unwrap();
         }
         Verb::Replace => {
-            let sealed = draft.seal(key).unwrap();
+            let sealed = draft.seal_context(key).unwrap();
             let context = draft.open_context(key, sealed.as_bytes()).unwrap();
             draft
                 .put_with_context(key, text(&0), Deadline::Never, &context)
@@ -500,8 +500,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// Returns whether any of the changes adds or supersedes the version `dot`.
-fn names(changed: &[Changed], dot: Dot) -> bool {
-    changed.iter().map(Changed::change).any(|change| {
+fn names(changed: &[ChangedRow], dot: Dot) -> bool {
+    changed.iter().map(ChangedRow::change).any(|change| {
         change.superseded.contains(&dot) || change.new.iter().any(|version| version.dot == dot)
     })
 }
@@ -512,7 +512,7 @@ proptest! {
     #[test]
     fn deltas_list_every_issued_dot_and_replicas_that_exchange_them_converge(steps in steps()) {
         let mut sides = [Rows::new(1), Rows::new(2)];
-        let mut untold: [Vec<Changed>; 2] = Default::default();
+        let mut untold: [Vec<ChangedRow>; 2] = Default::default();
         for step in steps.iter().chain([&None]) {
             let Some((who, later, verbs)) = step else {
                 for at in 0..2 {
@@ -534,7 +534,7 @@ proptest! {
             }
             for row in sides[at].cells.values() {
                 if let Some(visible) = Visible::of(row.versions(), NOW + later) {
-                    prop_assert_eq!(visible.integer(), parse_i64(visible.text().whole()));
+                    prop_assert_eq!(visible.integer(), parse_i64(visible.text().inline_bytes()));
                 }
             }
             untold[at].extend(changed);

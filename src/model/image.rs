@@ -25,13 +25,13 @@ impl Image {
             .filter(|(version, _)| Some(version.dot) != first)
             .map(|(version, value)| {
                 (
-                    value.data.whole().clone(),
+                    value.data.inline_bytes().clone(),
                     visible.deadline_of(version, value),
                 )
             })
             .collect();
         Some(Image {
-            winner: (visible.text().whole().clone(), visible.deadline()),
+            winner: (visible.text().inline_bytes().clone(), visible.deadline()),
             siblings,
         })
     }

@@ -5,8 +5,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::draft::RegionChanges;
-use super::text::load_open;
-use super::{Changed, Delta, Fault, RowKey};
+use super::text::load_unbudgeted;
+use super::{ChangedRow, Delta, Fault, RowKey};
 use crate::base::codec::{DecodeError, Reader, put_bytes};
 use crate::base::id::{ActorId, Db, Partition, Region, Term};
 use crate::base::wire::wire;
@@ -91,7 +91,7 @@ impl Intent {
 
     /// Returns the parts of this intent's step that a majority must store for the step to commit, including parts in the step's
     /// other intents.
-    pub fn step(&self) -> Vec<Part> {
+    pub fn fenced_step_parts(&self) -> Vec<Part> {
         self.parts()
             .chain(&self.elsewhere)
             .copied()
@@ -106,14 +106,14 @@ impl Intent {
     }
 
     pub(crate) fn has_messages(&self) -> bool {
-        self.replies.starts_with(&MESSAGES.to_be_bytes())
+        self.replies.starts_with(&MESSAGES_MARKER.to_be_bytes())
     }
 
     /// Splits [`Intent::replies`] into the step's messages and the replies proper.
     pub(crate) fn messages_and_replies(&self) -> (Option<Bytes>, Bytes) {
         let mut reader = Reader::new(self.replies.clone());
         match (reader.u64(), reader.bytes()) {
-            (Ok(MESSAGES), Ok(messages)) => (Some(messages), reader.rest()),
+            (Ok(MESSAGES_MARKER), Ok(messages)) => (Some(messages), reader.rest()),
             _ => (None, self.replies.clone()),
         }
     }
@@ -124,9 +124,9 @@ impl Intent {
     }
 
     /// Encodes `deltas` for an intent: first their large values, then the deltas, which refer to those values by index.
-    pub fn pieces_of(deltas: &[Delta]) -> Result<Vec<Text>, Fault> {
+    pub fn encode_deltas(deltas: &[Delta]) -> Result<Vec<Text>, Fault> {
         let mut pieces = Vec::new();
-        let mut body = BytesMut::with_capacity(deltas.iter().map(Delta::weight).sum());
+        let mut body = BytesMut::with_capacity(deltas.iter().map(Delta::approx_bytes).sum());
         for delta in deltas {
             if delta.large_texts().next().is_none() {
                 delta.put(&mut body);
@@ -136,7 +136,7 @@ impl Intent {
             replace_pieces(&mut delta, |_, piece| {
                 Ok(piece.large().map(|_| {
                     pieces.push(piece.clone());
-                    reference(pieces.len() as u64 - 1, piece.len())
+                    value_placeholder(pieces.len() as u64 - 1, piece.len())
                 }))
             })?;
             delta.put(&mut body);
@@ -150,7 +150,7 @@ impl Intent {
         let invalid =
             || Fault::Store("a stored transaction record (intent) cannot be decoded".into());
         let (body, values) = self.pieces.split_last().ok_or_else(invalid)?;
-        let mut reader = Reader::new(load_open(body)?);
+        let mut reader = Reader::new(load_unbudgeted(body)?);
         let value = |_: &Bytes, piece: &Text| match piece.large() {
             Some(LargeText::Lent(loan)) => values
                 .get(loan.number as usize)
@@ -171,11 +171,11 @@ impl Intent {
 }
 
 /// Stands in the place of an attempt's id before a step's messages, so that a node of 0.3.0 skips them.
-const MESSAGES: u64 = u64::MAX;
+const MESSAGES_MARKER: u64 = u64::MAX;
 
 /// Begins [`Intent::replies`] with the encoded messages that the step publishes.
 pub(crate) fn put_messages(replies: &mut BytesMut, messages: &[u8]) {
-    replies.put_u64(MESSAGES);
+    replies.put_u64(MESSAGES_MARKER);
     put_bytes(replies, messages);
 }
 
@@ -191,7 +191,7 @@ pub(crate) fn replies_in(replies: &Bytes) -> impl Iterator<Item = (u64, Bytes)> 
 }
 
 /// Creates a placeholder for a large value of `len` bytes that is kept outside the delta under the id `number`.
-pub(crate) fn reference(number: u64, len: usize) -> Text {
+pub(crate) fn value_placeholder(number: u64, len: usize) -> Text {
     LargeText::Lent(Loan { number, len }).into()
 }
 
@@ -212,7 +212,7 @@ pub fn replace_pieces(
 /// Issues an extra dot if a step has no changes in this region, or changes a row only by deleting versions. Neither would
 /// otherwise issue a dot, but each part of a step needs one as its id, and `WAIT` needs one to tell from a replica's clock
 /// whether it has applied the deletion.
-pub(crate) fn mark(actor: ActorId, (changed, counter): &mut RegionChanges) {
+pub(crate) fn issue_marker_dot(actor: ActorId, (changed, counter): &mut RegionChanges) {
     *counter += u64::from(changed.is_empty());
     if let Some(row) = changed.iter_mut().find(|row| row.made.is_empty()) {
         *counter += 1;
@@ -222,7 +222,7 @@ pub(crate) fn mark(actor: ActorId, (changed, counter): &mut RegionChanges) {
 }
 
 /// Builds the delta for a step's changed rows in one region. `first` is the first dot that the step issued there.
-pub(crate) fn delta_of(region: Region, first: Dot, changed: &[Changed]) -> Delta {
+pub(crate) fn delta_of(region: Region, first: Dot, changed: &[ChangedRow]) -> Delta {
     let is_own = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
     let has_unused =
         changed.is_empty() || changed.iter().any(|it| it.superseded.iter().any(is_own));

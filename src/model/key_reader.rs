@@ -16,14 +16,14 @@ use super::text::ReadText;
 use super::view::{CellScroll, Fault, View};
 use super::visible::Visible;
 use crate::base::kind::{Kind, RowRole, Tag};
-use crate::causality::expiry::{Deadline, elements_hidden_until, of_whole};
+use crate::causality::expiry::{Deadline, elements_hidden_until, key_level_deadline};
 use crate::causality::{Cell, KindSummary, Payload, Version};
 
 /// The default number of rows per page. Most collections fit in one page.
-pub const PAGE: usize = 256;
+pub const PAGE_ROWS: usize = 256;
 
 /// An element within this distance of either end of its collection is found by scanning, without a rank lookup.
-pub(crate) const NEAR: u64 = 32;
+pub(crate) const MAX_ROWS_SCANNED_FROM_END: u64 = 32;
 
 /// The data types that a key holds at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,14 +31,14 @@ pub struct KeyContents {
     /// Whether the key holds a string or counter.
     pub text: bool,
     /// The key's collections, sorted by type.
-    pub parts: SmallVec<[HeldKind; 1]>,
+    pub parts: SmallVec<[CollectionInfo; 1]>,
     /// The expiry time of the key's collections.
     pub ends: Deadline,
 }
 
 /// The type and size of one collection under a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HeldKind {
+pub struct CollectionInfo {
     pub kind: Kind,
     /// The number of elements.
     pub count: u64,
@@ -57,7 +57,7 @@ impl KeyContents {
     }
 
     /// Returns the key's collection of type `kind`, if it has one.
-    pub fn part(&self, kind: Kind) -> Option<HeldKind> {
+    pub fn collection(&self, kind: Kind) -> Option<CollectionInfo> {
         self.parts.iter().copied().find(|held| held.kind == kind)
     }
 }
@@ -65,7 +65,7 @@ impl KeyContents {
 /// Returns a key's type from its head row alone. Elements with their own deadlines count as present until they are deleted.
 pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     let past = elements_hidden_until(head.versions(), now);
-    let there = |part: &&KindSummary| part.is_there() && past.is_none_or(|past| part.latest > past);
+    let there = |part: &&KindSummary| part.exists() && past.is_none_or(|past| part.latest > past);
     let last = head
         .summary()
         .and_then(|summary| summary.parts.iter().rfind(there));
@@ -81,7 +81,7 @@ pub(crate) fn written_ms(head: &Cell) -> Option<u64> {
 }
 
 /// Returns whether a key has expired and has not been deleted or overwritten yet.
-pub(crate) fn has_ended(head: &Cell, now: u64) -> bool {
+pub(crate) fn is_expired_key(head: &Cell, now: u64) -> bool {
     let may_end = |version: &Version| match &version.payload {
         Payload::Value(value) => value.deadline.is_some(),
         Payload::Expiry(expiry) => expiry.deadline.is_some(),
@@ -95,22 +95,22 @@ pub(crate) fn has_ended(head: &Cell, now: u64) -> bool {
 
 /// Returns whether a stored key has expired or may have expired fields.
 #[inline]
-pub(crate) fn has_expired_part(head: &Cell, now: u64) -> bool {
+pub(crate) fn may_have_expired_data(head: &Cell, now: u64) -> bool {
     let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
-    has_ended(head, now)
+    is_expired_key(head, now)
         || head
             .summary()
             .is_some_and(|summary| summary.parts.iter().any(is_due))
 }
 
 /// Returns the earliest deadline of a key or its fields, according to the head row.
-pub(crate) fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
+pub(crate) fn earliest_deadline(head: &Cell, now: u64) -> Option<u64> {
     let text = Visible::of(head.versions(), now).and_then(|visible| visible.deadline().ms());
     let Some(summary) = head.summary() else {
         return text;
     };
-    let there = || summary.parts.iter().filter(|part| part.is_there());
-    let whole = of_whole(head.versions())
+    let there = || summary.parts.iter().filter(|part| part.exists());
+    let whole = key_level_deadline(head.versions())
         .ms()
         .filter(|_| there().next().is_some());
     let own = there()
@@ -132,12 +132,19 @@ impl Element {
     /// Returns the element's winning value, including counter increments.
     pub fn text(&self, now: u64) -> Bytes {
         Visible::of(self.cell.versions(), now)
-            .map(|visible| visible.text().whole().clone())
+            .map(|visible| visible.text().inline_bytes().clone())
             .unwrap_or_default()
     }
 
-    fn visible((row, cell): (Bytes, Arc<Cell>), held: HeldKind, now: u64) -> Option<Element> {
-        Some(long_member::element_of(&row, seen(cell, held, now)?))
+    fn from_row_if_visible(
+        (row, cell): (Bytes, Arc<Cell>),
+        held: CollectionInfo,
+        now: u64,
+    ) -> Option<Element> {
+        Some(long_member::element_of(
+            &row,
+            unexpired_cell(cell, held, now)?,
+        ))
     }
 }
 
@@ -156,9 +163,9 @@ impl<'a> Span<'a> {
     }
 
     /// Converts the span to a half-open range of row keys.
-    fn rows(&self, head: &Bytes, tag: Tag) -> (Bytes, Bytes) {
+    fn row_bounds(&self, head: &Bytes, tag: Tag) -> (Bytes, Bytes) {
         let to = self.to.map_or_else(
-            || RowKey::after_tag(head, tag),
+            || RowKey::tag_upper_bound(head, tag),
             |to| RowKey::element(head, tag, to),
         );
         (RowKey::element(head, tag, self.from), to)
@@ -166,7 +173,7 @@ impl<'a> Span<'a> {
 }
 
 /// The length of the deadline prefix in the name of an expiry index row.
-const END_BYTES: usize = 8;
+const DEADLINE_PREFIX_BYTES: usize = 8;
 
 /// A page of elements, and a cursor if there may be more.
 pub type Elements = (Vec<Element>, Option<Bytes>);
@@ -182,18 +189,18 @@ pub struct ExportedElement {
 }
 
 /// A key's summaries, one per data type.
-pub(crate) type Parts = SmallVec<[KindSummary; 1]>;
+pub(crate) type KindSummaries = SmallVec<[KindSummary; 1]>;
 
 /// A key's head row with the summaries of its collections.
 pub struct HeadFacts {
     pub head: Arc<Cell>,
     /// The collection summaries including a draft's uncommitted changes. If `None`, the summary stored in the head row applies.
-    pub(crate) changed: Option<Parts>,
+    pub(crate) changed: Option<KindSummaries>,
 }
 
 impl HeadFacts {
     /// Returns the summaries of the key's collections, ignoring expiry.
-    pub fn parts(&self) -> &[KindSummary] {
+    pub fn kind_summaries(&self) -> &[KindSummary] {
         let stored = || {
             self.head
                 .summary()
@@ -211,7 +218,7 @@ pub trait KeyReader: ReadText {
     /// Wall time, in milliseconds since the epoch.
     fn now(&self) -> u64;
 
-    fn chance(&mut self) -> u64;
+    fn next_random(&mut self) -> u64;
 
     /// Returns the size limits of Redis' compact encodings.
     fn compact_limits(&mut self) -> CompactLimits;
@@ -230,7 +237,7 @@ pub trait KeyReader: ReadText {
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
     /// Returns the first or last row with the prefix `kin`, if it is cached.
-    fn outermost_row(
+    fn cached_end_row(
         &mut self,
         kin: &Bytes,
         last: bool,
@@ -243,27 +250,27 @@ pub trait KeyReader: ReadText {
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault>;
 
     /// Returns a key's head row and the summaries of its collections.
-    fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault>;
+    fn head_facts(&mut self, key: &[u8]) -> Result<HeadFacts, Fault>;
 
     /// Returns the summary of the key's collection of type `kind`.
-    fn part(&mut self, key: &[u8], kind: Kind) -> Result<Option<KindSummary>, Fault> {
+    fn kind_summary(&mut self, key: &[u8], kind: Kind) -> Result<Option<KindSummary>, Fault> {
         Ok(self
-            .known(key)?
-            .parts()
+            .head_facts(key)?
+            .kind_summaries()
             .iter()
             .find(|part| part.kind == kind)
             .cloned())
     }
 
     /// Returns the data types that `key` holds, with their sizes and expiry.
-    fn holds(&mut self, key: &[u8]) -> Result<KeyContents, Fault> {
-        let (known, now) = (self.known(key)?, self.now());
+    fn contents(&mut self, key: &[u8]) -> Result<KeyContents, Fault> {
+        let (known, now) = (self.head_facts(key)?, self.now());
         let text = Visible::of(known.head.versions(), now).is_some();
-        let ends = of_whole(known.head.versions());
-        let past = ends.hidden_until(known.head.versions(), now);
+        let ends = key_level_deadline(known.head.versions());
+        let past = ends.expired_cutoff_ms(known.head.versions(), now);
         let mut parts = SmallVec::new();
-        for part in known.parts() {
-            parts.extend(self.held(key, part, past)?);
+        for part in known.kind_summaries() {
+            parts.extend(self.collection_info(key, part, past)?);
         }
         Ok(KeyContents {
             text,
@@ -277,19 +284,19 @@ pub trait KeyReader: ReadText {
     }
 
     /// Counts the unexpired elements of a collection. Those written up to `past` have expired with the key.
-    fn held(
+    fn collection_info(
         &mut self,
         key: &[u8],
         part: &KindSummary,
         past: Option<u64>,
-    ) -> Result<Option<HeldKind>, Fault> {
+    ) -> Result<Option<CollectionInfo>, Fault> {
         let kind = part.kind;
         let now = self.now();
         let hidden_until = past.filter(|past| part.latest > *past);
-        if !part.is_there() || (past.is_some() && hidden_until.is_none()) {
+        if !part.exists() || (past.is_some() && hidden_until.is_none()) {
             return Ok(None);
         }
-        let held = HeldKind {
+        let held = CollectionInfo {
             kind,
             count: part.count,
             hidden_until,
@@ -300,22 +307,22 @@ pub trait KeyReader: ReadText {
         let count = match hidden_until {
             None => part
                 .count
-                .saturating_sub(self.ended(key, kind, u64::MAX)?.len() as u64),
+                .saturating_sub(self.expired_fields(key, kind, u64::MAX)?.len() as u64),
             Some(_) => {
                 // Some elements expired with the key and others were written later, so counting needs a scan.
                 let mut count = 0;
-                self.each(key, held, |_| {
+                self.for_each_element(key, held, |_| {
                     count += 1;
                     Ok::<(), Fault>(())
                 })?;
                 count
             }
         };
-        Ok((count > 0 || part.side > 0).then_some(HeldKind { count, ..held }))
+        Ok((count > 0 || part.side > 0).then_some(CollectionInfo { count, ..held }))
     }
 
     /// Returns the names of up to `most` hash fields that have expired but are not deleted yet.
-    fn ended(&mut self, key: &[u8], kind: Kind, most: u64) -> Result<Vec<Bytes>, Fault> {
+    fn expired_fields(&mut self, key: &[u8], kind: Kind, most: u64) -> Result<Vec<Bytes>, Fault> {
         let mut ended = Vec::new();
         if kind != Kind::Hash {
             return Ok(ended);
@@ -324,10 +331,10 @@ pub trait KeyReader: ReadText {
         let mut from = Some(RowKey::element(&head, Tag::HASH_ENDS, b""));
         let end = RowKey::element(&head, Tag::HASH_ENDS, &now.to_be_bytes());
         while let Some(first) = from {
-            let (rows, next) = self.rows(&first, &end, PAGE)?;
+            let (rows, next) = self.rows(&first, &end, PAGE_ROWS)?;
             for (row, _) in rows {
                 let index = RowKey::element_of(&row);
-                let name = index.slice(END_BYTES.min(index.len())..);
+                let name = index.slice(DEADLINE_PREFIX_BYTES.min(index.len())..);
                 let cell = self.row(&RowKey::element(&head, kind.tag(), &name))?;
                 // Confirm in the field's own row that it has expired, because the expiry index may not reflect an uncommitted
                 // change.
@@ -345,11 +352,11 @@ pub trait KeyReader: ReadText {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] if the key holds another type.
-    fn open(&mut self, key: &[u8], kind: Kind) -> Result<Option<HeldKind>, Fault> {
-        let holds = self.holds(key)?;
+    fn open_collection(&mut self, key: &[u8], kind: Kind) -> Result<Option<CollectionInfo>, Fault> {
+        let holds = self.contents(key)?;
         match holds.kind() {
             None => Ok(None),
-            Some(found) if found == kind => Ok(holds.part(kind)),
+            Some(found) if found == kind => Ok(holds.collection(kind)),
             Some(_) => Err(Fault::WrongKind),
         }
     }
@@ -358,23 +365,23 @@ pub trait KeyReader: ReadText {
     fn element(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         name: &[u8],
     ) -> Result<Option<Element>, Fault> {
-        self.beside(key, held, held.kind.tag(), name)
+        self.tagged_element(key, held, held.kind.tag(), name)
     }
 
     /// Looks up one of a collection's rows, such as a metadata row, by row type (`tag`) and name.
-    fn beside(
+    fn tagged_element(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         tag: Tag,
         name: &[u8],
     ) -> Result<Option<Element>, Fault> {
         let row = long_member::row_of(&self.head_row(key), tag, name);
         let (cell, now) = (self.row(&row)?, self.now());
-        Ok(seen(cell, held, now).map(|cell| Element {
+        Ok(unexpired_cell(cell, held, now).map(|cell| Element {
             name: Bytes::copy_from_slice(name),
             cell,
         }))
@@ -384,27 +391,27 @@ pub trait KeyReader: ReadText {
     fn page(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         span: Span,
         limit: usize,
     ) -> Result<Elements, Fault> {
-        self.page_of(key, held, held.kind.tag(), span, limit)
+        self.tagged_page(key, held, held.kind.tag(), span, limit)
     }
 
     /// Reads about `limit` of a collection's rows of type `tag`, in ascending order.
-    fn page_of(
+    fn tagged_page(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         tag: Tag,
         span: Span,
         limit: usize,
     ) -> Result<Elements, Fault> {
-        let ((from, to), now) = (span.rows(&self.head_row(key), tag), self.now());
+        let ((from, to), now) = (span.row_bounds(&self.head_row(key), tag), self.now());
         let (rows, next) = self.rows(&from, &to, limit)?;
         let there = rows
             .into_iter()
-            .filter_map(|row| Element::visible(row, held, now));
+            .filter_map(|row| Element::from_row_if_visible(row, held, now));
         Ok((there.collect(), next.map(|row| RowKey::element_of(&row))))
     }
 
@@ -413,41 +420,41 @@ pub trait KeyReader: ReadText {
     fn page_back(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         span: Span,
         limit: usize,
     ) -> Result<Elements, Fault> {
-        self.page_back_of(key, held, held.kind.tag(), span, limit)
+        self.tagged_page_back(key, held, held.kind.tag(), span, limit)
     }
 
     /// Reads about `limit` of a collection's rows of type `tag`, in descending order.
-    fn page_back_of(
+    fn tagged_page_back(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         tag: Tag,
         span: Span,
         limit: usize,
     ) -> Result<Elements, Fault> {
-        let ((from, to), now) = (span.rows(&self.head_row(key), tag), self.now());
+        let ((from, to), now) = (span.row_bounds(&self.head_row(key), tag), self.now());
         let (rows, next) = self.rows_back(&from, &to, limit)?;
         let there = rows
             .into_iter()
-            .filter_map(|row| Element::visible(row, held, now));
+            .filter_map(|row| Element::from_row_if_visible(row, held, now));
         Ok((there.collect(), next.map(|row| RowKey::element_of(&row))))
     }
 
     /// Returns the first or last element if it is cached. On `None`, the caller must read a page.
-    fn outermost(
+    fn cached_end_element(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         last: bool,
     ) -> Result<Option<Element>, Fault> {
         let kin = RowKey::element(&self.head_row(key), held.kind.tag(), b"");
         let now = self.now();
-        let known = self.outermost_row(&kin, last)?;
-        Ok(known.and_then(|row| Element::visible(row, held, now)))
+        let known = self.cached_end_row(&kin, last)?;
+        Ok(known.and_then(|row| Element::from_row_if_visible(row, held, now)))
     }
 
     /// Returns the name under which the row `name` is stored, for use as a bound. It differs only for a [`long_member`].
@@ -459,14 +466,21 @@ pub trait KeyReader: ReadText {
     }
 
     /// Counts the collection's rows with `tag` that sort before `name`, which need not exist.
-    fn rank(&mut self, key: &[u8], held: HeldKind, tag: Tag, name: &[u8]) -> Result<u64, Fault> {
+    fn rank(
+        &mut self,
+        key: &[u8],
+        held: CollectionInfo,
+        tag: Tag,
+        name: &[u8],
+    ) -> Result<u64, Fault> {
         if held.hidden_until.is_none() {
             return self.rank_of_row(&RowKey::element(&self.head_row(key), tag, name));
         }
         let mut from = Some(Bytes::new());
         let mut rank = 0;
         while let Some(first) = from {
-            let (page, next) = self.page_of(key, held, tag, Span::new(&first, Some(name)), PAGE)?;
+            let (page, next) =
+                self.tagged_page(key, held, tag, Span::new(&first, Some(name)), PAGE_ROWS)?;
             (from, rank) = (next, rank + page.len() as u64);
         }
         Ok(rank)
@@ -476,7 +490,7 @@ pub trait KeyReader: ReadText {
     fn at_rank(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         tag: Tag,
         rank: u64,
     ) -> Result<Option<Bytes>, Fault> {
@@ -484,7 +498,10 @@ pub trait KeyReader: ReadText {
         if from_end == 0 {
             return Ok(None);
         }
-        if held.hidden_until.is_none() && rank >= NEAR && from_end > NEAR {
+        if held.hidden_until.is_none()
+            && rank >= MAX_ROWS_SCANNED_FROM_END
+            && from_end > MAX_ROWS_SCANNED_FROM_END
+        {
             let row = self.row_at_rank(&RowKey::element(&self.head_row(key), tag, b""), rank)?;
             return Ok(row.map(|row| RowKey::element_of(&row)));
         }
@@ -495,12 +512,14 @@ pub trait KeyReader: ReadText {
         };
         let mut from = Some(Bytes::new());
         while let Some(place) = from {
-            let limit = usize::try_from(left + 1).unwrap_or(PAGE).min(PAGE);
+            let limit = usize::try_from(left + 1)
+                .unwrap_or(PAGE_ROWS)
+                .min(PAGE_ROWS);
             let (page, next) = if back {
                 let to = Some(&place[..]).filter(|place| !place.is_empty());
-                self.page_back_of(key, held, tag, Span { from: b"", to }, limit)?
+                self.tagged_page_back(key, held, tag, Span { from: b"", to }, limit)?
             } else {
-                self.page_of(key, held, tag, Span::new(&place, None), limit)?
+                self.tagged_page(key, held, tag, Span::new(&place, None), limit)?
             };
             if let Some(element) = usize::try_from(left).ok().and_then(|at| page.get(at)) {
                 return Ok(Some(self.stored_name(key, tag, element.name.clone())));
@@ -511,7 +530,13 @@ pub trait KeyReader: ReadText {
     }
 
     /// Counts the collection's rows with `tag` in `span`.
-    fn count_in(&mut self, key: &[u8], held: HeldKind, tag: Tag, span: Span) -> Result<u64, Fault> {
+    fn count_in(
+        &mut self,
+        key: &[u8],
+        held: CollectionInfo,
+        tag: Tag,
+        span: Span,
+    ) -> Result<u64, Fault> {
         let before = if span.from.is_empty() {
             0
         } else {
@@ -526,20 +551,20 @@ pub trait KeyReader: ReadText {
     /// Exports one page of a key's visible collection rows, of all types. `from` is the previous page's cursor, or empty for the
     /// first page. Each page is in insertion order, so that a copy preserves that order.
     fn exported_elements(&mut self, key: &[u8], from: &Bytes) -> Result<ExportedElements, Fault> {
-        let (holds, head, now) = (self.holds(key)?, self.head_row(key), self.now());
+        let (holds, head, now) = (self.contents(key)?, self.head_row(key), self.now());
         let first = if from.is_empty() {
             RowKey::element(&head, Kind::Hash.tag(), b"")
         } else {
             from.clone()
         };
-        let (mut rows, next) = self.rows(&first, &RowKey::after_key(&head), PAGE)?;
-        order::as_put(&mut rows, |(_, cell)| cell);
+        let (mut rows, next) = self.rows(&first, &RowKey::key_upper_bound(&head), PAGE_ROWS)?;
+        order::sort_by_insertion(&mut rows, |(_, cell)| cell);
         let exported_elements = rows.into_iter().filter_map(|(row, cell)| {
-            let (tag, _) = RowKey::split(&row)?;
+            let (tag, _) = RowKey::tag_and_element(&row)?;
             let held = holds
-                .part(tag.kind()?)
+                .collection(tag.kind()?)
                 .filter(|_| tag.role() != RowRole::Index)?;
-            let Element { name, cell } = Element::visible((row, cell), held, now)?;
+            let Element { name, cell } = Element::from_row_if_visible((row, cell), held, now)?;
             let image = Image::of(&cell, now)?;
             Some(ExportedElement { tag, name, image })
         });
@@ -547,26 +572,26 @@ pub trait KeyReader: ReadText {
     }
 
     /// Calls `each` with every element of a collection, in order.
-    fn each<E: From<Fault>>(
+    fn for_each_element<E: From<Fault>>(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         each: impl FnMut(Element) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.each_in(key, held, Span::default(), each)
+        self.for_each_in_span(key, held, Span::default(), each)
     }
 
     /// Calls `each` with every element in a span, in order.
-    fn each_in<E: From<Fault>>(
+    fn for_each_in_span<E: From<Fault>>(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         span: Span,
         mut each: impl FnMut(Element) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut from = Some(Bytes::copy_from_slice(span.from));
         while let Some(first) = from {
-            let (elements, next) = self.page(key, held, Span::new(&first, span.to), PAGE)?;
+            let (elements, next) = self.page(key, held, Span::new(&first, span.to), PAGE_ROWS)?;
             elements.into_iter().try_for_each(&mut each)?;
             from = next;
         }
@@ -578,7 +603,11 @@ pub trait KeyReader: ReadText {
 pub type RowPage = (Vec<(Bytes, Arc<Cell>)>, Option<Bytes>);
 
 /// Returns an element's cell without the versions that expired with the key, or `None` if nothing is visible.
-pub(crate) fn seen(mut cell: Arc<Cell>, held: HeldKind, now: u64) -> Option<Arc<Cell>> {
+pub(crate) fn unexpired_cell(
+    mut cell: Arc<Cell>,
+    held: CollectionInfo,
+    now: u64,
+) -> Option<Arc<Cell>> {
     if let Some(until) = held.hidden_until
         && cell
             .versions()
@@ -596,39 +625,42 @@ impl View<'_> {
     pub fn scroll(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         tag: Tag,
         span: Span,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
-        let (from, to) = span.rows(&self.head_row(key), tag);
+        let (from, to) = span.row_bounds(&self.head_row(key), tag);
         let rows = self.source().scroll(&from, &to)?;
-        Ok(elements(rows, held, View::now(self)))
+        Ok(visible_elements(rows, held, View::now(self)))
     }
 
     /// Iterates in descending order over a snapshot of the collection's rows with `tag` in `span`.
     pub(crate) fn scroll_back(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         tag: Tag,
         span: Span,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
-        let (from, to) = span.rows(&self.head_row(key), tag);
+        let (from, to) = span.row_bounds(&self.head_row(key), tag);
         let rows = self.source().scroll_back(&from, &to)?;
-        Ok(elements(rows, held, View::now(self)))
+        Ok(visible_elements(rows, held, View::now(self)))
     }
 }
 
 /// Converts rows to visible elements. Ends after yielding the first read error, because a scan that continued could silently omit
 /// rows.
-fn elements(
+fn visible_elements(
     rows: CellScroll,
-    held: HeldKind,
+    held: CollectionInfo,
     now: u64,
 ) -> impl Iterator<Item = Result<Element, Fault>> + Send {
     let mut has_failed = false;
     let rows = rows.take_while(move |row| !std::mem::replace(&mut has_failed, row.is_err()));
-    rows.filter_map(move |row| row.map(|row| Element::visible(row, held, now)).transpose())
+    rows.filter_map(move |row| {
+        row.map(|row| Element::from_row_if_visible(row, held, now))
+            .transpose()
+    })
 }
 
 impl KeyReader for View<'_> {
@@ -636,8 +668,8 @@ impl KeyReader for View<'_> {
         View::now(self)
     }
 
-    fn chance(&mut self) -> u64 {
-        self.source().chance()
+    fn next_random(&mut self) -> u64 {
+        self.source().next_random()
     }
 
     fn compact_limits(&mut self) -> CompactLimits {
@@ -649,7 +681,7 @@ impl KeyReader for View<'_> {
     }
 
     fn row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        let cell = self.source().head(row)?;
+        let cell = self.source().read_row(row)?;
         self.load_element(row, cell)
     }
 
@@ -665,12 +697,12 @@ impl KeyReader for View<'_> {
         Ok((rows, next))
     }
 
-    fn outermost_row(
+    fn cached_end_row(
         &mut self,
         kin: &Bytes,
         last: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        let mut found = self.source().outermost(kin, last)?;
+        let mut found = self.source().cached_end_row(kin, last)?;
         self.load_elements(found.as_mut_slice())?;
         Ok(found)
     }
@@ -683,7 +715,7 @@ impl KeyReader for View<'_> {
         self.source().at_rank(kin, rank)
     }
 
-    fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
+    fn head_facts(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
         Ok(HeadFacts {
             head: self.cell(key)?,
             changed: None,

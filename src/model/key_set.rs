@@ -8,7 +8,7 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::ring::slot::Token;
 
 /// The maximum number of hash ranges in a key set that is sent or merged. A larger set collapses into one covering range.
-const MOST: usize = 8_192;
+const MAX_RANGES: usize = 8_192;
 
 /// A set of keys, stored as ranges of key hashes (tokens). It may have false positives, but no false negatives.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -31,20 +31,20 @@ impl KeySet {
 
     /// Returns whether the set contains the key that `row` belongs to.
     pub(crate) fn has_row(&self, row: &[u8]) -> bool {
-        RowKey::token_of(row).is_none_or(|token| self.meets((token.raw(), token.raw())))
+        RowKey::token_of(row).is_none_or(|token| self.overlaps_range((token.raw(), token.raw())))
     }
 
     pub(crate) fn overlaps(&self, other: &KeySet) -> bool {
         if self.ranges.len() > other.ranges.len() {
             return other.overlaps(self);
         }
-        self.ranges.iter().any(|range| other.meets(*range))
+        self.ranges.iter().any(|range| other.overlaps_range(*range))
     }
 
     /// Adds the keys of another set.
     pub fn join(&mut self, other: &KeySet) {
-        if other.ranges.len() > MOST {
-            return self.join(&other.clone().bounded());
+        if other.ranges.len() > MAX_RANGES {
+            return self.join(&other.clone().bounded_superset());
         }
         for &(first, last) in &other.ranges {
             let from = self.ranges.partition_point(|range| range.1 < first);
@@ -53,13 +53,13 @@ impl KeySet {
             let whole = met.fold((first, last), |all, it| (all.0.min(it.0), all.1.max(it.1)));
             self.ranges.insert(from, whole);
         }
-        *self = std::mem::take(self).bounded();
+        *self = std::mem::take(self).bounded_superset();
     }
 
     /// Returns a superset that is small enough to send to a peer.
-    pub(crate) fn bounded(self) -> KeySet {
+    pub(crate) fn bounded_superset(self) -> KeySet {
         match self.ranges[..] {
-            [(first, _), .., (_, last)] if self.ranges.len() > MOST => KeySet {
+            [(first, _), .., (_, last)] if self.ranges.len() > MAX_RANGES => KeySet {
                 ranges: smallvec![(first, last)],
             },
             _ => self,
@@ -87,7 +87,7 @@ impl KeySet {
         Ok(KeySet { ranges })
     }
 
-    fn meets(&self, (first, last): (u64, u64)) -> bool {
+    fn overlaps_range(&self, (first, last): (u64, u64)) -> bool {
         let at = self.ranges.partition_point(|range| range.1 < first);
         self.ranges.get(at).is_some_and(|range| range.0 <= last)
     }
@@ -136,8 +136,8 @@ mod tests {
     #[test]
     fn a_key_set_with_too_many_hash_ranges_collapses_into_one_that_covers_them_all() {
         let mut grown = set([1]);
-        grown.join(&set((5..).step_by(2).take(MOST)));
-        assert_eq!(grown.ranges[..], [(1, 3 + 2 * MOST as u64)]);
+        grown.join(&set((5..).step_by(2).take(MAX_RANGES)));
+        assert_eq!(grown.ranges[..], [(1, 3 + 2 * MAX_RANGES as u64)]);
         grown.join(&KeySet::all());
         assert_eq!(grown, KeySet::all());
     }

@@ -22,11 +22,11 @@ const PREFIX_BYTES: usize = HASH_BYTES;
 const _: () = assert!(PREFIX_BYTES == SCORE_BYTES);
 
 /// The bytes of a member that its abbreviation keeps. They order it among the members with the same score.
-const KEPT_BYTES: usize = 1024;
+const ABBREVIATION_KEPT_BYTES: usize = 1024;
 
 /// Returns the member in `name` if the name needs an abbreviation under the key whose head row is `head`.
 #[inline]
-pub(crate) fn within<'a>(head: &[u8], tag: Tag, name: &'a [u8]) -> Option<&'a [u8]> {
+pub(crate) fn member_if_long<'a>(head: &[u8], tag: Tag, name: &'a [u8]) -> Option<&'a [u8]> {
     let is_long = head.len() + name.len() > MAX_ROW_KEY_BYTES && is_of_sorted_set(tag);
     name.get(PREFIX_BYTES..).filter(|_| is_long)
 }
@@ -34,7 +34,7 @@ pub(crate) fn within<'a>(head: &[u8], tag: Tag, name: &'a [u8]) -> Option<&'a [u
 /// Returns the name under which an element or its index row is stored.
 #[inline]
 pub(crate) fn stored_name<'a>(head: &[u8], tag: Tag, name: &'a [u8]) -> Cow<'a, [u8]> {
-    match within(head, tag, name).zip(name.get(..PREFIX_BYTES + KEPT_BYTES)) {
+    match member_if_long(head, tag, name).zip(name.get(..PREFIX_BYTES + ABBREVIATION_KEPT_BYTES)) {
         Some((member, kept)) => [kept, digest(&SHA256, member).as_ref()].concat().into(),
         None => name.into(),
     }
@@ -49,27 +49,29 @@ pub(crate) fn row_of(head: &[u8], tag: Tag, name: &[u8]) -> Bytes {
 /// Appends `member` to the scores in its cell that lack it.
 pub(crate) fn attach(cell: &mut Cell, member: &[u8]) {
     for text in cell.texts_mut().filter(|text| text.len() == SCORE_BYTES) {
-        *text = Text::Whole([&text.whole()[..], member].concat().into());
+        *text = Text::Whole([&text.inline_bytes()[..], member].concat().into());
     }
 }
 
 /// Returns the member that is attached to a cell of a sorted set, if it has one.
-pub(crate) fn attached(cell: &Cell) -> Option<Bytes> {
-    let value = cell.texts().find(|text| text.whole().len() > SCORE_BYTES)?;
-    Some(value.whole().slice(SCORE_BYTES..))
+pub(crate) fn attached_member(cell: &Cell) -> Option<Bytes> {
+    let value = cell
+        .texts()
+        .find(|text| text.inline_bytes().len() > SCORE_BYTES)?;
+    Some(value.inline_bytes().slice(SCORE_BYTES..))
 }
 
 /// Converts a row of any collection to an element. A long member moves from the value back into the name.
 #[inline]
 pub(crate) fn element_of(row: &Bytes, mut cell: Arc<Cell>) -> Element {
     let mut name = RowKey::element_of(row);
-    if name.len() == PREFIX_BYTES + KEPT_BYTES + SHA256_OUTPUT_LEN
-        && RowKey::split(row).is_some_and(|(tag, _)| is_of_sorted_set(tag))
-        && let Some(member) = attached(&cell)
+    if name.len() == PREFIX_BYTES + ABBREVIATION_KEPT_BYTES + SHA256_OUTPUT_LEN
+        && RowKey::tag_and_element(row).is_some_and(|(tag, _)| is_of_sorted_set(tag))
+        && let Some(member) = attached_member(&cell)
     {
         name = [&name[..PREFIX_BYTES], &member[..]].concat().into();
         for text in Arc::make_mut(&mut cell).texts_mut() {
-            let value = text.whole();
+            let value = text.inline_bytes();
             *text = Text::Whole(value.slice(..SCORE_BYTES.min(value.len())));
         }
     }

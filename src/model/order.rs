@@ -2,7 +2,7 @@
 //!
 //! A value's *generation* is the dot of the write that last reset its TTL, which is initially the insertion. An overwrite needs a
 //! new generation, or a concurrent expiry would apply to it: see rule 10 (expiry). Generations are compared only for equality, so
-//! an overwrite can use a synthetic one that also encodes the insertion position: see [`generation_in_place`]. Older nodes treat
+//! an overwrite can use a synthetic one that also encodes the insertion position: see [`order_preserving_dot`]. Older nodes treat
 //! it like any other generation.
 
 use crate::base::id::ActorId;
@@ -10,23 +10,29 @@ use crate::base::rng::Rng;
 use crate::causality::{Cell, Dot, Payload, Stamp, Version};
 
 /// The largest set or hash for which insertion order is kept, as in Redis' listpack encoding.
-pub(crate) const MOST: u64 = 512;
+pub(crate) const MAX_ORDERED_ELEMENTS: u64 = 512;
 
 /// The counter bit that marks a synthetic dot, which encodes an element's insertion order. Real counters never reach it.
-const MADE_UP: u64 = 1 << 63;
+const SYNTHETIC_DOT_BIT: u64 = 1 << 63;
 
 /// Returns a synthetic dot with which an overwritten element keeps its place in insertion order. It is unique to the write
 /// `next`, and carries the dot counter of the element's insertion. Returns `None` if another actor inserted the element, because
 /// counters of different actors are not comparable.
-pub(crate) fn generation_in_place(cell: &Cell, next: Dot) -> Option<Dot> {
-    let (first, _) = cell.versions().iter().find_map(first_write)?;
+pub(crate) fn order_preserving_dot(cell: &Cell, next: Dot) -> Option<Dot> {
+    let (first, _) = cell.versions().iter().find_map(insertion_dot_and_stamp)?;
     let unique = Rng::new(next.actor.0).next_u64().wrapping_add(next.counter);
-    (first.actor == next.actor).then(|| Dot::new(ActorId(unique), first.counter | MADE_UP))
+    (first.actor == next.actor)
+        .then(|| Dot::new(ActorId(unique), first.counter | SYNTHETIC_DOT_BIT))
 }
 
 /// Sorts rows by insertion order, or by last write time if several actors inserted them.
-pub(crate) fn as_put<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
-    let first = |row: &T| cell(row).versions().iter().find_map(first_write);
+pub(crate) fn sort_by_insertion<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
+    let first = |row: &T| {
+        cell(row)
+            .versions()
+            .iter()
+            .find_map(insertion_dot_and_stamp)
+    };
     let writer = |row: &T| first(row).map(|(dot, _)| dot.actor);
     // Dot counters give the insertion order only if one actor inserted all rows. Otherwise sort by the last write time.
     if rows
@@ -40,15 +46,15 @@ pub(crate) fn as_put<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
 }
 
 /// Returns the dot of the write that inserted the element, and the stamp of its latest write.
-fn first_write(version: &Version) -> Option<(Dot, Stamp)> {
+fn insertion_dot_and_stamp(version: &Version) -> Option<(Dot, Stamp)> {
     let first = match &version.payload {
         Payload::Value(value) => value.generation,
         Payload::Share(share) => share.first,
         _ => return None,
     };
     let first = match first {
-        Some(dot) if dot.counter & MADE_UP != 0 => {
-            Dot::new(version.dot.actor, dot.counter & !MADE_UP)
+        Some(dot) if dot.counter & SYNTHETIC_DOT_BIT != 0 => {
+            Dot::new(version.dot.actor, dot.counter & !SYNTHETIC_DOT_BIT)
         }
         first => first.unwrap_or(version.dot),
     };

@@ -6,29 +6,29 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::key_reader::PAGE;
+use super::key_reader::PAGE_ROWS;
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
 use super::visible::Visible;
 use crate::causality::Cell;
 
 /// Returns whether a row holds an element, and so has a rank. An expired element keeps its rank until it is deleted.
-pub(crate) fn has_place(cell: &Cell) -> bool {
+pub(crate) fn has_rank(cell: &Cell) -> bool {
     Visible::of(cell.versions(), 0).is_some()
 }
 
 /// Calls `each` with the rows in `[from, to)` that hold an element, in order, until it returns `Break`.
-pub(crate) fn walk(
+pub(crate) fn scan_elements(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
     each: impl FnMut(&Bytes) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
-    walk_by(row_source, from, to, PAGE, each)
+    scan_elements_paged(row_source, from, to, PAGE_ROWS, each)
 }
 
 /// Scans the rows in `[from, to)` that hold an element, reading pages of the given size.
-fn walk_by(
+fn scan_elements_paged(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
@@ -40,7 +40,7 @@ fn walk_by(
         let (rows, next) = row_source.range(&first, to, page)?;
         if rows
             .iter()
-            .filter(|(_, cell)| has_place(cell))
+            .filter(|(_, cell)| has_rank(cell))
             .try_for_each(|(row, _)| each(row))
             .is_break()
         {
@@ -52,15 +52,15 @@ fn walk_by(
 }
 
 /// Returns the rank of `row` by scanning the rows before it.
-pub(crate) fn walked(
+pub(crate) fn rank_by_scan(
     row_source: &mut (impl RowSource + ?Sized),
     row: &Bytes,
 ) -> Result<u64, Fault> {
-    let Some((first, _)) = RowKey::kin_of(row) else {
+    let Some((first, _)) = RowKey::collection_bounds(row) else {
         return Ok(0);
     };
     let mut rank = 0;
-    walk(row_source, &first, row, |_| {
+    scan_elements(row_source, &first, row, |_| {
         rank += 1;
         ControlFlow::Continue(())
     })?;
@@ -68,19 +68,19 @@ pub(crate) fn walked(
 }
 
 /// Finds the row at a given rank by scanning.
-pub(crate) fn found(
+pub(crate) fn row_at_rank_by_scan(
     row_source: &mut (impl RowSource + ?Sized),
     kin: &Bytes,
     rank: u64,
 ) -> Result<Option<Bytes>, Fault> {
-    let Some((first, end)) = RowKey::kin_of(kin) else {
+    let Some((first, end)) = RowKey::collection_bounds(kin) else {
         return Ok(None);
     };
-    find(row_source, &first, &end, rank)
+    nth_row(row_source, &first, &end, rank)
 }
 
 /// Returns the row at offset `skipped` within `[from, to)`.
-pub(crate) fn find(
+pub(crate) fn nth_row(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
@@ -88,8 +88,8 @@ pub(crate) fn find(
 ) -> Result<Option<Bytes>, Fault> {
     let mut left = skipped;
     let mut found = None;
-    let page = usize::try_from(skipped).map_or(PAGE, |skipped| PAGE.min(skipped + 1));
-    walk_by(row_source, from, to, page, |row| {
+    let page = usize::try_from(skipped).map_or(PAGE_ROWS, |skipped| PAGE_ROWS.min(skipped + 1));
+    scan_elements_paged(row_source, from, to, page, |row| {
         if left == 0 {
             found = Some(row.clone());
             return ControlFlow::Break(());
@@ -153,15 +153,15 @@ impl FromIterator<Bytes> for RankedRows {
 
 /// A draft's insertions and removals in one collection or index. A rewritten row is both removed and added.
 #[derive(Debug, Default)]
-pub struct Moves {
+pub struct RankChanges {
     pub added: RankedRows,
     pub removed: RankedRows,
 }
 
-impl Moves {
+impl RankChanges {
     /// Returns the rank of `row`, adjusted for the rows that the draft added and removed.
     pub(crate) fn rank(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
-        Ok(self.kept_before(stored, row)? + self.added.rank(row))
+        Ok(self.count_kept_before(stored, row)? + self.added.rank(row))
     }
 
     /// Returns the row at `rank`, adjusted for the rows that the draft added and removed.
@@ -182,12 +182,12 @@ impl Moves {
         let kept = rank.saturating_sub(added);
         let removed = self
             .removed
-            .count_while(|row| Ok(self.kept_before(stored, row)? <= kept))?;
+            .count_while(|row| Ok(self.count_kept_before(stored, row)? <= kept))?;
         stored.at_rank(kin, kept.saturating_add(removed))
     }
 
     /// Counts the stored rows that sort before `row`, excluding those in `self.removed`.
-    fn kept_before(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
+    fn count_kept_before(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
         Ok(stored.rank(row)?.saturating_sub(self.removed.rank(row)))
     }
 }

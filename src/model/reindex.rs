@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::key_reader::PAGE;
+use super::key_reader::PAGE_ROWS;
 use super::row::RowKey;
-use super::summarize::{TouchedRow, index_of, indexed_by, without};
+use super::summarize::{TouchedRow, index_row_of, indexed_element_row, without_hidden};
 use super::view::{Fault, RowSource};
 use crate::base::kind::{RowRole, Tag};
 use crate::causality::{Cell, Clock};
@@ -18,7 +18,7 @@ type Rows = Vec<(Bytes, Arc<Cell>)>;
 
 /// Returns the index updates for a key that the range tombstone `clear` partly deletes. The caller updates the index rows of
 /// `touched` elements.
-pub fn of_key(
+pub fn updates_for_key(
     row_source: &mut impl RowSource,
     head: &Bytes,
     clear: Option<&Clock>,
@@ -28,13 +28,14 @@ pub fn of_key(
     let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
     for tag in [Tag::HASH_ENDS, Tag::ZSET_INDEX, Tag::STREAM_PENDING] {
         let mut from = Some(RowKey::element(head, tag, b""));
-        let end = RowKey::after_tag(head, tag);
+        let end = RowKey::tag_upper_bound(head, tag);
         while let Some(first) = from {
-            let (rows, next) = row_source.range(&first, &end, PAGE)?;
+            let (rows, next) = row_source.range(&first, &end, PAGE_ROWS)?;
             for (row, cell) in rows {
-                if !indexed_by(head, &row, &cell).is_some_and(|element| changes.contains(&element))
+                if !indexed_element_row(head, &row, &cell)
+                    .is_some_and(|element| changes.contains(&element))
                 {
-                    rebuilt.extend(of_row(row_source, &row, clear)?);
+                    rebuilt.extend(repairs_for_row(row_source, &row, clear)?);
                 }
             }
             from = next;
@@ -45,26 +46,28 @@ pub fn of_key(
 
 /// Checks an index row against its element, and returns the row changes that repair it. The result is empty if `row` is correct
 /// or is not an index row.
-pub(crate) fn of_row(
+pub(crate) fn repairs_for_row(
     row_source: &mut impl RowSource,
     row: &Bytes,
     clear: Option<&Clock>,
 ) -> Result<Rows, Fault> {
-    let is_index = RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index);
+    let is_index =
+        RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index);
     let Some(head) = RowKey::head_of(row).filter(|_| is_index) else {
         return Ok(Vec::new());
     };
-    let index = row_source.head(row)?;
-    let Some(element) = indexed_by(&head, row, &index) else {
+    let index = row_source.read_row(row)?;
+    let Some(element) = indexed_element_row(&head, row, &index) else {
         return Ok(Vec::new());
     };
     let clears: Vec<&Clock> = clear.into_iter().collect();
-    if without(&index, &clears).is_empty() {
+    if without_hidden(&index, &clears).is_empty() {
         return Ok(Vec::new());
     }
-    let cell = row_source.head(&element)?;
-    let cell = without(&cell, &clears);
-    let right = RowKey::split(&element).and_then(|(tag, _)| index_of(&head, tag, &element, &cell));
+    let cell = row_source.read_row(&element)?;
+    let cell = without_hidden(&cell, &clears);
+    let right = RowKey::tag_and_element(&element)
+        .and_then(|(tag, _)| index_row_of(&head, tag, &element, &cell));
     let is_right = right.as_ref().is_some_and(|(right, _)| right == row);
     let rows = [(row.clone(), Arc::default())]
         .into_iter()

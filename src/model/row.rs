@@ -44,7 +44,7 @@ impl RowKey {
     }
 
     /// Returns the smallest row key at `token`, for use as a range bound.
-    pub fn bound(db: Db, token: u64) -> Bytes {
+    pub fn token_bound(db: Db, token: u64) -> Bytes {
         let mut out = BytesMut::with_capacity(9);
         out.put_u8(db.0);
         out.put_u64(token);
@@ -63,20 +63,20 @@ impl RowKey {
 
     /// Returns the prefix (key and row type) shared by all rows of this row's collection or index, which is also their lower
     /// bound. Returns `None` for an invalid row key.
-    pub(crate) fn kin(row: &[u8]) -> Option<&[u8]> {
-        row.get(..=Self::tag_at(row)?)
+    pub(crate) fn collection_prefix(row: &[u8]) -> Option<&[u8]> {
+        row.get(..=Self::tag_offset(row)?)
     }
 
     /// Returns the half-open range of all rows in this row's collection or index. `None` for an invalid row key.
-    pub(crate) fn kin_of(row: &Bytes) -> Option<(Bytes, Bytes)> {
-        let first = row.slice(..=Self::tag_at(row)?);
+    pub(crate) fn collection_bounds(row: &Bytes) -> Option<(Bytes, Bytes)> {
+        let first = row.slice(..=Self::tag_offset(row)?);
         let mut end = first.to_vec();
         *end.last_mut()? = end.last()?.saturating_add(1);
         Some((first, end.into()))
     }
 
     /// Returns the exclusive upper bound of the rows with `tag` under the key whose head row is `head`.
-    pub(crate) fn after_tag(head: &[u8], tag: Tag) -> Bytes {
+    pub(crate) fn tag_upper_bound(head: &[u8], tag: Tag) -> Bytes {
         let mut out = head.to_vec();
         if let Some(last) = out.last_mut() {
             *last = tag.byte().saturating_add(1);
@@ -85,7 +85,7 @@ impl RowKey {
     }
 
     /// Returns the exclusive upper bound of all rows of the key whose head row is `head`.
-    pub fn after_key(head: &[u8]) -> Bytes {
+    pub fn key_upper_bound(head: &[u8]) -> Bytes {
         let mut out = head.to_vec();
         if let Some(last) = out.last_mut() {
             *last = u8::MAX;
@@ -94,12 +94,12 @@ impl RowKey {
     }
 
     /// Returns the offset of the tag byte, or `None` for an invalid row key.
-    fn tag_at(row: &[u8]) -> Option<usize> {
-        Self::key_at(row).map(|key| key.end)
+    fn tag_offset(row: &[u8]) -> Option<usize> {
+        Self::key_byte_range(row).map(|key| key.end)
     }
 
     /// Returns the byte range of the client's key within a row key.
-    fn key_at(row: &[u8]) -> Option<Range<usize>> {
+    fn key_byte_range(row: &[u8]) -> Option<Range<usize>> {
         let mut at = 9usize;
         let mut len = 0usize;
         for shift in [0, 7, 14] {
@@ -115,35 +115,35 @@ impl RowKey {
 
     /// Returns whether `row` is the head row of `key`, in any database.
     pub(crate) fn is_head_of(row: &[u8], key: &[u8]) -> bool {
-        let named = Self::key_at(row).filter(|at| row.get(at.clone()) == Some(key));
+        let named = Self::key_byte_range(row).filter(|at| row.get(at.clone()) == Some(key));
         named.is_some_and(|at| row.get(at.end..) == Some(&[Tag::HEAD.byte()]))
     }
 
     /// Returns whether `row` belongs to the key whose head row is `head`.
-    pub fn is_of(row: &[u8], head: &[u8]) -> bool {
+    pub fn belongs_to_key(row: &[u8], head: &[u8]) -> bool {
         head.split_last()
             .is_some_and(|(_, key)| row.starts_with(key))
     }
 
     /// Returns a row's tag and element. `None` for an invalid row key.
-    pub fn split(row: &[u8]) -> Option<(Tag, &[u8])> {
-        let (tag, element) = row.get(Self::tag_at(row)?..)?.split_first()?;
+    pub fn tag_and_element(row: &[u8]) -> Option<(Tag, &[u8])> {
+        let (tag, element) = row.get(Self::tag_offset(row)?..)?.split_first()?;
         Some((Tag::of(*tag)?, element))
     }
 
     /// Returns the element name in a row key.
     pub(crate) fn element_of(row: &Bytes) -> Bytes {
-        Self::tag_at(row).map_or_else(Bytes::new, |at| row.slice(at + 1..))
+        Self::tag_offset(row).map_or_else(Bytes::new, |at| row.slice(at + 1..))
     }
 
     pub fn is_head(row: &[u8]) -> bool {
         row.last() == Some(&Tag::HEAD.byte())
-            && Self::tag_at(row).is_some_and(|at| at + 1 == row.len())
+            && Self::tag_offset(row).is_some_and(|at| at + 1 == row.len())
     }
 
     /// Returns the head row of a row's key. `None` for an invalid row key.
     pub fn head_of(row: &[u8]) -> Option<Bytes> {
-        let mut head = row.get(..=Self::tag_at(row)?)?.to_vec();
+        let mut head = row.get(..=Self::tag_offset(row)?)?.to_vec();
         *head.last_mut()? = Tag::HEAD.byte();
         Some(head.into())
     }
@@ -177,7 +177,7 @@ impl RowKey {
 }
 
 /// Returns the first row key after `row`.
-pub(crate) fn after(row: &[u8]) -> Bytes {
+pub(crate) fn next_row_key(row: &[u8]) -> Bytes {
     // Allocate the exact size, to avoid another allocation on `push` and on the conversion to `Bytes`.
     let mut next = Vec::with_capacity(row.len() + 1);
     next.extend_from_slice(row);
@@ -206,27 +206,27 @@ mod tests {
             let head = RowKey::head(Db(0), &key);
             let row = |element: &[u8]| RowKey::element(&head, Kind::Set.tag(), element);
             prop_assert_eq!(row(&a).cmp(&row(&b)), a.cmp(&b));
-            prop_assert!(head < row(&a) && row(&a) < RowKey::after_tag(&head, Kind::Set.tag()));
-            prop_assert!(RowKey::after_tag(&head, Tag::ZSET_INDEX) <= RowKey::after_key(&head));
+            prop_assert!(head < row(&a) && row(&a) < RowKey::tag_upper_bound(&head, Kind::Set.tag()));
+            prop_assert!(RowKey::tag_upper_bound(&head, Tag::ZSET_INDEX) <= RowKey::key_upper_bound(&head));
             prop_assert_eq!(RowKey::head_of(&row(&a)), Some(head.clone()));
             prop_assert_eq!(RowKey::head_of(&head), Some(head.clone()));
             prop_assert!(RowKey::is_head_of(&head, &key) && !RowKey::is_head_of(&row(&a), &key));
-            prop_assert!(RowKey::is_of(&row(&a), &head) && RowKey::is_of(&head, &head));
+            prop_assert!(RowKey::belongs_to_key(&row(&a), &head) && RowKey::belongs_to_key(&head, &head));
             let other = [&b[..], &key].concat();
             prop_assert_eq!(RowKey::is_head_of(&head, &other), b.is_empty());
-            prop_assert_eq!(RowKey::is_of(&row(&a), &RowKey::head(Db(0), &other)), b.is_empty());
+            prop_assert_eq!(RowKey::belongs_to_key(&row(&a), &RowKey::head(Db(0), &other)), b.is_empty());
             prop_assert!(RowKey::is_head(&head) && !RowKey::is_head(&row(&a)));
             let first = row(&a);
-            prop_assert_eq!(RowKey::split(&first), Some((Kind::Set.tag(), &a[..])));
-            let kin = (row(b""), RowKey::after_tag(&head, Kind::Set.tag()));
-            prop_assert_eq!(RowKey::kin_of(&first), Some(kin));
+            prop_assert_eq!(RowKey::tag_and_element(&first), Some((Kind::Set.tag(), &a[..])));
+            let kin = (row(b""), RowKey::tag_upper_bound(&head, Kind::Set.tag()));
+            prop_assert_eq!(RowKey::collection_bounds(&first), Some(kin));
             prop_assert_eq!(RowKey::element_of(&first), a);
             prop_assert_eq!(RowKey::token_of(&row(&b)), Some(Token::of(&key)));
         }
 
         #[test]
         fn parsing_random_bytes_as_a_row_key_does_not_panic(raw: Vec<u8>) {
-            RowKey::split(&raw);
+            RowKey::tag_and_element(&raw);
             RowKey::is_head(&raw);
             RowKey::head_of(&raw);
         }
@@ -234,7 +234,7 @@ mod tests {
         #[test]
         fn row_keys_sort_within_the_range_bounds_of_their_token(db in 0u8..3, key: Vec<u8>) {
             let (row, token) = (RowKey::head(Db(db), &key), Token::of(&key).raw());
-            prop_assert!(RowKey::bound(Db(db), token) <= row && row < RowKey::bound(Db(db), token + 1));
+            prop_assert!(RowKey::token_bound(Db(db), token) <= row && row < RowKey::token_bound(Db(db), token + 1));
         }
     }
 }

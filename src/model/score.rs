@@ -11,8 +11,8 @@ use crate::causality::score::score_of;
 pub(crate) const SCORE_BYTES: usize = 8;
 
 /// Maps a score to a number that sorts as the score does.
-pub fn place_of(score: f64) -> u64 {
-    let bits = kept(score).to_bits();
+pub fn to_sort_key(score: f64) -> u64 {
+    let bits = normalize_zero(score).to_bits();
     if bits >> 63 == 0 {
         bits | 1 << 63
     } else {
@@ -20,8 +20,8 @@ pub fn place_of(score: f64) -> u64 {
     }
 }
 
-/// Converts a sort key back to its score; the inverse of [`place_of`].
-pub(crate) fn score_at(place: u64) -> f64 {
+/// Converts a sort key back to its score; the inverse of [`to_sort_key`].
+pub(crate) fn from_sort_key(place: u64) -> f64 {
     f64::from_bits(if place >> 63 == 1 {
         place & !(1 << 63)
     } else {
@@ -30,13 +30,13 @@ pub(crate) fn score_at(place: u64) -> f64 {
 }
 
 /// Normalizes -0 to 0, as Redis does in small sorted sets.
-pub(crate) fn kept(score: f64) -> f64 {
+pub(crate) fn normalize_zero(score: f64) -> f64 {
     score + 0.0
 }
 
 /// Encodes a score as a member's stored value.
 pub fn to_value(score: f64) -> Bytes {
-    Bytes::copy_from_slice(&kept(score).to_be_bytes())
+    Bytes::copy_from_slice(&normalize_zero(score).to_be_bytes())
 }
 
 /// Decodes the score in a member's stored value.
@@ -52,7 +52,8 @@ impl Visible<'_> {
     pub fn score(&self) -> f64 {
         score_of(
             self.versions(),
-            self.winner().map(|(_, value)| of_value(value.data.whole())),
+            self.winner()
+                .map(|(_, value)| of_value(value.data.inline_bytes())),
         )
     }
 }
@@ -67,8 +68,8 @@ mod tests {
         #[test]
         fn score_encoding_preserves_order_and_round_trips(a: f64, b: f64) {
             prop_assume!(!a.is_nan() && !b.is_nan());
-            prop_assert_eq!(place_of(a).cmp(&place_of(b)), a.partial_cmp(&b).unwrap());
-            prop_assert_eq!((score_at(place_of(a)), of_value(&to_value(a))), (a, a));
+            prop_assert_eq!(to_sort_key(a).cmp(&to_sort_key(b)), a.partial_cmp(&b).unwrap());
+            prop_assert_eq!((from_sort_key(to_sort_key(a)), of_value(&to_value(a))), (a, a));
         }
     }
 
@@ -84,7 +85,7 @@ mod tests {
             1.5,
             f64::INFINITY,
         ]
-        .map(place_of);
+        .map(to_sort_key);
         assert!(places.is_sorted());
         assert_eq!(places[3], places[4]);
     }

@@ -12,11 +12,11 @@ use bytes::Bytes;
 use super::long_member;
 use super::name::{HASH_BYTES, name_of};
 use super::row::RowKey;
-use super::score::{SCORE_BYTES, place_of};
+use super::score::{SCORE_BYTES, to_sort_key};
 use super::visible::Visible;
 use crate::base::invariant::check;
 use crate::base::kind::{Kind, RowRole, Tag};
-use crate::causality::counter::{Seen, seen_in, share_of};
+use crate::causality::counter::{CancelledSums, cancelled_by_version, share_of};
 use crate::causality::key_summary::{KeySummary, KindSummary};
 use crate::causality::{Cell, Clock, Dot, Payload, Text, Value, Version};
 
@@ -31,7 +31,7 @@ pub struct TouchedRow {
 
 /// Computes a key's new summary when its head row changes from `before` to `after` and its `touched` rows change. `clock` is the
 /// region's clock before the change, and `hash` digests a row. Returns `None` if versions may survive a new range tombstone; the
-/// caller must then [`recount`] the rows.
+/// caller must then [`begin_recount`] the rows.
 pub fn summarize(
     before: &Cell,
     after: &Cell,
@@ -40,12 +40,12 @@ pub fn summarize(
     hash: impl Fn(&[u8], &Cell) -> u128,
 ) -> Option<KeySummary> {
     let mut summary = before.summary().cloned().unwrap_or_default();
-    let fresh: Vec<&Clock> = fresh_clears(before, after).collect();
+    let fresh: Vec<&Clock> = added_tombstones(before, after).collect();
     for clear in &fresh {
         if !summary
             .parts
             .iter()
-            .all(|part| part.lies_within(clear, clock))
+            .all(|part| part.is_covered_by(clear, clock))
         {
             return None;
         }
@@ -62,9 +62,12 @@ pub fn summarize(
     } in touched
     {
         let Some(kind) = tag.kind() else { continue };
-        let (before, after) = (without(before, &fresh), without(after, &fresh));
-        let part = summary.part_mut(kind);
-        move_row(part, *tag, called(row), &before, &after);
+        let (before, after) = (
+            without_hidden(before, &fresh),
+            without_hidden(after, &fresh),
+        );
+        let part = summary.kind_summary_mut(kind);
+        count_row_change(part, *tag, element_name(row), &before, &after);
         part.digest ^= digest_of(&hash, row, &before) ^ digest_of(&hash, row, &after);
     }
     for part in &summary.parts {
@@ -89,10 +92,10 @@ pub fn summarize(
 }
 
 /// Starts a summary with zero counts for a key whose head row changes from `before` to `after`. Add each row with [`count_row`].
-pub fn recount(before: &Cell, after: &Cell) -> KeySummary {
+pub fn begin_recount(before: &Cell, after: &Cell) -> KeySummary {
     let mut summary = before.summary().cloned().unwrap_or_default();
     (summary.parts, summary.under) = Default::default();
-    for clear in fresh_clears(before, after) {
+    for clear in added_tombstones(before, after) {
         summary.hidden.get_or_insert_default().join(clear);
     }
     summary
@@ -105,28 +108,28 @@ pub fn count_row(
     cell: &Cell,
     hash: impl Fn(&[u8], &Cell) -> u128,
 ) {
-    let tag = RowKey::split(row)
+    let tag = RowKey::tag_and_element(row)
         .map(|(tag, _)| tag)
         .filter(|tag| tag.role() != RowRole::Index && !cell.is_empty());
     let Some((tag, kind)) = tag.and_then(|tag| Some((tag, tag.kind()?))) else {
         return;
     };
-    let part = summary.part_mut(kind);
-    move_row(part, tag, called(row), &Cell::default(), cell);
+    let part = summary.kind_summary_mut(kind);
+    count_row_change(part, tag, element_name(row), &Cell::default(), cell);
     part.digest ^= hash(row, cell);
 }
 
 /// Returns the range tombstones that a change of the head row adds.
-pub fn fresh_clears<'a>(before: &'a Cell, after: &'a Cell) -> impl Iterator<Item = &'a Clock> {
+pub fn added_tombstones<'a>(before: &'a Cell, after: &'a Cell) -> impl Iterator<Item = &'a Clock> {
     after
-        .cleared()
+        .range_tombstones()
         .filter(|(dot, _)| !before.holds(*dot))
         .map(|(_, clock)| clock)
 }
 
 /// Returns the union of the range tombstones that a change of the head row adds, if there are any.
-pub fn cleared_by(before: &Cell, after: &Cell) -> Option<Clock> {
-    fresh_clears(before, after).fold(None, |mut all: Option<Clock>, clear| {
+pub fn added_tombstone_union(before: &Cell, after: &Cell) -> Option<Clock> {
+    added_tombstones(before, after).fold(None, |mut all: Option<Clock>, clear| {
         all.get_or_insert_default().join(clear);
         all
     })
@@ -134,7 +137,7 @@ pub fn cleared_by(before: &Cell, after: &Cell) -> Option<Clock> {
 
 /// Returns the key and cell of an element's index row, if it has one. The cell has the element's dots, so a tombstone that hides
 /// all versions also hides the index row. If only some are hidden, the index row must be rebuilt.
-pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes, Cell)> {
+pub fn index_row_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes, Cell)> {
     let index = match tag.kind()? {
         Kind::Hash => Tag::HASH_ENDS,
         Kind::Zset => Tag::ZSET_INDEX,
@@ -142,12 +145,12 @@ pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes
         _ => return None,
     };
     let visible = Visible::of(cell.versions(), 0)?;
-    let (_, name) = RowKey::split(row).filter(|_| tag.role() != RowRole::Index)?;
+    let (_, name) = RowKey::tag_and_element(row).filter(|_| tag.role() != RowRole::Index)?;
     let name = match index {
         Tag::HASH_ENDS => [&visible.deadline().ms()?.to_be_bytes(), name].concat(),
-        Tag::STREAM_PENDING => by_owner(name, visible.winner()?.1.data.whole())?,
+        Tag::STREAM_PENDING => pending_index_name(name, visible.winner()?.1.data.inline_bytes())?,
         _ => [
-            &place_of(visible.score()).to_be_bytes(),
+            &to_sort_key(visible.score()).to_be_bytes(),
             name.get(HASH_BYTES..)?,
         ]
         .concat(),
@@ -156,7 +159,7 @@ pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes
         |version: &&Version| matches!(version.payload, Payload::Value(_) | Payload::Share(_));
     let stands_for = cell.versions().iter().filter(says).map(|version| {
         // The index row of a long member repeats the value, which holds the member.
-        let value = version.payload.text().map(Text::whole);
+        let value = version.payload.text().map(Text::inline_bytes);
         let long = value.filter(|it| index == Tag::ZSET_INDEX && it.len() > SCORE_BYTES);
         Version {
             dot: version.dot,
@@ -174,7 +177,7 @@ pub(crate) const PENDING_ROW: u8 = 3;
 const ID_BYTES: usize = 16;
 
 /// Returns the name of the index row of a pending entry: group, consumer (from the start of the row's value), then the id.
-fn by_owner(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
+fn pending_index_name(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     let (group, id) = name
         .strip_prefix(&[PENDING_ROW])?
         .split_last_chunk::<ID_BYTES>()?;
@@ -182,8 +185,8 @@ fn by_owner(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     Some([group, data.get(..2 + len)?, id].concat())
 }
 
-/// Inverts [`by_owner`]: returns the row name of the pending entry that an index row refers to.
-fn owned(index: &[u8]) -> Option<Vec<u8>> {
+/// Inverts [`pending_index_name`]: returns the row name of the pending entry that an index row refers to.
+fn pending_entry_name(index: &[u8]) -> Option<Vec<u8>> {
     let len = usize::from(u16::from_be_bytes(*index.first_chunk()?));
     let (_, id) = index.split_last_chunk::<ID_BYTES>()?;
     Some([&[PENDING_ROW][..], index.get(..2 + len)?, id].concat())
@@ -196,45 +199,47 @@ pub(crate) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
 }
 
 /// Returns the row key of the element that an index row refers to.
-pub(crate) fn indexed_by(head: &[u8], index: &[u8], cell: &Cell) -> Option<Bytes> {
-    let (tag, place) = RowKey::split(index)?;
+pub(crate) fn indexed_element_row(head: &[u8], index: &[u8], cell: &Cell) -> Option<Bytes> {
+    let (tag, place) = RowKey::tag_and_element(index)?;
     // Get the element's name by skipping the score or deadline by which the index is sorted. Both take `SCORE_BYTES`.
     let named = || place.get(SCORE_BYTES..);
     Some(match tag {
         Tag::ZSET_INDEX => {
-            let long = long_member::attached(cell);
+            let long = long_member::attached_member(cell);
             let name = name_of(long.as_deref().or_else(named)?);
             long_member::row_of(head, Kind::Zset.tag(), &name)
         }
-        Tag::STREAM_PENDING => RowKey::element(head, Tag::STREAM_SIDE, &owned(place)?),
+        Tag::STREAM_PENDING => RowKey::element(head, Tag::STREAM_SIDE, &pending_entry_name(place)?),
         _ => RowKey::element(head, Kind::Hash.tag(), named()?),
     })
 }
 
 /// One row's contribution to its collection's summary.
 #[derive(Default)]
-struct Adds {
+struct RowContribution {
     count: u64,
     side: u64,
     shares: u64,
     end: Option<u64>,
 }
 
-impl Adds {
-    fn of(tag: Tag, cell: &Cell) -> Adds {
+impl RowContribution {
+    fn of(tag: Tag, cell: &Cell) -> RowContribution {
         if cell.is_empty() {
-            return Adds::default();
+            return RowContribution::default();
         }
         // Evaluate at time 0, so that expired elements count until they are deleted.
         let visible = Visible::of(cell.versions(), 0);
         let there = |role| u64::from(visible.is_some() && tag.role() == role);
-        Adds {
+        RowContribution {
             count: there(RowRole::Element),
             side: there(RowRole::Side),
             shares: cell
                 .versions()
                 .iter()
-                .any(|version| share_of(version).is_some() || seen_in(version).is_some())
+                .any(|version| {
+                    share_of(version).is_some() || cancelled_by_version(version).is_some()
+                })
                 .into(),
             end: visible.as_ref().and_then(|visible| visible.deadline().ms()),
         }
@@ -242,7 +247,13 @@ impl Adds {
 }
 
 /// Updates a collection's summary, except its digest, for a change to one row.
-pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &Cell, after: &Cell) {
+pub(super) fn count_row_change(
+    part: &mut KindSummary,
+    tag: Tag,
+    name: &[u8],
+    before: &Cell,
+    after: &Cell,
+) {
     let moved = |count: u64, old: u64, new: u64| {
         check!(
             count >= old,
@@ -250,7 +261,10 @@ pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &C
         );
         (count + new).saturating_sub(old)
     };
-    let (old, new) = (Adds::of(tag, before), Adds::of(tag, after));
+    let (old, new) = (
+        RowContribution::of(tag, before),
+        RowContribution::of(tag, after),
+    );
     part.rows = moved(
         part.rows,
         (!before.is_empty()).into(),
@@ -272,27 +286,29 @@ pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &C
     after
         .versions()
         .iter()
-        .for_each(|version| part.note(version.dot, version.stamp.ms()));
+        .for_each(|version| part.record_write(version.dot, version.stamp.ms()));
     // A version that overwrote a counter lists each actor's increments that it replaced. Add those actors to the key summary, so
     // that deleting the collection keeps that list and the increments cannot reappear.
     let seen = after
         .versions()
         .iter()
-        .filter_map(seen_in)
-        .flat_map(Seen::iter);
-    seen.for_each(|(share, counter, _)| part.note(Dot::new(share.actor, *counter), 0));
+        .filter_map(cancelled_by_version)
+        .flat_map(CancelledSums::iter);
+    seen.for_each(|(share, counter, _)| part.record_write(Dot::new(share.actor, *counter), 0));
     if part.kind == Kind::List && !after.is_empty() {
-        part.reach(name);
+        part.widen_bounds(name);
     }
 }
 
 /// Returns the element name in a row key.
-fn called(row: &[u8]) -> &[u8] {
-    RowKey::split(row).map(|(_, name)| name).unwrap_or_default()
+fn element_name(row: &[u8]) -> &[u8] {
+    RowKey::tag_and_element(row)
+        .map(|(_, name)| name)
+        .unwrap_or_default()
 }
 
 /// Returns `cell` without the versions that the range tombstones `clears` cover.
-pub(super) fn without<'a>(cell: &'a Cell, clears: &[&Clock]) -> Cow<'a, Cell> {
+pub(super) fn without_hidden<'a>(cell: &'a Cell, clears: &[&Clock]) -> Cow<'a, Cell> {
     let goes = |dot: Dot| clears.iter().any(|clear| clear.contains(dot));
     if !cell.dots().any(goes) {
         return Cow::Borrowed(cell);

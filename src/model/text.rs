@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
-use crate::causality::text::{Edited, LargeText, TextError, TextSource, lay_over};
+use crate::causality::text::{EditedText, LargeText, TextError, TextSource, copy_overlap};
 use crate::causality::{Cell, Text};
 use crate::memory::{Budget, COUNTED_FROM};
 
@@ -46,7 +46,7 @@ impl Default for TextSizes {
 }
 
 /// Splits `range` into consecutive ranges of at most `part` bytes.
-pub(crate) fn parts_of(range: Range<usize>, part: usize) -> impl Iterator<Item = Range<usize>> {
+pub(crate) fn split_range(range: Range<usize>, part: usize) -> impl Iterator<Item = Range<usize>> {
     let end = range.end;
     range.step_by(part).map(move |at| at..end.min(at + part))
 }
@@ -80,7 +80,7 @@ pub trait ReadText {
         if text.large().is_none() || range.len() <= part {
             return self.read_part(text, range);
         }
-        gather(range, part, budget.as_ref(), |part| {
+        read_into_buffer(range, part, budget.as_ref(), |part| {
             self.read_part(text, part)
         })
     }
@@ -95,7 +95,7 @@ pub trait ReadText {
 
     /// Returns the cell with all its large values loaded into memory.
     fn load_cell(&mut self, mut cell: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
-        if cell.has_large() {
+        if cell.has_large_value() {
             for text in Arc::make_mut(&mut cell).texts_mut() {
                 *text = self.load_text(text)?.into();
             }
@@ -105,7 +105,7 @@ pub trait ReadText {
 
     /// Loads the large values of an element row. A head row is returned unchanged, because few commands need its bytes.
     fn load_element(&mut self, row: &[u8], cell: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
-        if cell.has_large() && !RowKey::is_head(row) {
+        if cell.has_large_value() && !RowKey::is_head(row) {
             self.load_cell(cell)
         } else {
             Ok(cell)
@@ -114,7 +114,7 @@ pub trait ReadText {
 
     /// Loads the large values of several element rows.
     fn load_elements(&mut self, rows: &mut [(Bytes, Arc<Cell>)]) -> Result<(), Fault> {
-        for (row, cell) in rows.iter_mut().filter(|(_, cell)| cell.has_large()) {
+        for (row, cell) in rows.iter_mut().filter(|(_, cell)| cell.has_large_value()) {
             *cell = self.load_element(row, cell.clone())?;
         }
         Ok(())
@@ -138,7 +138,7 @@ pub trait ReadText {
 }
 
 /// Reads `range` part by part into one buffer, which is charged to `budget`.
-pub(crate) fn gather(
+pub(crate) fn read_into_buffer(
     range: Range<usize>,
     part: usize,
     budget: Option<&Arc<Budget>>,
@@ -150,7 +150,7 @@ pub(crate) fn gather(
     let mut all = Vec::new();
     all.try_reserve_exact(range.len())
         .map_err(|_| Fault::NoMemory)?;
-    for part in parts_of(range, part) {
+    for part in split_range(range, part) {
         all.extend_from_slice(&read(part)?);
     }
     Ok(match share {
@@ -160,29 +160,29 @@ pub(crate) fn gather(
 }
 
 /// Loads all bytes of an inline or opened value without charging the memory budget, for work that must not be refused.
-pub(crate) fn load_open(text: &Text) -> Result<Bytes, Fault> {
+pub(crate) fn load_unbudgeted(text: &Text) -> Result<Bytes, Fault> {
     if let Text::Whole(bytes) = text {
         return Ok(bytes.clone());
     }
     let part = TextSizes::default().part;
-    gather(0..text.len(), part, None, |part| {
+    read_into_buffer(0..text.len(), part, None, |part| {
         text.read(part).map_err(Fault::from)
     })
 }
 
 /// Returns a range of an edited value. `below` holds the base value's bytes in that range.
-fn edited_part(edited: &Edited, below: Option<Bytes>, range: Range<usize>) -> Bytes {
+fn edited_part(edited: &EditedText, below: Option<Bytes>, range: Range<usize>) -> Bytes {
     let mut out = below.map(Vec::from).unwrap_or_default();
     out.resize(range.len(), 0);
     for (offset, bytes) in edited.writes_in(range.clone()) {
-        lay_over(&mut out, range.start, (offset, bytes));
+        copy_overlap(&mut out, range.start, (offset, bytes));
     }
     out.into()
 }
 
 struct OpenEdited {
     base: Option<Text>,
-    edited: Edited,
+    edited: EditedText,
     len: usize,
 }
 

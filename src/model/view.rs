@@ -9,7 +9,7 @@ use super::compact::CompactLimits;
 use super::draft::DraftContext;
 use super::image::Image;
 use super::key_list::{Flush, KeyPage, PageRequest};
-use super::key_reader::{KeyReader, PAGE, RowPage, has_expired_part};
+use super::key_reader::{KeyReader, PAGE_ROWS, RowPage, may_have_expired_data};
 use super::rank;
 use super::row::RowKey;
 use super::text::{ReadText, TextSizes};
@@ -19,7 +19,7 @@ use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
 use crate::causality::context::{Context, Sealer};
 use crate::causality::expiry::Deadline;
-use crate::causality::text::{Paged, TextError};
+use crate::causality::text::{PagedText, TextError};
 use crate::causality::{Cell, Clock, Moment, Text};
 use crate::memory::{Budget, NO_MEMORY, NoHeadroom};
 
@@ -71,7 +71,7 @@ impl From<NoHeadroom> for Fault {
 }
 
 /// The error message for refusing writes after a peer or client referred to a dot that this node has not issued.
-pub(crate) const UNISSUED: &str =
+pub(crate) const UNISSUED_DOT_MESSAGE: &str =
     "a request refers to a write by this node that is missing from its disk";
 
 /// A lazy iterator over rows in order.
@@ -80,7 +80,7 @@ pub type CellScroll = Box<dyn Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>>
 /// Provides rows to views and drafts. A missing row reads as an empty cell.
 pub trait RowSource {
     /// Reads a row by its encoded key. Like all reads in this trait, it excludes versions hidden by a range tombstone.
-    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
+    fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
 
     /// Reads up to `limit` stored rows of one key in `[from, to)`, ascending. Also returns a cursor if there may be more.
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
@@ -95,41 +95,45 @@ pub trait RowSource {
     }
 
     /// Returns the first or last row with the prefix `kin`, if it is cached.
-    fn outermost(&mut self, _kin: &[u8], _last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
+    fn cached_end_row(
+        &mut self,
+        _kin: &[u8],
+        _last: bool,
+    ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
         Ok(None)
     }
 
     /// Counts the rows of the same collection or index that sort before `row`, which need not exist.
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        rank::walked(self, row)
+        rank::rank_by_scan(self, row)
     }
 
     /// Returns the row at the zero-based `rank` among the rows with the prefix `kin`, or `None` if that is out of range.
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        rank::found(self, kin, rank)
+        rank::row_at_rank_by_scan(self, kin, rank)
     }
 
     /// Iterates over a snapshot of one key's rows in `[from, to)`.
     fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        let rows = all_pages(from, |first| self.range(first, to, PAGE))?;
+        let rows = all_pages(from, |first| self.range(first, to, PAGE_ROWS))?;
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
     /// Iterates in descending order over a snapshot of one key's rows in `[from, to)`.
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        let rows = all_pages(to, |end| self.range_back(from, end, PAGE))?;
+        let rows = all_pages(to, |end| self.range_back(from, end, PAGE_ROWS))?;
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
     /// Reads a small byte range of a paged value.
-    fn read_pages(&mut self, _paged: &Paged, _range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_pages(&mut self, _paged: &PagedText, _range: Range<usize>) -> Result<Bytes, Fault> {
         Err(Fault::Store(
             "internal error: this row source cannot read the pages of a large value".into(),
         ))
     }
 
     /// Opens a snapshot of a paged value, which later writes do not affect.
-    fn open_pages(&mut self, _paged: &Paged) -> Result<Text, Fault> {
+    fn open_pages(&mut self, _paged: &PagedText) -> Result<Text, Fault> {
         Err(Fault::Store(
             "internal error: this row source cannot read the pages of a large value".into(),
         ))
@@ -149,7 +153,7 @@ pub trait RowSource {
     fn clock(&self, head: &[u8]) -> Clock;
 
     /// Locks another region for a [multi-region draft](super::Draft::in_any_region), and returns its actor and dot counter.
-    fn enter(&mut self, _region: Region, _moment: Moment) -> Result<DraftContext, Fault> {
+    fn lock_region(&mut self, _region: Region, _moment: Moment) -> Result<DraftContext, Fault> {
         Err(Fault::Store(
             "internal error: a command limited to one region tried to lock another".into(),
         ))
@@ -172,12 +176,12 @@ pub trait RowSource {
     }
 
     /// Returns the regions that were locked or read, in order of first access.
-    fn entered(&self) -> &[Region] {
+    fn accessed_regions(&self) -> &[Region] {
         &[]
     }
 
     /// Returns a random number. The default is constant, so sources that serve clients override it.
-    fn chance(&mut self) -> u64 {
+    fn next_random(&mut self) -> u64 {
         0
     }
 
@@ -250,7 +254,7 @@ pub struct KeyUsage {
 
 impl KeyUsage {
     /// Returns the key's last access time, given its last write time.
-    pub(crate) fn used_ms(&self, written_ms: u64) -> u64 {
+    pub(crate) fn last_access_ms(&self, written_ms: u64) -> u64 {
         let counts = |last: &u64| self.backdated || *last > written_ms;
         self.last_ms.filter(counts).unwrap_or(written_ms)
     }
@@ -282,7 +286,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns the signed causal context for a client that has read `cell` under `key`.
-    pub fn seal(&self, key: &[u8], cell: &Cell) -> String {
+    pub fn seal_context(&self, key: &[u8], cell: &Cell) -> String {
         let more = cell
             .summary()
             .is_some_and(|summary| !summary.parts.is_empty());
@@ -295,7 +299,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns the signed causal context for a client that has read one row of a collection.
-    pub(crate) fn seal_row(&self, row: &[u8], cell: &Cell) -> String {
+    pub(crate) fn seal_row_context(&self, row: &[u8], cell: &Cell) -> String {
         Context::of(cell.versions()).seal(self.sealer, self.db, row)
     }
 
@@ -310,13 +314,13 @@ impl<'a> View<'a> {
 
     /// Returns a key's cell, including expired versions.
     pub fn cell(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
-        let cell = self.row_source.head(&RowKey::head(self.db, key))?;
-        self.has_met_expired |= has_expired_part(&cell, self.now());
+        let cell = self.row_source.read_row(&RowKey::head(self.db, key))?;
+        self.has_met_expired |= may_have_expired_data(&cell, self.now());
         Ok(cell)
     }
 
     /// Returns whether the view has read a key with expired data that is not deleted yet.
-    pub(crate) fn has_met_expired(&self) -> bool {
+    pub(crate) fn has_read_expired(&self) -> bool {
         self.has_met_expired
     }
 
@@ -325,7 +329,7 @@ impl<'a> View<'a> {
     }
 
     /// Like [`View::string`], but loads all bytes.
-    pub fn text(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+    pub fn string_bytes(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let text = self.string(key)?;
         text.map(|text| self.load_text(&text)).transpose()
     }
@@ -344,7 +348,7 @@ impl<'a> View<'a> {
 
     /// Returns the type of `key` as ordinary commands see it, or `None` if the key does not exist.
     pub fn kind(&mut self, key: &[u8]) -> Result<Option<Kind>, Fault> {
-        Ok(self.holds(key)?.kind())
+        Ok(self.contents(key)?.kind())
     }
 
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
@@ -360,7 +364,7 @@ impl<'a> View<'a> {
         if cell.summary().is_none() {
             return Ok(text);
         }
-        let holds = self.holds(key)?;
+        let holds = self.contents(key)?;
         Ok(if holds.parts.is_empty() {
             text
         } else {

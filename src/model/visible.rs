@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::score;
 use crate::base::num::parse_i64;
-use crate::causality::counter::{seen_over, share_of, total};
-use crate::causality::expiry::{Deadline, of_key, of_value};
+use crate::causality::counter::{cancelled_by_versions, net_total, share_of};
+use crate::causality::expiry::{Deadline, latest_deadline, value_deadline};
 use crate::causality::{Payload, Text, Value, Version};
 
 /// The visible state of an existing key or element.
@@ -45,9 +45,9 @@ impl<'a> Visible<'a> {
         visible.winner = visible
             .values()
             .max_by_key(|(version, _)| (version.stamp, version.dot));
-        let end = of_key(row);
-        let seen = seen_over(row.iter());
-        visible.shares = total(
+        let end = latest_deadline(row);
+        let seen = cancelled_by_versions(row.iter());
+        visible.shares = net_total(
             row.iter()
                 .filter(|version| !end.hides(version.stamp, row, now)),
             &seen,
@@ -61,7 +61,7 @@ impl<'a> Visible<'a> {
         row.iter()
             .filter_map(move |version| match &version.payload {
                 Payload::Value(value)
-                    if !of_value(version, value, row).hides(version.stamp, row, now) =>
+                    if !value_deadline(version, value, row).hides(version.stamp, row, now) =>
                 {
                     Some((version, value))
                 }
@@ -100,7 +100,7 @@ impl<'a> Visible<'a> {
             (_, Some(_)) if of_score() => score::to_value(self.score()).into(),
             (Some((_, value)), None) => value.data.clone(),
             (None, shares) => spelled(shares.unwrap_or(0)),
-            (Some((_, value)), Some(shares)) => match parse_i64(value.data.whole()) {
+            (Some((_, value)), Some(shares)) => match parse_i64(value.data.inline_bytes()) {
                 Some(base) => spelled(shares.saturating_add(base.into())),
                 // A concurrent SET wrote a non-integer, so the increments are ignored.
                 None => value.data.clone(),
@@ -111,10 +111,11 @@ impl<'a> Visible<'a> {
     /// Returns the value as an integer, without formatting it as a string first.
     pub(crate) fn integer(&self) -> Option<i64> {
         match (self.winner, self.shares) {
-            (Some((_, value)), None) => parse_i64(value.data.whole()),
+            (Some((_, value)), None) => parse_i64(value.data.inline_bytes()),
             (None, shares) => i64::try_from(shares.unwrap_or(0)).ok(),
             (Some((_, value)), Some(shares)) => {
-                i64::try_from(shares.saturating_add(parse_i64(value.data.whole())?.into())).ok()
+                i64::try_from(shares.saturating_add(parse_i64(value.data.inline_bytes())?.into()))
+                    .ok()
             }
         }
     }
@@ -122,13 +123,13 @@ impl<'a> Visible<'a> {
     /// Returns the expiry of the value that a plain read sees.
     pub(crate) fn deadline(&self) -> Deadline {
         match self.winner {
-            Some((version, value)) => of_value(version, value, self.row),
-            None => of_key(self.row),
+            Some((version, value)) => value_deadline(version, value, self.row),
+            None => latest_deadline(self.row),
         }
     }
 
     /// Returns the expiry of one of the row's values.
     pub(crate) fn deadline_of(&self, version: &Version, value: &Value) -> Deadline {
-        of_value(version, value, self.row)
+        value_deadline(version, value, self.row)
     }
 }

@@ -32,17 +32,17 @@ use parking_lot::Mutex;
 pub(crate) use self::backup_error::BackupError;
 pub(super) use self::inventory::read_catalog;
 pub(crate) use self::inventory::{BackupCoverage, BackupInventory};
+pub use self::job::BackupTrigger;
 use self::job::Job;
-pub use self::job::Occasion;
 pub(crate) use self::listing::Listing;
-use self::site::Site;
+use self::site::BackupSite;
 use super::handoff::Handoff;
 use super::membership::Members;
 use super::shared::NodeCore;
 use crate::commands::core::operator::RestoredNames;
 use crate::config::BackupConfig;
 use crate::env::blocking;
-use crate::storage::backup::catalog::DATA;
+use crate::storage::backup::catalog::DATA_SUFFIX;
 use crate::storage::backup::{BackupReader, FramePosition};
 use crate::storage::{Change, Space};
 
@@ -270,7 +270,7 @@ impl Backups {
     }
 
     /// Runs blocking disk work on another thread.
-    async fn off<T: Send + 'static, E: Into<BackupError> + Send + 'static>(
+    async fn run_blocking<T: Send + 'static, E: Into<BackupError> + Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,
     ) -> Result<T, BackupError> {
@@ -284,10 +284,10 @@ impl Backups {
 }
 
 /// Lists the data files in a backup's directory, sorted by name. Fails if there are none.
-fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_data_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
     let mut files: Vec<PathBuf> = entries.collect::<io::Result<_>>()?;
-    files.retain(|file| file.to_string_lossy().ends_with(DATA));
+    files.retain(|file| file.to_string_lossy().ends_with(DATA_SUFFIX));
     files.sort();
     if files.is_empty() {
         Err(io::Error::new(
@@ -306,7 +306,7 @@ pub(super) fn read_frame(
     number: u32,
     place: FramePosition,
 ) -> io::Result<Option<(Bytes, FramePosition)>> {
-    let files = files_of(directory).or_else(|error| match error.kind() {
+    let files = list_data_files(directory).or_else(|error| match error.kind() {
         io::ErrorKind::NotFound => Ok(Vec::new()),
         _ => Err(error),
     })?;
@@ -318,5 +318,5 @@ pub(super) fn read_frame(
         };
     };
     let mut reader = BackupReader::resume(file, place)?;
-    Ok(reader.read()?.map(|frame| (frame, reader.place())))
+    Ok(reader.read()?.map(|frame| (frame, reader.position())))
 }

@@ -29,21 +29,21 @@ use crate::env::blocking;
 use crate::replica::Intake;
 use crate::replication::leadership::term::GrantedTerm;
 use crate::replication::repair::sync::SyncError;
-use crate::replication::shared::quorum::to_meet_all;
+use crate::replication::shared::quorum::owners_to_meet_write_quorums;
 use crate::replication::shared::throttle::Work;
 use crate::replication::step::takeover;
 
 /// How long the catch-up loop waits before it retries or checks for new work.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait after a request to catch up, so that a burst of requests is handled together.
-const BURST: Duration = Duration::from_millis(10);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
 /// How long background catch-up runs before this node retries the terms that it has failed to obtain.
-const RETRY: Duration = Duration::from_secs(5);
+const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of partitions pulled per batch.
-const AT_ONCE: usize = 32;
+const PARTITIONS_PER_BATCH: usize = 32;
 
 /// The peers that this node has pulled from since it started or detected a possible loss of data.
-pub(super) struct Recollection {
+pub(super) struct RecoveryProgress {
     began: Instant,
     /// For each partition, the owners pulled from, and whether each counted in quorums at that time.
     responders: BTreeMap<Partition, BTreeMap<NodeId, bool>>,
@@ -53,9 +53,9 @@ pub(super) struct Recollection {
     informants: BTreeSet<NodeId>,
 }
 
-impl Recollection {
-    fn new() -> Recollection {
-        Recollection {
+impl RecoveryProgress {
+    fn new() -> RecoveryProgress {
+        RecoveryProgress {
             began: Instant::now(),
             responders: BTreeMap::new(),
             stand_ins: BTreeSet::new(),
@@ -99,21 +99,23 @@ impl CatchUp {
     }
 
     pub(super) async fn catch_up_loop(self: Arc<Self>) {
-        let mut recollection = Recollection::new();
+        let mut recollection = RecoveryProgress::new();
         while !self.core.is_stopping() {
-            if self.core.replica().identity().is_doubted() || self.members.take_outlived() {
+            if self.core.replica().identity().is_actor_suspended()
+                || self.members.take_disk_outdated()
+            {
                 if !self.switch_actor().await {
-                    sleep(PAUSE).await;
+                    sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                recollection = Recollection::new();
+                recollection = RecoveryProgress::new();
             }
             self.catch_up(&mut recollection).await;
-            if timeout(PAUSE, self.core.catch_up_due.notified())
+            if timeout(POLL_INTERVAL, self.core.catch_up_due.notified())
                 .await
                 .is_ok()
             {
-                sleep(BURST).await;
+                sleep(DEBOUNCE_DELAY).await;
             }
         }
     }
@@ -124,16 +126,16 @@ impl CatchUp {
             "This node takes a new actor id and is excluded from quorums until it has caught up with the other nodes"
         );
         self.core.mark_behind();
-        let taken = self.take_actor(true).await;
-        self.members.refresh(false);
+        let taken = self.take_new_actor(true).await;
+        self.members.refresh_view(false);
         taken
     }
 
-    async fn take_actor(&self, amnesiac: bool) -> bool {
+    async fn take_new_actor(&self, amnesiac: bool) -> bool {
         let replica = self.core.replica().clone();
         let fresh = ActorId(self.core.env.random());
         match blocking(&*self.core.env, move || {
-            replica.identity().take_actor(fresh, amnesiac)
+            replica.identity().switch_actor(fresh, amnesiac)
         })
         .await
         {
@@ -149,31 +151,34 @@ impl CatchUp {
     /// Pulls missing writes from the live owners, for the partitions in which this node is behind or may have lost data.
     /// Partitions that it coordinates come first, and their terms are claimed before the pull, so that no write is missed. The
     /// slower pull of the rest is interrupted when this node has to claim another term.
-    async fn catch_up(self: &Arc<Self>, recollection: &mut Recollection) {
-        if !self.core.replica().intake().takes(Intake::Removals)
+    async fn catch_up(self: &Arc<Self>, recollection: &mut RecoveryProgress) {
+        if !self.core.replica().intake().accepts(Intake::Removals)
             || self.liveness.is_discovering_peers()
         {
             return;
         }
-        self.core.terms().resolve_doubts(&self.coordinated()).await;
+        self.core
+            .terms()
+            .reconfirm_grants(&self.coordinated_partitions())
+            .await;
         let (behind, coordinated) = self.partitions_to_catch_up();
-        let trusts_itself = self.trusts_itself();
+        let trusts_itself = self.is_recovered();
         if behind.is_empty() && coordinated.is_empty() && trusts_itself {
             return self.become_ready();
         }
-        if !behind.is_empty() && !self.liveness.is_known_to_all() {
+        if !behind.is_empty() && !self.liveness.is_seen_live_by_all() {
             // Postpone the sync until all peers consider this node live. Until then they send it no new writes, so it would fall
             // behind again.
             return self.replace_unproven_actor(recollection).await;
         }
-        let supported = self.core.terms().worth_claiming(&coordinated).await;
+        let supported = self.core.terms().claimable_partitions(&coordinated).await;
         let holds = self.core.terms().claim(&supported).await;
         self.pull_all(&coordinated, &holds, Work::CatchUp, recollection)
             .await;
         let left: BTreeSet<Partition> = if trusts_itself {
             self.partitions_to_catch_up().0.into_iter().collect()
         } else {
-            self.held().into_iter().collect()
+            self.owned_or_pending_partitions().into_iter().collect()
         };
         let left: Vec<Partition> = left.into_iter().collect();
         let unclaimed = BTreeMap::new();
@@ -182,22 +187,22 @@ impl CatchUp {
             () = self.until_claim_is_due(&coordinated) => return self.core.catch_up_due.notify_one(),
             () = self.pull_all(&left, &unclaimed, Work::Repair, recollection) => {}
         }
-        self.recollect(recollection).await;
+        self.advance_recovery(recollection).await;
         self.replace_unproven_actor(recollection).await;
         self.become_ready();
     }
 
     /// Waits until some partition needs this node to claim a term. Partitions in `tried`, whose claim was already attempted,
-    /// count only after [`RETRY`] has passed.
+    /// count only after [`CLAIM_RETRY_INTERVAL`] has passed.
     async fn until_claim_is_due(&self, tried: &[Partition]) {
         let began = Instant::now();
         loop {
             let unclaimed = self.partitions_to_catch_up().1;
-            let again = began.elapsed() >= RETRY && !unclaimed.is_empty();
+            let again = began.elapsed() >= CLAIM_RETRY_INTERVAL && !unclaimed.is_empty();
             if again || unclaimed.iter().any(|partition| !tried.contains(partition)) {
                 return;
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -207,26 +212,31 @@ impl CatchUp {
         partitions: &[Partition],
         holds: &BTreeMap<Partition, GrantedTerm>,
         work: Work,
-        recollection: &mut Recollection,
+        recollection: &mut RecoveryProgress,
     ) {
         let mut away = BTreeSet::new();
-        for group in partitions.chunks(AT_ONCE) {
+        for group in partitions.chunks(PARTITIONS_PER_BATCH) {
             let mut responders: BTreeMap<Partition, Vec<NodeId>> =
                 group.iter().map(|at| (*at, Vec::new())).collect();
             let needed: BTreeSet<Partition> = group
                 .iter()
                 .copied()
-                .filter(|at| self.needs_others(*at, holds))
+                .filter(|at| self.needs_fresh_pull(*at, holds))
                 .collect();
-            for (peer, mut partitions) in self.co_owned(group) {
+            for (peer, mut partitions) in self.partitions_by_live_owner(group) {
                 partitions.retain(|partition| {
                     needed.contains(partition) || !recollection.has_pulled(peer, *partition)
                 });
                 if partitions.is_empty() || away.contains(&peer) {
                     continue;
                 }
-                if !self.trusts_itself()
-                    && !takeover::inherit(self.core.coordinator.steps(), peer, &partitions).await
+                if !self.is_recovered()
+                    && !takeover::copy_fences_and_intents(
+                        self.core.coordinator.steps(),
+                        peer,
+                        &partitions,
+                    )
+                    .await
                 {
                     away.insert(peer);
                     continue;
@@ -255,7 +265,11 @@ impl CatchUp {
 
     /// Returns whether a partition must be pulled even from peers that it was pulled from before. That is so if this node has
     /// just obtained a term for it (listed in `holds`), or has not yet caught up on it.
-    fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, GrantedTerm>) -> bool {
+    fn needs_fresh_pull(
+        &self,
+        partition: Partition,
+        holds: &BTreeMap<Partition, GrantedTerm>,
+    ) -> bool {
         holds.contains_key(&partition) || !self.core.terms().is_caught_up(partition)
     }
 
@@ -265,7 +279,10 @@ impl CatchUp {
         holds: &BTreeMap<Partition, GrantedTerm>,
     ) {
         for (partition, others) in responders {
-            if self.core.terms().is_enough(*partition, others)
+            if self
+                .core
+                .terms()
+                .meets_all_write_quorums(*partition, others)
                 || self.are_all_remaining_owners(*partition, others)
             {
                 self.core.terms().set_caught_up(*partition, true);
@@ -276,7 +293,7 @@ impl CatchUp {
             let mut granted = others.clone();
             granted.retain(|peer| granted_term.granted.contains(peer));
             let terms = self.core.terms();
-            if terms.is_enough(*partition, &granted) {
+            if terms.meets_all_write_quorums(*partition, &granted) {
                 terms.set_authoritative(*partition, granted_term);
             }
         }
@@ -294,32 +311,40 @@ impl CatchUp {
     }
 
     /// Returns whether this node's actor id is confirmed as safe to use, and the node is not amnesiac.
-    fn trusts_itself(&self) -> bool {
-        self.core.replica().identity().is_proven() && !self.core.replica().identity().is_amnesiac()
+    fn is_recovered(&self) -> bool {
+        self.core.replica().identity().is_actor_confirmed()
+            && !self.core.replica().identity().is_amnesiac()
     }
 
     /// Advances this node's recovery after a start. Once it has synced from enough owners, it may write under its actor id again.
     /// If it may have lost data, it counts in quorums only after it has also synced from all stand-ins and relearned the terms
     /// that it granted.
-    async fn recollect(self: &Arc<Self>, recollection: &mut Recollection) {
-        if self.trusts_itself() || self.core.replica().identity().is_doubted() {
+    async fn advance_recovery(self: &Arc<Self>, recollection: &mut RecoveryProgress) {
+        if self.is_recovered() || self.core.replica().identity().is_actor_suspended() {
             return;
         }
-        if !self.is_informed(recollection).await || !self.has_pulled_enough(recollection) {
+        if !self.knows_current_layout(recollection).await || !self.has_pulled_enough(recollection) {
             return;
         }
-        self.core.replica().identity().prove();
+        self.core.replica().identity().confirm_actor();
         if !self.core.replica().identity().is_amnesiac()
             || !self.pull_from_stand_ins(recollection).await
         {
             return;
         }
-        let (coordinator, peers) = (&self.core.coordinator, self.core.others_live(self.core.me));
-        if !coordinator.terms().recollect(&peers, &self.held()).await {
+        let (coordinator, peers) = (
+            &self.core.coordinator,
+            self.core.live_peers_except(self.core.me),
+        );
+        if !coordinator
+            .terms()
+            .recover_granted_terms(&peers, &self.owned_or_pending_partitions())
+            .await
+        {
             return;
         }
         let replica = self.core.replica().clone();
-        match blocking(&*self.core.env, move || replica.identity().recovered()).await {
+        match blocking(&*self.core.env, move || replica.identity().mark_recovered()).await {
             Some(Ok(())) => tracing::info!(
                 "This node has recovered all acknowledged writes, and counts in quorums"
             ),
@@ -328,19 +353,19 @@ impl CatchUp {
             }
             None => {}
         }
-        self.members.refresh(false);
+        self.members.refresh_view(false);
     }
 
     /// Whether this node has learned the current layout from a voting member, or else from all members. After data loss its
     /// stored layout may be stale, and may assign it no partitions, in which case no sync would reveal the newer layout.
-    async fn is_informed(&self, recollection: &mut Recollection) -> bool {
-        let mut missing = self.core.others();
+    async fn knows_current_layout(&self, recollection: &mut RecoveryProgress) -> bool {
+        let mut missing = self.core.peer_ids();
         missing.retain(|peer| !recollection.informants.contains(peer));
         recollection
             .informants
             .extend(self.members.exchange_with(missing).await);
         // Read the member list again, since the exchange with the peers may have added members.
-        let others = self.core.others();
+        let others = self.core.peer_ids();
         let view = self.core.view();
         let has_reported = |peer: &NodeId| recollection.informants.contains(peer);
         let counts = |peer: &NodeId| {
@@ -355,7 +380,7 @@ impl CatchUp {
     /// Returns whether this node has synced enough to recover the writes that it may have lost: each partition from N − W + 1
     /// voting owners, or from all other owners. During a layout change, this must hold for each owner set, old and new, that
     /// includes this node. Removed members are ignored.
-    fn has_pulled_enough(&self, recollection: &Recollection) -> bool {
+    fn has_pulled_enough(&self, recollection: &RecoveryProgress) -> bool {
         let view = self.core.view();
         let enough = |region: Region, owners: &[NodeId], need: usize| {
             let responders = |id: &NodeId| recollection.responders.get(&region.partition)?.get(id);
@@ -378,7 +403,7 @@ impl CatchUp {
     }
 
     /// Whether so many owners were removed that the remaining owners may lack an acknowledged write.
-    fn lacks_owners(&self, recollection: &Recollection) -> bool {
+    fn lacks_owners(&self, recollection: &RecoveryProgress) -> bool {
         let view = self.core.view();
         let lacks = |region: Region, owners: &[NodeId], need: usize| {
             let votes = owners
@@ -397,14 +422,17 @@ impl CatchUp {
         view: &ClusterView,
         test: impl Fn(Region, &[NodeId], usize) -> bool,
     ) -> bool {
-        let kinds = |partition| self.core.terms().kinds(view, partition);
-        let mut kinds = self.held().into_iter().flat_map(kinds);
+        let kinds = |partition| self.core.terms().distinct_write_quorums(view, partition);
+        let mut kinds = self
+            .owned_or_pending_partitions()
+            .into_iter()
+            .flat_map(kinds);
         kinds.any(|(region, write)| {
             let sets = [view.ring.owners_of(region), view.pending_owners(region)];
             let mut mine = sets.into_iter().filter(|owners| owners.contains(&view.me));
             mine.any(|owners| {
-                let write = self.core.coordinator.least_copies(owners.len(), write);
-                let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
+                let write = self.core.coordinator.min_copies(owners.len(), write);
+                let need = owners_to_meet_write_quorums(owners.len(), write).min(owners.len() - 1);
                 test(region, owners, need)
             })
         })
@@ -413,9 +441,9 @@ impl CatchUp {
     /// Pulls this node's partitions from all live members, which may hold data as stand-ins or former owners. Returns whether all
     /// pulls succeeded. If too few owners remain to recover from, returns false until every member has been pulled from,
     /// including those now down.
-    async fn pull_from_stand_ins(self: &Arc<Self>, recollection: &mut Recollection) -> bool {
-        let mine = self.held();
-        for peer in self.core.others_live(self.core.me) {
+    async fn pull_from_stand_ins(self: &Arc<Self>, recollection: &mut RecoveryProgress) -> bool {
+        let mine = self.owned_or_pending_partitions();
+        for peer in self.core.live_peers_except(self.core.me) {
             if recollection.stand_ins.contains(&peer) {
                 continue;
             }
@@ -428,22 +456,25 @@ impl CatchUp {
         !self.lacks_owners(recollection)
             || self
                 .core
-                .others()
+                .peer_ids()
                 .iter()
                 .all(|peer| recollection.stand_ins.contains(peer))
     }
 
     /// Takes a new actor id if no peer confirms in time that this node's data is current. Writing under the old id could then
     /// reuse the dots of lost writes, whereas a new id has issued none.
-    async fn replace_unproven_actor(&self, recollection: &Recollection) {
+    async fn replace_unproven_actor(&self, recollection: &RecoveryProgress) {
         let waited = recollection.began.elapsed() >= self.core.options.peer_timeout;
-        if self.core.replica().identity().is_proven() || !waited || !self.coordinates_anything() {
+        if self.core.replica().identity().is_actor_confirmed()
+            || !waited
+            || !self.coordinates_anything()
+        {
             return;
         }
         tracing::info!(
             "No other node is available to confirm that this node's data is current: it takes a new actor id for its writes"
         );
-        self.take_actor(false).await;
+        self.take_new_actor(false).await;
     }
 
     fn coordinates_anything(&self) -> bool {
@@ -461,14 +492,18 @@ impl CatchUp {
         self.core.is_ready()
             || view.nodes.values().any(|standing| !standing.live)
                 && self.core.health().votes
-                && !self.core.replica().damage().concerns_store()
+                && !self.core.replica().damage().affects_whole_store()
                 && self.partitions_to_catch_up().0.is_empty()
     }
 
     fn become_ready(self: &Arc<Self>) {
-        let is_whole = self.trusts_itself()
+        let is_whole = self.is_recovered()
             && self.partitions_to_catch_up().0.is_empty()
-            && !self.core.coordinator.given_leases().may_have_forgotten();
+            && !self
+                .core
+                .coordinator
+                .given_leases()
+                .may_have_pre_restart_leases();
         if is_whole && !self.core.set_ready(true) {
             tracing::info!("This node has caught up and may coordinate its partitions");
             // Ping all peers, so that they agree at once on who coordinates.
@@ -480,35 +515,38 @@ impl CatchUp {
     /// Returns the owned partitions that are not caught up, and the coordinated partitions in which this node is not
     /// authoritative.
     fn partitions_to_catch_up(&self) -> (Vec<Partition>, Vec<Partition>) {
-        let (mut behind, mut unclaimed) = (self.owned(), self.coordinated());
+        let (mut behind, mut unclaimed) = (self.owned_partitions(), self.coordinated_partitions());
         behind.retain(|at| !self.core.terms().is_caught_up(*at));
         unclaimed.retain(|at| !self.core.terms().is_authoritative(*at));
         (behind, unclaimed)
     }
 
     /// Partitions that this node owns and coordinates.
-    fn coordinated(&self) -> Vec<Partition> {
+    fn coordinated_partitions(&self) -> Vec<Partition> {
         self.core
             .partitions(|view, at| view.owns(at) && view.coordinator(at) == Some(view.me))
     }
 
-    pub(super) fn owned(&self) -> Vec<Partition> {
+    pub(super) fn owned_partitions(&self) -> Vec<Partition> {
         self.core.partitions(|view, at| view.owns(at))
     }
 
     /// Returns the partitions that this node owns, including those that it gains or loses in the current layout change.
-    fn held(&self) -> Vec<Partition> {
+    fn owned_or_pending_partitions(&self) -> Vec<Partition> {
         self.core
-            .partitions(|view, at| view.sharers(at).contains(&view.me))
+            .partitions(|view, at| view.joint_partition_owners(at).contains(&view.me))
     }
 
     /// Maps each live peer to those of `partitions` that it owns, or will own after the layout change in progress.
-    pub(super) fn co_owned(&self, partitions: &[Partition]) -> BTreeMap<NodeId, Vec<Partition>> {
+    pub(super) fn partitions_by_live_owner(
+        &self,
+        partitions: &[Partition],
+    ) -> BTreeMap<NodeId, Vec<Partition>> {
         let view = self.core.view();
         let mut peers: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
         for partition in partitions {
             for peer in view
-                .sharers(*partition)
+                .joint_partition_owners(*partition)
                 .into_iter()
                 .filter(|id| *id != self.core.me && view.is_live(*id))
             {

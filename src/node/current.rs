@@ -45,7 +45,7 @@ impl CurrentNode {
         loop {
             let replaced = self.replaced.notified();
             let node = self.get();
-            let changed = node.coordinator.standing_changed();
+            let changed = node.coordinator.view_or_authority_changed();
             react(&node);
             tokio::select! {
                 biased;

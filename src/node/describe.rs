@@ -12,7 +12,7 @@ use crate::peer::{ClusterRequest, Request, Response};
 use crate::resp::Reply;
 
 /// The source of a node's status report, implemented by the server.
-pub(crate) trait Describes: Send + Sync {
+pub(crate) trait StatusSource: Send + Sync {
     /// Returns the node's current status.
     fn describe(&self) -> Reply;
 }
@@ -30,13 +30,13 @@ pub(crate) enum NoDescription {
 
 impl Node {
     /// Sets the source of this node's status report. Only the first call has an effect.
-    pub(crate) fn set_description(&self, by: Weak<dyn Describes>) {
+    pub(crate) fn set_description(&self, by: Weak<dyn StatusSource>) {
         let _ = self.described_by.set(by);
     }
 
     /// Returns this node's status, or nil if no server is attached.
     pub(super) fn description(&self) -> Reply {
-        let by: Option<Arc<dyn Describes>> = self.described_by.get().and_then(Weak::upgrade);
+        let by: Option<Arc<dyn StatusSource>> = self.described_by.get().and_then(Weak::upgrade);
         by.map_or(Reply::Nil, |by| by.describe())
     }
 
@@ -58,7 +58,7 @@ impl Node {
             return Err(NoDescription::Unreached);
         }
         let request = Request::Cluster(ClusterRequest::Describe);
-        match self.ask(id, request).await {
+        match self.call_peer(id, request).await {
             Some(Response::Reply { reply, .. }) => Ok(reply),
             _ => Err(NoDescription::Slow),
         }

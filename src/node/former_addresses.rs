@@ -13,7 +13,7 @@ use crate::storage::{Change, Space, Store};
 const KEY: &[u8] = b"former addresses";
 
 /// How many addresses are kept per member. The oldest go first.
-const PER_MEMBER: usize = 4;
+const MAX_ADDRESSES_PER_MEMBER: usize = 4;
 
 /// Addresses that members have vacated since all members were last live, oldest first.
 pub(super) struct FormerAddresses(VecDeque<String>);
@@ -49,7 +49,7 @@ impl FormerAddresses {
     /// Records the old peer address of each member whose address differs between `before` and `now`. Drops the oldest addresses
     /// if there are too many.
     pub(crate) fn note_moves(&mut self, before: &Membership, now: &Membership) {
-        for was in before.present().filter(|it| !it.host.is_empty()) {
+        for was in before.current_members().filter(|it| !it.host.is_empty()) {
             let is = now.members.get(&was.id);
             if is.is_some_and(|is| is.host != was.host || is.peer_port != was.peer_port) {
                 let left = was.peer_addr();
@@ -60,7 +60,7 @@ impl FormerAddresses {
         let excess = self
             .0
             .len()
-            .saturating_sub(PER_MEMBER * now.present().count());
+            .saturating_sub(MAX_ADDRESSES_PER_MEMBER * now.current_members().count());
         self.0.drain(..excess);
     }
 

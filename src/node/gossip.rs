@@ -18,7 +18,7 @@ use super::membership::Members;
 use super::shared::NodeCore;
 use super::watch::Liveness;
 use crate::base::id::NodeId;
-use crate::cluster::{Digest, Doubt, Outlook};
+use crate::cluster::{Digest, PingReport, SuspicionCause};
 use crate::env::CallError;
 use crate::peer::{ClusterRequest, Request, Response};
 
@@ -50,21 +50,25 @@ impl Gossip {
 
     pub(super) async fn ping_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
-            let others = self.core.others();
-            let (due, wait) = self.liveness.detector().due(&others, self.liveness.now());
+            let others = self.core.peer_ids();
+            let (due, wait) = self
+                .liveness
+                .detector()
+                .due_pings(&others, self.liveness.now());
             for peer in due {
                 self.core.spawn(self.clone().ping(peer));
             }
-            self.members.refresh(false);
+            self.members.refresh_view(false);
             let questionable = self
                 .liveness
                 .detector()
-                .questionable(&others, self.liveness.now());
+                .due_indirect_probes(&others, self.liveness.now());
             for peer in questionable {
-                self.core.spawn(self.liveness.clone().probe_some(peer));
+                self.core
+                    .spawn(self.liveness.clone().probe_via_random_peers(peer));
             }
             // Sleep until the next ping is due, or a failed call makes a peer suspect.
-            self.liveness.await_evidence(wait).await;
+            self.liveness.sleep_until_ping_due(wait).await;
         }
     }
 
@@ -72,15 +76,18 @@ impl Gossip {
     pub(super) async fn lease_loop(self: Arc<Self>) {
         let leases = self.core.coordinator.leases();
         while !self.core.is_stopping() {
-            let urged = timeout(self.core.options.failure_timeout, leases.until_urged());
+            let urged = timeout(
+                self.core.options.failure_timeout,
+                leases.await_renewal_request(),
+            );
             if urged.await.is_ok() {
-                self.ping_lessors();
+                self.renew_read_leases();
             }
         }
     }
 
-    fn ping_lessors(self: &Arc<Self>) {
-        for peer in self.core.others_live(self.core.me) {
+    fn renew_read_leases(self: &Arc<Self>) {
+        for peer in self.core.live_peers_except(self.core.me) {
             if !self
                 .core
                 .coordinator
@@ -96,10 +103,10 @@ impl Gossip {
 
     /// Pings every member once to exchange health states, and waits for the responses or their timeouts.
     pub(crate) async fn ping_all(self: &Arc<Self>) {
-        self.members.refresh(false);
+        self.members.refresh_view(false);
         join_all(
             self.core
-                .others()
+                .peer_ids()
                 .into_iter()
                 .map(|id| self.clone().ping(id)),
         )
@@ -108,8 +115,8 @@ impl Gossip {
 
     /// Moves coordination as an operator asks, and tells the peers at once.
     pub fn fail_over(&self, failover: Failover) -> Result<(), FailoverError> {
-        self.leadership.move_role(failover)?;
-        self.members.refresh(false);
+        self.leadership.apply_failover(failover)?;
+        self.members.refresh_view(false);
         Ok(())
     }
 
@@ -117,7 +124,10 @@ impl Gossip {
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
         let leases = self.core.coordinator.leases().request(peer);
         let digest = self.members.digest();
-        let (outlook, assessment) = (Some(self.outlook()), self.leadership.assessment_for(peer));
+        let (outlook, assessment) = (
+            Some(self.ping_report()),
+            self.leadership.assessment_for(peer),
+        );
         let request = Request::Cluster(ClusterRequest::Ping {
             digest,
             health: self.core.health(),
@@ -143,42 +153,50 @@ impl Gossip {
             })) => {
                 if let Some(assessment) = assessment {
                     let round_trip = Some(asked.elapsed());
-                    self.leadership.note(peer, assessment, round_trip);
+                    self.leadership
+                        .note_assessment(peer, assessment, round_trip);
                 }
-                leased.inspect(|leased| self.core.coordinator.leases().take(&leases, leased));
+                leased.inspect(|leased| {
+                    self.core
+                        .coordinator
+                        .leases()
+                        .record_grants(&leases, leased)
+                });
                 self.liveness
                     .detector()
-                    .answered(peer, self.liveness.now(), health);
-                self.note_outlook(peer, outlook, &theirs);
+                    .note_health_reply(peer, self.liveness.now(), health);
+                self.note_ping_report(peer, outlook, &theirs);
                 self.compare_clocks(peer, now_ms, asked_ms);
-                self.members.refresh(false);
-                self.note_dispute(peer, digest.disputes(&theirs));
+                self.members.refresh_view(false);
+                self.note_layout_mismatch(peer, digest.has_layout_mismatch(&theirs));
                 if theirs.members != digest.members {
                     self.members.exchange_members(peer).await;
                 }
             }
-            Ok(Err(CallError::NotSent)) => self.liveness.doubt(peer, Doubt::Unsent),
-            Ok(Err(CallError::NoAnswer)) => self.liveness.doubt(peer, Doubt::Unanswered),
+            Ok(Err(CallError::NotSent)) => self.liveness.mark_suspect(peer, SuspicionCause::Unsent),
+            Ok(Err(CallError::NoAnswer)) => {
+                self.liveness.mark_suspect(peer, SuspicionCause::Unanswered)
+            }
             _ => {}
         }
     }
 
     /// Returns this node's uptime, and the members that it considers down or not ready.
-    pub(super) fn outlook(&self) -> Outlook {
+    pub(super) fn ping_report(&self) -> PingReport {
         let view = self.core.view();
         let misses = view
             .nodes
             .iter()
             .filter(|(_, standing)| !standing.live || !standing.health.ready);
-        Outlook {
+        PingReport {
             uptime_ms: self.core.env.uptime_ms(),
             misses: misses.map(|(id, _)| *id).collect(),
         }
     }
 
     /// Records a peer's uptime, and the members that it considers unavailable.
-    pub(super) fn note_outlook(&self, peer: NodeId, outlook: Outlook, theirs: &Digest) {
-        let Outlook { uptime_ms, misses } = outlook;
+    pub(super) fn note_ping_report(&self, peer: NodeId, outlook: PingReport, theirs: &Digest) {
+        let PingReport { uptime_ms, misses } = outlook;
         self.core
             .coordinator
             .uptimes()
@@ -187,7 +205,7 @@ impl Gossip {
         let misses = (theirs.members == self.members.digest().members).then_some(misses);
         self.liveness
             .detector()
-            .note_misses(peer, self.liveness.now(), misses);
+            .note_unavailable_report(peer, self.liveness.now(), misses);
     }
 
     /// Estimates a peer's clock offset. Its clock showed `theirs_ms` at some time since `asked_ms`,
@@ -201,14 +219,14 @@ impl Gossip {
         };
         let possible = [ahead_of(self.core.env.now_ms()), ahead_of(asked_ms)];
         let mut detector = self.liveness.detector();
-        let known = detector.ahead_ms(peer);
+        let known = detector.clock_offset_ms(peer);
         // The peer read its clock at an unknown moment of the round trip, so only a range of clock offsets is known. Choose the
         // offset in that range that is closest to the previous estimate.
         let ahead_ms = known
             .unwrap_or(0)
             .max(possible[0].min(possible[1]))
             .min(possible[0].max(possible[1]));
-        let before = detector.compared(peer, ahead_ms);
+        let before = detector.note_clock_offset(peer, ahead_ms);
         drop(detector);
         let limit = self.core.options.max_skew.as_millis() as u64;
         if ahead_ms.unsigned_abs() > limit
@@ -224,7 +242,7 @@ impl Gossip {
 
     /// Logs once if a peer has the same members but another layout: the two nodes would write to
     /// different owners.
-    fn note_dispute(&self, peer: NodeId, disputes: bool) {
+    fn note_layout_mismatch(&self, peer: NodeId, disputes: bool) {
         let mut disputed = self.disputed.lock();
         if disputes && disputed.insert(peer) {
             let name = self.core.name_of(peer);
@@ -254,32 +272,34 @@ impl Gossip {
         }
         self.liveness
             .detector()
-            .silence(about, self.liveness.now())
+            .time_since_reply(about, self.liveness.now())
             .map(|silence| silence.as_millis() as u64)
     }
 
     /// Returns the peers that agree on the membership but have a different layout.
-    pub(crate) fn disputed(&self) -> Vec<NodeId> {
+    pub(crate) fn peers_with_other_layout(&self) -> Vec<NodeId> {
         self.disputed.lock().iter().copied().collect()
     }
 
     /// Records a new link to `peer` as evidence that it is live. Its health arrives with the next ping.
-    pub fn met(&self, peer: NodeId) {
-        self.core.coordinator.uptimes().doubt(peer);
+    pub fn note_link_up(&self, peer: NodeId) {
+        self.core.coordinator.uptimes().mark_stale(peer);
         self.liveness
             .detector()
             .note_response(peer, self.liveness.now());
-        self.members.refresh(false);
+        self.members.refresh_view(false);
     }
 
     /// Records that a link to `peer` broke. The peer may still be live, so it is pinged at once.
-    pub(crate) fn broke(&self, peer: NodeId) {
-        self.liveness.doubt(peer, Doubt::Unanswered);
+    pub(crate) fn note_link_broken(&self, peer: NodeId) {
+        self.liveness.mark_suspect(peer, SuspicionCause::Unanswered);
     }
 
     /// Records that connecting to `peer` failed.
-    pub fn lost(&self, peer: NodeId) {
-        self.liveness.detector().refused(peer, self.liveness.now());
-        self.members.refresh(false);
+    pub fn note_connect_failed(&self, peer: NodeId) {
+        self.liveness
+            .detector()
+            .mark_down(peer, self.liveness.now());
+        self.members.refresh_view(false);
     }
 }

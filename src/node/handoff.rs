@@ -22,18 +22,20 @@ use crate::peer::{DeltaRequest, PeerRefusal, Request, Response, SyncRequest};
 use crate::replication::shared::throttle::Work;
 
 /// The interval between checks for data to hand off.
-const PAUSE: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause between attempts to deliver hints during shutdown.
 const SHUTDOWN_PAUSE: Duration = Duration::from_millis(20);
 /// The maximum bytes of hints in flight to one owner.
 const WINDOW_BYTES: usize = 256 << 10;
 /// The maximum number of batches of hints that one call of `deliver_hints` sends to an owner.
-const WINDOWS: usize = 16;
+const MAX_BATCHES_PER_DELIVERY: usize = 16;
 /// The initial and the maximum delay after a failed attempt.
-const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
-/// After dropping a handed-off region, handoff pauses for `REST.0` times as long as the drop took, but at most `REST.1`. A drop
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(8);
+/// After dropping a handed-off region, handoff pauses for `DROP_PAUSE_FACTOR` times as long as the drop took, but at most `MAX_DROP_PAUSE`. A drop
 /// delays all other writes, so the pause keeps the share of delayed commands below 1 %.
-const REST: (u32, Duration) = (200, Duration::from_secs(10));
+const DROP_PAUSE_FACTOR: u32 = 200;
+const MAX_DROP_PAUSE: Duration = Duration::from_secs(10);
 
 /// Exponential backoff for handoffs: the next retry time and the current delay for each item `K` whose last attempt failed.
 #[derive(Debug)]
@@ -50,13 +52,13 @@ impl<K: Ord + Copy> BackOff<K> {
             .is_none_or(|(at, _)| Instant::now() >= *at)
     }
 
-    fn note(&mut self, what: K, succeeded: bool) {
+    fn note_attempt(&mut self, what: K, succeeded: bool) {
         let last = self
             .0
             .get(&what)
             .map(|(_, last)| *last)
             .filter(|_| !succeeded);
-        let pause = last.map_or(BACK_OFF.0, |last| (last * 2).min(BACK_OFF.1));
+        let pause = last.map_or(INITIAL_BACKOFF, |last| (last * 2).min(MAX_BACKOFF));
         self.0.insert(what, (Instant::now() + pause, pause));
     }
 }
@@ -64,7 +66,7 @@ impl<K: Ord + Copy> BackOff<K> {
 /// The progress of handing off a region: which owners have copied it from this node since its `digest` last changed. Each owner
 /// is recorded with its incarnation, because it may lose the copy in a restart.
 #[derive(Debug, Default)]
-struct Given {
+struct HandoffProgress {
     digest: (u128, u64),
     to: BTreeMap<NodeId, u64>,
     /// The number of pulls of the region that timed out. Each doubles the timeout, so that a slow pull eventually succeeds.
@@ -92,17 +94,18 @@ impl Handoff {
                 .stats()
                 .into_iter()
                 .filter(|(_, kept)| kept.count > 0);
-            let ends = self.core.resignation.is_given();
-            let is_due = |id: &NodeId| (ends || back_off.is_due(*id)) && self.takes_hints(*id);
+            let ends = self.core.resignation.has_resigned();
+            let is_due =
+                |id: &NodeId| (ends || back_off.is_due(*id)) && self.can_deliver_hints(*id);
             let due: Vec<NodeId> = kept.map(|(id, _)| id).filter(is_due).collect();
             let this = &self;
             let deliveries = due
                 .into_iter()
                 .map(|owner| async move { (owner, this.deliver_hints(owner).await) });
             for (owner, delivered) in join_all(deliveries).await {
-                back_off.note(owner, delivered);
+                back_off.note_attempt(owner, delivered);
             }
-            sleep(if ends { SHUTDOWN_PAUSE } else { PAUSE }).await;
+            sleep(if ends { SHUTDOWN_PAUSE } else { CHECK_INTERVAL }).await;
         }
     }
 
@@ -111,25 +114,25 @@ impl Handoff {
         let (core, hints) = (&self.core, self.core.replica().hints());
         let is_done = || {
             let mut owners = hints.stats().into_iter();
-            !owners.any(|(owner, kept)| kept.count > 0 && self.takes_hints(owner))
+            !owners.any(|(owner, kept)| kept.count > 0 && self.can_deliver_hints(owner))
         };
         core.wait_until(&core.handed_off, is_done).await;
         hints.stats().values().map(|kept| kept.count).sum()
     }
 
     /// Whether an owner's hints can be delivered: the owner is live, or it has left and the current owners receive them.
-    fn takes_hints(&self, owner: NodeId) -> bool {
+    fn can_deliver_hints(&self, owner: NodeId) -> bool {
         let view = self.core.view();
         view.nodes.get(&owner).is_none_or(|standing| standing.live)
     }
 
-    /// Delivers up to [`WINDOWS`] batches of hints to an owner. Returns false on any failure.
+    /// Delivers up to [`MAX_BATCHES_PER_DELIVERY`] batches of hints to an owner. Returns false on any failure.
     async fn deliver_hints(self: &Arc<Self>, owner: NodeId) -> bool {
         let mut after = None;
-        for _ in 0..WINDOWS {
+        for _ in 0..MAX_BATCHES_PER_DELIVERY {
             let replica = self.core.replica().clone();
             let read = blocking(&*self.core.env, move || {
-                replica.hints().after(owner, after, WINDOW_BYTES)
+                replica.hints().read_after(owner, after, WINDOW_BYTES)
             })
             .await;
             let Some(Ok(hints)) = read else { return false };
@@ -147,7 +150,7 @@ impl Handoff {
             metrics::HINTS_DELIVERED.add(delivered.len() as u64);
             let rows: usize = delivered.iter().filter_map(|number| rows.get(number)).sum();
             metrics::repaired(metrics::Cause::Hint, rows as u64);
-            if !self.forgot_hints(owner, delivered).await || !all {
+            if !self.delete_delivered_hints(owner, delivered).await || !all {
                 return false;
             }
         }
@@ -157,7 +160,7 @@ impl Handoff {
     /// Sends hints, and returns the ids of the acknowledged ones.
     async fn deliver(self: &Arc<Self>, owner: NodeId, hints: Vec<(u64, u64, Delta)>) -> Vec<u64> {
         let (rows, bytes) = hints.iter().fold((0, 0), |sum, (.., delta)| {
-            (sum.0 + delta.rows.len(), sum.1 + delta.weight())
+            (sum.0 + delta.rows.len(), sum.1 + delta.approx_bytes())
         });
         self.core.pace_repair(rows, bytes).await;
         // Send all hints in order before waiting for any response.
@@ -172,10 +175,10 @@ impl Handoff {
             let answers = self
                 .core
                 .coordinator
-                .within(Some(region), time_limit, join_all(calls))
+                .with_extendable_timeout(Some(region), time_limit, join_all(calls))
                 .await;
             answers
-                .is_ok_and(|answers| answers.iter().all(has_it))
+                .is_ok_and(|answers| answers.iter().all(is_delta_stored))
                 .then_some(number)
         });
         join_all(arrived).await.into_iter().flatten().collect()
@@ -187,7 +190,7 @@ impl Handoff {
         delta: Delta,
     ) -> Vec<BoxFuture<'static, Result<Response, CallError>>> {
         let view = self.core.view();
-        let holders = view.holders(delta.region);
+        let holders = view.joint_owners(delta.region);
         // Send the hint to all other nodes that hold the region if its intended owner has left, no longer holds the region, or is
         // this node. The last case arises when a stand-in in the old layout is an owner in the new one.
         let is_peer = owner != self.core.me && view.nodes.contains_key(&owner);
@@ -209,11 +212,11 @@ impl Handoff {
             .collect()
     }
 
-    async fn forgot_hints(&self, owner: NodeId, delivered: Vec<u64>) -> bool {
+    async fn delete_delivered_hints(&self, owner: NodeId, delivered: Vec<u64>) -> bool {
         if delivered.is_empty() {
             return true;
         }
-        let deleted = self.core.replica().hints().forget(owner, &delivered);
+        let deleted = self.core.replica().hints().delete(owner, &delivered);
         self.core.handed_off.notify_waiters();
         match deleted {
             Ok(ticket) => self.core.replica().committer().wait(ticket).await.is_ok(),
@@ -226,55 +229,61 @@ impl Handoff {
 
     /// Hands off the regions that this node stores but does not own, and then drops them. A region is postponed while one of its
     /// owners is down and this node still has hints for its partition.
-    pub(super) async fn give_back_loop(self: Arc<Self>, is_restoring: impl Fn() -> bool + Send) {
+    pub(super) async fn region_handoff_loop(
+        self: Arc<Self>,
+        is_restoring: impl Fn() -> bool + Send,
+    ) {
         let mut back_off = BackOff::new();
         let mut given = BTreeMap::new();
         let mut rests_until = Instant::now();
         while !self.core.is_stopping() {
-            let held = self.to_give_back();
+            let held = self.regions_to_hand_off();
             given.retain(|region, _| held.contains(region));
             for region in held {
                 if !back_off.is_due(region) || self.core.is_stopping() {
                     continue;
                 }
                 let given = given.entry(region).or_default();
-                if !self.give_back(region, given).await {
-                    back_off.note(region, false);
+                if !self.hand_off_region(region, given).await {
+                    back_off.note_attempt(region, false);
                 } else if Instant::now() >= rests_until {
                     let began = Instant::now();
-                    let forgotten = self.forget(region, given.digest).await;
-                    rests_until = Instant::now() + self.rest_after(began.elapsed(), is_restoring());
-                    back_off.note(region, forgotten);
+                    let forgotten = self.drop_if_unchanged(region, given.digest).await;
+                    rests_until =
+                        Instant::now() + self.pause_after_drop(began.elapsed(), is_restoring());
+                    back_off.note_attempt(region, forgotten);
                 }
             }
-            sleep(PAUSE * 2).await;
+            sleep(CHECK_INTERVAL * 2).await;
         }
     }
 
     /// Returns how long handoff pauses after dropping a region, so that clients are not slowed down. The pause grows with the
     /// time that the drop `took`, and is zero if no clients could be delayed.
-    fn rest_after(&self, took: Duration, restoring: bool) -> Duration {
+    fn pause_after_drop(&self, took: Duration, restoring: bool) -> Duration {
         if restoring {
             // Do not pause while a backup is being restored: the restore waits for the handoff, and would take seconds longer per
             // region.
             return Duration::ZERO;
         }
-        let slice = self.core.coordinator.throttle().slice();
+        let slice = self.core.coordinator.throttle().current_rate();
         if slice.foreground.is_some() && !self.core.partitions(ClusterView::owns).is_empty() {
-            (took * REST.0).min(REST.1)
+            (took * DROP_PAUSE_FACTOR).min(MAX_DROP_PAUSE)
         } else {
             Duration::ZERO
         }
     }
 
-    fn to_give_back(&self) -> Vec<Region> {
+    fn regions_to_hand_off(&self) -> Vec<Region> {
         let view = self.core.view();
         let all_live = |region: Region| {
-            view.holders(region)
+            view.joint_owners(region)
                 .iter()
                 .all(|owner| view.is_live(*owner))
         };
-        let mut held = self.core.regions_outside(|region| self.keeps(region));
+        let mut held = self
+            .core
+            .stored_regions_except(|region| self.must_keep(region));
         held.retain(|region| {
             all_live(*region) || !self.core.replica().hints().any_in(region.partition)
         });
@@ -283,19 +292,24 @@ impl Handoff {
 
     /// Whether this node must keep its copy of a region instead of handing it off. It must if it is one of the region's replicas,
     /// or if it coordinates the region while the owners are not ready, since it then evaluates commands on that copy.
-    fn keeps(&self, region: Region) -> bool {
+    fn must_keep(&self, region: Region) -> bool {
         let view = self.core.view();
-        view.holds(region)
-            || (view.is_proxy(region) && view.coordinator(region.partition) == Some(self.core.me))
+        view.is_joint_owner(region)
+            || (view.owns_partition_but_not_region(region)
+                && view.coordinator(region.partition) == Some(self.core.me))
     }
 
     /// Asks every live owner to pull a region, skipping those that already have its current contents. Returns whether they all
     /// have the contents as of the start of the call, and at least W of them count in quorums.
-    async fn give_back(self: &Arc<Self>, region: Region, given: &mut Given) -> bool {
+    async fn hand_off_region(
+        self: &Arc<Self>,
+        region: Region,
+        given: &mut HandoffProgress,
+    ) -> bool {
         let committer = self.core.replica().committer();
         let digest = self.core.replica().reclaimer().digest(region);
         if given.digest != digest {
-            *given = Given {
+            *given = HandoffProgress {
                 digest,
                 to: BTreeMap::new(),
                 timeouts: given.timeouts,
@@ -305,16 +319,16 @@ impl Handoff {
         if committer.wait(committer.last()).await.is_err() {
             return false;
         }
-        let Some(live) = self.takers(region) else {
+        let Some(live) = self.live_owners_if_quorum(region) else {
             return false;
         };
-        self.have_pulled(region, &live, given).await;
+        self.request_pulls(region, &live, given).await;
         live.iter()
             .all(|(owner, incarnation)| given.to.get(owner) == Some(incarnation))
     }
 
     /// Drops a region if it still has this digest. Returns whether it was dropped.
-    async fn forget(self: &Arc<Self>, region: Region, digest: (u128, u64)) -> bool {
+    async fn drop_if_unchanged(self: &Arc<Self>, region: Region, digest: (u128, u64)) -> bool {
         let committer = self.core.replica().committer();
         // Check again at the moment of dropping whether to keep the region: a new layout may have made this node an owner.
         let this = self.clone();
@@ -322,7 +336,7 @@ impl Handoff {
             this.core
                 .replica()
                 .reclaimer()
-                .forget_region(region, digest, || this.keeps(region))
+                .forget_region(region, digest, || this.must_keep(region))
         };
         let forgotten = blocking(&*self.core.env, forget).await;
         let Some(Ok(Some(ticket))) = forgotten else {
@@ -335,17 +349,25 @@ impl Handoff {
     }
 
     /// Returns the live owners of a region with their incarnations, or `None` if they cannot form a write quorum.
-    fn takers(&self, region: Region) -> Option<BTreeMap<NodeId, u64>> {
+    fn live_owners_if_quorum(&self, region: Region) -> Option<BTreeMap<NodeId, u64>> {
         let view = self.core.view();
-        let owners = view.holders(region);
+        let owners = view.joint_owners(region);
         let live = live_incarnations(&view, &owners);
-        let votes = live.keys().filter(|owner| view.counts(**owner)).count();
-        let need = usize::from(self.core.coordinator.quorums().write_of(region.db))
+        let votes = live
+            .keys()
+            .filter(|owner| view.counts_in_quorum(**owner))
+            .count();
+        let need = usize::from(self.core.coordinator.quorums().configured_w(region.db))
             .clamp(1, owners.len().max(1));
         (votes >= need).then_some(live)
     }
 
-    async fn have_pulled(&self, region: Region, owners: &BTreeMap<NodeId, u64>, given: &mut Given) {
+    async fn request_pulls(
+        &self,
+        region: Region,
+        owners: &BTreeMap<NodeId, u64>,
+        given: &mut HandoffProgress,
+    ) {
         let time_limit =
             timeouts::node::region_pull(self.core.coordinator.timeout(), given.timeouts);
         let began = Instant::now();
@@ -368,23 +390,24 @@ impl Handoff {
     }
 
     /// Asks every other live owner to pull a region from this node. Returns whether all succeeded.
-    pub(super) async fn offer(&self, region: Region) -> bool {
+    pub(super) async fn offer_to_owners(&self, region: Region) -> bool {
         let view = self.core.coordinator.view().load_full();
         let mut live = live_incarnations(&view, view.ring.owners_of(region));
         live.remove(&self.core.me);
         // Give the owners the longest pull timeout at once. A normal handoff reaches it by doubling the timeout on each retry,
         // but this function does not retry.
-        let mut given = Given {
+        let mut given = HandoffProgress {
             timeouts: timeouts::node::PULL_DOUBLINGS,
-            ..Given::default()
+            ..HandoffProgress::default()
         };
-        self.have_pulled(region, &live, &mut given).await;
+        self.request_pulls(region, &live, &mut given).await;
         given.to.len() == live.len()
     }
 
     /// Pulls a region that `from` is handing off.
     pub(super) async fn pull(self: Arc<Self>, from: NodeId, region: Region) -> Response {
-        if !self.core.replica().knows(region) || !self.core.view().holds(region) {
+        if !self.core.replica().is_valid_region(region) || !self.core.view().is_joint_owner(region)
+        {
             return Response::Refused(PeerRefusal::NotOwner(region));
         }
         match self
@@ -401,7 +424,7 @@ impl Handoff {
 }
 
 /// Whether the response shows that the peer has stored the delta.
-fn has_it(answer: &Result<Response, CallError>) -> bool {
+fn is_delta_stored(answer: &Result<Response, CallError>) -> bool {
     matches!(
         answer,
         Ok(Response::Done | Response::NonVoting | Response::Deposed(_) | Response::Conflict)

@@ -15,21 +15,21 @@ use super::watch::Liveness;
 use crate::base::id::{Db, NodeId, Partition};
 use crate::base::timeouts;
 use crate::cluster::view::OwnershipEpoch;
-use crate::cluster::{Member, MemberState, Membership, Placement, ProposalError, Subject};
+use crate::cluster::{EditTarget, Member, MemberState, Membership, Placement, ProposalError};
 use crate::metrics;
-use crate::replication::repair::sync::{Brought, Pulled};
+use crate::replication::repair::sync::{PullResult, SyncVolume};
 use crate::replication::shared::throttle::Work;
 use crate::replication::step::takeover;
 use crate::ring::Layout;
 
 /// The interval at which a layout change in progress is checked or retried, unless a notification arrives sooner.
-const PAUSE: Duration = Duration::from_millis(100);
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The polling interval while no layout change is in progress.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of partitions pulled between two progress reports to peers.
-const AT_ONCE: usize = 16;
+const PARTITIONS_PER_REPORT: usize = 16;
 /// The maximum number of peers that are notified of a membership change directly.
-const NOTIFIED_AT_ONCE: usize = 8;
+const MAX_NOTIFIED_PEERS: usize = 8;
 
 /// Why an operator's change of the layout is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -100,7 +100,7 @@ pub(crate) struct Transfer {
     /// The number of partitions pulled completely.
     pub(crate) partitions: usize,
     /// The amount of data received, including that of unfinished partitions.
-    pub(crate) brought: Brought,
+    pub(crate) brought: SyncVolume,
 }
 
 impl Transfer {
@@ -142,69 +142,77 @@ impl LayoutChanges {
     /// Advances layout changes until the node stops.
     pub(super) async fn layout_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
-            let pause = if self.go_on() { PAUSE } else { IDLE };
+            let pause = if self.advance_change() {
+                CHANGE_POLL_INTERVAL
+            } else {
+                IDLE_POLL_INTERVAL
+            };
             let _ = timeout(pause, self.core.layout_due.notified()).await;
         }
     }
 
     /// Publishes this node's progress, and advances the layout change if possible. Returns whether a change is in progress.
-    fn go_on(self: &Arc<Self>) -> bool {
+    fn advance_change(self: &Arc<Self>) -> bool {
         let mut membership = self.members.lock();
-        self.note_pulling(&membership);
+        self.note_transfer_start(&membership);
         let changing = membership.layouts.change().is_some();
         if !is_present(&membership, self.core.me) {
             return false;
         }
-        let founded = self.found(&mut membership);
-        if membership.is_founding() {
+        let founded = self.freeze_initial_layout(&mut membership);
+        if membership.has_provisional_layout() {
             return false;
         }
         let drained =
-            changing && self.acts_by(&membership) && self.members.past_epochs_have_ended();
-        let before = membership.settled().version();
+            changing && self.view_reflects(&membership) && self.members.past_epochs_have_ended();
+        let before = membership.active_layout().version();
         let news = founded
-            | membership.advance(self.core.me, drained)
+            | membership.advance_change(self.core.me, drained)
             | self.make_automatic_changes(&mut membership);
         if !news {
             return changing;
         }
-        if membership.settled().version() > before {
-            tracing::info!("Layout {} is in force", membership.settled().version());
+        if membership.active_layout().version() > before {
+            tracing::info!(
+                "Layout {} is in force",
+                membership.active_layout().version()
+            );
         }
         if !is_present(&membership, self.core.me) {
-            self.part();
+            self.leave_cluster();
             return false;
         }
-        self.members.keep(&membership);
+        self.members.store_membership(&membership);
         drop(membership);
-        self.announce();
+        self.publish_membership();
         true
     }
 
     /// Freezes the layout once the cluster holds its first data. From then on only a layout change
     /// replaces it, and a new node owns nothing until it has pulled its partitions. Returns whether
     /// this call froze it.
-    pub(super) fn found(&self, membership: &mut Membership) -> bool {
-        let founds =
-            membership.is_founding() && self.core.holds_data() && membership.present().count() > 1;
+    pub(super) fn freeze_initial_layout(&self, membership: &mut Membership) -> bool {
+        let founds = membership.has_provisional_layout()
+            && self.core.holds_data()
+            && membership.current_members().count() > 1;
         if founds {
-            membership.settle_on(membership.settled());
+            membership.freeze_layout(membership.active_layout());
         }
         founds
     }
 
     /// Notifies the peers that this node has left the cluster, and shuts it down. The departure is not stored locally, so if the
     /// node restarts before any peer has learned of it, the node repeats this procedure.
-    fn part(self: &Arc<Self>) {
+    fn leave_cluster(self: &Arc<Self>) {
         let this = self.clone();
         self.core.spawn(async move {
             while !this.core.is_stopping() {
-                let others = this.core.others_live(this.core.me);
+                let others = this.core.live_peers_except(this.core.me);
                 if !this.members.exchange_with(others).await.is_empty() {
                     this.finish_commands().await;
                     return this.members.leave();
                 }
-                sleep(PAUSE).await;
+                sleep(CHANGE_POLL_INTERVAL).await;
             }
         });
     }
@@ -214,7 +222,8 @@ impl LayoutChanges {
     fn commands_need_membership(&self) -> bool {
         let coordinator = &self.core.coordinator;
         coordinator.steps().runs_a_step()
-            || coordinator.load().shares() > 0 && coordinator.progress().later(None).is_some()
+            || coordinator.load().shares() > 0
+                && coordinator.progress().extended_deadline(None).is_some()
     }
 
     /// Waits until no client command is in progress, for at most the peer timeout.
@@ -224,9 +233,9 @@ impl LayoutChanges {
     }
 
     /// Whether the current cluster view reflects the partition ownership in `membership`.
-    fn acts_by(&self, membership: &Membership) -> bool {
+    fn view_reflects(&self, membership: &Membership) -> bool {
         let view = self.core.view();
-        OwnershipEpoch::new(membership.in_force(), Some(&view.epoch)) == *view.epoch
+        OwnershipEpoch::new(membership.current_owners(), Some(&view.epoch)) == *view.epoch
     }
 
     /// Makes the changes that need no operator: entering the layout after joining, completing a departure, and taking removed
@@ -238,7 +247,7 @@ impl LayoutChanges {
         let Some(own) = membership.members.get(&self.core.me).cloned() else {
             return false;
         };
-        let latest = membership.latest();
+        let latest = membership.latest_layout();
         let has_place = latest.member(self.core.me).is_some();
         if membership.state_of(&own) == MemberState::Leaving && !has_place && self.holds_nothing() {
             return !self.commands_need_membership() && membership.remove(self.core.me);
@@ -254,7 +263,7 @@ impl LayoutChanges {
             );
             news = true;
         }
-        let staged = membership.staged();
+        let staged = membership.staged_edits();
         let removed = |id: &NodeId| !is_present(membership, *id);
         // This node joins the layout only after all peers know its health. Otherwise they would count it as unavailable, and find
         // too few of the new owners for a quorum.
@@ -264,11 +273,10 @@ impl LayoutChanges {
         let takes_place = !has_place
             && !self.core.options.joins_staged
             && has_met
-            && self.liveness.is_known_to_all();
+            && self.liveness.is_seen_live_by_all();
         let joins = |id: &NodeId| *id == self.core.me && takes_place;
-        let due =
-            |subject: &Subject| matches!(subject, Subject::Member(id) if removed(id) || joins(id));
-        let due: Vec<Subject> = staged.into_iter().filter(due).collect();
+        let due = |subject: &EditTarget| matches!(subject, EditTarget::Member(id) if removed(id) || joins(id));
+        let due: Vec<EditTarget> = staged.into_iter().filter(due).collect();
         if !due.is_empty() {
             news |= membership
                 .propose(&due)
@@ -282,19 +290,22 @@ impl LayoutChanges {
     fn holds_nothing(&self) -> bool {
         let hints = self.core.replica().hints().stats();
         hints.values().all(|kept| kept.count == 0)
-            && self.core.regions_outside(|_| false).is_empty()
+            && self.core.stored_regions_except(|_| false).is_empty()
     }
 
     /// Applies a changed membership to the view, notifies peers, and wakes the layout loop.
-    fn announce(self: &Arc<Self>) {
-        self.members.refresh(true);
-        self.spread();
+    fn publish_membership(self: &Arc<Self>) {
+        self.members.refresh_view(true);
+        self.send_membership_to_peers();
         self.core.layout_due.notify_one();
     }
 
-    /// Sends the membership to up to [`NOTIFIED_AT_ONCE`] live peers. The others learn of it through pings.
-    pub(super) fn spread(self: &Arc<Self>) {
-        for peer in self.core.some_live(self.core.me, NOTIFIED_AT_ONCE) {
+    /// Sends the membership to up to [`MAX_NOTIFIED_PEERS`] live peers. The others learn of it through pings.
+    pub(super) fn send_membership_to_peers(self: &Arc<Self>) {
+        for peer in self
+            .core
+            .random_live_peers(self.core.me, MAX_NOTIFIED_PEERS)
+        {
             let this = self.clone();
             self.core.spawn(async move {
                 this.members.exchange_members(peer).await;
@@ -307,24 +318,24 @@ impl LayoutChanges {
         while !self.core.is_stopping() {
             let work = {
                 let membership = self.members.lock();
-                let wanted = membership.to_pull(self.core.me);
+                let wanted = membership.partitions_to_pull(self.core.me);
                 // Usually there is nothing to pull, so compute the layout only when needed.
-                (!wanted.is_empty()).then(|| (membership.latest(), wanted))
+                (!wanted.is_empty()).then(|| (membership.latest_layout(), wanted))
             };
-            let trusted = self.core.replica().identity().is_proven()
+            let trusted = self.core.replica().identity().is_actor_confirmed()
                 && !self.core.replica().identity().is_amnesiac();
             let went_on = match work {
-                Some((next, wanted)) if trusted => self.pull_to_own(&next, wanted).await,
+                Some((next, wanted)) if trusted => self.pull_new_partitions(&next, wanted).await,
                 _ => false,
             };
             if !went_on {
-                let _ = timeout(PAUSE, self.core.transfer_due.notified()).await;
+                let _ = timeout(CHANGE_POLL_INTERVAL, self.core.transfer_due.notified()).await;
             }
         }
     }
 
     /// Pulls newly assigned partitions from all their owners. Returns whether this call completed all of them.
-    async fn pull_to_own(
+    async fn pull_new_partitions(
         self: &Arc<Self>,
         next: &Layout,
         wanted: BTreeMap<Partition, Vec<NodeId>>,
@@ -332,7 +343,7 @@ impl LayoutChanges {
         let wanted: Vec<(Partition, Vec<NodeId>)> = wanted.into_iter().collect();
         self.transfer.lock().begin(next.version());
         let mut all = true;
-        for group in wanted.chunks(AT_ONCE) {
+        for group in wanted.chunks(PARTITIONS_PER_REPORT) {
             let mut responders: BTreeMap<Partition, usize> = BTreeMap::new();
             // Pull each partition from its owners in turn. The owner asked first sends the most data, so vary it by partition to
             // spread the load.
@@ -371,14 +382,19 @@ impl LayoutChanges {
     }
 
     /// Pulls the intents and rows of partitions from an owner, and the terms that it has granted.
-    async fn pull_from(&self, owner: NodeId, partitions: &[Partition]) -> Pulled {
+    async fn pull_from(&self, owner: NodeId, partitions: &[Partition]) -> PullResult {
         let coordinator = &self.core.coordinator;
         let syncs = coordinator.syncs();
-        let has_intents = takeover::inherit(coordinator.steps(), owner, partitions).await;
+        let has_intents =
+            takeover::copy_fences_and_intents(coordinator.steps(), owner, partitions).await;
         let mut pulled = syncs.sync_with(owner, partitions, Work::Repair).await;
         pulled.votes &= has_intents;
         if pulled.votes && !pulled.partitions.is_empty() {
-            pulled.votes = coordinator.terms().learn_from(owner, partitions).await == Some(true);
+            pulled.votes = coordinator
+                .terms()
+                .fetch_terms_from(owner, partitions)
+                .await
+                == Some(true);
         }
         pulled
     }
@@ -390,18 +406,19 @@ impl LayoutChanges {
             let mut membership = self.members.lock();
             // The partitions were pulled for the layout `next`. Record nothing if another proposed layout has replaced it
             // meanwhile.
-            let is_same = *membership.latest() == *next;
-            let news =
-                is_same && !partitions.is_empty() && membership.hold(self.core.me, partitions);
+            let is_same = *membership.latest_layout() == *next;
+            let news = is_same
+                && !partitions.is_empty()
+                && membership.record_copied(self.core.me, partitions);
             if news {
-                self.members.keep(&membership);
+                self.members.store_membership(&membership);
             }
             news
         };
         if news {
             metrics::TRANSFERRED_PARTITIONS.add(partitions.len() as u64);
             self.transfer.lock().partitions += partitions.len();
-            self.announce();
+            self.publish_membership();
         }
         news
     }
@@ -422,20 +439,20 @@ impl LayoutChanges {
         if is_sure {
             self.check_liveness_known()?;
         } else {
-            self.check_informed()?;
+            self.check_caught_up()?;
         }
-        let commits = commit && (!is_sure || self.check_informed().is_ok());
-        let proposed = self.decide(|next| {
-            next.settle_on(next.settled());
-            let subjects = self.note_edit(next, edit)?;
-            let has_owners = |edits: &[Subject]| {
-                let planned = next.planned(edits);
+        let commits = commit && (!is_sure || self.check_caught_up().is_ok());
+        let proposed = self.update_membership(|next| {
+            next.freeze_layout(next.active_layout());
+            let subjects = self.stage_edit_in(next, edit)?;
+            let has_owners = |edits: &[EditTarget]| {
+                let planned = next.plan_layout(edits);
                 planned.members().iter().any(|member| member.weight > 0)
             };
             // Some member must keep a non-zero weight, or no node would own the data. Check this with all staged edits applied.
             // For a member's removal, it is enough that this holds after the removal alone, since the other edits may be waiting
             // for it.
-            if !(has_owners(&next.staged()) || is_sure && has_owners(&subjects)) {
+            if !(has_owners(&next.staged_edits()) || is_sure && has_owners(&subjects)) {
                 return Err(LayoutError::NoOwnersLeft);
             }
             // Stage the edit and start its layout change in one membership update. Otherwise the automatic removal of a replaced
@@ -450,29 +467,32 @@ impl LayoutChanges {
     }
 
     /// Previews a layout edit: returns the resulting membership, and the members or replication factors that it changes.
-    pub fn suppose(&self, edit: &LayoutRequest) -> Result<(Membership, Vec<Subject>), LayoutError> {
+    pub fn preview_edit(
+        &self,
+        edit: &LayoutRequest,
+    ) -> Result<(Membership, Vec<EditTarget>), LayoutError> {
         let mut next = self.members.membership();
-        next.settle_on(next.settled());
-        let subjects = self.note_edit(&mut next, edit)?;
+        next.freeze_layout(next.active_layout());
+        let subjects = self.stage_edit_in(&mut next, edit)?;
         Ok((next, subjects))
     }
 
     /// Starts the staged layout changes selected by `subjects`, or all staged changes if `subjects` is empty.
-    pub fn commit(self: &Arc<Self>, subjects: &[Subject]) -> Result<(), LayoutError> {
-        self.check_informed()?;
-        self.decide(|next| propose(next, subjects))
+    pub fn commit(self: &Arc<Self>, subjects: &[EditTarget]) -> Result<(), LayoutError> {
+        self.check_caught_up()?;
+        self.update_membership(|next| propose(next, subjects))
     }
 
     /// Discards the staged changes.
     pub(crate) fn revert(self: &Arc<Self>) -> Result<(), LayoutError> {
-        self.decide(|next| {
-            next.revert();
+        self.update_membership(|next| {
+            next.discard_staged_edits();
             Ok(())
         })
     }
 
     /// Fails if this node is still catching up, because it may not yet know of a layout change that other nodes have started.
-    fn check_informed(&self) -> Result<(), LayoutError> {
+    fn check_caught_up(&self) -> Result<(), LayoutError> {
         if self.core.is_ready() {
             Ok(())
         } else {
@@ -492,7 +512,7 @@ impl LayoutChanges {
     }
 
     /// Updates the membership atomically, stores it, and notifies the peers.
-    fn decide<T>(
+    fn update_membership<T>(
         self: &Arc<Self>,
         decide: impl FnOnce(&mut Membership) -> Result<T, LayoutError>,
     ) -> Result<T, LayoutError> {
@@ -501,24 +521,24 @@ impl LayoutChanges {
             let mut next = membership.clone();
             let decided = decide(&mut next)?;
             self.members.note_incarnations(&next, &membership);
-            self.members.keep(&next);
+            self.members.store_membership(&next);
             *membership = next;
             decided
         };
-        self.announce();
+        self.publish_membership();
         Ok(decided)
     }
 
     /// Stages a layout edit in the membership `next`, and returns the members or replication factors that it changes.
-    fn note_edit(
+    fn stage_edit_in(
         &self,
         next: &mut Membership,
         edit: &LayoutRequest,
-    ) -> Result<Vec<Subject>, LayoutError> {
+    ) -> Result<Vec<EditTarget>, LayoutError> {
         match edit {
             LayoutRequest::Join { node, weight, zone } => {
-                let own = own_place(next, *node)?;
-                let place = next.staged_place(*node).unwrap_or_else(|| own.clone());
+                let own = configured_placement(next, *node)?;
+                let place = next.staged_placement(*node).unwrap_or_else(|| own.clone());
                 // Without an explicit weight, a member keeps its current one. If that is 0, so that it owns no data, use the
                 // weight from its configuration.
                 let usual = if place.weight == 0 {
@@ -529,11 +549,11 @@ impl LayoutChanges {
                 let weight = weight.unwrap_or(usual);
                 let zone = zone.clone().unwrap_or(place.zone);
                 next.stage_edit(*node, Some(Placement { weight, zone }));
-                Ok(vec![Subject::Member(*node)])
+                Ok(vec![EditTarget::Member(*node)])
             }
             LayoutRequest::Zone { node, zone } => {
-                let own = own_place(next, *node)?;
-                let place = next.staged_place(*node).unwrap_or(own);
+                let own = configured_placement(next, *node)?;
+                let place = next.staged_placement(*node).unwrap_or(own);
                 next.stage_edit(
                     *node,
                     Some(Placement {
@@ -541,20 +561,22 @@ impl LayoutChanges {
                         ..place
                     }),
                 );
-                Ok(vec![Subject::Member(*node)])
+                Ok(vec![EditTarget::Member(*node)])
             }
             LayoutRequest::Leave(node) => {
-                own_place(next, *node)?;
+                configured_placement(next, *node)?;
                 next.stage_departure(*node);
-                Ok(vec![Subject::Member(*node)])
+                Ok(vec![EditTarget::Member(*node)])
             }
-            LayoutRequest::Remove(node) => self.note_removal(next, *node),
+            LayoutRequest::Remove(node) => self.stage_removal_in(next, *node),
             LayoutRequest::RemoveAll(nodes) => {
-                let each = nodes.iter().map(|node| self.note_removal(next, *node));
+                let each = nodes.iter().map(|node| self.stage_removal_in(next, *node));
                 Ok(each.collect::<Result<Vec<_>, _>>()?.concat())
             }
             LayoutRequest::Replace { gone, by } => {
-                let place = next.place_of(*gone).ok_or(LayoutError::NothingToReplace)?;
+                let place = next
+                    .placement_of(*gone)
+                    .ok_or(LayoutError::NothingToReplace)?;
                 if next
                     .members
                     .get(by)
@@ -562,23 +584,27 @@ impl LayoutChanges {
                 {
                     return Err(LayoutError::NoReplacement);
                 }
-                let mut subjects = self.note_removal(next, *gone)?;
+                let mut subjects = self.stage_removal_in(next, *gone)?;
                 next.stage_edit(*by, Some(place));
-                subjects.push(Subject::Member(*by));
+                subjects.push(EditTarget::Member(*by));
                 Ok(subjects)
             }
             LayoutRequest::Replicas(replicas) => {
                 next.stage_replicas(*replicas);
-                Ok(vec![Subject::Replicas])
+                Ok(vec![EditTarget::Replicas])
             }
             LayoutRequest::ReplicasOf(db, replicas) => {
                 next.stage_replicas_of(*db, *replicas);
-                Ok(vec![Subject::ReplicasOf(*db)])
+                Ok(vec![EditTarget::ReplicasOf(*db)])
             }
         }
     }
 
-    fn note_removal(&self, next: &mut Membership, id: NodeId) -> Result<Vec<Subject>, LayoutError> {
+    fn stage_removal_in(
+        &self,
+        next: &mut Membership,
+        id: NodeId,
+    ) -> Result<Vec<EditTarget>, LayoutError> {
         let name = next
             .members
             .get(&id)
@@ -588,15 +614,17 @@ impl LayoutChanges {
             return Err(LayoutError::Live { name, id });
         }
         if next.remove(id) {
-            Ok(vec![Subject::Member(id)])
+            Ok(vec![EditTarget::Member(id)])
         } else {
             Err(LayoutError::NoMember(id))
         }
     }
 
     /// Records when the transfer phase of the current layout change began.
-    fn note_pulling(&self, membership: &Membership) {
-        let version = membership.is_joint().then(|| membership.latest().version());
+    fn note_transfer_start(&self, membership: &Membership) {
+        let version = membership
+            .is_in_joint_phase()
+            .then(|| membership.latest_layout().version());
         let mut pulling = self.pulling.lock();
         if pulling.map(|(known, _)| known) != version {
             *pulling = version.map(|version| (version, Instant::now()));
@@ -604,19 +632,19 @@ impl LayoutChanges {
     }
 
     /// Returns how long the current layout change has been transferring partitions.
-    pub fn pulling_for(&self) -> Option<Duration> {
+    pub fn transfer_elapsed(&self) -> Option<Duration> {
         self.pulling.lock().map(|(_, since)| since.elapsed())
     }
 
     /// Estimates the remaining transfer time of a new owner that has received `held` of its `due` partitions. Returns `None` if
     /// it has received none or all.
     pub fn time_left(&self, (due, held): (usize, usize)) -> Option<Duration> {
-        let took = self.pulling_for().filter(|_| 0 < held && held < due)?;
+        let took = self.transfer_elapsed().filter(|_| 0 < held && held < due)?;
         Some(took.mul_f64((due - held) as f64 / held as f64))
     }
 
     /// Returns the progress of this node's latest partition transfer.
-    pub(crate) fn transfer(&self) -> Transfer {
+    pub(crate) fn transfer_progress(&self) -> Transfer {
         *self.transfer.lock()
     }
 
@@ -628,8 +656,8 @@ impl LayoutChanges {
 }
 
 /// Proposes a layout with the staged changes selected by `subjects`, or with all of them if `subjects` is empty.
-fn propose(next: &mut Membership, subjects: &[Subject]) -> Result<(), LayoutError> {
-    let mut wanted = next.staged();
+fn propose(next: &mut Membership, subjects: &[EditTarget]) -> Result<(), LayoutError> {
+    let mut wanted = next.staged_edits();
     wanted.retain(|at| subjects.is_empty() || subjects.contains(at));
     if !wanted.is_empty() {
         let proposed = next.propose(&wanted)?;
@@ -649,7 +677,7 @@ fn log_proposal(next: &Layout) {
 }
 
 /// Returns the weight and zone that a member is configured with.
-fn own_place(members: &Membership, node: NodeId) -> Result<Placement, LayoutError> {
+fn configured_placement(members: &Membership, node: NodeId) -> Result<Placement, LayoutError> {
     let member = members
         .members
         .get(&node)

@@ -12,9 +12,10 @@ use super::shared::NodeCore;
 use super::watch::Liveness;
 use crate::base::id::{NodeId, Partition};
 use crate::base::timeouts;
-use crate::cluster::symptoms::{CpuUse, Lasting, PingDelays, is_clock_wrong};
+use crate::cluster::symptoms::{ConditionTimer, CpuUse, PingDelays, is_clock_wrong};
 use crate::cluster::{
-    Assessment, ClusterView, DEMOTIONS, Demotion, DemotionPhase, Demotions, Detector, Reason,
+    Assessment, ClusterView, DEMOTIONS, Demotion, DemotionPhase, DemotionReason, Demotions,
+    Detector,
 };
 use crate::metrics;
 use crate::storage::Ticket;
@@ -40,10 +41,10 @@ struct State {
     slow: BTreeMap<NodeId, Vec<NodeId>>,
     cpu: CpuUse,
     /// The last committed ticket, while later ones wait.
-    stall: Lasting<Ticket>,
-    cut_off: Lasting<()>,
+    stall: ConditionTimer<Ticket>,
+    cut_off: ConditionTimer<()>,
     /// The number of this node's demotion, while it is recovered.
-    recovery: Lasting<u64>,
+    recovery: ConditionTimer<u64>,
     /// The number of the last demotion after which this node began to catch up.
     caught_up_for: u64,
     /// The number of the last demotion of an earlier run of this node.
@@ -96,7 +97,7 @@ impl Leadership {
 
     /// Returns what to add to a ping to `peer`, or to the response to its ping; `None` if it could not decode that.
     pub(super) fn assessment_for(&self, peer: NodeId) -> Option<Assessment> {
-        if !self.core.view().can(peer, DEMOTIONS) {
+        if !self.core.view().supports(peer, DEMOTIONS) {
             return None;
         }
         let (now, used) = (self.liveness.now(), self.core.env.cpu_time());
@@ -109,7 +110,12 @@ impl Leadership {
     }
 
     /// Records a peer's assessment. `round_trip` is given if it came in response to a ping.
-    pub(super) fn note(&self, peer: NodeId, theirs: Assessment, round_trip: Option<Duration>) {
+    pub(super) fn note_assessment(
+        &self,
+        peer: NodeId,
+        theirs: Assessment,
+        round_trip: Option<Duration>,
+    ) {
         let (now, timeout) = (self.liveness.now(), self.core.options.failure_timeout);
         // Pings may wait behind the data of a large command.
         let is_busy = theirs.is_busy || self.has_large_work();
@@ -122,18 +128,22 @@ impl Leadership {
     }
 
     fn has_large_work(&self) -> bool {
-        self.core.coordinator.progress().later(None).is_some()
+        self.core
+            .coordinator
+            .progress()
+            .extended_deadline(None)
+            .is_some()
     }
 
     /// Demotes the members that have become sick, and advances this node's own demotion. Returns all demotions.
-    pub(super) fn review(&self, detector: &Detector, now: Duration) -> Demotions {
+    pub(super) fn update_demotions(&self, detector: &Detector, now: Duration) -> Demotions {
         let (view, mut state) = (self.core.view(), self.state.lock());
         state.demotions.retain(|node| view.is_member(node));
         // A member that knows no demotions would choose other coordinators.
-        if !view.has_demotions() {
+        if !view.all_support_demotions() {
             return Demotions::default();
         }
-        let mut review = Review {
+        let mut review = DemotionReview {
             core: &self.core,
             view: &view,
             detector,
@@ -141,22 +151,22 @@ impl Leadership {
             live: Vec::new(),
             state: &mut state,
         };
-        review.observe();
-        review.judge_peers();
-        review.judge_itself(self.has_large_work());
+        review.observe_peers();
+        review.demote_faulty_peers();
+        review.update_own_demotion(self.has_large_work());
         state.demotions.clone()
     }
 
     /// Changes the demotions as an operator asks. The caller must then update the view and ping the peers.
-    pub(super) fn move_role(&self, failover: Failover) -> Result<(), FailoverError> {
+    pub(super) fn apply_failover(&self, failover: Failover) -> Result<(), FailoverError> {
         let view = self.core.view();
-        if !view.has_demotions() {
+        if !view.all_support_demotions() {
             return Err(FailoverError::Unsupported);
         }
         if !view.reaches_most_members() {
             return Err(FailoverError::NoMajority);
         }
-        let is_well = |node: &NodeId| view.is_fit(*node) && view.sickness(*node).is_none();
+        let is_well = |node: &NodeId| view.is_fit(*node) && view.active_fault(*node).is_none();
         let well: Vec<NodeId> = view.nodes.keys().copied().filter(is_well).collect();
         let co_owners = |node: NodeId| {
             let owners = view.ring.partitions().iter().map(|at| view.ring.owners(at));
@@ -173,8 +183,8 @@ impl Leadership {
                 return Err(FailoverError::NoSuccessor);
             }
             // A sick node is already last, and must stay marked as sick.
-            Failover::From(node) if view.sickness(node).is_some() => {}
-            Failover::From(node) => demotions.demote(&[node], Reason::Request, now_ms),
+            Failover::From(node) if view.active_fault(node).is_some() => {}
+            Failover::From(node) => demotions.demote(&[node], DemotionReason::Request, now_ms),
             Failover::To(node)
                 if !well.contains(&node) || view.ring.layout().share(node).owned == 0 =>
             {
@@ -182,7 +192,7 @@ impl Leadership {
             }
             Failover::To(node) => {
                 demotions.advance(node, DemotionPhase::Lifted);
-                demotions.demote(&co_owners(node), Reason::Request, now_ms);
+                demotions.demote(&co_owners(node), DemotionReason::Request, now_ms);
             }
             Failover::Reset => well
                 .iter()
@@ -192,7 +202,7 @@ impl Leadership {
     }
 
     /// Records and logs that a partition has another coordinator in the `new` view, if one has.
-    pub(super) fn note_views(&self, old: &ClusterView, new: &ClusterView) {
+    pub(super) fn note_coordinator_change(&self, old: &ClusterView, new: &ClusterView) {
         let moved = |at: Partition| Some((old.coordinator(at)?, new.coordinator(at)?));
         let mut moves = new.ring.partitions().iter().filter_map(moved);
         let Some((from, to)) = moves.find(|(from, to)| from != to) else {
@@ -209,10 +219,16 @@ impl Leadership {
         let cause = match demotion {
             _ if !Arc::ptr_eq(&old.epoch, &new.epoch) => "the layout changed".to_owned(),
             Some(it) if demotion != old.demotion(from) => {
-                format!("{} {}", name(from), it.reason.phrase())
+                format!("{} {}", name(from), it.reason.description())
             }
-            _ if !new.is_live(from) => format!("{} {}", name(from), Reason::Unreachable.phrase()),
-            _ if !new.is_fit(from) => format!("{} {}", name(from), Reason::NotReady.phrase()),
+            _ if !new.is_live(from) => format!(
+                "{} {}",
+                name(from),
+                DemotionReason::Unreachable.description()
+            ),
+            _ if !new.is_fit(from) => {
+                format!("{} {}", name(from), DemotionReason::NotReady.description())
+            }
             _ => format!("{} took its usual share", name(to)),
         };
         let text = format!("from {} to {}, because {cause}", name(from), name(to));
@@ -228,7 +244,7 @@ impl Leadership {
 }
 
 /// One pass over the evidence.
-struct Review<'a> {
+struct DemotionReview<'a> {
     core: &'a NodeCore,
     /// The members and the layout. Liveness comes from `detector`, which is more recent.
     view: &'a ClusterView,
@@ -239,8 +255,8 @@ struct Review<'a> {
     state: &'a mut State,
 }
 
-impl Review<'_> {
-    fn observe(&mut self) {
+impl DemotionReview<'_> {
+    fn observe_peers(&mut self) {
         let (me, state) = (self.core.me, &mut *self.state);
         let is_live = |node: &NodeId| *node != me && self.detector.is_live(*node, self.now);
         self.live = self.view.nodes.keys().copied().filter(is_live).collect();
@@ -257,48 +273,47 @@ impl Review<'_> {
     }
 
     /// Demotes each peer that a majority of the members, including this node, misses or finds slow.
-    fn judge_peers(&mut self) {
-        for peer in self.core.others() {
-            if self.state.demotions.sickness(peer).is_some() {
+    fn demote_faulty_peers(&mut self) {
+        for peer in self.core.peer_ids() {
+            if self.state.demotions.active_fault(peer).is_some() {
                 continue;
             }
-            if let Some(reason) = self.absence_of(peer)
-                && self.is_majority(1 + self.peers_that_miss(peer))
+            if let Some(reason) = self.absence_reason(peer)
+                && self.is_majority(1 + self.count_unavailable_reports(peer))
             {
                 self.demote(peer, reason);
             } else if self.finds_slow(self.core.me, peer)
-                && self.is_majority(1 + self.peers_that_find_slow(peer))
+                && self.is_majority(1 + self.count_slow_reports(peer))
             {
-                self.demote(peer, Reason::Slow);
+                self.demote(peer, DemotionReason::Slow);
             }
         }
     }
 
     /// Returns why a peer that was ready is away. One that has not restarted says so itself if it is no longer ready: its reports
     /// may overtake each other, so an old one proves nothing.
-    fn absence_of(&self, peer: NodeId) -> Option<Reason> {
+    fn absence_reason(&self, peer: NodeId) -> Option<DemotionReason> {
         let was_ready_in = *self.state.seen_ready.get(&peer)?;
         let has_restarted = self.view.nodes.get(&peer)?.member.incarnation > was_ready_in;
         if self.live.contains(&peer) {
-            (has_restarted && !self.detector.health(peer).ready).then_some(Reason::NotReady)
+            (has_restarted && !self.detector.health(peer).ready).then_some(DemotionReason::NotReady)
         } else {
-            Some(Reason::Unreachable)
+            Some(DemotionReason::Unreachable)
         }
     }
 
-    fn judge_itself(&mut self, has_large_work: bool) {
+    fn update_own_demotion(&mut self, has_large_work: bool) {
         let (me, is_ready) = (self.core.me, self.core.is_ready());
-        let (ailment, own) = (
-            self.own_ailment(has_large_work),
-            self.state.demotions.of(me),
-        );
+        let (ailment, own) = (self.own_fault(has_large_work), self.state.demotions.of(me));
         match (ailment, own) {
-            (Some(reason), _) if own.and_then(Demotion::sickness) != ailment => {
+            (Some(reason), _) if own.and_then(Demotion::active_fault) != ailment => {
                 self.demote(me, reason)
             }
             (Some(_), _) => {}
             (None, Some(own)) if own.phase == DemotionPhase::Sick => self.recover(own),
-            (None, _) if !is_ready && self.state.was_ready => self.demote(me, Reason::NotReady),
+            (None, _) if !is_ready && self.state.was_ready => {
+                self.demote(me, DemotionReason::NotReady)
+            }
             (None, Some(own)) if own.phase == DemotionPhase::Recovered => {
                 self.return_after_probation(own)
             }
@@ -308,7 +323,7 @@ impl Review<'_> {
     }
 
     /// Returns the fault that this node notices in itself, if any.
-    fn own_ailment(&mut self, has_large_work: bool) -> Option<Reason> {
+    fn own_fault(&mut self, has_large_work: bool) -> Option<DemotionReason> {
         let (options, committer) = (&self.core.options, self.core.replica().committer());
         let committed = committer.committed();
         let waits = committer.last() > committed && !committer.has_failed() && !has_large_work;
@@ -316,16 +331,18 @@ impl Review<'_> {
         let is_cut_off = self.is_cut_off();
         let cut_off = self.state.cut_off.note(is_cut_off.then_some(()), self.now);
         let peers = self.view.nodes.keys();
-        let ahead_ms: Vec<i64> = peers.filter_map(|it| self.detector.ahead_ms(*it)).collect();
+        let ahead_ms: Vec<i64> = peers
+            .filter_map(|it| self.detector.clock_offset_ms(*it))
+            .collect();
         let skew_ms = options.max_skew.as_millis() as u64;
         if self.core.has_resigned() {
-            Some(Reason::Stopping)
+            Some(DemotionReason::Stopping)
         } else if is_clock_wrong(&ahead_ms, self.view.nodes.len(), skew_ms) {
-            Some(Reason::WrongClock)
+            Some(DemotionReason::WrongClock)
         } else if stalled >= Some(timeouts::node::stalled_disk(options.failure_timeout)) {
-            Some(Reason::StalledDisk)
+            Some(DemotionReason::StalledDisk)
         } else if cut_off >= Some(timeouts::node::cut_off(options.failure_timeout)) {
-            Some(Reason::CutOff)
+            Some(DemotionReason::CutOff)
         } else {
             None
         }
@@ -342,10 +359,10 @@ impl Review<'_> {
         let is_reached = |node: &NodeId| *node == me || self.live.contains(node);
         let is_running = |node: &NodeId| {
             is_reached(node)
-                || view.way_to(*node) != *node
+                || view.next_hop(*node) != *node
                 || self
                     .detector
-                    .has_asked_since(*node, self.now.saturating_sub(recent))
+                    .saw_me_live_since(*node, self.now.saturating_sub(recent))
         };
         let owners = view.ring.partitions().iter().map(|at| view.ring.owners(at));
         owners.filter(|it| it.contains(&me)).any(|owners| {
@@ -365,13 +382,15 @@ impl Review<'_> {
         }
         let missed_writes = matches!(
             reason,
-            Reason::Unreachable | Reason::CutOff | Reason::StalledDisk
+            DemotionReason::Unreachable | DemotionReason::CutOff | DemotionReason::StalledDisk
         );
         if std::mem::replace(&mut self.state.caught_up_for, number) != number && missed_writes {
             self.core.catch_up_again();
         }
         // A single broken link does not keep a node sick, but it does keep it from getting its role back.
-        let complaints = self.peers_that_miss(me).max(self.peers_that_find_slow(me));
+        let complaints = self
+            .count_unavailable_reports(me)
+            .max(self.count_slow_reports(me));
         if self.core.is_ready() && self.is_majority(1 + self.live.len() - complaints) {
             tracing::info!("This node is well again");
             self.state.demotions.advance(me, DemotionPhase::Recovered);
@@ -382,7 +401,7 @@ impl Review<'_> {
     fn return_after_probation(&mut self, own: Demotion) {
         let (me, number) = (self.core.me, own.number);
         let is_well = self.core.is_ready()
-            && self.peers_that_miss(me) + self.peers_that_find_slow(me) == 0
+            && self.count_unavailable_reports(me) + self.count_slow_reports(me) == 0
             && self.is_majority(1 + self.live.len());
         let well_for = self
             .state
@@ -390,8 +409,8 @@ impl Review<'_> {
             .note(is_well.then_some(number), self.now);
         // A restart mends most faults, so the first one needs no probation.
         let strikes = match own.reason {
-            Reason::Request => return,
-            Reason::Stopping => 0,
+            DemotionReason::Request => return,
+            DemotionReason::Stopping => 0,
             _ => own
                 .failures
                 .saturating_sub((self.state.restarted_after == number).into()),
@@ -402,9 +421,9 @@ impl Review<'_> {
         }
     }
 
-    fn demote(&mut self, node: NodeId, reason: Reason) {
-        let (name, phrase) = (self.core.name_of(node), reason.phrase());
-        if reason != Reason::Stopping {
+    fn demote(&mut self, node: NodeId, reason: DemotionReason) {
+        let (name, phrase) = (self.core.name_of(node), reason.description());
+        if reason != DemotionReason::Stopping {
             tracing::warn!(
                 "Node {name} ({node}) {phrase}: it coordinates only where no other node can"
             );
@@ -418,13 +437,14 @@ impl Review<'_> {
     }
 
     /// Counts the live peers, other than `node`, that report `node` as unreachable or not ready.
-    fn peers_that_miss(&self, node: NodeId) -> usize {
-        let misses =
-            |peer: &&NodeId| **peer != node && self.detector.misses(**peer, node, self.now);
+    fn count_unavailable_reports(&self, node: NodeId) -> usize {
+        let misses = |peer: &&NodeId| {
+            **peer != node && self.detector.reports_unavailable(**peer, node, self.now)
+        };
         self.live.iter().filter(misses).count()
     }
 
-    fn peers_that_find_slow(&self, node: NodeId) -> usize {
+    fn count_slow_reports(&self, node: NodeId) -> usize {
         let peers = self.live.iter();
         peers.filter(|peer| self.finds_slow(**peer, node)).count()
     }

@@ -16,53 +16,53 @@ use crate::replica::Intake;
 use crate::replication::shared::throttle::INTERVAL;
 use crate::storage::MAX_PAGE_BYTES;
 
-const REAP_PAUSE: Duration = Duration::from_millis(100);
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How often to check for blocked clients whose keys have data.
-const QUEUES_PAUSE: Duration = Duration::from_millis(500);
+const WAITER_REPAIR_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause between two batches of space reclamation: while work remains, and when idle.
-const RECLAIM_PAUSES: (Duration, Duration) =
-    (Duration::from_millis(10), Duration::from_millis(500));
-const TEND_PAUSE: Duration = Duration::from_millis(250);
+const RECLAIM_BUSY_PAUSE: Duration = Duration::from_millis(10);
+const RECLAIM_IDLE_PAUSE: Duration = Duration::from_millis(500);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 /// Housekeeping iterations between two checkpoints, which persist clocks and run store maintenance.
-const TURNS_TO_CHECKPOINT: u32 = 240;
+const ITERATIONS_PER_CHECKPOINT: u32 = 240;
 const WARM_UP_RETRY: Duration = Duration::from_secs(10);
 /// The purge loop tries to drop range tombstones that are no longer needed once in this many iterations.
-const TURNS_TO_FORGET: u32 = 10;
+const ITERATIONS_PER_TOMBSTONE_DROP: u32 = 10;
 /// The number of rows that one purge batch examines. Commands on the partition wait for the batch.
-const PURGE_BATCH: usize = 250;
+const PURGE_BATCH_ROWS: usize = 250;
 
 /// The small periodic jobs: expiry, purging, checkpoints and the like.
-pub struct Chores {
+pub struct PeriodicJobs {
     core: Arc<NodeCore>,
     /// Whether expired keys are deleted in the background. `DEBUG SET-ACTIVE-EXPIRE 0` turns this off.
     reaping: AtomicBool,
 }
 
-impl Chores {
-    pub(super) fn new(core: &Arc<NodeCore>) -> Arc<Chores> {
-        Arc::new(Chores {
+impl PeriodicJobs {
+    pub(super) fn new(core: &Arc<NodeCore>) -> Arc<PeriodicJobs> {
+        Arc::new(PeriodicJobs {
             core: core.clone(),
             reaping: AtomicBool::new(true),
         })
     }
 
     /// Starts or stops deleting expired keys. Readers do not see them either way.
-    pub(crate) fn set_reaping(&self, enabled: bool) {
+    pub(crate) fn set_active_expiry(&self, enabled: bool) {
         self.reaping.store(enabled, Ordering::Relaxed);
     }
 
     /// Deletes expired keys periodically. While more are waiting, it pauses only a millisecond between batches.
-    pub(super) async fn reap_loop(self: Arc<Self>) {
+    pub(super) async fn expiry_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
             coordinator.reaper().note_lost_copies();
-            let is_behind = self.core.replica().intake().takes(Intake::Removals)
+            let is_behind = self.core.replica().intake().accepts(Intake::Removals)
                 && self.reaping.load(Ordering::Relaxed)
                 && coordinator.reaper().reap(self.core.options.max_skew).await;
             sleep(if is_behind {
                 Duration::from_millis(1)
             } else {
-                REAP_PAUSE
+                EXPIRY_INTERVAL
             })
             .await;
         }
@@ -73,8 +73,8 @@ impl Chores {
         let mut turn = 0u32;
         while !self.core.is_stopping() {
             turn = turn.wrapping_add(1);
-            let forgets = turn.is_multiple_of(TURNS_TO_FORGET);
-            let takes = self.core.replica().intake().takes(Intake::Removals);
+            let forgets = turn.is_multiple_of(ITERATIONS_PER_TOMBSTONE_DROP);
+            let takes = self.core.replica().intake().accepts(Intake::Removals);
 
             for region in self
                 .core
@@ -90,7 +90,7 @@ impl Chores {
                     tracing::debug!(%region, %fault, "could not purge deleted keys");
                 }
             }
-            sleep(REAP_PAUSE).await;
+            sleep(EXPIRY_INTERVAL).await;
         }
     }
 
@@ -105,7 +105,7 @@ impl Chores {
 
     /// Deletes the rows that a region's range tombstone hides, and then drops the tombstone.
     async fn purge(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
-        let Some(ticket) = self.core.replica().reclaimer().hidden_until(region) else {
+        let Some(ticket) = self.core.replica().reclaimer().pending_purge_ticket(region) else {
             return Ok(());
         };
         let committer = self.core.replica().committer().clone();
@@ -113,10 +113,12 @@ impl Chores {
         committer.wait(ticket).await.map_err(stored)?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            self.core.pace_repair(PURGE_BATCH, 0).await;
+            self.core.pace_repair(PURGE_BATCH_ROWS, 0).await;
             let replica = self.core.replica().clone();
             let step = blocking(&*self.core.env, move || {
-                replica.reclaimer().purge(region, ticket, &row, PURGE_BATCH)
+                replica
+                    .reclaimer()
+                    .purge(region, ticket, &row, PURGE_BATCH_ROWS)
             })
             .await;
             let Some(step) = step else { return Ok(()) };
@@ -124,26 +126,31 @@ impl Chores {
             self.wait_for_commit_queue().await?;
         }
         committer.wait(committer.last()).await.map_err(stored)?;
-        self.core.replica().reclaimer().drop_clear(region)
+        self.core.replica().reclaimer().drop_range_tombstone(region)
     }
 
     /// Deletes the collection elements that range tombstones hide. If `forgets` is set, also removes the range tombstones that
     /// every owner has seen.
     async fn purge_keys(self: &Arc<Self>, region: Region, forgets: bool) -> Result<(), Fault> {
-        let ended = self.core.replica().reclaimer().ended(region);
+        let ended = self.core.replica().reclaimer().keys_to_clean_up(region);
         for head in &ended {
             self.purge_key(region, head).await?;
         }
         if !ended.is_empty() && forgets {
             let tombstones = self.core.coordinator.tombstones();
             tombstones.reconcile_counters(region, &ended).await?;
-            tombstones.forget_clears(region, &ended).await?;
+            tombstones.remove_seen_tombstones(region, &ended).await?;
         }
         Ok(())
     }
 
     async fn purge_key(self: &Arc<Self>, region: Region, head: &Bytes) -> Result<(), Fault> {
-        let Some(hidden) = self.core.replica().reclaimer().hidden_in(region, head)? else {
+        let Some(hidden) = self
+            .core
+            .replica()
+            .reclaimer()
+            .unpurged_dots(region, head)?
+        else {
             return Ok(());
         };
         let committer = self.core.replica().committer().clone();
@@ -156,7 +163,7 @@ impl Chores {
             let step = blocking(&*self.core.env, move || {
                 replica
                     .reclaimer()
-                    .purge_key(region, &head, &row, PURGE_BATCH)
+                    .purge_key(region, &head, &row, PURGE_BATCH_ROWS)
             })
             .await;
             // The node is stopping and hidden rows may remain, so the key is not marked as purged.
@@ -164,7 +171,7 @@ impl Chores {
             from = step?;
             self.wait_for_commit_queue().await?;
             self.core
-                .pace_repair(if from.is_some() { PURGE_BATCH } else { 0 }, 0)
+                .pace_repair(if from.is_some() { PURGE_BATCH_ROWS } else { 0 }, 0)
                 .await;
         }
         // Wait until the deletions are committed before marking the key as purged, so that no hidden row is still in the store by
@@ -173,14 +180,14 @@ impl Chores {
         self.core
             .replica()
             .reclaimer()
-            .purged_key(region, head, &hidden)
+            .finish_key_purge(region, head, &hidden)
     }
 
     /// Adjusts the rate of background work several times a second.
     pub(super) async fn throttle_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(INTERVAL).await;
-            self.core.coordinator.throttle().step();
+            self.core.coordinator.throttle().end_interval();
         }
     }
 
@@ -199,9 +206,9 @@ impl Chores {
             let has_more = has_more
                 .inspect_err(|fault| tracing::debug!(%fault, "could not reclaim disk space"));
             sleep(if has_more == Ok(true) {
-                RECLAIM_PAUSES.0
+                RECLAIM_BUSY_PAUSE
             } else {
-                RECLAIM_PAUSES.1
+                RECLAIM_IDLE_PAUSE
             })
             .await;
         }
@@ -216,15 +223,15 @@ impl Chores {
             ));
             let view = coordinator.view().load();
             let others = view.nodes.keys().filter(|node| **node != view.me);
-            for node in others.filter(|node| coordinator.transfers().lends_to(**node)) {
+            for node in others.filter(|node| coordinator.transfers().can_lend_to(**node)) {
                 drop(self.core.env.call(*node, &request));
             }
         }
     }
 
-    pub(super) async fn queues_loop(self: Arc<Self>) {
+    pub(super) async fn waiter_repair_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
-            sleep(QUEUES_PAUSE).await;
+            sleep(WAITER_REPAIR_INTERVAL).await;
             self.core.coordinator.waiters().repair_queues().await;
         }
     }
@@ -233,7 +240,7 @@ impl Chores {
     pub(super) async fn warm_up_loop(self: Arc<Self>) {
         while !self.core.is_stopping()
             && self.core.replica().row_cache().is_cold()
-            && self.core.replica().intake().check_sound().is_ok()
+            && self.core.replica().intake().check_operational().is_ok()
         {
             let replica = self.core.replica().clone();
             match blocking(&*self.core.env, move || replica.checkpoints().warm_up()).await {
@@ -250,24 +257,24 @@ impl Chores {
     pub(super) async fn housekeeping_loop(self: Arc<Self>) {
         let mut turn = 0u32;
         // Stop when the store fails: it will be reopened, or the process will exit.
-        while !self.core.is_stopping() && self.core.replica().intake().check_sound().is_ok() {
+        while !self.core.is_stopping() && self.core.replica().intake().check_operational().is_ok() {
             turn = turn.wrapping_add(1);
             self.core.coordinator.long_replies().forget_idle();
             self.core.coordinator.transfers().forget_idle();
             let replica = self.core.replica().clone();
-            let tidy = turn.is_multiple_of(TURNS_TO_CHECKPOINT);
+            let tidy = turn.is_multiple_of(ITERATIONS_PER_CHECKPOINT);
             let done = blocking(&*self.core.env, move || {
-                replica.tend()?;
+                replica.run_maintenance()?;
                 if tidy || replica.checkpoints().is_due() {
                     let _ = replica.checkpoints().write();
-                    replica.store().tend()?;
+                    replica.store().run_maintenance()?;
                 }
                 Ok::<(), crate::storage::StoreError>(())
             });
             if let Some(Err(error)) = done.await {
                 tracing::warn!("background maintenance of the store failed: {error}");
             }
-            sleep(TEND_PAUSE).await;
+            sleep(HOUSEKEEPING_INTERVAL).await;
         }
     }
 }

@@ -19,17 +19,18 @@ use super::shared::NodeCore;
 use super::watch::Liveness;
 use crate::base::id::{NodeId, Partition};
 use crate::base::timeouts;
-use crate::cluster::view::{OwnershipEpoch, Standing};
+use crate::cluster::view::{MemberStatus, OwnershipEpoch};
 use crate::cluster::{ClusterView, Demotions, Digest, Health, Member, Membership};
 use crate::metrics;
-use crate::peer::{ClusterRequest, Objection, Request, Response};
+use crate::peer::{ClusterRequest, HandshakeRefusal, Request, Response};
 use crate::storage::{Change, Space};
 
 /// The key in [`Space::Node`] under which the membership is stored.
 pub const MEMBERSHIP_KEY: &[u8] = b"membership";
 
 /// The shutdown message of a node that has left its cluster on request.
-const LEFT: &str = "this node has left its cluster: its data has moved to the other nodes";
+const LEFT_CLUSTER_MESSAGE: &str =
+    "this node has left its cluster: its data has moved to the other nodes";
 
 /// Why a node has stopped being a member.
 enum Departure {
@@ -91,12 +92,12 @@ impl Members {
     }
 
     /// Stores the current membership.
-    pub fn keep_membership(&self) {
-        self.keep(&self.membership.lock());
+    pub fn store_current_membership(&self) {
+        self.store_membership(&self.membership.lock());
     }
 
     /// Merges a peer's membership into this node's.
-    pub fn learn(&self, theirs: &Membership) {
+    pub fn merge_membership(&self, theirs: &Membership) {
         // Ignore gossip while stopping. Reopening the store creates a new `Node`, which this one would mistake for another
         // process that uses its id.
         if self.core.is_stopping() {
@@ -107,12 +108,12 @@ impl Members {
         if mine.merge(theirs) {
             self.reconcile_own_record(&mut mine, before.members.get(&self.core.me).cloned());
             self.note_incarnations(&mine, &before);
-            self.keep_owners(&mut mine, &before);
-            self.note_refusal(&mine, &before);
+            self.freeze_layout_if_has_data(&mut mine, &before);
+            self.note_lost_proposal(&mine, &before);
             self.former_addresses.lock().note_moves(&before, &mine);
-            self.keep(&mine);
+            self.store_membership(&mine);
             drop(mine);
-            self.refresh(true);
+            self.refresh_view(true);
             self.core.layout_due.notify_one();
             self.core.transfer_due.notify_one();
         }
@@ -120,18 +121,18 @@ impl Members {
 
     /// Freezes the initial layout if this node holds data. Until it is frozen, the layout is computed from the member list, so a
     /// change of members would reassign partitions without moving their data.
-    fn keep_owners(&self, members: &mut Membership, before: &Membership) {
-        if members.is_founding() && self.core.holds_data() {
-            let settled = before.settled();
-            if settled != members.settled() {
-                members.settle_on(settled);
+    fn freeze_layout_if_has_data(&self, members: &mut Membership, before: &Membership) {
+        if members.has_provisional_layout() && self.core.holds_data() {
+            let settled = before.active_layout();
+            if settled != members.active_layout() {
+                members.freeze_layout(settled);
             }
         }
     }
 
     /// Logs a warning and increments a metric if the layout proposal in `before` has lost to a concurrent proposal with the same
     /// version number.
-    fn note_refusal(&self, members: &Membership, before: &Membership) {
+    fn note_lost_proposal(&self, members: &Membership, before: &Membership) {
         let next =
             |members: &Membership| members.layouts.change().map(|change| change.next.clone());
         if let (Some(lost), Some(won)) = (next(before), next(members))
@@ -154,7 +155,9 @@ impl Members {
         for (id, former) in &before.members {
             match members.members.get(id) {
                 Some(member) if !member.is_present() => detector.forget(*id),
-                Some(member) if member.incarnation > former.incarnation => detector.began(*id),
+                Some(member) if member.incarnation > former.incarnation => {
+                    detector.note_restart(*id)
+                }
                 _ => {}
             }
         }
@@ -170,7 +173,7 @@ impl Members {
             return;
         };
         if !recorded.is_present() {
-            self.dismiss(&removed(self.core.me));
+            self.dismiss(&removal_message(self.core.me));
         } else if recorded.incarnation > own.incarnation {
             let is_here = recorded.peer_port == own.peer_port
                 && (recorded.host == own.host || own.host.is_empty());
@@ -198,16 +201,16 @@ impl Members {
     }
 
     /// Sets this node's previous incarnation as read from disk; 0 on the first start.
-    pub(crate) fn remembers(&self, last_incarnation: u64) {
+    pub(crate) fn set_last_incarnation(&self, last_incarnation: u64) {
         self.last_incarnation
             .store(last_incarnation, Ordering::Relaxed);
     }
 
     /// Merges the membership from a handshake. It is valid even if a different member than the dialled one sent it.
-    pub fn welcomed(&self, membership: &Membership, former: Option<u64>) {
-        self.was_known(former);
+    pub fn merge_from_handshake(&self, membership: &Membership, former: Option<u64>) {
+        self.detect_outdated_disk(former);
         self.predecessor.get_or_init(|| former.unwrap_or_default());
-        self.learn(membership);
+        self.merge_membership(membership);
     }
 
     /// Returns the addresses at which to search for unreachable members: `seeds` and former addresses, except those of live
@@ -232,8 +235,8 @@ impl Members {
     /// Marks the disk as outdated if `former`, the last incarnation of this node that a peer knows, is later than the one
     /// recorded on disk. The disk is then an old copy, or another process used this node's id, so acknowledged writes may be
     /// missing.
-    fn was_known(&self, former: Option<u64>) {
-        let own = self.member().map(|member| member.incarnation);
+    fn detect_outdated_disk(&self, former: Option<u64>) {
+        let own = self.own_member().map(|member| member.incarnation);
         if former.is_some_and(|former| former > self.last_incarnation.load(Ordering::Relaxed))
             && former != own
         {
@@ -282,13 +285,13 @@ impl Members {
     /// Returns why this node's membership ended, or `None` while it is a member.
     pub fn why_dismissed(&self) -> Option<&str> {
         self.dismissed.get().map(|departure| match departure {
-            Departure::Left => LEFT,
+            Departure::Left => LEFT_CLUSTER_MESSAGE,
             Departure::Dismissed(why) => why.as_str(),
         })
     }
 
     /// Waits until this node's membership ends, and returns the reason.
-    pub async fn dismissed(&self) -> String {
+    pub async fn wait_for_dismissal(&self) -> String {
         loop {
             if let Some(why) = self.why_dismissed() {
                 return why.to_owned();
@@ -299,26 +302,30 @@ impl Members {
 
     /// Admits a new node or a restarted member. If `joining` is set, a node with an empty directory may also replace an
     /// unreachable member of the same name.
-    pub async fn admit(&self, newcomer: Member, joining: bool) -> Result<Reception, Objection> {
+    pub async fn admit(
+        &self,
+        newcomer: Member,
+        joining: bool,
+    ) -> Result<AdmitOutcome, HandshakeRefusal> {
         let mut next = self.membership();
         if let Some(member) = next.members.get(&newcomer.id).cloned() {
-            if let Some(why) = self.displaced(&member, &newcomer).await? {
-                return Ok(Reception::Dismissed(why));
+            if let Some(why) = self.reason_to_dismiss(&member, &newcomer).await? {
+                return Ok(AdmitOutcome::Dismissed(why));
             }
             next.members.insert(newcomer.id, newcomer);
-            self.learn(&next);
-            return Ok(Reception::Known(member.incarnation));
+            self.merge_membership(&next);
+            return Ok(AdmitOutcome::Known(member.incarnation));
         }
         let may_hold_data = self.may_hold_data().await;
         next = self.membership();
-        if let Some(other) = next.named(&newcomer.name) {
+        if let Some(other) = next.member_named(&newcomer.name) {
             let id = other.id;
             let incarnation = other.incarnation;
             if id == newcomer.id {
                 // Gossip from a peer has added the joining node to the membership in the meantime.
-                return Ok(Reception::Known(incarnation));
+                return Ok(AdmitOutcome::Known(incarnation));
             }
-            let taken = Objection::NameTaken {
+            let taken = HandshakeRefusal::NameTaken {
                 name: newcomer.name.clone(),
                 by: id,
             };
@@ -330,18 +337,18 @@ impl Members {
                 && knows
                 && !self.liveness.is_reached_by_anyone(id, u64::MAX).await;
             return if free {
-                Ok(Reception::Known(incarnation))
+                Ok(AdmitOutcome::Known(incarnation))
             } else {
                 Err(taken)
             };
         }
         if may_hold_data {
             // Freeze the layout, so that the new node owns no partition before it has pulled the data.
-            next.settle_on(next.settled());
+            next.freeze_layout(next.active_layout());
         }
         next.members.insert(newcomer.id, newcomer);
-        self.learn(&next);
-        Ok(Reception::New)
+        self.merge_membership(&next);
+        Ok(AdmitOutcome::New)
     }
 
     /// Returns the reason to dismiss a node that claims a member's id: the member was removed, or responds at another address.
@@ -349,19 +356,19 @@ impl Members {
     /// A member that has just moved still appears live at its old address. So the connecting node is dismissed as a duplicate
     /// only if the old address responds to a new call from this node. If only other nodes report reaching it, the connection is
     /// merely refused, and the connecting node tries again.
-    async fn displaced(
+    async fn reason_to_dismiss(
         &self,
         member: &Member,
         newcomer: &Member,
-    ) -> Result<Option<String>, Objection> {
+    ) -> Result<Option<String>, HandshakeRefusal> {
         let (id, incarnation, at) = (member.id, member.incarnation, member.peer_addr());
         if !member.is_present() {
-            return Ok(Some(removed(id)));
+            return Ok(Some(removal_message(id)));
         }
         if newcomer.incarnation == incarnation || newcomer.peer_addr() == at {
             return Ok(None);
         }
-        let answers = id == self.core.me || self.liveness.answers(id, incarnation).await;
+        let answers = id == self.core.me || self.liveness.is_responding(id, incarnation).await;
         let is_reached = answers || self.liveness.is_reached_by_anyone(id, incarnation).await;
         // Read the member's incarnation again. If a peer has meanwhile reported the newcomer's incarnation or a later one, the
         // member has only changed its address, and there is no conflict.
@@ -373,23 +380,25 @@ impl Members {
                 "another node took the place of this one: {id} is live at {at}"
             )))
         } else {
-            Err(Objection::MayRunElsewhere { id, at })
+            Err(HandshakeRefusal::MayRunElsewhere { id, at })
         }
     }
 
     /// Whether any member may hold data. An unresponsive member is assumed to hold some.
     async fn may_hold_data(&self) -> bool {
-        if self.core.holds_data() || !self.membership().is_founding() {
+        if self.core.holds_data() || !self.membership().has_provisional_layout() {
             return true;
         }
         let exchanged = join_all(
             self.core
-                .others()
+                .peer_ids()
                 .into_iter()
                 .map(|peer| self.await_member(peer)),
         )
         .await;
-        exchanged.contains(&false) || self.core.holds_data() || !self.membership().is_founding()
+        exchanged.contains(&false)
+            || self.core.holds_data()
+            || !self.membership().has_provisional_layout()
     }
 
     /// Exchanges memberships with a peer, with retries since a new member may not be listening yet. Returns whether that
@@ -404,23 +413,23 @@ impl Members {
     }
 
     /// Re-evaluates the liveness and health of all members, and replaces the cluster view if anything changed.
-    pub(super) fn refresh(&self, members_changed: bool) {
+    pub(super) fn refresh_view(&self, members_changed: bool) {
         let membership = self.membership.lock();
         let old = self.core.coordinator.view().load_full();
         let demotions = self
             .leadership
-            .review(&self.liveness.detector(), self.liveness.now());
+            .update_demotions(&self.liveness.detector(), self.liveness.now());
         let own = self.core.health();
         let opinion = {
             let detector = self.liveness.detector();
             let now = self.liveness.now();
-            let ids = || membership.present().map(|member| member.id);
+            let ids = || membership.current_members().map(|member| member.id);
             let of = |id: NodeId| {
                 if detector.is_live(id, now) {
                     PeerStatus::live(detector.health(id))
                 } else {
                     PeerStatus {
-                        via: detector.way_to(id, now, ids()),
+                        via: detector.find_relay(id, now, ids()),
                         ..PeerStatus::default()
                     }
                 }
@@ -430,8 +439,8 @@ impl Members {
                 .map(|id| (id, if id == self.core.me { own } else { of(id) }))
                 .collect::<BTreeMap<_, _>>()
         };
-        let same = |standing: &Standing| {
-            let Standing {
+        let same = |standing: &MemberStatus| {
+            let MemberStatus {
                 live, health, via, ..
             } = *standing;
             opinion.get(&standing.member.id) == Some(&PeerStatus { live, health, via })
@@ -443,7 +452,7 @@ impl Members {
         if !members_changed && !is_reranked && old.nodes.values().all(same) {
             return;
         }
-        let nodes = standings(&membership, (self.core.me, own), &demotions, |id| {
+        let nodes = member_statuses(&membership, (self.core.me, own), &demotions, |id| {
             opinion.get(&id).copied().unwrap_or_default()
         });
         let epoch = if members_changed {
@@ -457,7 +466,7 @@ impl Members {
         let view = ClusterView::new(self.core.me, epoch, nodes);
         *self.digest.lock() = membership.digest(view.ring.layout());
         self.log_changes(&old, &view);
-        self.leadership.note_views(&old, &view);
+        self.leadership.note_coordinator_change(&old, &view);
         let serves = |view: &ClusterView, id| {
             view.nodes
                 .get(id)
@@ -468,15 +477,19 @@ impl Members {
             .keys()
             .any(|id| serves(&old, id) && !serves(&view, id));
         self.revoke_authority(&old, &view);
-        self.core.coordinator.steps().follow(&old, &view);
-        self.core.coordinator.leases().follow(&old, &view);
+        self.core.coordinator.steps().on_view_change(&old, &view);
+        self.core.coordinator.leases().on_view_change(&old, &view);
         self.core.coordinator.set_view(view);
         if is_missed || is_reranked {
             // Ping at once, to tell peers which members are demoted, and which this node cannot reach. Otherwise they may keep
             // sending it commands to relay to those members.
-            self.liveness.hurry();
+            self.liveness.ping_now();
         }
-        self.core.coordinator.waiters().queues().note_move();
+        self.core
+            .coordinator
+            .waiters()
+            .queues()
+            .notify_coordinator_change();
     }
 
     /// Requires a catch-up for partitions that this node begins to coordinate or own, since it may have missed their writes.
@@ -493,7 +506,7 @@ impl Members {
             .nodes
             .keys()
             .filter(|id| new.is_live(**id) && incarnation(new, id) != incarnation(old, id));
-        came_up.for_each(|id| self.core.terms().doubt_grants_of(*id, &new.ring));
+        came_up.for_each(|id| self.core.terms().invalidate_grants_of(*id, &new.ring));
         let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.core.me);
         // Send this node's terms to every new coordinator, even if this node was not the previous one: a starting node discovers
         // its peers one by one, so its choice of coordinator may change several times.
@@ -522,7 +535,7 @@ impl Members {
                     && self
                         .core
                         .terms()
-                        .kinds(new, partition)
+                        .distinct_write_quorums(new, partition)
                         .into_iter()
                         .any(gained)
             };
@@ -545,11 +558,11 @@ impl Members {
                 _ => {}
             }
         }
-        self.note_loneliness(old, new);
+        self.log_isolation(old, new);
     }
 
     /// Logs once when this node has lost all of its peers. It keeps serving what it can.
-    fn note_loneliness(&self, old: &ClusterView, new: &ClusterView) {
+    fn log_isolation(&self, old: &ClusterView, new: &ClusterView) {
         let live =
             |view: &ClusterView| view.nodes.values().filter(|standing| standing.live).count();
         let others = new.nodes.len().saturating_sub(1);
@@ -562,7 +575,7 @@ impl Members {
         }
     }
 
-    pub(super) fn keep(&self, membership: &Membership) {
+    pub(super) fn store_membership(&self, membership: &Membership) {
         let change = Change::put(Space::Node, MEMBERSHIP_KEY, membership.encode());
         let addresses = self.former_addresses.lock().to_store();
         let changes = [change].into_iter().chain(addresses);
@@ -581,15 +594,15 @@ impl Members {
     /// Exchanges memberships with a peer. Returns whether the peer responded.
     pub(super) async fn exchange_members(&self, peer: NodeId) -> bool {
         let request = Request::Cluster(ClusterRequest::Members(self.membership()));
-        let Some(Response::Members(theirs)) = self.core.ask(peer, request).await else {
+        let Some(Response::Members(theirs)) = self.core.call_peer(peer, request).await else {
             return false;
         };
-        self.learn(&theirs);
+        self.merge_membership(&theirs);
         true
     }
 
     /// Whether this node has lost contact with all its peers.
-    pub fn is_lonely(&self) -> bool {
+    pub fn has_lost_all_peers(&self) -> bool {
         self.lonely.load(Ordering::Relaxed)
     }
 
@@ -599,7 +612,7 @@ impl Members {
     }
 
     /// Returns this node's own member record.
-    pub fn member(&self) -> Option<Member> {
+    pub fn own_member(&self) -> Option<Member> {
         self.membership.lock().members.get(&self.core.me).cloned()
     }
 
@@ -613,24 +626,24 @@ impl Members {
         past.retain(|epoch| epoch.strong_count() > 0);
         // Also wait until the read leases that this node granted have expired. A removed node that is unaware of the new layout
         // could otherwise still use one to serve stale reads.
-        past.is_empty() && !self.core.coordinator.given_leases().any_lasts()
+        past.is_empty() && !self.core.coordinator.given_leases().has_unexpired()
     }
 
-    /// Locks the membership. After changing it, the caller must store it (`keep`), unlock, and update the view (`refresh`).
+    /// Locks the membership. After changing it, the caller must store it (`store_membership`), unlock, and update the view (`refresh_view`).
     pub(super) fn lock(&self) -> MutexGuard<'_, Membership> {
         self.membership.lock()
     }
 
     /// Returns whether peers have reported a later incarnation of this node than its disk records, and resets that flag. If so,
     /// the disk may have been rolled back, and the node must switch to a new actor.
-    pub(super) fn take_outlived(&self) -> bool {
+    pub(super) fn take_disk_outdated(&self) -> bool {
         self.outlived.swap(false, Ordering::Relaxed)
     }
 }
 
 /// The result of admitting a connecting node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reception {
+pub enum AdmitOutcome {
     /// The node has become a member.
     New,
     /// The node is a known member, or replaces the member of the same name. Holds that member's previous incarnation.
@@ -639,13 +652,13 @@ pub enum Reception {
     Dismissed(String),
 }
 
-fn removed(id: NodeId) -> String {
+fn removal_message(id: NodeId) -> String {
     format!("node {id} was removed from its cluster: to join again it needs an empty directory")
 }
 
 /// Returns the partition ownership for this membership, reusing the epoch of `old` if ownership is unchanged.
 fn epoch_of(membership: &Membership, old: &ClusterView) -> Arc<OwnershipEpoch> {
-    let epoch = OwnershipEpoch::new(membership.in_force(), Some(&old.epoch));
+    let epoch = OwnershipEpoch::new(membership.current_owners(), Some(&old.epoch));
     if epoch == *old.epoch {
         old.epoch.clone()
     } else {
@@ -653,7 +666,7 @@ fn epoch_of(membership: &Membership, old: &ClusterView) -> Arc<OwnershipEpoch> {
     }
 }
 
-/// A peer's liveness and health as this node sees them: see [`Standing`].
+/// A peer's liveness and health as this node sees them: see [`MemberStatus`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct PeerStatus {
     live: bool,
@@ -672,12 +685,12 @@ impl PeerStatus {
 }
 
 /// Returns the status of every member, using `own` for this node and `others` for its peers.
-pub(crate) fn standings(
+pub(crate) fn member_statuses(
     membership: &Membership,
     (me, own): (NodeId, Health),
     demotions: &Demotions,
     others: impl Fn(NodeId) -> PeerStatus,
-) -> BTreeMap<NodeId, Standing> {
+) -> BTreeMap<NodeId, MemberStatus> {
     let standing = |member: &Member| {
         let seen = if member.id == me {
             PeerStatus::live(own)
@@ -687,7 +700,7 @@ pub(crate) fn standings(
         let PeerStatus { live, health, via } = seen;
         (
             member.id,
-            Standing {
+            MemberStatus {
                 member: member.clone(),
                 live,
                 health,
@@ -696,5 +709,5 @@ pub(crate) fn standings(
             },
         )
     };
-    membership.present().map(standing).collect()
+    membership.current_members().map(standing).collect()
 }

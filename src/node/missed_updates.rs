@@ -22,9 +22,9 @@ use crate::metrics::{self, Cause};
 use crate::model::Delta;
 
 /// The maximum number of rows fetched concurrently.
-const AT_ONCE: usize = 256;
+const MAX_CONCURRENT_FETCHES: usize = 256;
 /// The maximum number of rows that wait to be fetched. Anti-entropy repairs any that are dropped from the set.
-const MOST: usize = 65_536;
+const MAX_PENDING_ROWS: usize = 65_536;
 
 /// The rows with missed updates that remain to be fetched.
 pub(super) struct MissedUpdates {
@@ -35,21 +35,21 @@ pub(super) struct MissedUpdates {
 impl MissedUpdates {
     pub(super) fn new() -> MissedUpdates {
         MissedUpdates {
-            places: Semaphore::new(AT_ONCE),
+            places: Semaphore::new(MAX_CONCURRENT_FETCHES),
             open: Mutex::default(),
         }
     }
 
     /// Records that the rows in `new` have missed an earlier update, and so must be fetched from a peer. Returns the rows of
     /// `delta` that await such a fetch, including those recorded by earlier calls.
-    pub(super) fn note(&self, delta: &Delta, new: Vec<Bytes>) -> Vec<Bytes> {
+    pub(super) fn note_missed_rows(&self, delta: &Delta, new: Vec<Bytes>) -> Vec<Bytes> {
         let mut open = self.open.lock();
         if new.is_empty() && open.is_empty() {
             return new;
         }
         for row in new {
             metrics::GAPS.increment();
-            if open.len() >= MOST {
+            if open.len() >= MAX_PENDING_ROWS {
                 open.pop_first();
             }
             open.insert((delta.region, row));
@@ -63,27 +63,28 @@ impl MissedUpdates {
 
 impl Node {
     /// Fetches rows with missed updates from a peer. Returns whether all fetches succeeded.
-    pub(super) async fn fill(
+    pub(super) async fn fetch_missed_updates(
         self: Arc<Self>,
         from: NodeId,
         region: Region,
         rows: Vec<Bytes>,
     ) -> bool {
-        let filled = join_all(rows.into_iter().map(|row| self.fetch(from, region, row))).await;
+        let filled = join_all(
+            rows.into_iter()
+                .map(|row| self.fetch_row(from, region, row)),
+        )
+        .await;
         filled.into_iter().all(|filled| filled)
     }
 
-    async fn fetch(&self, from: NodeId, region: Region, row: Bytes) -> bool {
+    async fn fetch_row(&self, from: NodeId, region: Region, row: Bytes) -> bool {
         let fetching = async {
             let _place = self.missed_updates.places.acquire().await;
-            self.coordinator
-                .syncs()
-                .compare_row(from, region, &row)
-                .await
+            self.coordinator.syncs().sync_row(from, region, &row).await
         };
         match self
             .coordinator
-            .within(Some(region), self.options.peer_timeout, fetching)
+            .with_extendable_timeout(Some(region), self.options.peer_timeout, fetching)
             .await
         {
             Ok(Ok(())) => {

@@ -29,32 +29,32 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 pub use self::backup::BackupHost;
-pub use self::backup::Occasion;
+pub use self::backup::BackupTrigger;
 pub(crate) use self::backup::{
     BackupCoverage, BackupError, BackupInventory, BackupStage, Backups, Listing,
 };
 pub(crate) use self::catch_up::CatchUp;
 pub(crate) use self::current::CurrentNode;
-pub(crate) use self::describe::Describes;
-pub(crate) use self::eviction::{DiskFigures, Evictor};
+pub(crate) use self::describe::StatusSource;
+pub(crate) use self::eviction::{DiskMeasurement, Evictor};
 pub(crate) use self::gossip::Gossip;
 pub(crate) use self::handoff::Handoff;
 pub use self::layout::LayoutRequest;
 pub(crate) use self::layout::{LayoutChanges, LayoutError};
 pub(crate) use self::leadership::Leadership;
 pub use self::leadership::{Failover, FailoverError};
-pub(crate) use self::loops::Chores;
+pub(crate) use self::loops::PeriodicJobs;
 pub(crate) use self::membership::Members;
-pub use self::membership::{MEMBERSHIP_KEY, Reception};
-pub(crate) use self::replacement::{StoreKept, check_other_owners};
+pub use self::membership::{AdmitOutcome, MEMBERSHIP_KEY};
+pub(crate) use self::replacement::{ReplacementRefusal, check_other_owners};
 pub(crate) use self::shared::NodeCore;
 pub(crate) use self::watch::Liveness;
 
 use self::missed_updates::MissedUpdates;
 use self::services::batches::DelayedAnswers;
 use self::services::intents;
-pub(crate) use self::verify::{SyncSchedule, Unverified};
-use self::watch::{Watch, Watched};
+pub(crate) use self::verify::{SyncAge, SyncSchedule};
+use self::watch::{ClockedDetector, MonitoredEnv};
 use crate::base::id::NodeId;
 use crate::cluster::view::OwnershipEpoch;
 use crate::cluster::{ClusterView, Demotions, Health, Member, Membership};
@@ -121,12 +121,12 @@ pub struct Node {
     pub catch_up: Arc<CatchUp>,
     pub handoff: Arc<Handoff>,
     pub backups: Arc<Backups>,
-    pub chores: Arc<Chores>,
+    pub chores: Arc<PeriodicJobs>,
     pub evictor: Arc<Evictor>,
     missed_updates: MissedUpdates,
     delayed: DelayedAnswers,
-    concluding: intents::Concluding,
-    described_by: OnceLock<Weak<dyn Describes>>,
+    concluding: intents::ResolvingIntents,
+    described_by: OnceLock<Weak<dyn StatusSource>>,
 }
 
 impl Deref for Node {
@@ -146,21 +146,21 @@ impl Node {
         me: NodeId,
         options: NodeOptions,
     ) -> Arc<Node> {
-        let epoch = Arc::new(OwnershipEpoch::new(membership.in_force(), None));
+        let epoch = Arc::new(OwnershipEpoch::new(membership.current_owners(), None));
         let digest = membership.digest(epoch.ring.layout());
-        let alone = membership.present().count() == 1;
+        let alone = membership.current_members().count() == 1;
         if alone {
-            trust_alone(&replica);
+            skip_recovery(&replica);
         }
         let own = Health {
             ready: alone,
             votes: !replica.identity().is_amnesiac(),
-            ..Health::WELL
+            ..Health::HEALTHY
         };
         let view = ClusterView::new(
             me,
             epoch,
-            membership::standings(&membership, (me, own), &Demotions::default(), |_| {
+            membership::member_statuses(&membership, (me, own), &Demotions::default(), |_| {
                 membership::PeerStatus::default()
             }),
         );
@@ -171,8 +171,8 @@ impl Node {
             &options.database_quorums,
         );
         quorums.set_strict(|db| options.strict.contains(db.0));
-        let watch = Watch::new(options.failure_timeout);
-        let watched = Watched {
+        let watch = ClockedDetector::new(options.failure_timeout);
+        let watched = MonitoredEnv {
             env: env.clone(),
             watch: watch.clone(),
             timeout: options.peer_timeout,
@@ -186,7 +186,7 @@ impl Node {
             options.peer_timeout,
         );
         if alone {
-            coordinator.replica().identity().prove();
+            coordinator.replica().identity().confirm_actor();
             let partitions = coordinator.replica().partitions();
             partitions
                 .iter()
@@ -213,7 +213,7 @@ impl Node {
             layout: LayoutChanges::new(&core, &liveness, &members),
             catch_up: CatchUp::new(&core, &liveness, &members, &gossip, &sync_schedule),
             backups: Backups::new(&core, &members, &handoff),
-            chores: Chores::new(&core),
+            chores: PeriodicJobs::new(&core),
             evictor: Evictor::new(&core),
             missed_updates: MissedUpdates::new(),
             delayed: DelayedAnswers::default(),
@@ -241,20 +241,20 @@ impl Node {
         self.spawn(self.handoff.clone().hint_loop());
         let backups = self.backups.clone();
         let is_restoring = move || backups.is_restoring();
-        self.spawn(self.handoff.clone().give_back_loop(is_restoring));
-        self.spawn(self.chores.clone().reap_loop());
+        self.spawn(self.handoff.clone().region_handoff_loop(is_restoring));
+        self.spawn(self.chores.clone().expiry_loop());
         self.spawn(self.chores.clone().purge_loop());
         self.spawn(self.chores.clone().housekeeping_loop());
         self.spawn(self.chores.clone().reclaim_loop());
         self.spawn(self.chores.clone().warm_up_loop());
         self.spawn(self.chores.clone().progress_loop());
-        self.spawn(self.chores.clone().queues_loop());
-        self.spawn(intents::settle_loop(self.clone()));
+        self.spawn(self.chores.clone().waiter_repair_loop());
+        self.spawn(intents::resolve_loop(self.clone()));
     }
 
     /// Returns this node's own member record.
-    pub fn member(&self) -> Option<Member> {
-        self.members.member()
+    pub fn own_member(&self) -> Option<Member> {
+        self.members.own_member()
     }
 
     pub fn membership(&self) -> Membership {
@@ -263,13 +263,13 @@ impl Node {
 }
 
 /// Skips recovery on a node without peers: no other node can confirm its actor id or supply lost data.
-fn trust_alone(replica: &Replica) {
-    replica.identity().prove();
+fn skip_recovery(replica: &Replica) {
+    replica.identity().confirm_actor();
     if replica.identity().is_amnesiac() {
         tracing::warn!(
             "This node may have lost its latest acknowledged writes, and no other node has a copy"
         );
-        if let Err(error) = replica.identity().recovered() {
+        if let Err(error) = replica.identity().mark_recovered() {
             tracing::warn!("could not record on disk that this node resumes service: {error}");
         }
     }

@@ -13,7 +13,7 @@ use crate::ring::Ring;
 
 /// Why a damaged store is kept.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum StoreKept {
+pub(crate) enum ReplacementRefusal {
     /// The layout gives some keys no other owner.
     #[error("this node is the only owner of some keys")]
     SoleOwner,
@@ -30,8 +30,11 @@ pub(crate) enum StoreKept {
 }
 
 /// Checks that every region that `me` owns has another owner.
-pub(crate) fn check_other_owners(membership: &Membership, me: NodeId) -> Result<(), StoreKept> {
-    let ring = Ring::new(membership.in_force().layout);
+pub(crate) fn check_other_owners(
+    membership: &Membership,
+    me: NodeId,
+) -> Result<(), ReplacementRefusal> {
+    let ring = Ring::new(membership.current_owners().layout);
     let is_other = |id: &NodeId| {
         let member = membership.members.get(id);
         *id != me && member.is_some_and(|member| member.is_present())
@@ -44,7 +47,7 @@ pub(crate) fn check_other_owners(membership: &Membership, me: NodeId) -> Result<
         })
     });
     if is_sole {
-        Err(StoreKept::SoleOwner)
+        Err(ReplacementRefusal::SoleOwner)
     } else {
         Ok(())
     }
@@ -56,24 +59,28 @@ impl Node {
     /// `is_in_the_way` means that the damage makes reads fail, so peers cannot sync from this store. The store may then be
     /// replaced in two cases: undamaged owners have all its data; or every write reached a second node, and this node has the
     /// lowest id of the damaged owners.
-    pub(crate) async fn check_replaceable(&self, is_in_the_way: bool) -> Result<(), StoreKept> {
+    pub(crate) async fn check_replaceable(
+        &self,
+        is_in_the_way: bool,
+    ) -> Result<(), ReplacementRefusal> {
         check_other_owners(&self.membership(), self.me)?;
         // Exchange health states first. If two nodes are damaged, at least one then knows of the other, so they do not both
         // discard their stores at once.
         self.gossip.ping_all().await;
         let view = self.coordinator.view().load_full();
         let mut awaited = co_owners(&view);
-        awaited.retain(|id| !(is_intact(&view, *id) || view.counts(*id) && *id > self.me));
+        awaited
+            .retain(|id| !(is_intact(&view, *id) || view.counts_in_quorum(*id) && *id > self.me));
         let is_turn = awaited.is_empty();
         awaited.retain(|id| !(is_in_the_way && view.is_live(*id)));
         if let Some(id) = awaited.first() {
-            return Err(StoreKept::WaitsFor(self.name_of(*id)));
+            return Err(ReplacementRefusal::WaitsFor(self.name_of(*id)));
         }
         let trusts_quorums =
-            is_in_the_way && is_turn && view.nodes.keys().all(|id| view.counts(*id));
+            is_in_the_way && is_turn && view.nodes.keys().all(|id| view.counts_in_quorum(*id));
         for region in self.replica().regions().collect::<Vec<_>>() {
-            let mut sources = view.live_holders(region);
-            sources.retain(|id| view.counts(*id));
+            let mut sources = view.live_joint_peers(region);
+            sources.retain(|id| view.counts_in_quorum(*id));
             // Count only undamaged owners as sources for refilling the store. Damaged owners count too if it is this node's turn
             // to replace its store and there are at least two sources, since two owners are unlikely to be damaged in the same
             // rows.
@@ -82,20 +89,22 @@ impl Node {
             }
             let has_second_copy = trusts_quorums
                 && !sources.is_empty()
-                && self.coordinator.quorums().write_of(region.db) > 1;
+                && self.coordinator.quorums().configured_w(region.db) > 1;
             if !has_second_copy && !self.is_held_by(&sources, region).await {
-                return Err(StoreKept::OnlyCopy(region));
+                return Err(ReplacementRefusal::OnlyCopy(region));
             }
         }
         // Check the other owners' health again: one may meanwhile have found its own store damaged, and be relying on this node's
         // copy of the data.
         self.gossip.ping_all().await;
         let now = self.coordinator.view().load();
-        let state = |view: &ClusterView, id| (view.counts(id), is_intact(view, id));
+        let state = |view: &ClusterView, id| (view.counts_in_quorum(id), is_intact(view, id));
         let changed = co_owners(&now)
             .into_iter()
             .find(|id| state(&now, *id) != state(&view, *id));
-        changed.map_or(Ok(()), |id| Err(StoreKept::WaitsFor(self.name_of(id))))
+        changed.map_or(Ok(()), |id| {
+            Err(ReplacementRefusal::WaitsFor(self.name_of(id)))
+        })
     }
 
     /// Whether there are other owners, and all of them are ready.
@@ -113,7 +122,7 @@ impl Node {
                 break;
             }
             let request = Request::Sync(SyncRequest::Snapshot(region));
-            if let Some(Response::Snapshot(it)) = self.ask(*peer, request).await {
+            if let Some(Response::Snapshot(it)) = self.call_peer(*peer, request).await {
                 theirs.join(&it.clock);
             }
         }
@@ -124,12 +133,16 @@ impl Node {
 /// The other members that share a partition with this node.
 fn co_owners(view: &ClusterView) -> Vec<NodeId> {
     let shares = |id: &NodeId| {
-        let mut sharers = view.ring.partitions().iter().map(|at| view.sharers(at));
+        let mut sharers = view
+            .ring
+            .partitions()
+            .iter()
+            .map(|at| view.joint_partition_owners(at));
         *id != view.me && sharers.any(|all| all.contains(id) && all.contains(&view.me))
     };
     view.nodes.keys().copied().filter(shares).collect()
 }
 
 fn is_intact(view: &ClusterView, id: NodeId) -> bool {
-    view.counts(id) && view.nodes.get(&id).is_some_and(|node| node.health.ready)
+    view.counts_in_quorum(id) && view.nodes.get(&id).is_some_and(|node| node.health.ready)
 }

@@ -13,7 +13,7 @@ use crate::base::timeouts;
 use crate::peer::{PendingResponse, Response};
 
 /// After this long without a forwarded command, none is assumed to be in flight.
-const QUIET: Duration = Duration::from_millis(50);
+const FORWARDING_QUIET_PERIOD: Duration = Duration::from_millis(50);
 
 /// Whether this node has given up coordinating in order to shut down. Also counts the forwarded commands begun and answered since
 /// then, so that shutdown can wait for them.
@@ -25,7 +25,7 @@ pub(super) struct Resignation {
 }
 
 impl Resignation {
-    pub(super) fn is_given(&self) -> bool {
+    pub(super) fn has_resigned(&self) -> bool {
         self.given.load(Ordering::Relaxed)
     }
 }
@@ -45,7 +45,7 @@ impl Node {
         let quiet = async {
             loop {
                 let before = begun.load(Ordering::Relaxed);
-                sleep(QUIET).await;
+                sleep(FORWARDING_QUIET_PERIOD).await;
                 if begun.load(Ordering::Relaxed) == before
                     && answered.load(Ordering::Relaxed) == before
                 {
@@ -58,8 +58,11 @@ impl Node {
 
     /// If this node has handed coordination to its peers in order to shut down, tracks the pending response to a forwarded
     /// command, so that shutdown waits for it.
-    pub(super) fn answer_late(self: &Arc<Self>, answer: PendingResponse) -> PendingResponse {
-        if !self.resignation.is_given() {
+    pub(super) fn track_response_for_shutdown(
+        self: &Arc<Self>,
+        answer: PendingResponse,
+    ) -> PendingResponse {
+        if !self.resignation.has_resigned() {
             return answer;
         }
         self.resignation.begun.fetch_add(1, Ordering::Relaxed);

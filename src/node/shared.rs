@@ -17,7 +17,7 @@ use crate::env::Env;
 use crate::peer::{Request, Response};
 use crate::replica::{Intake, Replica};
 use crate::replication::leadership::term::HeldTerms;
-use crate::replication::repair::sync::Pulled;
+use crate::replication::repair::sync::PullResult;
 use crate::replication::shared::throttle::Work;
 use crate::storage::Space;
 
@@ -115,7 +115,10 @@ impl NodeCore {
     /// Waits for a condition that changes only with the view, or when `event` notifies its waiters.
     pub(crate) async fn wait_until(&self, event: &Notify, is_met: impl Fn() -> bool) {
         loop {
-            let (notified, changed) = (event.notified(), self.coordinator.standing_changed());
+            let (notified, changed) = (
+                event.notified(),
+                self.coordinator.view_or_authority_changed(),
+            );
             if is_met() {
                 return;
             }
@@ -130,7 +133,7 @@ impl NodeCore {
     }
 
     /// Calls a peer. Returns `None` if the call fails or exceeds the peer timeout.
-    pub(super) async fn ask(&self, peer: NodeId, request: Request) -> Option<Response> {
+    pub(super) async fn call_peer(&self, peer: NodeId, request: Request) -> Option<Response> {
         let call = self.env.call(peer, &request);
         timeout(self.options.peer_timeout, call).await.ok()?.ok()
     }
@@ -138,11 +141,16 @@ impl NodeCore {
     /// Waits until the background throttle admits this much repair work.
     pub(super) async fn pace_repair(&self, rows: usize, bytes: usize) {
         let throttle = self.coordinator.throttle();
-        throttle.take_rows(Work::Repair, rows, bytes).await;
+        throttle.acquire_rows(Work::Repair, rows, bytes).await;
     }
 
     /// Pulls partitions from a peer, and logs a failure.
-    pub(super) async fn sync_with(&self, peer: NodeId, some: &[Partition], work: Work) -> Pulled {
+    pub(super) async fn sync_with(
+        &self,
+        peer: NodeId,
+        some: &[Partition],
+        work: Work,
+    ) -> PullResult {
         let pulled = self.coordinator.syncs().sync_with(peer, some, work).await;
         if let Some(error) = &pulled.ended {
             tracing::debug!(%peer, %error, "a sync with another node ended unexpectedly");
@@ -151,8 +159,8 @@ impl NodeCore {
     }
 
     /// Returns the stored regions for which `keeps` is false.
-    pub(super) fn regions_outside(&self, keeps: impl Fn(Region) -> bool) -> Vec<Region> {
-        self.replica().reclaimer().regions_outside(keeps)
+    pub(super) fn stored_regions_except(&self, keeps: impl Fn(Region) -> bool) -> Vec<Region> {
+        self.replica().reclaimer().unowned_regions(keeps)
     }
 
     /// Returns the partitions that satisfy `test` in the current view.
@@ -177,21 +185,21 @@ impl NodeCore {
 
     /// Whether this node may coordinate: it has caught up, has not resigned, and its store accepts writes.
     pub fn is_ready(&self) -> bool {
-        let may = self.ready.load(Ordering::Relaxed) && !self.resignation.is_given();
+        let may = self.ready.load(Ordering::Relaxed) && !self.resignation.has_resigned();
         // A node with a damaged table reports not ready, so that peers coordinate instead and do not rely on its copies.
-        let is_damaged = self.replica().damage().concerns_store() && !self.view().is_alone();
-        may && !is_damaged && self.replica().intake().takes(Intake::All)
+        let is_damaged = self.replica().damage().affects_whole_store() && !self.view().is_alone();
+        may && !is_damaged && self.replica().intake().accepts(Intake::All)
     }
 
     /// Returns the health state that this node reports to its peers.
     pub fn health(&self) -> Health {
         // Low disk space does not exclude a node from quorums: it still serves reads, and stores its peers' deltas while it can.
-        let votes = self.replica().intake().check_sound().is_ok()
+        let votes = self.replica().intake().check_operational().is_ok()
             && !self.replica().identity().is_amnesiac();
         let intake = self.replica().intake();
-        let room = if intake.takes(Intake::Leaving) {
+        let room = if intake.accepts(Intake::Leaving) {
             FreeSpaceLevel::Enough
-        } else if intake.takes(Intake::Removals) {
+        } else if intake.accepts(Intake::Removals) {
             FreeSpaceLevel::Short
         } else {
             FreeSpaceLevel::Full
@@ -205,7 +213,7 @@ impl NodeCore {
 
     /// Whether this node has handed coordination over to peers in order to shut down.
     pub(crate) fn has_resigned(&self) -> bool {
-        self.resignation.is_given()
+        self.resignation.has_resigned()
     }
 
     pub(super) fn holds_data(&self) -> bool {
@@ -218,7 +226,7 @@ impl NodeCore {
         !view.is_alone() && view.nodes.values().filter(|standing| standing.live).count() == 1
     }
 
-    pub(super) fn others(&self) -> Vec<NodeId> {
+    pub(super) fn peer_ids(&self) -> Vec<NodeId> {
         self.view()
             .nodes
             .keys()
@@ -227,17 +235,17 @@ impl NodeCore {
             .collect()
     }
 
-    pub(super) fn others_live(&self, but: NodeId) -> Vec<NodeId> {
+    pub(super) fn live_peers_except(&self, but: NodeId) -> Vec<NodeId> {
         let view = self.view();
-        self.others()
+        self.peer_ids()
             .into_iter()
             .filter(|id| *id != but && view.is_live(*id))
             .collect()
     }
 
     /// At most `most` live peers other than `but`, chosen at random.
-    pub(super) fn some_live(&self, but: NodeId, most: usize) -> Vec<NodeId> {
-        let mut others = self.others_live(but);
+    pub(super) fn random_live_peers(&self, but: NodeId, most: usize) -> Vec<NodeId> {
+        let mut others = self.live_peers_except(but);
         while others.len() > most {
             others.swap_remove(self.env.random() as usize % others.len());
         }

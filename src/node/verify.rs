@@ -14,24 +14,24 @@ use crate::base::id::{NodeId, Partition};
 use crate::replication::shared::throttle::Work;
 
 /// How many times per anti-entropy period the scheduler checks for comparisons that are due.
-const STEPS: u32 = 8;
+const CHECKS_PER_PERIOD: u32 = 8;
 /// The number of partitions compared per batch.
-const AT_ONCE: usize = 32;
+const PARTITIONS_PER_BATCH: usize = 32;
 
 /// A partition, and a peer with which anti-entropy compares it.
-type Pair = (Partition, NodeId);
+type SyncPair = (Partition, NodeId);
 
 #[derive(Default)]
 struct State {
-    verified: BTreeMap<Pair, Instant>,
+    verified: BTreeMap<SyncPair, Instant>,
     /// The (partition, peer) pairs for which immediate anti-entropy was requested.
-    wanted: BTreeSet<Pair>,
+    wanted: BTreeSet<SyncPair>,
     running: Option<(NodeId, usize)>,
 }
 
 /// The time since anti-entropy last compared a partition with one of its other owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Unverified {
+pub struct SyncAge {
     pub partition: Partition,
     pub peer: NodeId,
     /// The time since the last comparison, or since this node started if there was none.
@@ -52,9 +52,9 @@ pub struct SyncStatus {
     /// The number of (partition, live peer) pairs not compared within two anti-entropy periods.
     pub(crate) overdue_live: usize,
     /// The least recently compared (partition, peer) pair; `None` if this node shares no partition.
-    pub oldest: Option<Unverified>,
+    pub oldest: Option<SyncAge>,
     /// The least recently compared (partition, peer) pair whose peer is live.
-    pub oldest_live: Option<Unverified>,
+    pub oldest_live: Option<SyncAge>,
     /// The peer of the running anti-entropy comparison, and the number of partitions being compared.
     pub(crate) running: Option<(NodeId, usize)>,
     /// The number of (partition, peer) comparisons that an operator has requested and that are still pending.
@@ -82,13 +82,13 @@ impl SyncSchedule {
     /// Compares every partition with every other live owner, least recently compared first.
     pub(super) async fn sync_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
-            let pause = self.core.options.sync_interval / STEPS;
+            let pause = self.core.options.sync_interval / CHECKS_PER_PERIOD;
             let jitter = Duration::from_millis(
                 self.core.env.random() % (pause.as_millis() as u64 / 2).max(1),
             );
             let _ = timeout(pause + jitter, self.wakeup.notified()).await;
             let mut away = BTreeSet::new();
-            for (peer, partitions) in self.due() {
+            for (peer, partitions) in self.due_comparisons() {
                 if !away.contains(&peer) && !self.compare(peer, &partitions).await {
                     away.insert(peer);
                 }
@@ -97,8 +97,9 @@ impl SyncSchedule {
     }
 
     /// Returns the comparisons that are due, as batches of partitions per peer, oldest first.
-    fn due(&self) -> Vec<(NodeId, Vec<Partition>)> {
-        let after = self.core.options.sync_interval - self.core.options.sync_interval / STEPS;
+    fn due_comparisons(&self) -> Vec<(NodeId, Vec<Partition>)> {
+        let after =
+            self.core.options.sync_interval - self.core.options.sync_interval / CHECKS_PER_PERIOD;
         let wanted = self.state.lock().wanted.clone();
         let view = self.core.view();
         let mut due = self.sync_pairs();
@@ -111,7 +112,7 @@ impl SyncSchedule {
         for (partition, peer) in due.iter().map(|pair| (pair.partition, pair.peer)) {
             match batches
                 .iter_mut()
-                .find(|(with, some)| *with == peer && some.len() < AT_ONCE)
+                .find(|(with, some)| *with == peer && some.len() < PARTITIONS_PER_BATCH)
             {
                 Some((_, some)) => some.push(partition),
                 None => batches.push((peer, vec![partition])),
@@ -138,9 +139,9 @@ impl SyncSchedule {
         }
     }
 
-    fn unverified(&self, (partition, peer): Pair) -> Unverified {
+    fn sync_age(&self, (partition, peer): SyncPair) -> SyncAge {
         let at = self.state.lock().verified.get(&(partition, peer)).copied();
-        Unverified {
+        SyncAge {
             partition,
             peer,
             age: at.unwrap_or(self.began).elapsed(),
@@ -149,7 +150,7 @@ impl SyncSchedule {
     }
 
     /// Returns each (owned partition, other owner) pair, with the time since its last comparison.
-    pub fn sync_pairs(&self) -> Vec<Unverified> {
+    pub fn sync_pairs(&self) -> Vec<SyncAge> {
         let view = self.core.view();
         let mine = self.core.partitions(|_, at| view.owns(at)).into_iter();
         let others = |partition| {
@@ -159,7 +160,7 @@ impl SyncSchedule {
                 .filter(|owner| **owner != self.core.me)
         };
         mine.flat_map(|partition| {
-            others(partition).map(move |peer| self.unverified((partition, *peer)))
+            others(partition).map(move |peer| self.sync_age((partition, *peer)))
         })
         .collect()
     }
@@ -169,9 +170,8 @@ impl SyncSchedule {
         let period = self.core.options.sync_interval;
         let pairs = self.sync_pairs();
         let view = self.core.view();
-        let oldest = |pairs: &mut dyn Iterator<Item = &Unverified>| {
-            pairs.max_by_key(|pair| pair.age).copied()
-        };
+        let oldest =
+            |pairs: &mut dyn Iterator<Item = &SyncAge>| pairs.max_by_key(|pair| pair.age).copied();
         let overdue = || pairs.iter().filter(|pair| pair.age > period * 2);
         let state = self.state.lock();
         SyncStatus {

@@ -11,15 +11,15 @@ use tokio::time::{Instant, timeout};
 use super::shared::NodeCore;
 use crate::base::id::NodeId;
 use crate::base::timeouts;
-use crate::cluster::{Detector, Doubt, Health, Opinion};
+use crate::cluster::{Detector, Health, PeerDiagnosis, SuspicionCause};
 use crate::env::{CallError, Env};
 use crate::peer::{ClusterRequest, Request, Response};
 
 /// The number of peers that are asked whether they can reach a member that does not respond to this node.
-const WITNESSES: usize = 3;
+const INDIRECT_PROBE_PEERS: usize = 3;
 
 /// The failure detector and its clock.
-pub(super) struct Watch {
+pub(super) struct ClockedDetector {
     detector: Mutex<Detector>,
     /// When the clock was last read, and what it showed.
     clock: Mutex<(Instant, Duration)>,
@@ -31,9 +31,9 @@ pub(super) struct Watch {
     pinged: Notify,
 }
 
-impl Watch {
-    pub(crate) fn new(timeout: Duration) -> Arc<Watch> {
-        Arc::new(Watch {
+impl ClockedDetector {
+    pub(crate) fn new(timeout: Duration) -> Arc<ClockedDetector> {
+        Arc::new(ClockedDetector {
             detector: Mutex::new(Detector::new(timeout)),
             clock: Mutex::new((Instant::now(), Duration::ZERO)),
             longest_step: timeouts::node::own_pause(timeout),
@@ -52,8 +52,12 @@ impl Watch {
     }
 
     /// Marks a peer as suspect, and wakes the ping loop to check it.
-    fn doubt(&self, peer: NodeId, doubt: Doubt) {
-        if self.detector.lock().doubted(peer, self.now(), doubt) {
+    fn mark_suspect(&self, peer: NodeId, doubt: SuspicionCause) {
+        if self
+            .detector
+            .lock()
+            .note_failed_call(peer, self.now(), doubt)
+        {
             self.wakeup.notify_one();
         }
     }
@@ -61,24 +65,24 @@ impl Watch {
 
 /// The coordinator's environment, wrapped to report the outcome of each call to the failure
 /// detector.
-pub(super) struct Watched {
+pub(super) struct MonitoredEnv {
     pub env: Arc<dyn Env>,
-    pub(crate) watch: Arc<Watch>,
+    pub(crate) watch: Arc<ClockedDetector>,
     /// How long a call may go unanswered before the peer becomes suspect.
     pub timeout: Duration,
 }
 
 /// A pending call to a peer. Dropping it after the timeout counts as a failed call.
-struct Waiting {
-    watch: Arc<Watch>,
+struct MonitoredCall {
+    watch: Arc<ClockedDetector>,
     peer: NodeId,
     began: Instant,
     timeout: Duration,
     answered: bool,
 }
 
-impl Waiting {
-    fn ended(mut self, answer: &Result<Response, CallError>) {
+impl MonitoredCall {
+    fn record_outcome(mut self, answer: &Result<Response, CallError>) {
         self.answered = true;
         match answer {
             // Report a slow response to the failure detector as evidence that the peer is live, because pings may be stuck behind
@@ -90,20 +94,23 @@ impl Waiting {
                     .note_response(self.peer, self.watch.now());
             }
             Ok(_) => {}
-            Err(_) => self.watch.doubt(self.peer, Doubt::Unanswered),
+            Err(_) => self
+                .watch
+                .mark_suspect(self.peer, SuspicionCause::Unanswered),
         }
     }
 }
 
-impl Drop for Waiting {
+impl Drop for MonitoredCall {
     fn drop(&mut self) {
         if !self.answered && self.began.elapsed() >= self.timeout {
-            self.watch.doubt(self.peer, Doubt::Unanswered);
+            self.watch
+                .mark_suspect(self.peer, SuspicionCause::Unanswered);
         }
     }
 }
 
-impl Env for Watched {
+impl Env for MonitoredEnv {
     fn now_ms(&self) -> u64 {
         self.env.now_ms()
     }
@@ -137,7 +144,7 @@ impl Env for Watched {
         let watch = self.watch.clone();
         let timeout = self.timeout;
         Box::pin(async move {
-            let waiting = Waiting {
+            let waiting = MonitoredCall {
                 watch,
                 peer: to,
                 began: Instant::now(),
@@ -145,7 +152,7 @@ impl Env for Watched {
                 answered: false,
             };
             let answer = call.await;
-            waiting.ended(&answer);
+            waiting.record_outcome(&answer);
             answer
         })
     }
@@ -154,11 +161,11 @@ impl Env for Watched {
 /// Tracks which peers this node considers live, and asks other nodes about peers that stop responding.
 pub struct Liveness {
     core: Arc<NodeCore>,
-    watch: Arc<Watch>,
+    watch: Arc<ClockedDetector>,
 }
 
 impl Liveness {
-    pub(super) fn new(core: &Arc<NodeCore>, watch: &Arc<Watch>) -> Arc<Liveness> {
+    pub(super) fn new(core: &Arc<NodeCore>, watch: &Arc<ClockedDetector>) -> Arc<Liveness> {
         Arc::new(Liveness {
             core: core.clone(),
             watch: watch.clone(),
@@ -166,13 +173,17 @@ impl Liveness {
     }
 
     /// Asks a few peers for their last contact with a silent member. The results only inform operators.
-    pub(super) async fn probe_some(self: Arc<Self>, about: NodeId) {
-        self.probe(about, u64::MAX, self.core.some_live(about, WITNESSES))
-            .await;
+    pub(super) async fn probe_via_random_peers(self: Arc<Self>, about: NodeId) {
+        self.probe(
+            about,
+            u64::MAX,
+            self.core.random_live_peers(about, INDIRECT_PROBE_PEERS),
+        )
+        .await;
     }
 
     /// Calls `node`, and returns whether it responds and has not restarted since `incarnation`.
-    pub(super) async fn answers(&self, node: NodeId, incarnation: u64) -> bool {
+    pub(super) async fn is_responding(&self, node: NodeId, incarnation: u64) -> bool {
         let answer = self.last_contact(node, node, incarnation).await;
         matches!(answer, Some(Response::LastContact(Some(_))))
     }
@@ -180,7 +191,7 @@ impl Liveness {
     /// Asks the peer `at` for its last contact with `node`.
     async fn last_contact(&self, at: NodeId, node: NodeId, incarnation: u64) -> Option<Response> {
         let probe = ClusterRequest::Probe { node, incarnation };
-        self.core.ask(at, Request::Cluster(probe)).await
+        self.core.call_peer(at, Request::Cluster(probe)).await
     }
 
     /// Returns whether the member `about` still appears to be running: this node or a live peer reaches it, or it still pings
@@ -189,7 +200,7 @@ impl Liveness {
         let began = self.watch.now();
         if self.is_live(about)
             || self
-                .probe(about, incarnation, self.core.others_live(about))
+                .probe(about, incarnation, self.core.live_peers_except(about))
                 .await
         {
             return true;
@@ -202,7 +213,7 @@ impl Liveness {
             let Some(expiry) = expiry.filter(|expiry| self.now() < *expiry) else {
                 return false;
             };
-            if self.detector().has_asked_since(about, began) {
+            if self.detector().saw_me_live_since(about, began) {
                 return true;
             }
             let _ = timeout(expiry.saturating_sub(self.now()), pinged).await;
@@ -211,7 +222,7 @@ impl Liveness {
 
     /// Records a ping from `peer`.
     pub(super) fn note_ping(&self, peer: NodeId, health: Health, sees_me: bool) {
-        self.detector().asked(peer, self.now(), health, sees_me);
+        self.detector().note_ping(peer, self.now(), health, sees_me);
         self.watch.pinged.notify_waiters();
     }
 
@@ -223,32 +234,33 @@ impl Liveness {
                 return false;
             };
             let ago = ago.map(Duration::from_millis);
-            self.detector().testified(about, witness, self.now(), ago);
+            self.detector()
+                .note_indirect_probe(about, witness, self.now(), ago);
             ago.is_some_and(|ago| ago <= self.core.options.failure_timeout)
         });
         join_all(asked).await.into_iter().any(|reached| reached)
     }
 
     /// Returns the failure detector's assessment of each peer.
-    pub fn opinions(&self) -> Vec<(NodeId, Opinion)> {
+    pub fn peer_diagnoses(&self) -> Vec<(NodeId, PeerDiagnosis)> {
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
         self.core
-            .others()
+            .peer_ids()
             .into_iter()
-            .map(|id| (id, detector.opinion(id, now)))
+            .map(|id| (id, detector.diagnosis(id, now)))
             .collect()
     }
 
     /// Whether every live peer also considers this node live.
-    pub fn is_known_to_all(&self) -> bool {
+    pub fn is_seen_live_by_all(&self) -> bool {
         let view = self.core.view();
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
         self.core
-            .others()
+            .peer_ids()
             .into_iter()
-            .all(|id| !view.is_live(id) || detector.has_asked(id, now))
+            .all(|id| !view.is_live(id) || detector.sees_me_live(id, now))
     }
 
     /// Waits for a condition that depends only on the view and on the pings received.
@@ -262,14 +274,14 @@ impl Liveness {
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
         self.core
-            .others()
+            .peer_ids()
             .into_iter()
             .any(|id| detector.is_unknown(id, now))
     }
 
     /// Triggers the next round of pings at once.
-    pub(super) fn hurry(&self) {
-        self.watch.detector.lock().hurry();
+    pub(super) fn ping_now(&self) {
+        self.watch.detector.lock().make_pings_due();
         self.watch.wakeup.notify_one();
     }
 
@@ -284,8 +296,8 @@ impl Liveness {
     }
 
     /// Marks a peer as suspect.
-    pub(super) fn doubt(&self, peer: NodeId, doubt: Doubt) {
-        self.watch.doubt(peer, doubt);
+    pub(super) fn mark_suspect(&self, peer: NodeId, doubt: SuspicionCause) {
+        self.watch.mark_suspect(peer, doubt);
     }
 
     pub(super) fn is_live(&self, peer: NodeId) -> bool {
@@ -293,7 +305,7 @@ impl Liveness {
     }
 
     /// Sleeps for `wait`, or until the failure detector needs an early ping.
-    pub(super) async fn await_evidence(&self, wait: Duration) {
+    pub(super) async fn sleep_until_ping_due(&self, wait: Duration) {
         let _ = timeout(wait, self.watch.wakeup.notified()).await;
     }
 }

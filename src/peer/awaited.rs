@@ -9,7 +9,7 @@ use crate::base::kind::Kind;
 
 /// What a blocked client waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Awaited {
+pub struct AwaitedKeys {
     /// The client's id among the blocked clients of its node.
     pub(crate) waiter: u64,
     pub db: Db,
@@ -26,7 +26,7 @@ pub struct Awaited {
 const AGAIN: u8 = 1;
 const HAS_QUESTION: u8 = 2;
 
-impl Codec for Awaited {
+impl Codec for AwaitedKeys {
     fn put(&self, out: &mut BytesMut) {
         out.put_u64(self.waiter);
         out.put_u8(self.db.0);
@@ -36,12 +36,12 @@ impl Codec for Awaited {
         Trailing::put(&self.question, out);
     }
 
-    fn read(reader: &mut Reader) -> Decoded<Awaited> {
+    fn read(reader: &mut Reader) -> Decoded<AwaitedKeys> {
         let (waiter, db) = (reader.u64()?, Db(reader.u8()?));
         let (keys, kind) = Codec::read(reader)?;
         let flags = reader.u8()?;
         let question = read_if(flags & HAS_QUESTION != 0, reader)?;
-        Ok(Awaited {
+        Ok(AwaitedKeys {
             waiter,
             db,
             keys,
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn blocked_client_registration_round_trips() {
         for kind in [None, Some(Kind::List)] {
-            let awaited = Awaited {
+            let awaited = AwaitedKeys {
                 waiter: 7,
                 db: Db(3),
                 keys: vec!["a".into(), "".into()],
@@ -69,7 +69,10 @@ mod tests {
             };
             let mut wire = BytesMut::new();
             awaited.put(&mut wire);
-            assert_eq!(Awaited::read(&mut Reader::new(wire.freeze())), Ok(awaited));
+            assert_eq!(
+                AwaitedKeys::read(&mut Reader::new(wire.freeze())),
+                Ok(awaited)
+            );
         }
     }
 }

@@ -24,7 +24,7 @@ wire!(struct FillReport { data, yours, max_data, disk_bound, disk_space, is_exha
 
 impl FillReport {
     /// The size of the data above which keys are evicted.
-    pub fn bound(&self) -> Option<u64> {
+    pub fn eviction_threshold(&self) -> Option<u64> {
         self.max_data.into_iter().chain(self.disk_bound).min()
     }
 }

@@ -8,7 +8,7 @@ use crate::base::codec::DecodeError;
 use crate::base::limits::MAX_FRAME_BYTES;
 
 /// Bytes before the body.
-const HEADER: usize = 16;
+const HEADER_BYTES: usize = 16;
 
 /// A body with the id that ties an answer to its request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub fn put_frame(out: &mut BytesMut, id: u64, write: impl FnOnce(&mut BytesMut))
     out.put_u64(id);
     write(out);
     let checked = xxh3_64(&out[start + 8..]) as u32;
-    let len = (out.len() - start - HEADER) as u32;
+    let len = (out.len() - start - HEADER_BYTES) as u32;
     out[start..start + 4].copy_from_slice(&len.to_be_bytes());
     out[start + 4..start + 8].copy_from_slice(&checked.to_be_bytes());
 }
@@ -36,7 +36,7 @@ pub fn put_frame(out: &mut BytesMut, id: u64, write: impl FnOnce(&mut BytesMut))
 /// # Errors
 /// A length over the limit or a wrong checksum: the link is to be closed, since nothing after it can be trusted.
 pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Frame>, DecodeError> {
-    let Some(header) = buffer.get(..HEADER) else {
+    let Some(header) = buffer.get(..HEADER_BYTES) else {
         return Ok(None);
     };
     let len = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
@@ -44,12 +44,12 @@ pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Frame>, DecodeError> {
     if len > MAX_FRAME_BYTES {
         return Err(DecodeError::Invalid("frame length"));
     }
-    if buffer.len() < HEADER + len {
+    if buffer.len() < HEADER_BYTES + len {
         // Grow the buffer only as bytes arrive, since the declared length is untrusted.
-        buffer.reserve((HEADER + len - buffer.len()).min(1 << 20));
+        buffer.reserve((HEADER_BYTES + len - buffer.len()).min(1 << 20));
         return Ok(None);
     }
-    let mut frame = buffer.split_to(HEADER + len).freeze();
+    let mut frame = buffer.split_to(HEADER_BYTES + len).freeze();
     if xxh3_64(&frame[8..]) as u32 != checked {
         return Err(DecodeError::Invalid("frame checksum"));
     }

@@ -20,13 +20,11 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{Codec, codec, read_if};
-use super::objection::Objection;
+use super::objection::HandshakeRefusal;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
 use crate::cluster::{Member, Membership, is_supported};
 use crate::commands::acl::UserRecord;
-use crate::resp::Reply;
-use crate::resp::parts::{field, items, text};
 
 /// The peer protocol version. Nodes whose versions differ by at most one interoperate, using the features that both have. Raise
 /// it when compatibility with the version before the previous one ends.
@@ -67,7 +65,7 @@ pub enum HandshakeStep {
     /// The connecting node is no longer a member of the cluster. The text gives the reason.
     Dismissed(String),
     /// The link is refused for this reason.
-    Refused(Objection),
+    Refused(HandshakeRefusal),
 }
 
 /// The first message of the handshake, sent by the node that opened the connection (the dialler).
@@ -143,7 +141,7 @@ codec!(enum HandshakeStep: "handshake step" {
     7 => User(record),
     9 => NoCluster(sender),
 } irregular(put_welcome, read_welcome) { 4 8 });
-codec! { Objection, |it, out| it.to_string().put(out), |reader| Objection::of_text(reader.text()?) }
+codec! { HandshakeRefusal, |it, out| it.to_string().put(out), |reader| HandshakeRefusal::of_text(reader.text()?) }
 
 fn put_welcome(step: &HandshakeStep, out: &mut BytesMut) {
     if let HandshakeStep::Welcome {
@@ -173,7 +171,7 @@ impl Codec for Hello {
         out.put_u16(self.version);
         put_bytes(out, self.cluster_name.as_bytes());
         out.put_u64(self.cluster.map_or(0, |cluster| cluster.0));
-        self.member.put_with(self.seeks.as_bytes(), out);
+        self.member.put_with_extension(self.seeks.as_bytes(), out);
         out.put_slice(&self.nonce);
     }
 
@@ -183,7 +181,7 @@ impl Codec for Hello {
         }
         let (version, cluster_name) = (reader.u16()?, reader.text()?);
         let cluster = Some(reader.u64()?).filter(|id| *id != 0).map(ClusterId);
-        let (member, seeks) = Member::read_with(reader)?;
+        let (member, seeks) = Member::read_with_extension(reader)?;
         Ok(Hello {
             version,
             cluster_name,
@@ -207,26 +205,26 @@ impl<const N: usize> Codec for [u8; N] {
 
 impl Hello {
     /// Returns the reason to refuse the dialler, if its version, cluster name or cluster id is incompatible.
-    pub(crate) fn objection(
+    pub(crate) fn refusal_reason(
         &self,
         cluster_name: &str,
         cluster: Option<ClusterId>,
-    ) -> Option<Objection> {
+    ) -> Option<HandshakeRefusal> {
         if self.version.abs_diff(VERSION) > 1 {
-            return Some(Objection::Version(self.version));
+            return Some(HandshakeRefusal::Version(self.version));
         }
         if self.cluster_name != cluster_name {
-            return Some(Objection::ClusterName {
+            return Some(HandshakeRefusal::ClusterName {
                 ours: cluster_name.to_owned(),
                 theirs: self.cluster_name.clone(),
             });
         }
         match self.cluster.zip(cluster) {
-            Some((theirs, cluster)) if theirs != cluster => Some(Objection::OtherCluster(format!(
-                "{theirs} is not {cluster}"
-            ))),
+            Some((theirs, cluster)) if theirs != cluster => Some(HandshakeRefusal::OtherCluster(
+                format!("{theirs} is not {cluster}"),
+            )),
             _ if !is_supported(self.member.features) => {
-                Some(Objection::TooOld(self.member.name.clone()))
+                Some(HandshakeRefusal::TooOld(self.member.name.clone()))
             }
             _ => None,
         }
@@ -234,7 +232,12 @@ impl Hello {
 
     /// Whether the dialler belongs to a different cluster with the same cluster name, and expects a member called `name` at this
     /// address.
-    pub(crate) fn claims(&self, cluster_name: &str, cluster: ClusterId, name: &str) -> bool {
+    pub(crate) fn claims_for_other_cluster(
+        &self,
+        cluster_name: &str,
+        cluster: ClusterId,
+        name: &str,
+    ) -> bool {
         self.cluster.is_some_and(|theirs| theirs != cluster)
             && self.cluster_name == cluster_name
             && self.seeks == name
@@ -246,12 +249,12 @@ pub fn check_sender(
     membership: &Membership,
     sender: NodeId,
     expected: NodeId,
-) -> Result<(), Objection> {
+) -> Result<(), HandshakeRefusal> {
     if sender == expected {
         return Ok(());
     }
     let name = membership.members.get(&sender).map(|it| it.name.clone());
-    Err(Objection::OtherMember(
+    Err(HandshakeRefusal::OtherMember(
         name.unwrap_or_else(|| sender.to_string()),
     ))
 }
@@ -316,7 +319,7 @@ mod tests {
                 proof: [2; 32],
             },
             HandshakeStep::Proof([5; 32]),
-            HandshakeStep::Refused(Objection::Stated("no".into())),
+            HandshakeStep::Refused(HandshakeRefusal::Stated("no".into())),
             HandshakeStep::Dismissed("gone".into()),
             HandshakeStep::Welcome {
                 membership: membership(),
@@ -350,26 +353,29 @@ mod tests {
 
     #[test]
     fn hello_with_another_cluster_name_or_id_is_refused() {
-        assert_eq!(hello().objection("c", Some(ClusterId(9))), None);
-        assert!(hello().objection("d", Some(ClusterId(9))).is_some());
-        assert!(hello().objection("c", Some(ClusterId(8))).is_some());
+        assert_eq!(hello().refusal_reason("c", Some(ClusterId(9))), None);
+        assert!(hello().refusal_reason("d", Some(ClusterId(9))).is_some());
+        assert!(hello().refusal_reason("c", Some(ClusterId(8))).is_some());
     }
 
     #[test]
     fn hello_reveals_membership_in_two_clusters_if_names_match_but_cluster_ids_differ() {
-        assert!(hello().claims("c", ClusterId(8), "b"));
+        assert!(hello().claims_for_other_cluster("c", ClusterId(8), "b"));
         assert!(
-            !hello().claims("c", ClusterId(9), "b"),
+            !hello().claims_for_other_cluster("c", ClusterId(9), "b"),
             "it is this very cluster"
         );
-        assert!(!hello().claims("d", ClusterId(8), "b") && !hello().claims("c", ClusterId(8), "a"));
+        assert!(
+            !hello().claims_for_other_cluster("d", ClusterId(8), "b")
+                && !hello().claims_for_other_cluster("c", ClusterId(8), "a")
+        );
     }
 
     #[test]
     fn hello_is_refused_if_protocol_versions_differ_by_more_than_one() {
         let objects = |version| {
             Hello { version, ..hello() }
-                .objection("c", Some(ClusterId(9)))
+                .refusal_reason("c", Some(ClusterId(9)))
                 .is_some()
         };
         assert_eq!(

@@ -8,29 +8,35 @@ use super::codec::{Codec, codec, put_all};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::dot::{put_dots, read_dots};
-use crate::replica::{Described, HeldVersions, KeyRange, PageEnd, RangeContents, RangeFindings};
+use crate::replica::{
+    DescribedRange, HeldVersions, KeyRange, PageEnd, RangeContents, RangeFindings,
+};
 
-pub(super) fn put_described(out: &mut BytesMut, key_ranges: &[Described]) {
+pub(super) fn put_key_ranges(out: &mut BytesMut, key_ranges: &[DescribedRange]) {
     let mut last = Bytes::new();
-    put_all(out, key_ranges, |out, Described { key_range, said }| {
-        put_name(out, &last, &key_range.from);
-        put_name(out, &key_range.from, &key_range.to);
-        last = key_range.to.clone();
-        match said {
-            RangeContents::Rows(hashes) => {
-                out.put_u8(0);
-                hashes.put(out);
+    put_all(
+        out,
+        key_ranges,
+        |out, DescribedRange { key_range, said }| {
+            put_name(out, &last, &key_range.from);
+            put_name(out, &key_range.from, &key_range.to);
+            last = key_range.to.clone();
+            match said {
+                RangeContents::Rows(hashes) => {
+                    out.put_u8(0);
+                    hashes.put(out);
+                }
+                RangeContents::Digest(rows, digest) => {
+                    out.put_u8(1);
+                    put_varint(out, *rows);
+                    out.put_u128(*digest);
+                }
             }
-            RangeContents::Digest(rows, digest) => {
-                out.put_u8(1);
-                put_varint(out, *rows);
-                out.put_u128(*digest);
-            }
-        }
-    });
+        },
+    );
 }
 
-pub(super) fn read_described(reader: &mut Reader) -> Decoded<Vec<Described>> {
+pub(super) fn read_key_ranges(reader: &mut Reader) -> Decoded<Vec<DescribedRange>> {
     let mut last = Bytes::new();
     reader.list(|reader| {
         let from = read_name(reader, &last)?;
@@ -41,7 +47,7 @@ pub(super) fn read_described(reader: &mut Reader) -> Decoded<Vec<Described>> {
             1 => RangeContents::Digest(reader.varint()?, reader.u128()?),
             _ => return Err(DecodeError::Unknown("stretch")),
         };
-        Ok(Described {
+        Ok(DescribedRange {
             key_range: KeyRange { from, to },
             said,
         })
@@ -72,7 +78,7 @@ fn read_name(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
     }
 }
 
-pub(super) fn put_found(out: &mut BytesMut, found: &RangeFindings) {
+pub(super) fn put_findings(out: &mut BytesMut, found: &RangeFindings) {
     found.rows.put(out);
     for places in [&found.lacking, &found.differing, &found.empty] {
         put_all(out, places, |out, place| put_varint(out, (*place).into()));
@@ -84,7 +90,7 @@ pub(super) fn put_found(out: &mut BytesMut, found: &RangeFindings) {
     }
 }
 
-pub(super) fn read_found(reader: &mut Reader) -> Decoded<RangeFindings> {
+pub(super) fn read_findings(reader: &mut Reader) -> Decoded<RangeFindings> {
     let place = |reader: &mut Reader| {
         u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("place"))
     };
@@ -105,9 +111,9 @@ pub(super) fn read_found(reader: &mut Reader) -> Decoded<RangeFindings> {
     })
 }
 
-codec! { HeldVersions, |it, out| put_held(out, it), |reader| read_held(reader)? }
+codec! { HeldVersions, |it, out| put_held_versions(out, it), |reader| read_held_versions(reader)? }
 
-fn put_held(out: &mut BytesMut, held: &HeldVersions) {
+fn put_held_versions(out: &mut BytesMut, held: &HeldVersions) {
     let mut last = Bytes::new();
     put_all(out, &held.rows, |out, (row, dots)| {
         put_name(out, &last, row);
@@ -118,7 +124,7 @@ fn put_held(out: &mut BytesMut, held: &HeldVersions) {
     out.put_u64(held.incarnation);
 }
 
-fn read_held(reader: &mut Reader) -> Decoded<HeldVersions> {
+fn read_held_versions(reader: &mut Reader) -> Decoded<HeldVersions> {
     let mut last = Bytes::new();
     let rows = reader.list(|reader| {
         last = read_name(reader, &last)?;
@@ -137,13 +143,13 @@ mod tests {
 
     use super::*;
 
-    fn described() -> impl Strategy<Value = Described> {
+    fn described() -> impl Strategy<Value = DescribedRange> {
         let said = prop_oneof![
             prop::collection::vec(any::<u128>(), 0..4).prop_map(RangeContents::Rows),
             any::<(u64, u128)>().prop_map(|(rows, digest)| RangeContents::Digest(rows, digest)),
         ];
         let name = || prop::collection::vec(0u8..3, 0..6).prop_map(Bytes::from);
-        (name(), name(), said).prop_map(|(from, to, said)| Described {
+        (name(), name(), said).prop_map(|(from, to, said)| DescribedRange {
             key_range: KeyRange { from, to },
             said,
         })
@@ -153,16 +159,16 @@ mod tests {
         #[test]
         fn key_ranges_round_trip(key_ranges in prop::collection::vec(described(), 0..6)) {
             let mut wire = BytesMut::new();
-            put_described(&mut wire, &key_ranges);
+            put_key_ranges(&mut wire, &key_ranges);
             let mut reader = Reader::new(wire.freeze());
-            prop_assert_eq!(read_described(&mut reader), Ok(key_ranges));
+            prop_assert_eq!(read_key_ranges(&mut reader), Ok(key_ranges));
             prop_assert_eq!(reader.remaining(), 0);
         }
 
         #[test]
         fn decoding_arbitrary_bytes_as_key_ranges_does_not_panic(raw: Vec<u8>) {
-            let _ = read_described(&mut Reader::new(raw.clone().into()));
-            let _ = read_found(&mut Reader::new(raw.into()));
+            let _ = read_key_ranges(&mut Reader::new(raw.clone().into()));
+            let _ = read_findings(&mut Reader::new(raw.into()));
         }
     }
 
@@ -175,12 +181,12 @@ mod tests {
             from: names[at].clone(),
             to: names[at + 1].clone(),
         };
-        let said = |at| Described {
+        let said = |at| DescribedRange {
             key_range: key_range(at),
             said: RangeContents::Digest(1, 2),
         };
         let mut wire = BytesMut::new();
-        put_described(&mut wire, &[said(0), said(1)]);
+        put_key_ranges(&mut wire, &[said(0), said(1)]);
         assert!(wire.len() < 200 + 2 * (16 + 12), "{} bytes", wire.len());
     }
 }

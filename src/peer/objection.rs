@@ -1,6 +1,6 @@
 //! The reasons for refusing a link during the handshake.
 //!
-//! An objection is sent as text. The dialler acts on [`Objection::OtherCluster`], and shows the others to the operator.
+//! An objection is sent as text. The dialler acts on [`HandshakeRefusal::OtherCluster`], and shows the others to the operator.
 
 use super::handshake::VERSION;
 use crate::base::id::NodeId;
@@ -11,7 +11,7 @@ const OTHER_CLUSTER: Wording = Wording("cluster id {}: another cluster");
 /// Why a link is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
-pub enum Objection {
+pub enum HandshakeRefusal {
     #[error("protocol version {0} is neither {VERSION} nor an adjacent version")]
     Version(u16),
     /// The named node runs a version that is too old. The message gives its name because both ends of the link log the same
@@ -43,12 +43,12 @@ pub enum Objection {
     Stated(String),
 }
 
-impl Objection {
+impl HandshakeRefusal {
     /// Parses the reason that a peer sent for refusing this node's connection.
-    pub(super) fn of_text(text: String) -> Objection {
+    pub(super) fn of_text(text: String) -> HandshakeRefusal {
         match OTHER_CLUSTER.detail_of(&text) {
-            Some(ids) => Objection::OtherCluster(ids.to_owned()),
-            None => Objection::Stated(text),
+            Some(ids) => HandshakeRefusal::OtherCluster(ids.to_owned()),
+            None => HandshakeRefusal::Stated(text),
         }
     }
 }
@@ -61,13 +61,13 @@ mod tests {
     #[test]
     fn cluster_id_mismatch_error_keeps_the_text_that_version_0_3_0_recognizes() {
         let released = "cluster id 01 is not 02: another cluster";
-        let objection = Objection::OtherCluster("01 is not 02".into());
+        let objection = HandshakeRefusal::OtherCluster("01 is not 02".into());
         assert_eq!(objection.to_string(), released);
-        assert_eq!(Objection::of_text(released.into()), objection);
+        assert_eq!(HandshakeRefusal::of_text(released.into()), objection);
         let alike = "the name x: another cluster";
         assert_eq!(
-            Objection::of_text(alike.into()),
-            Objection::Stated(alike.into())
+            HandshakeRefusal::of_text(alike.into()),
+            HandshakeRefusal::Stated(alike.into())
         );
     }
 }

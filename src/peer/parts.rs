@@ -15,13 +15,13 @@ use crate::base::wire::{Wire, wire};
 use crate::causality::cell::RowChange;
 use crate::causality::text::Loan;
 use crate::causality::{Cell, Clock, Dot};
-use crate::cluster::{Digest, Health, Membership, Outlook};
+use crate::cluster::{Digest, Health, Membership, PingReport};
 use crate::commands::acl::UserRecord;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::{MAX_ZONES, Quorum};
 use crate::config::SettingRecord;
 use crate::model::KeySet;
-use crate::replica::{Snapshot, Tally};
+use crate::replica::{KeyCounts, Snapshot};
 use crate::resp::{Reply, ReplyShape};
 use crate::storage::backup::FramePosition;
 use crate::storage::backup::catalog::CatalogEntry;
@@ -35,7 +35,7 @@ macro_rules! encoded_by {
 
 encoded_by!(encode, decode: bool, u128, Bytes, Db, Partition, Region, NodeId, Term, Quorum, CommandOutcome);
 encoded_by!(encode, decode: FillReport, KeyLogPage, SettingRecord, ServerRequest, StepOptions, StepRequest, StepResponse);
-encoded_by!(put, read: Cell, Clock, Digest, Dot, Health, KeySet, Loan, Membership, Outlook, Reply, RowChange);
+encoded_by!(put, read: Cell, Clock, Digest, Dot, Health, KeySet, Loan, Membership, PingReport, Reply, RowChange);
 encoded_by!(put, decode: CatalogEntry);
 
 codec! { u8, |it, out| out.put_u8(*it), |reader| reader.u8()? }
@@ -54,7 +54,7 @@ codec!(
 );
 codec!(struct FramePosition { at, frames });
 codec!(struct Snapshot { incarnation as Compact, clock, clear, branches });
-codec!(struct Tally { keys, expiring, tombstones, next_deadline, siblings });
+codec!(struct KeyCounts { keys, expiring, tombstones, next_deadline, siblings });
 wire! { Quorum, |it, out| put_quorum(*it, out), |reader| read_quorum(reader)? }
 
 pub(super) fn read_kind(number: u8) -> Decoded<Kind> {
@@ -82,7 +82,7 @@ const STRICT: u8 = 2;
 const REPORT: u8 = 4;
 const TRACE: u8 = 8;
 /// The bit offset of the zone count in a quorum's flags.
-const ZONES: u32 = 4;
+const ZONES_SHIFT: u32 = 4;
 
 fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
     if let Some(writer) = quorum.writer {
@@ -97,7 +97,7 @@ fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
     out.put_u8(quorum.read.unwrap_or(0));
     out.put_u8(quorum.write.unwrap_or(0));
     let asked = if quorum.report { REPORT } else { 0 } | if quorum.trace { TRACE } else { 0 };
-    out.put_u8(strict | asked | quorum.zones.unwrap_or(0).min(MAX_ZONES) << ZONES);
+    out.put_u8(strict | asked | quorum.zones.unwrap_or(0).min(MAX_ZONES) << ZONES_SHIFT);
 }
 
 /// A marker which says that the writing client's id comes next, followed by the quorum options. No valid quorum options encode to
@@ -113,7 +113,7 @@ fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {
     }
     let (read, write, flags) = (asked(raw[0]), asked(raw[1]), raw[2]);
     let strict = (flags & STRICT_KNOWN != 0).then_some(flags & STRICT != 0);
-    let zones = asked(flags >> ZONES);
+    let zones = asked(flags >> ZONES_SHIFT);
     Ok(Quorum {
         read,
         write,

@@ -23,7 +23,7 @@ pub struct RowQuestion {
 
 impl RowQuestion {
     /// Converts this entry into a request for a single row.
-    pub(crate) fn alone(self) -> Request {
+    pub(crate) fn into_single_request(self) -> Request {
         let RowQuestion { region, row, dots } = self;
         Request::Sync(SyncRequest::Row { region, row, dots })
     }

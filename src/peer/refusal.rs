@@ -54,7 +54,7 @@ pub enum PeerRefusal {
 }
 
 impl PeerRefusal {
-    const FIXED: [PeerRefusal; 17] = [
+    const WITH_FIXED_TEXT: [PeerRefusal; 17] = [
         PeerRefusal::Stopping,
         PeerRefusal::Removed,
         PeerRefusal::TooLate,
@@ -105,7 +105,7 @@ impl PeerRefusal {
         let regions = text.split(' ').filter_map(region_of);
         let regional =
             regions.flat_map(|it| [PeerRefusal::NoSuchRegion(it), PeerRefusal::NotOwner(it)]);
-        let known = PeerRefusal::FIXED
+        let known = PeerRefusal::WITH_FIXED_TEXT
             .into_iter()
             .chain(regional)
             .find(|refusal| refusal.wire_text() == text);
@@ -162,7 +162,10 @@ mod tests {
             "this node does not own db3/p17",
             "storage: db3/p17 is stopping",
         ];
-        let all: Vec<PeerRefusal> = PeerRefusal::FIXED.into_iter().chain(others).collect();
+        let all: Vec<PeerRefusal> = PeerRefusal::WITH_FIXED_TEXT
+            .into_iter()
+            .chain(others)
+            .collect();
         assert_eq!(all.len(), released.len());
         for (refusal, text) in all.into_iter().zip(released) {
             let mut frame = BytesMut::new();

@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt, ready};
 
 use super::codec::{Codec, Trailing, codec, messages};
-use super::key_ranges::{put_found, read_found};
+use super::key_ranges::{put_findings, read_findings};
 use super::{Acknowledgement, FillReport, KeyLogPage, PeerRefusal, StepResponse};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition, Region, Term};
@@ -14,24 +14,24 @@ use crate::base::wire::Wire;
 use crate::causality::Dot;
 use crate::causality::cell::RowAnswer;
 use crate::causality::text::Loan;
-use crate::cluster::{Assessment, Digest, Health, Membership, Outlook};
+use crate::cluster::{Assessment, Digest, Health, Membership, PingReport};
 use crate::commands::acl::UserRecord;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::config::SettingRecord;
-use crate::replica::{HeldVersions, RangeFindings, Snapshot, Tally};
+use crate::replica::{HeldVersions, KeyCounts, RangeFindings, Snapshot};
 use crate::resp::{Reply, ReplyShape};
 use crate::storage::backup::FramePosition;
 use crate::storage::backup::catalog::CatalogEntry;
 
 /// Read leases that an owner has given.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Leased {
+pub struct GrantedLeases {
     /// The duration of the leases, measured from the grant.
     pub ms: u64,
     pub partitions: Vec<Partition>,
 }
 
-codec!(struct Leased { ms, partitions });
+codec!(struct GrantedLeases { ms, partitions });
 codec!(Assessment, |it, out| it.encode(out), |reader| Wire::decode(
     reader
 )?);
@@ -56,9 +56,9 @@ messages! {
             /// The responder's wall-clock time.
             now_ms: u64,
             /// The responder's uptime, and the members that it considers unavailable.
-            outlook: Outlook,
+            outlook: PingReport,
             /// The read leases granted, if any were requested.
-            leased: Option<Leased> as Trailing,
+            leased: Option<GrantedLeases> as Trailing,
             /// Sent only together with `leased`.
             assessment: Option<Assessment> as Trailing,
         },
@@ -93,7 +93,7 @@ messages! {
         /// A reply of name-value pairs whose values are fetched separately. Each entry has the name, the value's RESP type, and
         /// the id with which to fetch the value.
         22 => Named(replies: Vec<(Reply, ReplyShape, u64)>),
-        /// The requested regions were flushed. Lists the [dot](crate::model::Delta::dot_of_clear) of each region's flush, for
+        /// The requested regions were flushed. Lists the [dot](crate::model::Delta::marker_dot) of each region's flush, for
         /// `WAIT`.
         32 => Cleared(dots: Vec<(Region, Dot)>),
         /// One page of a key scan.
@@ -104,7 +104,7 @@ messages! {
             next: Option<u64>,
         },
         /// The total key counts of the requested regions.
-        13 => Tally(tally: Tally),
+        13 => Tally(tally: KeyCounts),
         /// The result of a batch of changes.
         29 => UpTo(acknowledgement: Acknowledgement),
         /// The delta is stored, but the responder knows this later term.
@@ -169,12 +169,12 @@ messages! {
 fn put_compared(response: &Response, out: &mut BytesMut) {
     if let Response::Compared(found) = response {
         out.put_u8(if found.reached.is_some() { 23 } else { 21 });
-        put_found(out, found);
+        put_findings(out, found);
     }
 }
 
 fn read_compared(_number: u8, reader: &mut Reader) -> Decoded<Response> {
-    read_found(reader).map(Response::Compared)
+    read_findings(reader).map(Response::Compared)
 }
 
 impl Response {
@@ -201,16 +201,16 @@ impl From<Reply> for Response {
 pub type PendingResponse = BoxFuture<'static, Response>;
 
 /// Responds without waiting.
-pub(crate) fn now(response: Response) -> PendingResponse {
+pub(crate) fn respond_now(response: Response) -> PendingResponse {
     ready(response).boxed()
 }
 
 /// Refuses a request without waiting.
 pub(crate) fn refuse(why: PeerRefusal) -> PendingResponse {
-    now(Response::Refused(why))
+    respond_now(Response::Refused(why))
 }
 
 /// The response to a request whose work failed.
-pub(crate) fn refused(error: impl Display) -> Response {
+pub(crate) fn failure_response(error: impl Display) -> Response {
     Response::Refused(PeerRefusal::failed(error))
 }

@@ -1,11 +1,9 @@
 //! The encoding of the notices about scripts that go to all nodes.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 
-use super::codec::{Codec, messages, read_if};
+use super::codec::Codec;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
-use crate::base::id::Db;
-use crate::commands::core::session::Quorum;
 use crate::commands::scripting::Notice;
 
 impl Codec for Notice {

@@ -8,7 +8,7 @@ use crate::base::codec::put_varint;
 use crate::base::id::Region;
 use crate::model::{Delta, KeySet};
 use crate::peer::{CommandRequest, DeltaRequest, SyncRequest};
-use crate::replica::weigh;
+use crate::replica::row_and_byte_counts;
 
 /// The overhead counted per argument, since many short arguments are slow to process too.
 const ARGUMENT_BYTES: usize = 16;
@@ -62,18 +62,18 @@ impl Request {
     }
 
     /// Returns the approximate size of a command or delta in bytes, and 0 for other requests.
-    pub fn weight(&self) -> usize {
+    pub fn approximate_bytes(&self) -> usize {
         match self {
             Request::Command(CommandRequest::Execute { args, .. }) => {
                 args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum()
             }
-            request => request.delta().map_or(0, Delta::weight),
+            request => request.delta().map_or(0, Delta::approx_bytes),
         }
     }
 
     /// Encodes the request as a list of buffers. A command argument longer than `shared` bytes becomes its own buffer, without a
     /// copy. The callback `encoded` is applied to each newly allocated buffer.
-    pub fn pieces(
+    pub fn encode_as_buffers(
         &self,
         features: u64,
         shared: usize,
@@ -92,7 +92,7 @@ impl Request {
                 })
             }
             request => {
-                out.reserve(request.weight());
+                out.reserve(request.approximate_bytes());
                 request.put(features, &mut out);
             }
         }
@@ -103,10 +103,10 @@ impl Request {
 
 impl Response {
     /// Returns the approximate size in bytes, or 0 for responses that cannot be fetched in parts.
-    pub fn weight(&self) -> usize {
+    pub fn approximate_bytes(&self) -> usize {
         match self {
             Response::Reply { reply, .. } | Response::Finished { reply, .. } => reply.weight(),
-            Response::Step(response) => response.weight(),
+            Response::Step(response) => response.approximate_bytes(),
             Response::Part { items, .. } => items.len(),
             Response::Row(answer) => answer
                 .change
@@ -114,7 +114,7 @@ impl Response {
                 .iter()
                 .map(|it| it.payload.data_len())
                 .sum(),
-            Response::Compared(found) => weigh(&found.rows).1,
+            Response::Compared(found) => row_and_byte_counts(&found.rows).1,
             _ => 0,
         }
     }

@@ -16,29 +16,29 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use self::dot_changes::{changed_by, check_updates, gone_with, in_order};
+use self::dot_changes::{apply_row_change, check_updates, heads_first, superseded_dots};
 pub(super) use self::several::RegionDraft;
-use self::storing::{put, stored_form};
-use super::cache::ranks::Moved;
+use self::storing::{store_change, stored_form};
+use super::cache::ranks::RankUpdates;
 use super::cache::row_cache::NewHead;
-use super::checkpoint::region_notes::{note_derived, note_dots};
+use super::checkpoint::region_notes::{begin_derived_note, note_dots};
 use super::checkpoint::{self, CheckpointState};
 use super::data_size::DataSize;
-use super::doubt::version_names_unissued;
+use super::doubt::version_has_unissued_dot;
 use super::hints::NewHint;
 use super::long_work::ROW_BYTES;
 use super::pages::{PageChanges, may_be_paged};
-use super::region::{RegionState, difference, leaf_of};
+use super::region::{RegionState, leaf_of, merkle_hash_change};
 use super::stamps::Stamps;
 use super::{Applied, Replica};
 use crate::base::id::Region;
 use crate::base::invariant::{self, check, enforce};
 use crate::base::kind::{Kind, RowRole, Tag};
-use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
+use crate::causality::{Cell, Clock, Dot, KnownDots, RowChange, Version};
 use crate::metrics;
-use crate::model::draft::Changed;
+use crate::model::draft::ChangedRow;
 use crate::model::intent::KeyId;
-use crate::model::summarize::cleared_by;
+use crate::model::summarize::added_tombstone_union;
 use crate::model::{Delta, Fault, RowKey, RowSource, reindex};
 use crate::replica::cache::row_cache::RowCache;
 use crate::replica::observer::ObserverSlot;
@@ -63,29 +63,29 @@ pub(super) struct RowUpdate {
 
 impl RowUpdate {
     /// Returns whether this is the head row of a key without collections, so that no other row changes with it.
-    fn is_alone(&self) -> bool {
+    fn is_standalone_head(&self) -> bool {
         self.tag == Tag::HEAD && self.before.summary().is_none() && self.after.summary().is_none()
     }
 }
 
 /// The changed rows of one region, encoded for storage.
-struct ReadyRows {
+struct EncodedRows {
     heads: SmallVec<[RowUpdate; 1]>,
     /// For each head row: its row cache hash, the value to XOR into the Merkle tree, and its encoded bytes.
     marks: SmallVec<[(u128, u128, Option<Bytes>); 1]>,
     others: Vec<Change>,
-    moved: Moved,
+    moved: RankUpdates,
     growth: DataSize,
     /// Encoded log records: the clock's new dots and, from offset `derived_at`, the changes to Merkle tree and counts.
     notes: Vec<u8>,
     derived_at: usize,
 }
 
-impl ReadyRows {
+impl EncodedRows {
     /// Returns the changes to write to the store, and their number. Call it only once: it takes the row keys from `self.heads`
     /// instead of copying them.
     #[inline]
-    fn changes(&mut self) -> (impl Iterator<Item = Change>, usize) {
+    fn take_changes(&mut self) -> (impl Iterator<Item = Change>, usize) {
         let count = self.heads.len() + self.others.len();
         let heads = self
             .heads
@@ -151,13 +151,13 @@ impl ApplyPath<'_> {
         &self,
         state: &mut RegionState,
         region: Region,
-        changed: SmallVec<[Changed; 1]>,
+        changed: SmallVec<[ChangedRow; 1]>,
         counter: u64,
         fan_out: Option<bool>,
     ) -> Result<(Delta, Ticket), Fault> {
         let (delta, row_update, gained) =
             self.updates_of_draft(state, region, changed, counter, fan_out)?;
-        let ticket = self.pass(state, region, row_update, gained, None)?;
+        let ticket = self.apply_updates(state, region, row_update, gained, None)?;
         state.counter = counter;
         Ok((delta, ticket))
     }
@@ -168,10 +168,10 @@ impl ApplyPath<'_> {
         &self,
         state: &RegionState,
         region: Region,
-        changed: SmallVec<[Changed; 1]>,
+        changed: SmallVec<[ChangedRow; 1]>,
         counter: u64,
         fan_out: Option<bool>,
-    ) -> Result<(Delta, SmallVec<[RowUpdate; 1]>, Gained), Fault> {
+    ) -> Result<(Delta, SmallVec<[RowUpdate; 1]>, GainedDots), Fault> {
         // The dot counter must never go back, or a dot would be issued twice. See rule 6 (amnesia).
         let last = state.dot(state.counter);
         enforce!(
@@ -179,14 +179,14 @@ impl ApplyPath<'_> {
             "the write counter of {region} decreased from {last} to {counter}"
         );
         enforce!(
-            counter == last.counter || state.clock.highest(last.actor) <= last.counter,
+            counter == last.counter || state.clock.highest_counter(last.actor) <= last.counter,
             "{region} issues version numbers after {last}, but has already seen later ones"
         );
         check!(
-            counter == last.counter || counter <= self.identity.ceiling(),
+            counter == last.counter || counter <= self.identity.dot_lease_limit(),
             "{region} issued version number {counter}, beyond its reserved range"
         );
-        let mut gained = Gained::default();
+        let mut gained = GainedDots::default();
         (state.counter..counter).for_each(|n| gained.push(state.dot(n + 1)));
         let mut delta = Delta::new(region);
         let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
@@ -208,19 +208,23 @@ impl ApplyPath<'_> {
                     gained.push(*dot);
                 }
             }
-            if self.watches.any() {
+            if self.watches.any_active() {
                 let unseen = changed
                     .superseded
                     .iter()
                     .filter(|dot| !state.clock.contains(**dot));
                 let cells = (&*changed.before, &*changed.after);
                 self.watches
-                    .note_unseen(&changed.row, cells, unseen, |_| fan_out.is_some());
+                    .invalidate_if_unseen_writes(&changed.row, cells, unseen, |_| {
+                        fan_out.is_some()
+                    });
             }
             if let Some(conditional) = fan_out {
                 self.make_ready_to_send(state, &mut changed)?;
                 delta.rows.push((changed.row.clone(), changed.change()));
-                delta.kept.extend(changed.kept().filter(|_| conditional));
+                delta
+                    .kept
+                    .extend(changed.kept_dots().filter(|_| conditional));
             }
             row_update.push(self.row_update(region, changed.row, changed.before, changed.after)?);
         }
@@ -228,8 +232,12 @@ impl ApplyPath<'_> {
     }
 
     /// Converts the large values that a draft wrote into the form in which they are sent to peers.
-    fn make_ready_to_send(&self, state: &RegionState, changed: &mut Changed) -> Result<(), Fault> {
-        if !self.pages.concerns(&changed.after) || !may_be_paged(&changed.row) {
+    fn make_ready_to_send(
+        &self,
+        state: &RegionState,
+        changed: &mut ChangedRow,
+    ) -> Result<(), Fault> {
+        if !self.pages.needs_paging(&changed.after) || !may_be_paged(&changed.row) {
             return Ok(());
         }
         let texts = Arc::make_mut(&mut changed.after).dots_and_texts_mut();
@@ -237,8 +245,8 @@ impl ApplyPath<'_> {
             text.replace_pieces(&mut |piece| {
                 state
                     .effort
-                    .spend(piece.len() / ROW_BYTES, self.long_work)?;
-                self.pages.to_send(piece)
+                    .charge_rows(piece.len() / ROW_BYTES, self.long_work)?;
+                self.pages.sendable_form(piece)
             })?;
         }
         Ok(())
@@ -246,15 +254,15 @@ impl ApplyPath<'_> {
 
     /// Fails if the delta contains a patch that must be applied but whose base version is missing here. Runs before any state
     /// changes.
-    fn check_bases(&self, state: &RegionState, delta: &Delta) -> Result<(), Fault> {
+    fn check_patch_bases(&self, state: &RegionState, delta: &Delta) -> Result<(), Fault> {
         for (row, dot, text) in delta.large_texts() {
             if let Some(base) = text.patch().and_then(|patch| patch.base)
                 && !state.clock.contains(dot)
                 && !self
                     .reader
-                    .hides(state, row)?
+                    .hidden_dots(state, row)?
                     .is_some_and(|it| it.contains(dot))
-                && !self.reader.rows(state).head(row)?.holds(base)
+                && !self.reader.rows(state).read_row(row)?.holds(base)
             {
                 return Err(Fault::NoBase(row.clone()));
             }
@@ -273,33 +281,29 @@ impl ApplyPath<'_> {
     ) -> Result<Applied, Fault> {
         let mut missed_updates = Vec::new();
         let mut conflict = false;
-        state.effort.spend(delta.rows.len(), self.long_work)?;
-        self.check_bases(state, delta)?;
+        state.effort.charge_rows(delta.rows.len(), self.long_work)?;
+        self.check_patch_bases(state, delta)?;
         if let Some(clear) = &delta.clear {
-            self.receive_clear(state, delta.region, clear)?;
+            self.apply_peer_tombstone(state, delta.region, clear)?;
         }
         let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
-        let mut gained = Gained::default();
-        gained.extend(
-            delta
-                .dot_of_clear()
-                .filter(|dot| !state.clock.contains(*dot)),
-        );
-        for (row, change) in in_order(&delta.rows) {
-            let before = self.reader.rows(state).head(row)?;
-            let hides = self.hides_within(state, row, &row_update)?;
+        let mut gained = GainedDots::default();
+        gained.extend(delta.marker_dot().filter(|dot| !state.clock.contains(*dot)));
+        for (row, change) in heads_first(&delta.rows) {
+            let before = self.reader.rows(state).read_row(row)?;
+            let hides = self.hidden_dots_in_batch(state, row, &row_update)?;
             let known = gained.len();
-            let after = changed_by(&before, state, hides.as_ref(), &mut gained, change);
+            let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, change);
             let stands = after.as_ref().unwrap_or(&before);
-            if self.watches.any() {
-                let (unseen, is_own) = (gained[known..].iter(), |dot| delta.passed(dot));
+            if self.watches.any_active() {
+                let (unseen, is_own) = (gained[known..].iter(), |dot| delta.is_own_dot(dot));
                 self.watches
-                    .note_unseen(row, (&before, stands), unseen, is_own);
+                    .invalidate_if_unseen_writes(row, (&before, stands), unseen, is_own);
             }
             if let Some(now) = conflicts_at {
                 conflict |= delta.conflicts(change, stands, now);
             }
-            let is_unknown = |dot: &Dot| !state.clock.contains(*dot) && !delta.passed(*dot);
+            let is_unknown = |dot: &Dot| !state.clock.contains(*dot) && !delta.is_own_dot(*dot);
             let is_new = |dot: Dot| change.new.iter().any(|version| version.dot == dot);
             if change.superseded.iter().any(is_unknown) && stands.dots().any(|dot| !is_new(dot)) {
                 missed_updates.push(row.clone());
@@ -321,7 +325,7 @@ impl ApplyPath<'_> {
             missed_updates.extend(delta.counters_ahead_of(&state.clock).cloned());
         }
         if !row_update.is_empty() || !gained.is_empty() || hint.is_some() {
-            self.pass(state, delta.region, row_update, gained, hint)?;
+            self.apply_updates(state, delta.region, row_update, gained, hint)?;
         }
         // The clock must now contain every dot that the delta adds or supersedes, because the acknowledgement tells the sender
         // that they have been applied.
@@ -349,10 +353,10 @@ impl ApplyPath<'_> {
         region: Region,
         row: &Bytes,
         theirs: &Cell,
-        peer: Known<'_>,
+        peer: KnownDots<'_>,
     ) -> Result<Option<Ticket>, Fault> {
-        let before = self.reader.rows(state).head(row)?;
-        state.syncs_in_flight.note_compared(row, peer.clock);
+        let before = self.reader.rows(state).read_row(row)?;
+        state.syncs_in_flight.mark_compared(row, peer.clock);
         let mut change = RowChange::default();
         let mine_gone = before
             .dots()
@@ -365,27 +369,28 @@ impl ApplyPath<'_> {
                 .filter(|version| !before.holds(version.dot))
                 .cloned(),
         );
-        let mut gained = Gained::default();
-        let hides = self.reader.hides(state, row)?;
-        let after = changed_by(&before, state, hides.as_ref(), &mut gained, &change);
+        let mut gained = GainedDots::default();
+        let hides = self.reader.hidden_dots(state, row)?;
+        let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, &change);
         if after.is_none() && gained.is_empty() {
             return Ok(None);
         }
-        if self.watches.any() {
+        if self.watches.any_active() {
             let cells = (&*before, after.as_ref().unwrap_or(&before));
             self.watches
-                .note_unseen(row, cells, gained.iter(), |_| false);
+                .invalidate_if_unseen_writes(row, cells, gained.iter(), |_| false);
         }
         state.note_arrival(row, &change, Some(peer.clock));
         state
             .syncs_in_flight
-            .note_dropped(&change.superseded, peer.clock);
+            .record_deleted_by_pull(&change.superseded, peer.clock);
         let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
         if let Some(after) = after {
             self.note_arrival(row, &before, &after);
             row_update.push(self.row_update(region, row.clone(), before, Arc::new(after))?);
         }
-        self.pass(state, region, row_update, gained, None).map(Some)
+        self.apply_updates(state, region, row_update, gained, None)
+            .map(Some)
     }
 
     /// Records that a region's clock gains dots whose rows this replica has not seen.
@@ -395,27 +400,27 @@ impl ApplyPath<'_> {
 
     fn note_arrival(&self, row: &Bytes, before: &Cell, after: &Cell) {
         if after.dots().any(|dot| !before.holds(dot)) {
-            self.arrivals.note(row);
+            self.arrivals.record(row);
         }
     }
 
     /// Inserts versions that an anti-entropy pull found missing from a row. Unlike a normal merge, it does so even if the
     /// region's clock already contains their dots.
-    pub(super) fn put_back<'v>(
+    pub(super) fn restore_versions<'v>(
         &self,
         region: Region,
         row: &Bytes,
         versions: impl Iterator<Item = &'v Version> + Clone,
     ) -> Result<(), Fault> {
         let mut state = self.regions.lock(region);
-        self.identity.refuse_unissued(&state, || {
+        self.identity.reject_unissued_dot(&state, || {
             versions
                 .clone()
-                .any(|version| version_names_unissued(&state, version))
+                .any(|version| version_has_unissued_dot(&state, version))
         })?;
-        let before = self.reader.rows(&state).head(row)?;
+        let before = self.reader.rows(&state).read_row(row)?;
         let mut after = Cell::clone(&before);
-        let mut gained = Gained::default();
+        let mut gained = GainedDots::default();
         for version in versions.filter(|version| !before.holds(version.dot)) {
             after.insert(version.clone());
             gained.push(version.dot);
@@ -423,7 +428,7 @@ impl ApplyPath<'_> {
         gained.retain(|dot| !state.clock.contains(*dot));
         self.note_arrival(row, &before, &after);
         let row_update = self.row_update(region, row.clone(), before, Arc::new(after))?;
-        self.pass(
+        self.apply_updates(
             &mut state,
             region,
             [row_update].into_iter().collect(),
@@ -435,7 +440,7 @@ impl ApplyPath<'_> {
 
     /// Applies a peer's range tombstone to a region. If it deletes every local version, the region's key counts and digest are
     /// reset to empty; otherwise they are recomputed from the remaining rows. See rule 9 (digests).
-    pub(super) fn receive_clear(
+    pub(super) fn apply_peer_tombstone(
         &self,
         state: &mut RegionState,
         region: Region,
@@ -448,48 +453,49 @@ impl ApplyPath<'_> {
         {
             return Ok(());
         }
-        state.learn();
+        state.record_remote_change();
         let hides_all = clear.covers(&state.clock);
-        self.hide(state, region, clear)?;
+        self.store_range_tombstone(state, region, clear)?;
         if hides_all {
             state.reset_derived();
         } else {
-            self.rescan(state, region)
+            self.rebuild_derived_state(state, region)
                 .inspect_err(|_| state.is_miscounted = true)?;
         }
         Ok(())
     }
 
-    pub(super) fn hide(
+    pub(super) fn store_range_tombstone(
         &self,
         state: &mut RegionState,
         region: Region,
         clear: &Clock,
     ) -> Result<Ticket, Fault> {
-        self.hide_in_memory(state, region, clear)?;
-        let ticket = self.write_record(state, region)?;
+        self.extend_range_tombstone(state, region, clear)?;
+        let ticket = self.write_region_record(state, region)?;
         state.hidden_until = Some(ticket);
         Ok(ticket)
     }
 
     /// Adds `clear` to a region's range tombstone. The caller stores the region's record before it unlocks the region.
-    fn hide_in_memory(
+    fn extend_range_tombstone(
         &self,
         state: &mut RegionState,
         region: Region,
         clear: &Clock,
     ) -> Result<(), Fault> {
-        self.observer.note_region(region);
+        self.observer.notify_region_cleared(region);
         self.taps
-            .note_clear(region, || self.reader.stored_rows(region));
+            .mark_all_keys_dirty(region, || self.reader.stored_rows(region));
         if state.checkpoint != CheckpointState::Absent {
-            self.intake.submit([checkpoint::removal(region)], &[])?;
+            self.intake
+                .submit([checkpoint::checkpoint_deletion(region)], &[])?;
             state.checkpoint = CheckpointState::Absent;
         }
         let mut all = state.clear.clone().unwrap_or_default();
         all.join(clear);
-        state.syncs_in_flight.note_gone(clear);
-        state.set_clear(Some(all));
+        state.syncs_in_flight.record_superseded(clear);
+        state.set_range_tombstone(Some(all));
         Ok(())
     }
 
@@ -505,7 +511,7 @@ impl ApplyPath<'_> {
             self.partitions.of_token(*token) == region.partition
                 && row.first() == Some(&region.db.0)
         });
-        let tag = RowKey::split(&row)
+        let tag = RowKey::tag_and_element(&row)
             .map(|(tag, _)| tag)
             .filter(|tag| tag.role() != RowRole::Index);
         let (Some(token), Some(tag)) = (token, tag) else {
@@ -524,13 +530,13 @@ impl ApplyPath<'_> {
     }
 
     /// Returns the dots that range tombstones hide in a row, including the tombstones in the current batch.
-    fn hides_within(
+    fn hidden_dots_in_batch(
         &self,
         state: &RegionState,
         row: &Bytes,
         row_update: &[RowUpdate],
     ) -> Result<Option<Clock>, Fault> {
-        let mut hides = self.reader.hides(state, row)?;
+        let mut hides = self.reader.hidden_dots(state, row)?;
         if row_update.is_empty() || RowKey::is_head(row) {
             return Ok(hides);
         }
@@ -540,7 +546,7 @@ impl ApplyPath<'_> {
             .iter()
             .take_while(|row_update| row_update.tag == Tag::HEAD);
         for row_update in heads.filter(|row_update| Some(&row_update.row) == head.as_ref()) {
-            let clear = cleared_by(&row_update.before, &row_update.after);
+            let clear = added_tombstone_union(&row_update.before, &row_update.after);
             clear
                 .iter()
                 .for_each(|clear| hides.get_or_insert_default().join(clear));
@@ -549,60 +555,64 @@ impl ApplyPath<'_> {
     }
 
     /// Applies row updates: encodes them, submits them to storage, then updates the in-memory state.
-    fn pass(
+    fn apply_updates(
         &self,
         state: &mut RegionState,
         region: Region,
         row_update: SmallVec<[RowUpdate; 1]>,
-        gained: Gained,
+        gained: GainedDots,
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
         let mut pages = PageChanges::default();
-        let mut ready = self.make_ready(state, region, row_update, &gained, &mut pages)?;
+        let mut ready = self.encode_updates(state, region, row_update, &gained, &mut pages)?;
         let ticket = self.submit((state, region), &mut ready, pages, &gained, hint)?;
-        self.take_submitted(state, ready, gained, ticket);
+        self.update_memory_state(state, ready, gained, ticket);
         Ok(ticket)
     }
 
     /// Computes and encodes all rows to store. This first phase of applying a change may fail.
     #[inline(always)]
-    fn make_ready(
+    fn encode_updates(
         &self,
         state: &mut RegionState,
         region: Region,
         row_update: SmallVec<[RowUpdate; 1]>,
         gained: &[Dot],
         pages: &mut PageChanges,
-    ) -> Result<ReadyRows, Fault> {
+    ) -> Result<EncodedRows, Fault> {
         if invariant::is_checking() {
             check_updates(state, region, &row_update, gained);
         }
         self.observer.note_rows(region, &row_update);
-        if self.taps.any() {
+        if self.taps.any_open() {
             self.taps
                 .note_rows(&mut self.reader.rows(state), region, &row_update);
         }
         if !state.syncs_in_flight.is_empty() {
             state
                 .syncs_in_flight
-                .note_gone(&gone_with(&row_update, gained));
+                .record_superseded(&superseded_dots(&row_update, gained));
         }
         let mut growth = DataSize::default();
-        let (mut heads, cells, moved) = if row_update.iter().all(RowUpdate::is_alone) {
-            (row_update, Others::new(), Moved::new())
+        let (mut heads, cells, moved) = if row_update.iter().all(RowUpdate::is_standalone_head) {
+            (row_update, NonHeadRows::new(), RankUpdates::new())
         } else {
-            self.with_summaries(state, row_update, &mut growth)?
+            self.add_derived_rows(state, row_update, &mut growth)?
         };
         let (mut marks, mut others) = (SmallVec::<[_; 1]>::new(), Vec::with_capacity(cells.len()));
         for head in &mut heads {
-            if self.watches.any() {
-                self.watches
-                    .note_head(KeyId(region.db, head.token), &head.before, &head.after);
+            if self.watches.any_active() {
+                self.watches.invalidate_if_changed(
+                    KeyId(region.db, head.token),
+                    &head.before,
+                    &head.after,
+                );
             }
             let shown = state.clear.is_none().then_some(&*head.before);
-            self.page(state, pages, (&head.row, shown), &mut head.after)?;
+            self.store_large_values(state, pages, (&head.row, shown), &mut head.after)?;
             growth.count_head(&head.row, &head.before, &head.after);
-            let difference = difference(self.hash_seed, &head.row, &head.before, &head.after);
+            let difference =
+                merkle_hash_change(self.hash_seed, &head.row, &head.before, &head.after);
             marks.push((
                 self.row_cache.hash(&head.row),
                 difference,
@@ -610,32 +620,32 @@ impl ApplyPath<'_> {
             ));
         }
         for (row, mut cell) in cells {
-            self.page(state, pages, (&row, None), &mut cell)?;
-            others.push(put(row, &cell));
+            self.store_large_values(state, pages, (&row, None), &mut cell)?;
+            others.push(store_change(row, &cell));
         }
         for RowUpdate { row, after, .. } in &heads {
             // Update the region's list of keys that await range tombstone cleanup. Skip this in the common case that the list is
             // empty and this key needs no cleanup.
-            if after.is_ended() || !state.ended.is_empty() {
-                state.note_ended(row, after);
+            if after.needs_collection_cleanup() || !state.ended.is_empty() {
+                state.update_cleanup_list(row, after);
             }
         }
         let mut notes = Vec::with_capacity(64);
         note_dots(region, gained, &mut notes);
         let derived_at = notes.len();
-        if let Some(mut entries) = note_derived(state, region, &mut notes) {
+        if let Some(mut entries) = begin_derived_note(state, region, &mut notes) {
             for (head, (_, hash, _)) in heads.iter().zip(&marks) {
-                entries.head(
+                entries.put_head_change(
                     leaf_of(self.partitions, head.token),
                     *hash,
                     &head.before,
                     &head.after,
                 );
             }
-            entries.size(&growth);
+            entries.put_size(&growth);
             entries.finish(self.stamps.latest());
         }
-        Ok(ReadyRows {
+        Ok(EncodedRows {
             heads,
             marks,
             others,
@@ -648,14 +658,14 @@ impl ApplyPath<'_> {
 
     /// Updates the in-memory state after rows were submitted to storage. Unlike preparing and submitting them, this cannot fail.
     #[inline(always)]
-    fn take_submitted(
+    fn update_memory_state(
         &self,
         state: &mut RegionState,
-        ready: ReadyRows,
-        gained: Gained,
+        ready: EncodedRows,
+        gained: GainedDots,
         ticket: Ticket,
     ) {
-        let ReadyRows {
+        let EncodedRows {
             heads,
             marks,
             others,
@@ -669,7 +679,7 @@ impl ApplyPath<'_> {
             state
                 .tree
                 .toggle(leaf_of(self.partitions, head.token), difference);
-            if state.count(head.token, &head.before, &head.after) {
+            if state.count_head_change(head.token, &head.before, &head.after) {
                 metrics::siblings_made(Kind::Text);
             }
             let new = NewHead {
@@ -691,7 +701,7 @@ impl ApplyPath<'_> {
         }
         state.noted |= !gained.is_empty();
         if gained.iter().any(|dot| Some(dot.actor) != state.actor) {
-            state.learn();
+            state.record_remote_change();
         }
         gained.into_iter().for_each(|dot| {
             state.clock.add(dot);
@@ -699,15 +709,15 @@ impl ApplyPath<'_> {
     }
 
     /// Rebuilds a region's counts and Merkle tree from the rows that its range tombstone does not hide. Takes linear time.
-    fn rescan(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
+    fn rebuild_derived_state(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
         state.reset_derived();
         let mut fault = None;
         for row in self.reader.stored_rows(region)? {
-            match self.reader.rows(state).head(&row) {
-                Ok(cell) => self.take_in(state, &row, &cell),
+            match self.reader.rows(state).read_row(&row) {
+                Ok(cell) => self.add_head_to_derived_state(state, &row, &cell),
                 Err(error) => fault = Some(error),
             }
-            let rebuilt = reindex::of_row(&mut self.reader.rows(state), &row, None);
+            let rebuilt = reindex::repairs_for_row(&mut self.reader.rows(state), &row, None);
             rebuilt
                 .and_then(|rows| self.store_rows(state, rows))
                 .unwrap_or_else(|error| fault = Some(error));
@@ -716,19 +726,24 @@ impl ApplyPath<'_> {
     }
 
     /// Adds a visible head row to the region's counts and Merkle tree. The key's elements are included through its key summary.
-    pub(super) fn take_in(&self, state: &mut RegionState, row: &Bytes, cell: &Cell) {
+    pub(super) fn add_head_to_derived_state(
+        &self,
+        state: &mut RegionState,
+        row: &Bytes,
+        cell: &Cell,
+    ) {
         let Some(token) = RowKey::token_of(row).filter(|_| RowKey::is_head(row)) else {
             return;
         };
-        state.note_ended(row, cell);
-        state.digest(
+        state.update_cleanup_list(row, cell);
+        state.update_merkle_tree(
             leaf_of(self.partitions, token),
             self.hash_seed,
             row,
             &Cell::default(),
             cell,
         );
-        state.count(token, &Cell::default(), cell);
+        state.count_head_change(token, &Cell::default(), cell);
         state.size.count_head(row, &Cell::default(), cell);
     }
 
@@ -741,13 +756,13 @@ impl ApplyPath<'_> {
         (before, after): (Arc<Cell>, Arc<Cell>),
     ) -> Result<(), Fault> {
         let update = self.row_update(region, row, before, after)?;
-        self.pass(state, region, [update].into(), Gained::new(), None)
+        self.apply_updates(state, region, [update].into(), GainedDots::new(), None)
             .map(drop)
     }
 }
 
 /// The row keys and new contents of changed rows other than head rows.
-type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
+type NonHeadRows = SmallVec<[(Bytes, Arc<Cell>); 2]>;
 
 /// The dots that a change adds to the region's clock.
-type Gained = SmallVec<[Dot; 2]>;
+type GainedDots = SmallVec<[Dot; 2]>;

@@ -11,34 +11,38 @@ use crate::ring::Token;
 
 /// Collection elements received from peers are counted per group of keys. This many high bits of a key's token select its group:
 /// the 14 bits of the hash slot, plus two.
-const BITS: u32 = 16;
+const KEY_GROUP_BITS: u32 = 16;
 
 pub(crate) struct Arrivals(Box<[AtomicU32]>);
 
 impl Arrivals {
     pub(super) fn new() -> Arrivals {
-        Arrivals((0..1 << BITS).map(|_| AtomicU32::new(0)).collect())
+        Arrivals(
+            (0..1 << KEY_GROUP_BITS)
+                .map(|_| AtomicU32::new(0))
+                .collect(),
+        )
     }
 
     /// Records that a row received a version from another node. Call it with the key locked, before the version becomes readable.
-    pub(super) fn note(&self, row: &[u8]) {
+    pub(super) fn record(&self, row: &[u8]) {
         if !RowKey::is_head(row)
-            && let Some(count) = RowKey::token_of(row).and_then(|token| self.count(token))
+            && let Some(count) = RowKey::token_of(row).and_then(|token| self.counter_of(token))
         {
             count.fetch_add(1, Ordering::SeqCst);
         }
     }
 
     /// Returns a number that changes whenever an element of one of these keys arrives from another node.
-    pub(crate) fn mark(&self, keys: &[Token]) -> u32 {
-        let counts = keys.iter().filter_map(|token| self.count(*token));
+    pub(crate) fn count_for_keys(&self, keys: &[Token]) -> u32 {
+        let counts = keys.iter().filter_map(|token| self.counter_of(*token));
         counts.fold(0, |sum, count| {
             sum.wrapping_add(count.load(Ordering::SeqCst))
         })
     }
 
-    fn count(&self, token: Token) -> Option<&AtomicU32> {
-        let shift = Token::MAX.raw().ilog2() + 1 - BITS;
+    fn counter_of(&self, token: Token) -> Option<&AtomicU32> {
+        let shift = Token::MAX.raw().ilog2() + 1 - KEY_GROUP_BITS;
         self.0.get((token.raw() >> shift) as usize)
     }
 }

@@ -11,19 +11,19 @@ use bytes::Bytes;
 
 use super::Replica;
 use super::cache::row_cache::decode;
-use super::region::{Audited, RegionState, Tally, row_hash};
+use super::region::{AuditStatus, KeyCounts, RegionState, row_hash};
 use crate::base::id::Region;
 use crate::base::invariant::check;
 use crate::base::kind::RowRole;
 use crate::causality::{Cell, KeySummary, KindSummary};
-use crate::model::summarize::{count_row, index_of};
+use crate::model::summarize::{count_row, index_row_of};
 use crate::model::{Fault, RowKey};
 use crate::replica::read::row_bounds;
 use crate::storage::{Space, Ticket};
 
 /// An audit run ends after this many rows, and skips any region that has more.
-const MOST_ROWS: usize = 2_000;
-/// Every this many bytes of a row count as one additional row towards [`MOST_ROWS`].
+const MAX_AUDITED_ROWS: usize = 2_000;
+/// Every this many bytes of a row count as one additional row towards [`MAX_AUDITED_ROWS`].
 const BYTES_PER_ROW: usize = 4 << 10;
 
 type Rows = Vec<(Bytes, Cell)>;
@@ -34,14 +34,14 @@ impl Replica {
         let committed = self.committer.committed();
         self.terms.audit(&*self.store, self.partitions, committed);
         let due = |region| {
-            let state = self.regions.peek(region)?;
+            let state = self.regions.try_lock_existing(region)?;
             let version = version_of(&state).filter(|(_, last)| *last <= committed)?;
             match state.audited {
-                Audited::Never => Some((None, region, version)),
-                Audited::At(before) if before != state.last => {
+                AuditStatus::Never => Some((None, region, version)),
+                AuditStatus::At(before) if before != state.last => {
                     Some((Some(before), region, version))
                 }
-                Audited::At(_) | Audited::TooLarge => None,
+                AuditStatus::At(_) | AuditStatus::TooLarge => None,
             }
         };
         let mut due: Vec<_> = self.regions().filter_map(due).collect();
@@ -49,36 +49,36 @@ impl Replica {
         let mut read = 0;
         for (_, region, version) in due {
             // Ignore read errors: the commands that need these rows report them.
-            let Ok(rows) = self.read_back(region, &mut read) else {
+            let Ok(rows) = self.read_stored_rows(region, &mut read) else {
                 return;
             };
-            let state = self.regions.peek(region);
+            let state = self.regions.try_lock_existing(region);
             if let Some(mut state) = state.filter(|state| version_of(state) == Some(version)) {
-                state.audited = rows.map_or(Audited::TooLarge, |rows| {
+                state.audited = rows.map_or(AuditStatus::TooLarge, |rows| {
                     self.audit_region(&state, region, &rows);
-                    Audited::At(state.last)
+                    AuditStatus::At(state.last)
                 });
             }
-            if read >= MOST_ROWS {
+            if read >= MAX_AUDITED_ROWS {
                 return;
             }
         }
     }
 
     /// Returns a region's stored rows, or `None` if there are too many. Adds their number to `read`.
-    fn read_back(&self, region: Region, read: &mut usize) -> Result<Option<Rows>, Fault> {
+    fn read_stored_rows(&self, region: Region, read: &mut usize) -> Result<Option<Rows>, Fault> {
         let [from, to] = row_bounds(self.partitions, region);
         let (mut rows, mut weight) = (Vec::new(), 0);
         self.store.visit(Space::Data, &from, &to, &mut |row, raw| {
             weight += 1 + (row.len() + raw.len()) / BYTES_PER_ROW;
-            if weight > MOST_ROWS {
+            if weight > MAX_AUDITED_ROWS {
                 return ControlFlow::Break(());
             }
             rows.push(decode(raw).map(|cell| (Bytes::copy_from_slice(row), cell)));
             ControlFlow::Continue(())
         })?;
         *read += weight.max(1);
-        (weight <= MOST_ROWS)
+        (weight <= MAX_AUDITED_ROWS)
             .then(|| rows.into_iter().collect())
             .transpose()
     }
@@ -92,13 +92,14 @@ impl Replica {
                     "version {dot} is stored in {region} but is missing from its clock"
                 );
             }
-            self.apply_path().take_in(&mut derived, row, cell);
+            self.apply_path()
+                .add_head_to_derived_state(&mut derived, row, cell);
             derived.size.count_element(row, &Cell::default(), cell);
         }
         // The in-memory counts and Merkle tree must match the stored rows. See rule 9 (digests).
-        let counts = |state: &RegionState| Tally {
+        let counts = |state: &RegionState| KeyCounts {
             next_deadline: 0,
-            ..state.tally()
+            ..state.key_counts()
         };
         let (counted, stored) = (counts(state), counts(&derived));
         check!(
@@ -130,7 +131,7 @@ impl Replica {
         let Some(((head_row, head), others)) = rows.split_first() else {
             return;
         };
-        let hides = head.hides();
+        let hides = head.hidden_dots();
         let mut stored = KeySummary::default();
         let (mut indexed, mut to_index) = (BTreeSet::new(), Vec::new());
         for (row, cell) in others {
@@ -143,11 +144,11 @@ impl Replica {
             count_row(&mut stored, row, &cell, |row, cell| {
                 row_hash(self.hash_seed, row, cell)
             });
-            match RowKey::split(row) {
+            match RowKey::tag_and_element(row) {
                 Some((tag, _)) if tag.role() == RowRole::Index => {
                     indexed.extend((!cell.is_empty()).then_some(row))
                 }
-                Some((tag, _)) => to_index.extend(index_of(head_row, tag, row, &cell)),
+                Some((tag, _)) => to_index.extend(index_row_of(head_row, tag, row, &cell)),
                 None => {}
             }
         }

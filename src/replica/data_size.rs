@@ -52,7 +52,7 @@ impl DataSize {
     /// Accounts for a change in a head row's visible versions.
     #[inline]
     pub(crate) fn count_head(&mut self, row: &[u8], before: &Cell, after: &Cell) {
-        let (old, new) = (elements(before), elements(after));
+        let (old, new) = (element_count(before), element_count(after));
         self.head_bytes += row_bytes(row, after, new) - row_bytes(row, before, old);
         self.visible_elements += new - old;
     }
@@ -60,7 +60,8 @@ impl DataSize {
     /// Accounts for a change in an element row's stored versions.
     pub(crate) fn count_element(&mut self, row: &[u8], before: &Cell, after: &Cell) {
         let counts = |role: RowRole| matches!(role, RowRole::Element | RowRole::Side);
-        let Some((tag, _)) = RowKey::split(row).filter(|(tag, _)| counts(tag.role())) else {
+        let Some((tag, _)) = RowKey::tag_and_element(row).filter(|(tag, _)| counts(tag.role()))
+        else {
             return;
         };
         // Each member of a sorted set has an index row of about its own size.
@@ -79,21 +80,24 @@ impl DataSize {
 
     /// Resets the size of the visible rows to zero. The totals of stored elements are kept, because they include rows that a
     /// range tombstone hides.
-    pub(crate) fn hide_all(&mut self) {
+    pub(crate) fn reset_visible(&mut self) {
         (self.head_bytes, self.visible_elements) = (0, 0);
     }
 
     /// Bytes of the visible rows.
     pub(crate) fn bytes(&self) -> u64 {
-        self.with_elements(self.head_bytes, self.visible_elements)
+        self.bytes_with_elements(self.head_bytes, self.visible_elements)
     }
 
     /// Estimates the bytes of one key from its head row.
-    pub(crate) fn of_key(&self, row: &[u8], head: &Cell) -> u64 {
-        self.with_elements(row_bytes(row, head, elements(head)), elements(head))
+    pub(crate) fn estimate_key_bytes(&self, row: &[u8], head: &Cell) -> u64 {
+        self.bytes_with_elements(
+            row_bytes(row, head, element_count(head)),
+            element_count(head),
+        )
     }
 
-    fn with_elements(&self, bytes: i64, count: i64) -> u64 {
+    fn bytes_with_elements(&self, bytes: i64, count: i64) -> u64 {
         let all = i128::from(self.element_bytes) * i128::from(count);
         let share = all.checked_div(self.stored_elements.into()).unwrap_or(0);
         u64::try_from(i128::from(bytes) + share).unwrap_or(0)
@@ -101,7 +105,7 @@ impl DataSize {
 }
 
 #[inline]
-fn elements(head: &Cell) -> i64 {
+fn element_count(head: &Cell) -> i64 {
     head.summary().map_or(0, |summary| {
         summary.parts.iter().map(|part| part.rows as i64).sum()
     })

@@ -6,45 +6,45 @@
 //! leased counters after an unclean stop, and the dots of a former actor count as foreign.
 
 use super::region::RegionState;
-use crate::causality::counter::Seen;
-use crate::causality::{Cell, Clock, Dot, Known, Payload, Version};
+use crate::causality::counter::CancelledSums;
+use crate::causality::{Cell, Clock, Dot, KnownDots, Payload, Version};
 use crate::model::Delta;
 
 /// Returns whether a delta contains a dot of this node that the node never issued.
-pub(super) fn delta_names_unissued(state: &RegionState, delta: &Delta) -> bool {
+pub(super) fn delta_has_unissued_dot(state: &RegionState, delta: &Delta) -> bool {
     let unissued = |dot: &Dot| state.is_unissued(*dot);
     delta
         .clear
         .as_ref()
         .is_some_and(|clear| state.has_unissued(clear))
-        || delta.kept.iter().chain(&delta.dot_of_clear()).any(unissued)
+        || delta.kept.iter().chain(&delta.marker_dot()).any(unissued)
         || delta.rows.iter().any(|(_, change)| {
             change.superseded.iter().any(unissued)
                 || change
                     .new
                     .iter()
-                    .any(|version| version_names_unissued(state, version))
+                    .any(|version| version_has_unissued_dot(state, version))
         })
 }
 
 /// Returns whether a peer's clock or range tombstone contains a dot of this node that the node never issued.
-pub(super) fn clock_names_unissued(state: &RegionState, peer: Known<'_>) -> bool {
+pub(super) fn clock_has_unissued_dot(state: &RegionState, peer: KnownDots<'_>) -> bool {
     let has = |clock: &Clock| state.has_unissued(clock);
     has(peer.clock) || peer.clear.is_some_and(has)
 }
 
 /// Returns whether a peer's row, or its clock at the start of the sync, contains a dot of this node that the node never issued.
-pub(super) fn peer_names_unissued(state: &RegionState, cell: &Cell, peer: Known<'_>) -> bool {
+pub(super) fn peer_has_unissued_dot(state: &RegionState, cell: &Cell, peer: KnownDots<'_>) -> bool {
     cell.versions()
         .iter()
-        .any(|version| version_names_unissued(state, version))
-        || clock_names_unissued(state, peer)
+        .any(|version| version_has_unissued_dot(state, version))
+        || clock_has_unissued_dot(state, peer)
 }
 
 /// Returns whether a version refers to a dot of this node that the node never issued.
-pub(super) fn version_names_unissued(state: &RegionState, version: &Version) -> bool {
+pub(super) fn version_has_unissued_dot(state: &RegionState, version: &Version) -> bool {
     let unissued = |dot: Dot| state.is_unissued(dot);
-    let seen_unissued = |seen: &Seen| {
+    let seen_unissued = |seen: &CancelledSums| {
         let mut stood = seen
             .iter()
             .map(|(share, counter, _)| Dot::new(share.actor, *counter));

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::invariant::check;
-use crate::causality::expiry::{of_key, of_whole};
+use crate::causality::expiry::{key_level_deadline, latest_deadline};
 use crate::causality::{Cell, KeySummary};
 use crate::model::Visible;
 use crate::ring::slot::Token;
@@ -29,12 +29,12 @@ pub(crate) struct ExpiryIndex {
     sum: ExpirySum,
     /// Set in a reservation's private index, which only collects deadline changes for the region's index to apply later.
     moves: Option<Vec<MovedDeadline>>,
-    spilled: Option<Box<Spilled>>,
+    spilled: Option<Box<SpilledDeadlines>>,
 }
 
 /// Lower bounds on the expiry times of keys that were evicted from the expiry index to save memory.
 #[derive(Debug)]
-struct Spilled {
+struct SpilledDeadlines {
     /// For each Merkle leaf, a lower bound on the expiry times of keys evicted from the expiry index. It may be too early,
     /// because deleting a key does not update it.
     earliest: [u64; LEAVES],
@@ -48,9 +48,9 @@ struct Spilled {
     is_restored: bool,
 }
 
-impl Spilled {
-    fn new() -> Box<Spilled> {
-        Box::new(Spilled {
+impl SpilledDeadlines {
+    fn new() -> Box<SpilledDeadlines> {
+        Box::new(SpilledDeadlines {
             earliest: [u64::MAX; LEAVES],
             first: u64::MAX,
             visit: None,
@@ -58,7 +58,7 @@ impl Spilled {
         })
     }
 
-    fn note(&mut self, leaf: usize, end: u64) {
+    fn record_deadline(&mut self, leaf: usize, end: u64) {
         self.earliest[leaf] = self.earliest[leaf].min(end);
         self.first = self.first.min(end);
     }
@@ -85,8 +85,8 @@ impl ExpiryIndex {
         for (leaf, end) in earliest {
             index
                 .spilled
-                .get_or_insert_with(Spilled::new)
-                .note(leaf, end);
+                .get_or_insert_with(SpilledDeadlines::new)
+                .record_deadline(leaf, end);
         }
         index
     }
@@ -119,8 +119,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// Returns an index that buffers a reservation's deadline changes until [`ExpiryIndex::rejoin`] applies them.
-    pub(crate) fn of_moves() -> ExpiryIndex {
+    /// Returns an index that buffers a reservation's deadline changes until [`ExpiryIndex::merge_back`] applies them.
+    pub(crate) fn new_change_buffer() -> ExpiryIndex {
         ExpiryIndex {
             moves: Some(Vec::new()),
             ..ExpiryIndex::default()
@@ -128,14 +128,19 @@ impl ExpiryIndex {
     }
 
     /// Applies the expiry time changes that a long command buffered in `part` while it ran without the region's lock.
-    pub(crate) fn rejoin(&mut self, part: &ExpiryIndex) {
+    pub(crate) fn merge_back(&mut self, part: &ExpiryIndex) {
         for &(token, before, after) in part.moves.iter().flatten() {
-            self.moved(token, before, after);
+            self.update_deadline(token, before, after);
         }
     }
 
     /// Changes the deadline of the key with hash `token` from `before` to `after`, in milliseconds since the epoch.
-    pub(crate) fn moved(&mut self, token: Token, before: Option<u64>, after: Option<u64>) {
+    pub(crate) fn update_deadline(
+        &mut self,
+        token: Token,
+        before: Option<u64>,
+        after: Option<u64>,
+    ) {
         if before == after {
             return;
         }
@@ -173,7 +178,7 @@ impl ExpiryIndex {
         true
     }
 
-    pub(crate) fn entries(&self) -> usize {
+    pub(crate) fn entry_count(&self) -> usize {
         self.keys.len()
     }
 
@@ -183,9 +188,9 @@ impl ExpiryIndex {
         while self.keys.len() > most
             && let Some(((end, token), _)) = self.keys.pop_last()
         {
-            let spilled = self.spilled.get_or_insert_with(Spilled::new);
+            let spilled = self.spilled.get_or_insert_with(SpilledDeadlines::new);
             spilled.is_restored = false;
-            spilled.note(leaf_of(token), end);
+            spilled.record_deadline(leaf_of(token), end);
         }
     }
 
@@ -203,7 +208,7 @@ impl ExpiryIndex {
     }
 
     /// Starts or resumes scanning a Merkle leaf for expired keys. Returns the key hash at which to resume, or 0.
-    pub(crate) fn begin_visit(&mut self, leaf: usize) -> u64 {
+    pub(crate) fn begin_leaf_scan(&mut self, leaf: usize) -> u64 {
         let Some(spilled) = &mut self.spilled else {
             return 0;
         };
@@ -216,11 +221,11 @@ impl ExpiryIndex {
 
     /// Records the result of scanning part of a Merkle leaf's keys for expiry times: the `earliest` one found, and the token at
     /// which to resume, if any.
-    pub(crate) fn end_visit(&mut self, leaf: usize, earliest: u64, next: Option<u64>) {
+    pub(crate) fn end_leaf_scan(&mut self, leaf: usize, earliest: u64, next: Option<u64>) {
         let Some(spilled) = &mut self.spilled else {
             return;
         };
-        spilled.note(leaf, earliest);
+        spilled.record_deadline(leaf, earliest);
         if spilled.visit.is_some_and(|(visited, _)| visited == leaf) {
             spilled.visit = next.map(|next| (leaf, next));
         }
@@ -235,7 +240,7 @@ impl ExpiryIndex {
     }
 
     /// Returns the earliest deadline, or a lower bound on it if entries were dropped to save memory.
-    pub(crate) fn first(&self) -> Option<u64> {
+    pub(crate) fn earliest_deadline(&self) -> Option<u64> {
         let exact = self.keys.first_key_value().map(|((end, _), _)| *end);
         let spilled = self
             .spilled
@@ -245,7 +250,7 @@ impl ExpiryIndex {
     }
 
     /// Returns the tokens of the in-memory entries whose deadline is within `period`.
-    pub(crate) fn within(&self, period: std::ops::Range<u64>) -> Vec<Token> {
+    pub(crate) fn tokens_expiring_in(&self, period: std::ops::Range<u64>) -> Vec<Token> {
         let from = self
             .keys
             .range((period.start.saturating_sub(1), Token::MAX)..);
@@ -254,7 +259,7 @@ impl ExpiryIndex {
     }
 
     /// Returns the tokens of up to `limit` entries that have expired at `now`, choosing the earliest deadlines.
-    pub(crate) fn due(&self, now: u64, limit: usize) -> BTreeSet<Token> {
+    pub(crate) fn expired_tokens(&self, now: u64, limit: usize) -> BTreeSet<Token> {
         self.keys
             .keys()
             .take_while(|(end, _)| *end < now)
@@ -265,23 +270,23 @@ impl ExpiryIndex {
 }
 
 /// Returns the deadline of a head row's key, or of its first expiring element; `None` if the key is absent or never expires.
-pub(crate) fn end_of(row: &Cell) -> Option<u64> {
-    end_of_text(row)
+pub(crate) fn head_deadline(row: &Cell) -> Option<u64> {
+    string_deadline(row)
         .into_iter()
         .chain(
             row.summary()
-                .and_then(|summary| end_of_collections(row, summary)),
+                .and_then(|summary| collections_deadline(row, summary)),
         )
         .min()
 }
 
 /// Returns the earliest deadline of a key's collections or their elements. The key's deadline is ignored if elements were written
 /// after it, because those keep the collection alive.
-fn end_of_collections(row: &Cell, summary: &KeySummary) -> Option<u64> {
-    let there = || summary.parts.iter().filter(|part| part.is_there());
-    let end = of_whole(row.versions());
+fn collections_deadline(row: &Cell, summary: &KeySummary) -> Option<u64> {
+    let there = || summary.parts.iter().filter(|part| part.exists());
+    let end = key_level_deadline(row.versions());
     let whole = end
-        .reach(row.versions())
+        .write_cutoff_ms(row.versions())
         .filter(|reach| there().next().is_some() && there().all(|part| part.latest <= *reach))
         .and(end.ms());
     let own = there()
@@ -290,8 +295,8 @@ fn end_of_collections(row: &Cell, summary: &KeySummary) -> Option<u64> {
     whole.into_iter().chain(own).min()
 }
 
-fn end_of_text(row: &Cell) -> Option<u64> {
-    let end = of_key(row.versions()).ms()?;
+fn string_deadline(row: &Cell) -> Option<u64> {
+    let end = latest_deadline(row.versions()).ms()?;
     // Return the expiry time only if the key really disappears then. A version written after that time is not affected by it, and
     // keeps the key alive.
     let ends =

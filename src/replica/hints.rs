@@ -27,7 +27,7 @@ use crate::ring::partition::Partitions;
 use crate::storage::{Change, Space, Store, StoreError, Ticket};
 
 /// The maximum size in bytes of a delta that is kept as a hint.
-const LARGEST: usize = 1 << 20;
+const MAX_HINT_BYTES: usize = 1 << 20;
 
 /// Statistics of the hints kept for one owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -88,7 +88,7 @@ impl NewHint {
     /// Encodes a hint. Returns `None` if the delta is too large for one row.
     pub(super) fn new(owner: NodeId, delta: &Delta, now: u64) -> Option<NewHint> {
         let mut pieces = delta.large_texts().flat_map(|(.., text)| text.pieces());
-        if pieces.any(|piece| piece.large().is_some()) || delta.weight() > LARGEST {
+        if pieces.any(|piece| piece.large().is_some()) || delta.approx_bytes() > MAX_HINT_BYTES {
             metrics::HINTS_SKIPPED.increment();
             return None;
         }
@@ -118,7 +118,7 @@ impl Hints {
         };
         let mut odd = false;
         store.visit(Space::Hints, &[], &[], &mut |key, raw| {
-            match (owner_and_number(key), read_head(raw)) {
+            match (owner_and_number(key), read_header(raw)) {
                 (Some((owner, number)), Ok((ms, partition))) => {
                     inner.add(owner, number, ms, key.len() + raw.len(), partition);
                 }
@@ -139,14 +139,19 @@ impl Hints {
 
     /// Stores a hint for `owner` with a delta that this node wrote itself while standing in for that owner. May be called from
     /// the callback with which a commit replicates its delta.
-    pub(crate) fn keep_own(&self, owner: NodeId, delta: &Delta, now: u64) -> Result<Ticket, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+    pub(crate) fn store_for_own_write(
+        &self,
+        owner: NodeId,
+        delta: &Delta,
+        now: u64,
+    ) -> Result<Ticket, Fault> {
+        self.intake.check_accepts(Intake::Removals)?;
         self.submit([], &[], NewHint::new(owner, delta, now))
     }
 
     /// Reads about `limit_bytes` of `owner`'s hints from the store, in order, starting after sequence number `after`. Returns at
     /// least one hint if any remains.
-    pub(crate) fn after(
+    pub(crate) fn read_after(
         &self,
         owner: NodeId,
         after: Option<u64>,
@@ -162,7 +167,7 @@ impl Hints {
         let visited = self.store.visit(
             Space::Hints,
             &key_of(owner, from),
-            &end_of(owner),
+            &key_upper_bound(owner),
             &mut |key, raw| {
                 bytes = bytes.saturating_add(raw.len());
                 match (owner_and_number(key), read(raw)) {
@@ -186,7 +191,7 @@ impl Hints {
     }
 
     /// Deletes hints that `owner` has received or will never need.
-    pub fn forget(&self, owner: NodeId, numbers: &[u64]) -> Result<Ticket, Fault> {
+    pub fn delete(&self, owner: NodeId, numbers: &[u64]) -> Result<Ticket, Fault> {
         let mut inner = self.inner.lock();
         let removed = numbers
             .iter()
@@ -246,7 +251,7 @@ impl Hints {
             .last
             .saturating_add(1);
         let row = Change::put(Space::Hints, key_of(hint.owner, number), hint.value);
-        let weight = row.weight();
+        let weight = row.size_bytes();
         let ticket = self.intake.submit(changes.into_iter().chain([row]), note)?;
         inner.add(hint.owner, number, hint.ms, weight, hint.partition);
         Ok(ticket)
@@ -321,7 +326,7 @@ fn key_of(owner: NodeId, number: u64) -> Bytes {
 }
 
 /// Returns the exclusive upper bound of an owner's hint keys. It is empty (unbounded) for the highest possible node id.
-fn end_of(owner: NodeId) -> Bytes {
+fn key_upper_bound(owner: NodeId) -> Bytes {
     owner
         .0
         .checked_add(1)
@@ -344,7 +349,7 @@ fn read(raw: &[u8]) -> Decoded<(u64, Delta)> {
 }
 
 /// Decodes only a hint's arrival time and partition.
-fn read_head(raw: &[u8]) -> Decoded<(u64, Partition)> {
+fn read_header(raw: &[u8]) -> Decoded<(u64, Partition)> {
     let mut reader = Reader::new(Bytes::copy_from_slice(raw.get(..11).unwrap_or(raw)));
     Ok((reader.u64()?, read_region(&mut reader)?.partition))
 }

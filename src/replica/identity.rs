@@ -37,25 +37,25 @@ use crate::base::codec::{DecodeError, Decoded, Reader};
 use crate::base::id::ActorId;
 use crate::base::invariant::enforce;
 use crate::model::Fault;
-use crate::model::view::UNISSUED;
+use crate::model::view::UNISSUED_DOT_MESSAGE;
 use crate::storage::{Change, Durability, Fingerprint, Space, Store, StoreError};
 
 /// The number of dots per region that one disk sync reserves in advance. A busy region uses a few hundred thousand per second.
-const LEASE: u64 = 1 << 22;
+const DOTS_PER_LEASE: u64 = 1 << 22;
 
 /// After an unclean stop, dot counters resume above the old dot lease, leaving a random gap of less than 2^(64 − `NEARNESS`).
-const NEARNESS: u32 = 30;
+const RESTART_GAP_SHIFT: u32 = 30;
 
 /// The format version, stored in the first byte of the identity file.
 const FORMAT: u8 = 2;
 
 /// The key in [`Space::Node`] of the row that a clean shutdown writes last, so that the next start can detect a truncated
 /// write-ahead log. Its value is the highest reserved dot counter, which is unique to that run of the node.
-pub const LAST_KEY: &[u8] = b"last";
+pub const SHUTDOWN_MARKER_KEY: &[u8] = b"last";
 
 /// The persisted identity: actor id, dot lease and shutdown state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Mark {
+struct IdentityRecord {
     actor: ActorId,
     /// No region has issued a dot counter above this value.
     ceiling: u64,
@@ -72,9 +72,9 @@ struct Mark {
     synced: bool,
 }
 
-/// The startup conditions from which [`Identity::take_up`] chooses the actor and detects data loss.
+/// The startup conditions from which [`Identity::open`] chooses the actor and detects data loss.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Circumstances {
+pub(crate) struct StartupConditions {
     /// A random actor id, used if the stored one cannot be reused.
     pub(crate) fresh: ActorId,
     /// Whether the store holds rows. A node with rows but no `MARK` file cannot tell whether it has lost writes, so it starts as
@@ -119,17 +119,17 @@ pub struct Identity {
 
 impl Identity {
     /// Resumes the stored identity, or creates a new one.
-    pub(super) fn take_up(
+    pub(super) fn open(
         store: Arc<dyn Store>,
-        given: Circumstances,
+        given: StartupConditions,
     ) -> Result<Identity, StoreError> {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
         let mark = store
             .mark()?
-            .map(|raw| Mark::read(raw).map_err(|error| damaged(&error)))
+            .map(|raw| IdentityRecord::read(raw).map_err(|error| corruption_error(&error)))
             .transpose()?;
         mark.filter(|mark| mark.clean)
-            .map_or(Ok(()), |mark| check_end(&*store, &mark))?;
+            .map_or(Ok(()), |mark| check_shutdown_marker(&*store, &mark))?;
         let known = mark.filter(|mark| mark.fingerprint == fingerprint);
         let amnesiac = match (known, mark) {
             (Some(mark), _) => mark.amnesiac || mark.may_have_lost_unsynced_writes(boot),
@@ -142,7 +142,10 @@ impl Identity {
         let nonce = xxh3_64(&given.fresh.0.to_be_bytes());
         let (actor, floor) = match known {
             Some(mark) if mark.clean => (mark.actor, mark.floor),
-            Some(mark) => (mark.actor, mark.ceiling.saturating_add(nonce >> NEARNESS)),
+            Some(mark) => (
+                mark.actor,
+                mark.ceiling.saturating_add(nonce >> RESTART_GAP_SHIFT),
+            ),
             None => (given.fresh, 0),
         };
         // Start the dot lease above the previous run's, even if the actor has changed. The shutdown record identifies a run by
@@ -171,7 +174,7 @@ impl Identity {
             marking: Mutex::new(()),
             trusted: Notify::new(),
         };
-        identity.raise(spent.saturating_add(LEASE))?;
+        identity.extend_dot_lease(spent.saturating_add(DOTS_PER_LEASE))?;
         Ok(identity)
     }
 
@@ -184,40 +187,40 @@ impl Identity {
     }
 
     /// Returns whether the node reused the actor id of its previous run at startup.
-    pub fn is_continued(&self) -> bool {
+    pub fn is_actor_reused(&self) -> bool {
         self.continued
     }
 
     /// Returns whether this node may have lost acknowledged writes, or another node may be using its actor id. Such a node counts
-    /// in no quorum until it has caught up and called [`Identity::recovered`].
+    /// in no quorum until it has caught up and called [`Identity::mark_recovered`].
     pub fn is_amnesiac(&self) -> bool {
         self.amnesiac.load(Ordering::Acquire) || self.incarnation().doubted.load(Ordering::Acquire)
     }
 
     /// Returns whether the actor is new, or enough peers have confirmed that they know no later dot of it. Until then no dots are
     /// issued.
-    pub fn is_proven(&self) -> bool {
+    pub fn is_actor_confirmed(&self) -> bool {
         self.incarnation().proven.load(Ordering::Acquire)
     }
 
     /// Returns whether a peer or client has sent a dot of this actor that it never issued. If so, no dots are issued until
-    /// [`Identity::take_actor`].
-    pub fn is_doubted(&self) -> bool {
+    /// [`Identity::switch_actor`].
+    pub fn is_actor_suspended(&self) -> bool {
         self.incarnation().doubted.load(Ordering::Acquire)
     }
 
     /// Allows this node to issue dots under its actor id. Call it once enough peers have confirmed that they know no later dot of
     /// that actor than this node does, so that no dot is issued twice. A node without peers needs no confirmation.
-    pub fn prove(&self) {
+    pub fn confirm_actor(&self) {
         self.incarnation().proven.store(true, Ordering::Release);
         self.trusted.notify_waiters();
     }
 
     /// Waits until the actor may issue dots: its id is new or confirmed by peers, and there is no sign of a disk rollback.
-    pub(crate) async fn until_trusted(&self) {
+    pub(crate) async fn wait_until_actor_usable(&self) {
         loop {
             let trusted = self.trusted.notified();
-            if self.is_proven() && !self.is_doubted() {
+            if self.is_actor_confirmed() && !self.is_actor_suspended() {
                 return;
             }
             trusted.await;
@@ -226,18 +229,18 @@ impl Identity {
 
     /// Stops this node from writing under `actor`. Called when a request contains a dot of that actor that this node has no
     /// record of issuing, and so might issue again. Returns false if `actor` is already stopped or is not the current actor.
-    pub(super) fn doubt(&self, actor: ActorId) -> bool {
+    pub(super) fn suspend_actor(&self, actor: ActorId) -> bool {
         let incarnation = self.incarnation();
         incarnation.actor == actor && !incarnation.doubted.swap(true, Ordering::AcqRel)
     }
 
     /// Returns the highest dot counter that is reserved on disk, and so may be issued.
-    pub(super) fn ceiling(&self) -> u64 {
+    pub(super) fn dot_lease_limit(&self) -> u64 {
         self.incarnation().ceiling.load(Ordering::Acquire)
     }
 
     /// Fails unless `actor` may issue dots up to `counter`.
-    pub(super) fn cover(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
+    pub(super) fn check_may_issue_dots(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
         let incarnation = self.incarnation();
         if incarnation.actor != actor {
             return Err(Fault::NoDots("this node is switching to a new actor id"));
@@ -262,11 +265,11 @@ impl Identity {
     }
 
     /// Reserves more dot counters if `highest`, the highest counter of any region, is near the limit. Blocks on the disk.
-    pub(super) fn renew(&self, highest: u64) -> Result<(), StoreError> {
+    pub(super) fn renew_dot_lease(&self, highest: u64) -> Result<(), StoreError> {
         let ceiling = self.incarnation().ceiling.load(Ordering::Acquire);
-        let near = highest.saturating_add(LEASE / 2) > ceiling;
+        let near = highest.saturating_add(DOTS_PER_LEASE / 2) > ceiling;
         if near {
-            self.raise(highest.max(ceiling).saturating_add(LEASE))
+            self.extend_dot_lease(highest.max(ceiling).saturating_add(DOTS_PER_LEASE))
         } else {
             Ok(())
         }
@@ -274,10 +277,13 @@ impl Identity {
 
     /// Switches permanently to the actor `fresh`, an unused random id. Each region switches when it is next locked. `amnesiac`
     /// flags possible data loss; false does not clear that flag. Blocks on the disk.
-    pub fn take_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
+    pub fn switch_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let before = self.incarnation.load_full();
-        let ceiling = before.ceiling.load(Ordering::Acquire).saturating_add(LEASE);
+        let ceiling = before
+            .ceiling
+            .load(Ordering::Acquire)
+            .saturating_add(DOTS_PER_LEASE);
         let incarnation = ActorIncarnation {
             actor: fresh,
             floor: 0,
@@ -289,9 +295,9 @@ impl Identity {
         };
         // An amnesiac node stays amnesiac, because taking a new actor id does not restore lost writes.
         let amnesiac = amnesiac || self.is_amnesiac();
-        let mark = Mark {
+        let mark = IdentityRecord {
             amnesiac,
-            ..self.mark(&incarnation, ceiling)
+            ..self.record_for(&incarnation, ceiling)
         };
         self.store.set_mark(&mark.write())?;
         self.amnesiac.store(amnesiac, Ordering::Release);
@@ -301,11 +307,11 @@ impl Identity {
     }
 
     /// Durably records that the node has recovered all acknowledged writes. Blocks on the disk.
-    pub fn recovered(&self) -> Result<(), StoreError> {
+    pub fn mark_recovered(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        let now = self.mark_now();
+        let now = self.current_record();
         self.store.set_mark(
-            &Mark {
+            &IdentityRecord {
                 amnesiac: false,
                 ..now
             }
@@ -316,18 +322,18 @@ impl Identity {
     }
 
     /// Returns whether the identity file states that every acknowledged write was synced.
-    pub fn promises_synced(&self) -> bool {
+    pub fn is_marked_always_synced(&self) -> bool {
         self.synced.load(Ordering::Acquire)
     }
 
     /// Durably records that a machine crash may lose acknowledged writes. Call it before acknowledging an unsynced write. Blocks
     /// on the disk.
-    pub(super) fn expect_unsynced(&self) -> Result<(), StoreError> {
+    pub(super) fn allow_unsynced_writes(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        let now = self.mark_now();
+        let now = self.current_record();
         if now.synced {
             self.store.set_mark(
-                &Mark {
+                &IdentityRecord {
                     synced: false,
                     ..now
                 }
@@ -339,18 +345,23 @@ impl Identity {
     }
 
     /// Durably records a clean shutdown. No dot may be issued and no row written afterwards.
-    pub(super) fn retire(&self) -> Result<(), StoreError> {
+    pub(super) fn record_clean_shutdown(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        let now = self.mark_now();
-        let last = Change::put(Space::Node, LAST_KEY, now.ceiling.to_be_bytes().to_vec());
+        let now = self.current_record();
+        let last = Change::put(
+            Space::Node,
+            SHUTDOWN_MARKER_KEY,
+            now.ceiling.to_be_bytes().to_vec(),
+        );
         self.store.write(vec![last], Durability::Synced)?;
-        self.store.set_mark(&Mark { clean: true, ..now }.write())
+        self.store
+            .set_mark(&IdentityRecord { clean: true, ..now }.write())
     }
 
     /// Fails if a request contains a dot under this node's actor id that the node has no record of issuing. This reveals data
     /// loss, so the node also stops issuing dots until it has a new actor id. The callback `names` tests for such a dot, under
     /// the region's lock.
-    pub(super) fn refuse_unissued(
+    pub(super) fn reject_unissued_dot(
         &self,
         state: &RegionState,
         names: impl FnOnce() -> bool,
@@ -358,37 +369,38 @@ impl Identity {
         if !names() {
             return Ok(());
         }
-        if state.actor.is_some_and(|actor| self.doubt(actor)) {
+        if state.actor.is_some_and(|actor| self.suspend_actor(actor)) {
             tracing::warn!(
-                "{UNISSUED}: this node cannot coordinate writes until it has taken a new actor id"
+                "{UNISSUED_DOT_MESSAGE}: this node cannot coordinate writes until it has taken a new actor id"
             );
         }
-        Err(Fault::NoDots(UNISSUED))
+        Err(Fault::NoDots(UNISSUED_DOT_MESSAGE))
     }
 
-    fn raise(&self, ceiling: u64) -> Result<(), StoreError> {
+    fn extend_dot_lease(&self, ceiling: u64) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         // Never lower the stored limit of the dot lease: a concurrent switch to a new actor may already have raised it further.
-        let now = self.mark_now();
+        let now = self.current_record();
         let ceiling = ceiling.max(now.ceiling);
-        self.store.set_mark(&Mark { ceiling, ..now }.write())?;
+        self.store
+            .set_mark(&IdentityRecord { ceiling, ..now }.write())?;
         self.incarnation().ceiling.store(ceiling, Ordering::Release);
         Ok(())
     }
 
-    fn mark_now(&self) -> Mark {
+    fn current_record(&self) -> IdentityRecord {
         let incarnation = self.incarnation();
-        self.mark(&incarnation, incarnation.ceiling.load(Ordering::Acquire))
+        self.record_for(&incarnation, incarnation.ceiling.load(Ordering::Acquire))
     }
 
-    fn mark(&self, incarnation: &ActorIncarnation, ceiling: u64) -> Mark {
+    fn record_for(&self, incarnation: &ActorIncarnation, ceiling: u64) -> IdentityRecord {
         // The stored limit of the dot lease must never decrease. After a crash, dots resume above it, so a lower limit would
         // issue dots twice.
         enforce!(
-            ceiling >= self.ceiling().max(incarnation.floor),
+            ceiling >= self.dot_lease_limit().max(incarnation.floor),
             "the limit of reserved version numbers decreased to {ceiling}"
         );
-        Mark {
+        IdentityRecord {
             actor: incarnation.actor,
             ceiling,
             floor: incarnation.floor,
@@ -401,7 +413,7 @@ impl Identity {
     }
 }
 
-impl Mark {
+impl IdentityRecord {
     fn write(&self) -> Bytes {
         let mut out = Vec::with_capacity(64);
         out.put_u8(FORMAT);
@@ -416,12 +428,12 @@ impl Mark {
         out.into()
     }
 
-    fn read(raw: Bytes) -> Decoded<Mark> {
+    fn read(raw: Bytes) -> Decoded<IdentityRecord> {
         let mut reader = Reader::new(raw);
         if reader.u8()? != FORMAT {
             return Err(DecodeError::Unknown("mark"));
         }
-        let mark = Mark {
+        let mark = IdentityRecord {
             actor: ActorId(reader.u64()?),
             ceiling: reader.u64()?,
             floor: reader.u64()?,
@@ -445,9 +457,9 @@ impl Mark {
 
 /// Returns a log message that explains why this node may have lost data.
 fn why_amnesiac(
-    mark: Option<Mark>,
-    known: Option<Mark>,
-    given: Circumstances,
+    mark: Option<IdentityRecord>,
+    known: Option<IdentityRecord>,
+    given: StartupConditions,
     boot: u128,
 ) -> &'static str {
     match known {
@@ -471,8 +483,8 @@ fn why_amnesiac(
 
 /// Checks the marker row that a clean shutdown writes last. If it is missing or does not match `mark`, the end of the WAL was
 /// lost, and the store is reported as damaged.
-fn check_end(store: &dyn Store, mark: &Mark) -> Result<(), StoreError> {
-    match store.get(Space::Node, LAST_KEY)?.as_deref() {
+fn check_shutdown_marker(store: &dyn Store, mark: &IdentityRecord) -> Result<(), StoreError> {
+    match store.get(Space::Node, SHUTDOWN_MARKER_KEY)?.as_deref() {
         Some(last) if last == mark.ceiling.to_be_bytes() => Ok(()),
         _ => Err(StoreError::Damaged(
             "rows that existed at shutdown are missing at the end of the last segment in journal/"
@@ -481,7 +493,7 @@ fn check_end(store: &dyn Store, mark: &Mark) -> Result<(), StoreError> {
     }
 }
 
-fn damaged(error: &DecodeError) -> StoreError {
+fn corruption_error(error: &DecodeError) -> StoreError {
     StoreError::Damaged(format!("cannot read the MARK file of the data directory: {error}").into())
 }
 
@@ -490,8 +502,8 @@ mod tests {
     use super::*;
     use crate::storage::MemoryStore;
 
-    fn given(fresh: u64) -> Circumstances {
-        Circumstances {
+    fn given(fresh: u64) -> StartupConditions {
+        StartupConditions {
             fresh: ActorId(fresh),
             has_rows: false,
             returning: false,
@@ -502,15 +514,18 @@ mod tests {
     #[test]
     fn writes_lost_after_a_clean_shutdown_are_detected_at_startup() {
         let store = Arc::new(MemoryStore::default());
-        let incarnation = |fresh| Identity::take_up(store.clone(), given(fresh));
-        incarnation(1).unwrap().retire().unwrap();
+        let incarnation = |fresh| Identity::open(store.clone(), given(fresh));
+        incarnation(1).unwrap().record_clean_shutdown().unwrap();
         let second = incarnation(2).unwrap();
         assert_eq!(second.actor(), ActorId(1));
-        let before = store.get(Space::Node, LAST_KEY).unwrap().unwrap();
-        second.retire().unwrap();
+        let before = store
+            .get(Space::Node, SHUTDOWN_MARKER_KEY)
+            .unwrap()
+            .unwrap();
+        second.record_clean_shutdown().unwrap();
         store
             .write(
-                vec![Change::put(Space::Node, LAST_KEY, before)],
+                vec![Change::put(Space::Node, SHUTDOWN_MARKER_KEY, before)],
                 Durability::Synced,
             )
             .unwrap();
@@ -520,7 +535,7 @@ mod tests {
         );
         store
             .write(
-                vec![Change::remove(Space::Node, LAST_KEY)],
+                vec![Change::remove(Space::Node, SHUTDOWN_MARKER_KEY)],
                 Durability::Synced,
             )
             .unwrap();
@@ -530,11 +545,11 @@ mod tests {
     #[test]
     fn data_loss_warning_reports_no_machine_crash_if_the_boot_id_is_unchanged() {
         let store = Arc::new(MemoryStore::default());
-        let first = Identity::take_up(store.clone(), given(1)).unwrap();
-        first.take_actor(ActorId(2), true).unwrap();
-        let mark = Mark {
+        let first = Identity::open(store.clone(), given(1)).unwrap();
+        first.switch_actor(ActorId(2), true).unwrap();
+        let mark = IdentityRecord {
             boot: 7,
-            ..Mark::read(store.mark().unwrap().unwrap()).unwrap()
+            ..IdentityRecord::read(store.mark().unwrap().unwrap()).unwrap()
         };
         let why = |boot| why_amnesiac(Some(mark), Some(mark), given(3), boot);
         assert!(why(7).contains("lost data and stopped"), "killed");
@@ -545,10 +560,10 @@ mod tests {
     #[test]
     fn unclean_restart_keeps_the_actor_id_and_skips_all_leased_dots() {
         let store = Arc::new(MemoryStore::default());
-        Identity::take_up(store.clone(), given(1)).unwrap();
-        let next = Identity::take_up(store.clone(), given(2)).unwrap();
+        Identity::open(store.clone(), given(1)).unwrap();
+        let next = Identity::open(store.clone(), given(2)).unwrap();
         assert_eq!(next.actor(), ActorId(1));
-        assert!(next.incarnation().floor >= LEASE);
+        assert!(next.incarnation().floor >= DOTS_PER_LEASE);
     }
 
     /// After a disk rollback, a dot issued before the rollback may still be in flight, unknown to all peers. To avoid issuing
@@ -556,18 +571,20 @@ mod tests {
     #[test]
     fn restarts_from_the_same_disk_snapshot_use_disjoint_dot_ranges() {
         let store = Arc::new(MemoryStore::default());
-        Identity::take_up(store.clone(), given(1)).unwrap();
+        Identity::open(store.clone(), given(1)).unwrap();
         let before = store.snapshot();
         let mut floors = [2, 3, 4, 5].map(|fresh| {
             store.restore(&before, true);
-            Identity::take_up(store.clone(), given(fresh))
+            Identity::open(store.clone(), given(fresh))
                 .unwrap()
                 .incarnation()
                 .floor
         });
         floors.sort_unstable();
         assert!(
-            floors.windows(2).all(|pair| pair[1] - pair[0] > LEASE),
+            floors
+                .windows(2)
+                .all(|pair| pair[1] - pair[0] > DOTS_PER_LEASE),
             "{floors:?}"
         );
     }

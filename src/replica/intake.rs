@@ -12,7 +12,7 @@ use arc_swap::ArcSwapOption;
 use smallvec::SmallVec;
 
 use super::region::RegionState;
-use crate::model::draft::Changed;
+use crate::model::draft::ChangedRow;
 use crate::model::{Fault, Visible};
 use crate::storage::{Change, Committer, StoreError, Ticket};
 
@@ -51,7 +51,7 @@ impl IntakeGate {
     }
 
     /// Refuses everything from now on, because the node has stopped.
-    pub(super) fn retire(&self) {
+    pub(super) fn close(&self) {
         self.retired.store(true, Ordering::Relaxed);
     }
 
@@ -81,25 +81,25 @@ impl IntakeGate {
     }
 
     /// Returns whether the replica accepts at least the kinds of changes that `least` allows.
-    pub(crate) fn takes(&self, least: Intake) -> bool {
-        self.check_takes(least).is_ok()
+    pub(crate) fn accepts(&self, least: Intake) -> bool {
+        self.check_accepts(least).is_ok()
     }
 
     /// Fails unless the replica accepts all kinds of writes and is not about to restrict them.
-    pub(crate) fn check_healthy(&self) -> Result<(), Fault> {
-        self.check_takes(Intake::All)
+    pub(crate) fn check_unrestricted(&self) -> Result<(), Fault> {
+        self.check_accepts(Intake::All)
     }
 
     /// Fails after a failed commit, or once the node has stopped.
     #[inline]
-    pub fn check_sound(&self) -> Result<(), Fault> {
+    pub fn check_operational(&self) -> Result<(), Fault> {
         if self.retired.load(Ordering::Relaxed) {
             return Err(Fault::NoWrites("this node is stopping".into()));
         }
         if self.committer.has_failed() {
             Err(Fault::NoWrites(
                 self.committer
-                    .failed()
+                    .failure()
                     .map_or(String::new(), |error| error.to_string()),
             ))
         } else {
@@ -108,25 +108,25 @@ impl IntakeGate {
     }
 
     #[inline]
-    fn limit(&self) -> Option<Arc<(Intake, String)>> {
+    fn restriction(&self) -> Option<Arc<(Intake, String)>> {
         let was_limited = self.was_limited.load(Ordering::SeqCst);
         was_limited.then(|| self.limit.load_full()).flatten()
     }
 
     /// Fails if the store has failed, or if the replica currently restricts writes more tightly than the level `least`.
     #[inline]
-    pub(crate) fn check_takes(&self, least: Intake) -> Result<(), Fault> {
-        self.check_sound()?;
-        match self.limit() {
+    pub(crate) fn check_accepts(&self, least: Intake) -> Result<(), Fault> {
+        self.check_operational()?;
+        match self.restriction() {
             Some(held) if held.0 > least => Err(Fault::NoWrites(held.1.clone())),
             _ => Ok(()),
         }
     }
 
     /// Fails if disk space is low and a command's changes are not all deletions.
-    pub(super) fn check_changed(&self, changed: &SmallVec<[Changed; 1]>) -> Result<(), Fault> {
-        let gone = |changed: &Changed| Visible::of(changed.after.versions(), 0).is_none();
-        match self.limit() {
+    pub(super) fn check_space_for(&self, changed: &SmallVec<[ChangedRow; 1]>) -> Result<(), Fault> {
+        let gone = |changed: &ChangedRow| Visible::of(changed.after.versions(), 0).is_none();
+        match self.restriction() {
             Some(held) if held.0 > Intake::Leaving && !changed.iter().all(gone) => {
                 Err(Fault::NoWrites(held.1.clone()))
             }
@@ -137,10 +137,14 @@ impl IntakeGate {
     /// Fails if the store failed before committing the region's range tombstone. A read would otherwise show the effect of a
     /// flush that was never stored.
     #[inline]
-    pub(super) fn check_stored(&self, state: &RegionState) -> Result<(), Fault> {
+    pub(super) fn check_tombstone_stored(&self, state: &RegionState) -> Result<(), Fault> {
         let unsaved = state
             .hidden_until
             .is_some_and(|ticket| ticket > self.committer.committed());
-        if unsaved { self.check_sound() } else { Ok(()) }
+        if unsaved {
+            self.check_operational()
+        } else {
+            Ok(())
+        }
     }
 }

@@ -18,9 +18,9 @@ use crate::model::intent::{Fence, Intent, Part};
 use crate::storage::{Change, Space, Store, StoreError, Ticket};
 
 /// The range of row keys in [`Space::Node`] under which fences and intents are stored.
-pub(crate) const STEP_KEYS: std::ops::Range<&[u8]> = FENCES..b"stepj";
-const FENCES: &[u8] = b"stepf";
-const INTENTS: &[u8] = b"stepi";
+pub(crate) const STEP_KEYS: std::ops::Range<&[u8]> = FENCE_PREFIX..b"stepj";
+const FENCE_PREFIX: &[u8] = b"stepf";
+const INTENT_PREFIX: &[u8] = b"stepi";
 
 /// Why an intent or a fence was not accepted.
 #[derive(Debug)]
@@ -62,8 +62,8 @@ impl IntentLog {
         };
         let mut state = State::default();
         for (key, record) in store.range(Space::Node, STEP_KEYS.start, STEP_KEYS.end, usize::MAX)? {
-            let name = key.slice(FENCES.len().min(key.len())..);
-            if key.starts_with(FENCES) {
+            let name = key.slice(FENCE_PREFIX.len().min(key.len())..);
+            if key.starts_with(FENCE_PREFIX) {
                 let fence = Fence::from_bytes(record).map_err(damaged)?;
                 state
                     .fences
@@ -71,7 +71,7 @@ impl IntentLog {
             } else {
                 let number = u64::from_bytes(name).map_err(damaged)?;
                 let mut intent = Intent::from_bytes(record).map_err(damaged)?;
-                pages.open_pieces(&mut intent.pieces);
+                pages.open_intent_blobs(&mut intent.pieces);
                 state.highest = state.highest.max(number);
                 state.intents.insert(intent.id, (number, Arc::new(intent)));
             }
@@ -125,15 +125,16 @@ impl IntentLog {
 
     /// Removes an intent whose deltas are applied, or whose step is aborted. Returns whether it was there.
     pub fn remove(&self, id: &Part) -> Result<bool, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         let mut state = self.state.lock();
         let Some((number, intent)) = state.intents.get(id).cloned() else {
             return Ok(false);
         };
-        let ticket = self
-            .intake
-            .submit([Change::remove(Space::Node, key(INTENTS, &number))], &[])?;
-        self.pages.release_pieces(&intent.pieces, ticket);
+        let ticket = self.intake.submit(
+            [Change::remove(Space::Node, key(INTENT_PREFIX, &number))],
+            &[],
+        )?;
+        self.pages.release_intent_blobs(&intent.pieces, ticket);
         state.intents.remove(id);
         state.free.insert(number);
         Ok(true)
@@ -158,7 +159,10 @@ impl IntentLog {
 
     /// Returns a consistent snapshot of the fences and intents of the regions that `is_wanted` selects. An intent is omitted if
     /// all its parts in those regions use a sloppy quorum.
-    pub fn of(&self, is_wanted: impl Fn(Region) -> bool) -> (Vec<(Region, Fence)>, Vec<Intent>) {
+    pub fn snapshot_regions(
+        &self,
+        is_wanted: impl Fn(Region) -> bool,
+    ) -> (Vec<(Region, Fence)>, Vec<Intent>) {
         let state = self.state.lock();
         let fences = state
             .fences
@@ -210,14 +214,18 @@ impl IntentLog {
         intents: impl IntoIterator<Item = Arc<Intent>>,
         mut fences: Vec<(Region, Fence)>,
     ) -> Result<Ticket, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         for intent in intents {
             if state.intents.contains_key(&intent.id) {
                 continue;
             }
             let number = state.free.pop_first().unwrap_or(state.highest + 1);
             state.highest = state.highest.max(number);
-            let record = Change::put(Space::Node, key(INTENTS, &number), self.record_of(&intent)?);
+            let record = Change::put(
+                Space::Node,
+                key(INTENT_PREFIX, &number),
+                self.record_of(&intent)?,
+            );
             self.intake.submit([record], &[])?;
             state.intents.insert(intent.id, (number, intent));
         }
@@ -229,7 +237,7 @@ impl IntentLog {
         });
         if !fences.is_empty() {
             let record = |(region, fence): &(Region, Fence)| {
-                Change::put(Space::Node, key(FENCES, region), fence.to_bytes())
+                Change::put(Space::Node, key(FENCE_PREFIX, region), fence.to_bytes())
             };
             self.intake.submit(fences.iter().map(record), &[])?;
             state.fences.extend(fences);
@@ -239,7 +247,7 @@ impl IntentLog {
 
     fn record_of(&self, intent: &Intent) -> Result<Bytes, Fault> {
         if intent.is_large() {
-            let pieces = self.pages.keep_pieces(&intent.pieces)?;
+            let pieces = self.pages.retain_intent_blobs(&intent.pieces)?;
             return Ok(Intent {
                 pieces,
                 ..intent.clone()

@@ -53,53 +53,53 @@ use crate::base::invariant;
 use crate::causality::context::Sealer;
 use crate::causality::{Cell, Clock, Dot, Moment, Stamp};
 use crate::model::key_reader::RowPage;
-use crate::model::{Changed, Delta, Draft, Fault, KeySet, RowSource, View};
+use crate::model::{ChangedRow, Delta, Draft, Fault, KeySet, RowSource, View};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Damage, Store, StoreError, SyncPolicy, Ticket};
 
 pub(crate) use self::arrivals::Arrivals;
 use self::cache::access_stats::AccessStats;
 use self::cache::row_cache::RowCache;
-use self::doubt::delta_names_unissued;
+use self::doubt::delta_has_unissued_dot;
 pub(crate) use self::expiry_index::ExpirySum;
 use self::hints::NewHint;
 pub(crate) use self::hints::{HintStats, Hints};
 pub(crate) use self::identity::Identity;
-pub use self::identity::LAST_KEY;
+pub use self::identity::SHUTDOWN_MARKER_KEY;
 pub(crate) use self::intake::{Intake, IntakeGate};
 pub(crate) use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
 use self::long_work::Access;
-pub(crate) use self::long_work::{Demand, Length, LongWork, ROW_BYTES};
+pub(crate) use self::long_work::{AccessRequest, ExpectedDuration, LongWork, ROW_BYTES};
 pub(crate) use self::observer::{ObservedRow, RowObserver};
 pub use self::open::Options;
 pub(crate) use self::open::ReplicaOpenError;
+pub(crate) use self::pages::Pages;
 pub use self::pages::load_stored;
-pub(crate) use self::pages::{Pages, Prepared};
 use self::policy_switch::PolicySwitch;
 pub(crate) use self::read::RowReader;
-pub(crate) use self::read::backup::{Copied, CopiedRows};
-pub(crate) use self::read::shown::Hiding;
-pub(crate) use self::reclaim::forget::Pinned;
+pub(crate) use self::read::backup::{CopiedRows, RegionCopy};
+pub(crate) use self::read::shown::TombstoneFilter;
 use self::reclaim::forget::Pins;
-pub(crate) use self::reclaim::sweep::Expired;
-use self::reclaim::value_space::Overgrown;
+pub(crate) use self::reclaim::forget::RegionPin;
+pub(crate) use self::reclaim::sweep::ExpiredKey;
+use self::reclaim::value_space::OversizedRows;
 pub(crate) use self::reclaim::victims::{RegionSize, Victim, VictimPicker};
+pub use self::region::KeyCounts;
 use self::region::RegionState;
-pub use self::region::Tally;
-pub(crate) use self::region_table::Busy;
+pub(crate) use self::region_table::BusyCheck;
 use self::region_table::RegionTable;
 use self::stamps::Stamps;
 pub(crate) use self::step::StepScope;
 pub use self::sync::compare::LeafRows;
 pub(crate) use self::sync::proof::HeldVersions;
 use self::sync::proof::MissedRows;
-pub use self::sync::pulling::Pulling;
+pub use self::sync::pulling::PullGuard;
 pub use self::sync::range_digests::{
-    Comparison, Described, Next, RangeFindings, described_row_count,
+    Comparison, ComparisonAction, DescribedRange, RangeFindings, described_row_count,
 };
 pub(crate) use self::sync::range_digests::{KeyRange, PageEnd, RangeContents};
 pub use self::sync::region_snapshot::Snapshot;
-pub(crate) use self::sync::weight::{ROW_COST, weigh};
+pub(crate) use self::sync::weight::{ROW_COST_BYTES, row_and_byte_counts};
 pub(crate) use self::tap::{Tap, TapError, Taps};
 pub(crate) use self::terms::{TERM_KEYS, TermTable};
 pub use self::watches::{RegionWatches, SentWatch};
@@ -132,7 +132,7 @@ pub struct Replica {
     observer: observer::ObserverSlot,
     missed: MissedRows,
     arrivals: Arrivals,
-    overgrown: Overgrown,
+    overgrown: OversizedRows,
     checkpoint_progress: checkpoint::CheckpointProgress,
 }
 
@@ -213,8 +213,8 @@ impl Replica {
     }
 
     /// Returns whether accessing these keys would have to wait for a slow operation. May itself block briefly.
-    pub(crate) fn is_held(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
-        self.knows(region) && self.regions.is_held(region, keys)
+    pub(crate) fn is_held_by_long_work(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
+        self.is_valid_region(region) && self.regions.is_held_by_long_work(region, keys)
     }
 
     pub(crate) fn arrivals(&self) -> &Arrivals {
@@ -227,21 +227,28 @@ impl Replica {
     }
 
     /// Changes the fsync policy. A weaker policy must first be recorded on disk, so it may take effect only at the next
-    /// [`Replica::tend`].
+    /// [`Replica::run_maintenance`].
     pub(crate) fn set_sync_policy(&self, policy: SyncPolicy) {
         self.policy.set(policy);
     }
 
     /// Applies a pending fsync policy, renews the dot lease, and audits some rows if invariants are checked. Blocks on the disk.
     /// Call it a few times a second.
-    pub fn tend(&self) -> Result<(), StoreError> {
+    pub fn run_maintenance(&self) -> Result<(), StoreError> {
         self.row_cache.free_garbage();
-        self.policy.tend()?;
+        self.policy.apply_pending()?;
         let farthest = self
             .regions()
-            .filter_map(|region| Some(self.regions.existing_beside(region)?.counter))
+            .filter_map(|region| {
+                Some(
+                    self.regions
+                        .lock_existing_ignoring_reservation(region)?
+                        .counter,
+                )
+            })
             .max();
-        self.identity.renew(farthest.unwrap_or_default())?;
+        self.identity
+            .renew_dot_lease(farthest.unwrap_or_default())?;
         if invariant::is_checking() {
             self.audit();
         }
@@ -273,9 +280,9 @@ impl Replica {
     pub fn view<T>(&self, region: Region, now: u64, read: impl FnOnce(&mut View) -> T) -> T {
         let read =
             |rows: &mut dyn RowSource| read(&mut view_of(rows, &self.sealer, region.db, now));
-        match self.regions.existing_for(region, &KeySet::all) {
+        match self.regions.lock_existing_for_keys(region, &KeySet::all) {
             Ok(Some(state)) => self.read_locked(&state, read),
-            found => read(&mut Unread(found.map(drop))),
+            found => read(&mut EmptyRowSource(found.map(drop))),
         }
     }
 
@@ -283,21 +290,21 @@ impl Replica {
     /// must reserve its keys, or if a rank query releases the region's lock while counting a large collection.
     pub(crate) fn view_keys<T>(
         &self,
-        (region, demand): (Region, Demand),
+        (region, demand): (Region, AccessRequest),
         now: u64,
         mut read: impl FnMut(&mut View) -> T,
     ) -> T {
         let mut read =
             |rows: &mut dyn RowSource| read(&mut view_of(rows, &self.sealer, region.db, now));
         if !self.regions.exists(region) {
-            return read(&mut Unread(Ok(())));
+            return read(&mut EmptyRowSource(Ok(())));
         }
         loop {
             let attempt = |state: &mut Access| Ok(self.try_read(state, &mut read));
-            match self.regions.within(region, demand, attempt) {
+            match self.regions.with_access(region, demand, attempt) {
                 Ok((answer, false)) => return answer,
                 Ok((_, true)) => {}
-                Err(busy) => return read(&mut Unread(Err(busy))),
+                Err(busy) => return read(&mut EmptyRowSource(Err(busy))),
             }
         }
     }
@@ -308,15 +315,15 @@ impl Replica {
         state: &RegionState,
         read: impl FnOnce(&mut dyn RowSource) -> T,
     ) -> (T, bool) {
-        state.ranks.borrow_mut().count_in_batches(true);
+        state.ranks.borrow_mut().set_batched_counting(true);
         let answer = self.read_locked(state, read);
-        (answer, state.ranks.borrow_mut().count_in_batches(false))
+        (answer, state.ranks.borrow_mut().set_batched_counting(false))
     }
 
     fn read_locked<T>(&self, state: &RegionState, read: impl FnOnce(&mut dyn RowSource) -> T) -> T {
-        match self.intake.check_stored(state) {
+        match self.intake.check_tombstone_stored(state) {
             Ok(()) => read(&mut self.reader().rows(state)),
-            failed => read(&mut Unread(failed)),
+            failed => read(&mut EmptyRowSource(failed)),
         }
     }
 
@@ -332,41 +339,47 @@ impl Replica {
     ) -> Result<(T, Option<Commit<S>>), E> {
         let mut change = Some(change);
         let once = |draft: &mut Draft| change.take().ok_or(Fault::Stopped)?(draft);
-        self.update_keys((region, Demand::WHOLE), now, || Ok(()), once, replicate)
+        self.update_keys(
+            (region, AccessRequest::WHOLE_REGION),
+            now,
+            || Ok(()),
+            once,
+            replicate,
+        )
     }
 
     /// Like [`Replica::update`], but `change` may be restarted, and only its last draft is committed. `admit` runs each time the
     /// keys are acquired, and may refuse the command.
     pub(crate) fn update_keys<T, S, E: From<Fault>>(
         &self,
-        (region, demand): (Region, Demand),
+        (region, demand): (Region, AccessRequest),
         now: u64,
         admit: impl Fn() -> Result<(), E>,
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
         mut replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
-        self.intake.check_takes(Intake::Removals)?;
-        self.regions.within(region, demand, |state| {
+        self.intake.check_accepts(Intake::Removals)?;
+        self.regions.with_access(region, demand, |state| {
             admit()?;
             loop {
                 let mut row_source = self.reader().rows(state);
                 let context = state.draft_context(region, self.partitions, self.stamps.tick(now));
                 let mut draft = Draft::new(&mut row_source, &self.sealer, context);
                 let answer = change(&mut draft);
-                let (unissued, conditional) = (draft.names_unissued(), draft.is_conditional());
+                let (unissued, conditional) = (draft.saw_unissued_dot(), draft.is_conditional());
                 let (changed, counter) = draft.finish();
-                self.identity.refuse_unissued(state, || unissued)?;
+                self.identity.reject_unissued_dot(state, || unissued)?;
                 let answer = answer?;
                 if changed.is_empty() {
                     return Ok((answer, None));
                 }
-                state.effort.spend(changed.len(), &self.long_work)?;
+                state.effort.charge_rows(changed.len(), &self.long_work)?;
                 state.effort.prepare_commit(changed.len())?;
-                if state.effort.stopped().is_some() {
+                if state.effort.stop_reason().is_some() {
                     return Err(Fault::Stopped.into());
                 }
-                self.intake.check_changed(&changed)?;
-                if state.take_dots(counter) {
+                self.intake.check_space_for(&changed)?;
+                if state.try_claim_dots(counter) {
                     let draft = (changed, counter, conditional);
                     let commit = self.commit(state, region, draft, replicate.take())?;
                     return Ok((answer, Some(commit)));
@@ -381,16 +394,16 @@ impl Replica {
         &self,
         state: &mut Access,
         region: Region,
-        (changed, counter, conditional): (SmallVec<[Changed; 1]>, u64, bool),
+        (changed, counter, conditional): (SmallVec<[ChangedRow; 1]>, u64, bool),
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<Commit<S>, Fault> {
         state.effort.begin_commit();
         let last = state.dot(counter);
         if counter > state.counter {
-            self.identity.cover(last.actor, counter)?;
+            self.identity.check_may_issue_dots(last.actor, counter)?;
         }
         let fan_out = replicate.is_some().then_some(conditional);
-        let took_sums = changed.iter().any(Changed::takes_sums);
+        let took_sums = changed.iter().any(ChangedRow::cancels_increments);
         let (delta, ticket) = self
             .apply_path()
             .commit_draft(state, region, changed, counter, fan_out)?;
@@ -404,15 +417,15 @@ impl Replica {
     }
 
     /// Deletes all data of a region for `FLUSHDB`, by writing its clock as a range tombstone, and passes the delta to
-    /// `replicate`. With `issues_dot` the tombstone gets its own [dot](Delta::dot_of_clear).
+    /// `replicate`. With `issues_dot` the tombstone gets its own [dot](Delta::marker_dot).
     pub fn clear<S>(
         &self,
         region: Region,
         issues_dot: bool,
         replicate: impl FnOnce(Delta) -> S,
     ) -> Result<Option<(Ticket, S)>, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.regions.existing(region) else {
+        self.intake.check_accepts(Intake::Removals)?;
+        let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(None);
         };
         if state.clock.is_empty() {
@@ -421,9 +434,11 @@ impl Replica {
         let clear = state.clock.clone();
         let first = issues_dot.then(|| state.dot(state.counter + 1));
         if let Some(dot) = first {
-            self.identity.cover(dot.actor, dot.counter)?;
+            self.identity.check_may_issue_dots(dot.actor, dot.counter)?;
         }
-        let mut ticket = self.apply_path().hide(&mut state, region, &clear)?;
+        let mut ticket = self
+            .apply_path()
+            .store_range_tombstone(&mut state, region, &clear)?;
         state.reset_derived();
         if let Some(dot) = first {
             (_, ticket) = self.apply_path().commit_draft(
@@ -447,18 +462,18 @@ impl Replica {
     /// Applies a peer's delta. Deltas are idempotent and may arrive in any order. `conditional` means that the write depended on
     /// data that it read; this replica then also reports conflicting versions that the write had not seen.
     pub fn apply(&self, delta: &Delta, now: u64, conditional: bool) -> Result<Applied, Fault> {
-        self.apply_and(delta, now, conditional, None)
+        self.acquire_and_apply(delta, now, conditional, None)
     }
 
     /// Like [`Replica::apply`], but also stores the delta as a hint for the unreachable `owner`, in the same batch.
-    pub fn keep(
+    pub fn apply_with_hint(
         &self,
         owner: NodeId,
         delta: &Delta,
         now: u64,
         conditional: bool,
     ) -> Result<Applied, Fault> {
-        self.apply_and(delta, now, conditional, NewHint::new(owner, delta, now))
+        self.acquire_and_apply(delta, now, conditional, NewHint::new(owner, delta, now))
     }
 
     /// Applies deltas of one region in order, under one lock. A delta's flag is true if its command depended on data that it
@@ -472,12 +487,12 @@ impl Replica {
         let mut state = self.access_for(region, deltas.clone().map(|(delta, _)| delta));
         let apply = |(delta, conditional)| {
             let state = state.as_mut().map_err(|fault| fault.clone())?;
-            self.receive(state, delta, now, conditional, None)
+            self.receive_delta(state, delta, now, conditional, None)
         };
         deltas.map(apply).collect()
     }
 
-    fn apply_and(
+    fn acquire_and_apply(
         &self,
         delta: &Delta,
         now: u64,
@@ -485,7 +500,7 @@ impl Replica {
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
         let mut state = self.access_for(delta.region, std::iter::once(delta))?;
-        self.receive(&mut state, delta, now, conditional, hint)
+        self.receive_delta(&mut state, delta, now, conditional, hint)
     }
 
     /// Obtains exclusive access for applying `deltas`. Normally this locks the region. If a delta has many rows, only the deltas'
@@ -495,7 +510,7 @@ impl Replica {
         region: Region,
         deltas: impl Iterator<Item = &'d Delta> + Clone,
     ) -> Result<Access<'_>, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         let is_long = deltas.clone().all(|delta| delta.clear.is_none())
             && deltas
                 .clone()
@@ -507,10 +522,14 @@ impl Replica {
             });
             joined.unwrap_or_default()
         };
-        let length = if is_long { Length::Long } else { Length::Any };
-        self.regions.access(
+        let length = if is_long {
+            ExpectedDuration::Long
+        } else {
+            ExpectedDuration::Any
+        };
+        self.regions.acquire_access(
             region,
-            Demand {
+            AccessRequest {
                 keys: &keys,
                 length,
                 may_refuse: false,
@@ -519,7 +538,7 @@ impl Replica {
     }
 
     /// Applies the delta of a peer or of a committed step. The caller must have locked the region or reserved the delta's keys.
-    fn receive(
+    fn receive_delta(
         &self,
         state: &mut RegionState,
         delta: &Delta,
@@ -529,51 +548,53 @@ impl Replica {
     ) -> Result<Applied, Fault> {
         self.stamps.observe(delta, now);
         self.identity
-            .refuse_unissued(state, || delta_names_unissued(state, delta))?;
+            .reject_unissued_dot(state, || delta_has_unissued_dot(state, delta))?;
         self.apply_path()
             .apply_locked(state, delta, conditional.then_some(now), hint)
     }
 
     pub fn clock(&self, region: Region) -> Clock {
         self.regions
-            .existing(region)
+            .lock_existing(region)
             .map(|state| state.clock.clone())
             .unwrap_or_default()
     }
 
     /// Returns whether the region's clock contains `dot`.
-    pub fn has(&self, region: Region, dot: Dot) -> bool {
-        self.regions.existing_beside(region).is_some_and(|state| {
-            // Check for data loss: if `dot` has this node's actor id but the node has no record of issuing it, this call stops
-            // the node from issuing more dots under that id. The error can be ignored, since the clock lacks such a dot and the
-            // result is false.
-            let _ = self
-                .identity
-                .refuse_unissued(&state, || state.is_unissued(dot));
-            state.clock.contains(dot)
-        })
+    pub fn has_seen_dot(&self, region: Region, dot: Dot) -> bool {
+        self.regions
+            .lock_existing_ignoring_reservation(region)
+            .is_some_and(|state| {
+                // Check for data loss: if `dot` has this node's actor id but the node has no record of issuing it, this call stops
+                // the node from issuing more dots under that id. The error can be ignored, since the clock lacks such a dot and the
+                // result is false.
+                let _ = self
+                    .identity
+                    .reject_unissued_dot(&state, || state.is_unissued(dot));
+                state.clock.contains(dot)
+            })
     }
 
     /// Returns the commit ticket of a region's latest change.
-    pub(crate) fn submitted(&self, region: Region) -> Ticket {
+    pub(crate) fn last_ticket(&self, region: Region) -> Ticket {
         self.regions
-            .existing_beside(region)
+            .lock_existing_ignoring_reservation(region)
             .map(|state| state.last)
             .unwrap_or_default()
     }
 
     /// Returns a region's key counts.
-    pub fn tally(&self, region: Region) -> Tally {
+    pub fn key_counts(&self, region: Region) -> KeyCounts {
         self.regions
-            .existing_beside(region)
-            .map(|state| state.tally())
+            .lock_existing_ignoring_reservation(region)
+            .map(|state| state.key_counts())
             .unwrap_or_default()
     }
 
     /// Returns the number of expiring keys in a region, and the sum of their deadlines.
-    pub(crate) fn ends(&self, region: Region) -> ExpirySum {
+    pub(crate) fn expiry_sum(&self, region: Region) -> ExpirySum {
         self.regions
-            .existing_beside(region)
+            .lock_existing_ignoring_reservation(region)
             .map(|state| state.expiry_index.sum())
             .unwrap_or_default()
     }
@@ -584,28 +605,28 @@ impl Replica {
     }
 
     /// Returns whether a region lies within this node's databases and partitions. Validates peers' input.
-    pub fn knows(&self, region: Region) -> bool {
-        self.regions.knows(region)
+    pub fn is_valid_region(&self, region: Region) -> bool {
+        self.regions.is_valid_region(region)
     }
 
     /// Backpressure: waits while the commit queue is over its limit. Call it before accepting more
     /// work.
-    pub(crate) async fn keep_up(&self) {
-        while self.is_behind() {
+    pub(crate) async fn wait_for_commit_queue(&self) {
+        while self.is_commit_queue_full() {
             // Ignore a commit failure here: the next write reports it.
             let _ = self.committer.wait(self.committer.last()).await;
         }
     }
 
     /// Returns whether the commit queue is over its limit, so that new work must wait.
-    pub(crate) fn is_behind(&self) -> bool {
+    pub(crate) fn is_commit_queue_full(&self) -> bool {
         self.committer.over_limit() && !self.committer.has_failed()
     }
 
     /// Sets the callback that supplies the error for requests waiting on a region that a script has held for too long. Call it
     /// once.
-    pub(crate) fn set_busy(&self, busy: Busy) {
-        self.regions.set_busy(busy);
+    pub(crate) fn set_busy_check(&self, busy: BusyCheck) {
+        self.regions.set_busy_check(busy);
     }
 }
 
@@ -621,10 +642,10 @@ impl From<StoreError> for Fault {
 }
 
 /// A row source that is empty, for a region that was never written, or that fails every read with the given error.
-struct Unread(Result<(), Fault>);
+struct EmptyRowSource(Result<(), Fault>);
 
-impl RowSource for Unread {
-    fn head(&mut self, _: &bytes::Bytes) -> Result<Arc<Cell>, Fault> {
+impl RowSource for EmptyRowSource {
+    fn read_row(&mut self, _: &bytes::Bytes) -> Result<Arc<Cell>, Fault> {
         self.0.clone().map(|()| Arc::default())
     }
 

@@ -17,10 +17,10 @@ pub(crate) type ObservedRow<'a> = (&'a Bytes, &'a Cell, &'a Cell);
 /// Observes changes to client databases. It is called while the keys are locked, so any later read sees the change.
 pub(crate) trait RowObserver: Send + Sync {
     /// Called before rows of a region gain or lose versions.
-    fn rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>);
+    fn before_rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>);
 
     /// Called before a region is flushed or dropped.
-    fn region_changes(&self, region: Region);
+    fn before_region_cleared(&self, region: Region);
 }
 
 #[derive(Default)]
@@ -33,31 +33,31 @@ impl ObserverSlot {
     #[inline]
     pub(crate) fn note_rows(&self, region: Region, updates: &[RowUpdate]) {
         if self.is_set.load(Ordering::SeqCst) {
-            self.show_rows(region, updates);
+            self.notify_row_changes(region, updates);
         }
     }
 
     #[cold]
-    fn show_rows(&self, region: Region, updates: &[RowUpdate]) {
-        if let Some(observer) = self.of(region) {
+    fn notify_row_changes(&self, region: Region, updates: &[RowUpdate]) {
+        if let Some(observer) = self.observer_for(region) {
             // Skip purges and page repairs, which rewrite a row without changing its versions.
             let changed = updates
                 .iter()
                 .filter(|it| !it.before.dots().eq(it.after.dots()));
-            observer.rows_change(
+            observer.before_rows_change(
                 region,
                 &mut changed.map(|it| (&it.row, &*it.before, &*it.after)),
             );
         }
     }
 
-    pub(crate) fn note_region(&self, region: Region) {
-        if let Some(observer) = self.of(region) {
-            observer.region_changes(region);
+    pub(crate) fn notify_region_cleared(&self, region: Region) {
+        if let Some(observer) = self.observer_for(region) {
+            observer.before_region_cleared(region);
         }
     }
 
-    fn of(&self, region: Region) -> Option<Arc<dyn RowObserver>> {
+    fn observer_for(&self, region: Region) -> Option<Arc<dyn RowObserver>> {
         let observer = self.observer.read().as_ref()?.upgrade();
         observer.filter(|_| region.db != Db::OWN)
     }

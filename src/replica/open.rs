@@ -12,7 +12,7 @@ use super::cache::row_cache::{RowCache, decode};
 use super::checkpoint::has_blob;
 use super::checkpoint::region_notes::ReplayedNotes;
 use super::hints::Hints;
-use super::identity::{Circumstances, Identity};
+use super::identity::{Identity, StartupConditions};
 use super::intake::IntakeGate;
 use super::long_work::LongWork;
 use super::pages::{Pages, may_be_paged};
@@ -76,18 +76,18 @@ impl From<Fault> for ReplicaOpenError {
 impl Replica {
     pub fn open(store: Arc<dyn Store>, options: Options) -> Result<Replica, ReplicaOpenError> {
         let has_rows = !store.range(Space::Data, &[], &[], 1)?.is_empty();
-        let given = Circumstances {
+        let given = StartupConditions {
             fresh: options.fresh_actor,
             has_rows,
             returning: options.returning || store.damage().is_refilling(),
             synced: options.sync == SyncPolicy::Always,
         };
-        let identity = Arc::new(Identity::take_up(store.clone(), given)?);
-        if store.damage().has_lost_end() {
+        let identity = Arc::new(Identity::open(store.clone(), given)?);
+        if store.damage().has_lost_wal_tail() {
             tracing::warn!(
                 "The last write in the journal cannot be read: this node catches up with the others first"
             );
-            identity.take_actor(options.fresh_actor, true)?;
+            identity.switch_actor(options.fresh_actor, true)?;
         }
         // If the previous process was killed, its last commits may be readable but not yet on disk. Sync them now, since nothing
         // later would.
@@ -143,8 +143,8 @@ impl Replica {
         let notes = replica.replay()?;
         replica.load_clocks(notes.clocks)?;
         for part in replica.intents.all().iter().flat_map(|it| it.parts()) {
-            replica.must_know(part.region)?;
-            replica.evaluator().close_shares(part.region);
+            replica.check_region_valid(part.region)?;
+            replica.evaluator().start_new_counter_shares(part.region);
         }
         let mut from = Bytes::new();
         for [first, end] in replica.checkpoints().restore(notes.derived)? {
@@ -166,7 +166,7 @@ impl Replica {
                     "the record of a version clock has an invalid database or partition".into(),
                 )
             })?;
-            self.must_know(region)?;
+            self.check_region_valid(region)?;
             let state = RegionState::of_record(record).map_err(|error| {
                 ReplicaOpenError::Damaged(format!("cannot read the clock of {region}: {error}"))
             })?;
@@ -196,8 +196,8 @@ impl Replica {
         damage.map_or(Ok(noted), Err)
     }
 
-    fn must_know(&self, region: Region) -> Result<(), ReplicaOpenError> {
-        if self.knows(region) {
+    fn check_region_valid(&self, region: Region) -> Result<(), ReplicaOpenError> {
+        if self.is_valid_region(region) {
             Ok(())
         } else if self.partitions.count() > region.partition.0 {
             Err(ReplicaOpenError::Database(region.db.0))
@@ -209,7 +209,7 @@ impl Replica {
     }
 
     fn install(&self, region: Region, state: RegionState) -> Result<(), ReplicaOpenError> {
-        self.must_know(region)?;
+        self.check_region_valid(region)?;
         if self.regions.install(region, state) {
             Ok(())
         } else {
@@ -259,21 +259,21 @@ impl Replica {
             db: Db(row.first().copied().unwrap_or_default()),
             partition: self.partitions.of_token(token),
         };
-        if !self.knows(region) {
+        if !self.is_valid_region(region) {
             return Err(odd());
         }
         let row = Bytes::copy_from_slice(row);
         let cell = Arc::new(decode(raw)?);
         let mut state = self.regions.lock(region);
-        if cell.has_large() {
+        if cell.has_large_value() {
             state.has_pages = true;
             state
                 .blob_leaves
                 .extend(has_blob(&cell).then(|| leaf_of(self.partitions, token)));
-            self.pages.take_in(&cell);
+            self.pages.count_blob_references(&cell);
         }
         if raw.len() >= self.pages.sizes().message && may_be_paged(&row) {
-            self.overgrown.note(region, row.clone());
+            self.overgrown.add(region, row.clone());
         }
         let latest = |cell: &Cell| {
             let stamps = cell.versions().iter().map(|version| version.stamp);
@@ -284,16 +284,17 @@ impl Replica {
             return Ok(latest(&cell));
         }
         self.row_cache.warm(&row, &cell, raw);
-        let visible = self.reader().rows(&state).head(&row)?;
-        self.apply_path().take_in(&mut state, &row, &visible);
+        let visible = self.reader().rows(&state).read_row(&row)?;
+        self.apply_path()
+            .add_head_to_derived_state(&mut state, &row, &visible);
         Ok(latest(&visible))
     }
 
     /// Durably records a clean shutdown. The committer must have stopped cleanly, and no dot may be issued afterwards.
-    pub fn retire(&self) -> Result<(), StoreError> {
-        self.intake.retire();
-        match self.committer.failed() {
-            None => self.identity.retire(),
+    pub fn record_clean_shutdown(&self) -> Result<(), StoreError> {
+        self.intake.close();
+        match self.committer.failure() {
+            None => self.identity.record_clean_shutdown(),
             Some(error) => Err(error),
         }
     }

@@ -9,18 +9,21 @@ use crate::model::{Delta, Draft, Fault, KeySet, RowSource, WriteOutcome};
 impl Replica {
     /// Returns whether the versions that `attempt` wrote are intact, replaced or in conflict at `now` (Unix milliseconds). If the
     /// outcome differs between rows, a conflict takes precedence, then a replacement. Call it after merging the peers' rows.
-    pub fn outcome(
+    pub fn write_outcome(
         &self,
         region: Region,
         attempt: &Delta,
         now: u64,
     ) -> Result<WriteOutcome, Fault> {
-        let Some(state) = self.regions.existing_for(region, &|| attempt.keys())? else {
+        let Some(state) = self
+            .regions
+            .lock_existing_for_keys(region, &|| attempt.keys())?
+        else {
             return Ok(WriteOutcome::Replaced);
         };
         let mut worst = WriteOutcome::Stands;
         for (row, change) in &attempt.rows {
-            let cell = self.reader().rows(&state).head(row)?;
+            let cell = self.reader().rows(&state).read_row(row)?;
             worst = worst.max(attempt.outcome(change, &cell, now));
         }
         Ok(worst)
@@ -28,7 +31,9 @@ impl Replica {
 
     /// Returns an upper bound on the dots that this node's actor has issued in a region.
     pub(crate) fn last_issued(&self, region: Region) -> Result<Dot, Fault> {
-        let state = self.regions.existing_for(region, &KeySet::default)?;
+        let state = self
+            .regions
+            .lock_existing_for_keys(region, &KeySet::default)?;
         let incarnation = self.identity.incarnation();
         let counter = state
             .filter(|state| state.actor == Some(incarnation.actor))
@@ -37,15 +42,15 @@ impl Replica {
     }
 
     /// Returns whether another actor's change may have reached a region since this node issued `dot`.
-    pub(crate) fn has_learned_since(&self, region: Region, dot: Dot) -> bool {
+    pub(crate) fn has_remote_changes_since(&self, region: Region, dot: Dot) -> bool {
         self.regions
-            .existing_beside(region)
-            .is_none_or(|state| state.has_learned_since(dot))
+            .lock_existing_ignoring_reservation(region)
+            .is_none_or(|state| state.has_remote_changes_since(dot))
     }
 
     /// Like [`Replica::update`], but first withdraws the command's earlier `attempt` in the same draft. The new delta supersedes
-    /// the versions that the attempt wrote or superseded. Increments are not withdrawn (see [`Delta::only_shares`]).
-    pub fn update_again<T, S, E: From<Fault>>(
+    /// the versions that the attempt wrote or superseded. Increments are not withdrawn (see [`Delta::has_only_increments`]).
+    pub fn retry_update<T, S, E: From<Fault>>(
         &self,
         region: Region,
         now: u64,
@@ -54,7 +59,7 @@ impl Replica {
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
         let again = |draft: &mut Draft| {
-            draft.editor().withdraw(attempt)?;
+            draft.editor().undo_attempt(attempt)?;
             change(draft)
         };
         self.update(region, now, again, replicate)

@@ -28,11 +28,11 @@ impl PolicySwitch {
     }
 
     /// Sets the fsync policy. If the identity file says that every write is synced, a weaker policy takes effect only after
-    /// [`PolicySwitch::tend`] has updated that file.
+    /// [`PolicySwitch::apply_pending`] has updated that file.
     pub(crate) fn set(&self, policy: SyncPolicy) {
         let mut wanted = self.wanted.lock();
-        *wanted =
-            (policy != SyncPolicy::Always && self.identity.promises_synced()).then_some(policy);
+        *wanted = (policy != SyncPolicy::Always && self.identity.is_marked_always_synced())
+            .then_some(policy);
         if wanted.is_none() {
             self.committer.set_policy(policy);
         }
@@ -40,11 +40,11 @@ impl PolicySwitch {
 
     /// Applies a requested switch to a less durable fsync policy, if there is one. First records on disk that acknowledged writes
     /// may be unsynced. Blocks on the disk.
-    pub(crate) fn tend(&self) -> Result<(), StoreError> {
+    pub(crate) fn apply_pending(&self) -> Result<(), StoreError> {
         if self.wanted.lock().is_none() {
             return Ok(());
         }
-        self.identity.expect_unsynced()?;
+        self.identity.allow_unsynced_writes()?;
         let mut wanted = self.wanted.lock();
         if let Some(policy) = wanted.take() {
             self.committer.set_policy(policy);

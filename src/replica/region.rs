@@ -15,16 +15,16 @@ use super::cache::pending::PendingRows;
 use super::cache::ranks::Ranks;
 use super::checkpoint::CheckpointState;
 use super::data_size::DataSize;
-use super::expiry_index::{ExpiryIndex, end_of};
+use super::expiry_index::{ExpiryIndex, head_deadline};
 use super::identity::ActorIncarnation;
-use super::long_work::{Effort, Stop};
+use super::long_work::{InterruptReason, WorkMeter};
 use super::sync::in_flight::SyncsInFlight;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
 use crate::base::invariant::{check, enforce};
 use crate::causality::{Cell, Clock, Dot, KeySummary, Moment, Payload, RowChange};
 use crate::model::delta::put_region;
-use crate::model::key_reader::{kind_of_head, next_end_of_head};
+use crate::model::key_reader::{earliest_deadline, kind_of_head};
 use crate::model::{Backing, DraftContext, Fault, KeySet, Visible};
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
@@ -59,8 +59,8 @@ pub(crate) struct RegionState {
     pub(crate) incarnation: u64,
     /// The Merkle tree of the visible rows.
     pub(crate) tree: HashTree,
-    /// Counts of the visible keys. `next_deadline` is filled in only by [`RegionState::tally`].
-    counts: Tally,
+    /// Counts of the visible keys. `next_deadline` is filled in only by [`RegionState::key_counts`].
+    counts: KeyCounts,
     pub(crate) size: DataSize,
     pub(crate) expiry_index: ExpiryIndex,
     /// Whether the clock or dot counter has changed since the region was last checkpointed.
@@ -70,7 +70,7 @@ pub(crate) struct RegionState {
     pub(crate) under: u64,
     /// Rows of collections that the store may not have yet.
     pub(crate) pending: RefCell<PendingRows>,
-    pub(super) audited: Audited,
+    pub(super) audited: AuditStatus,
     /// Cached row counts for finding an element by rank in a large collection. They are built by the first such read, hence the
     /// `RefCell`.
     pub(crate) ranks: RefCell<Ranks>,
@@ -91,7 +91,7 @@ pub(crate) struct RegionState {
     /// Whether a read error interrupted a recount. The region then gets no checkpoint, so that the next start scans it.
     pub(crate) is_miscounted: bool,
     /// The number of rows processed and the memory used by the operation that holds the region's lock.
-    pub(super) effort: Effort,
+    pub(super) effort: WorkMeter,
     /// A [reservation](crate::replica::long_work) splits the region's state in two: one for the reserved keys, and one for all
     /// others. This field says which of the two this is; `None` if no keys are reserved.
     pub(super) fence: Option<ReservedKeys>,
@@ -99,7 +99,7 @@ pub(crate) struct RegionState {
 
 /// Whether a region's stored rows were checked against its counts and Merkle tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Audited {
+pub(super) enum AuditStatus {
     #[default]
     Never,
     /// The region was last checked against the store at this commit ticket.
@@ -120,7 +120,7 @@ pub(super) enum ReservedKeys {
 
 /// A region's key counts. Each replica derives them from its own rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Tally {
+pub struct KeyCounts {
     /// Existing keys, including expired keys that are not deleted yet.
     pub keys: u64,
     /// Keys with a deadline.
@@ -133,14 +133,14 @@ pub struct Tally {
     pub next_deadline: u64,
 }
 
-impl Tally {
+impl KeyCounts {
     /// Returns the counts in the order in which a checkpoint stores them.
     pub fn counts(&self) -> [u64; 4] {
         [self.keys, self.expiring, self.tombstones, self.siblings]
     }
 
     /// Adds another region's counts.
-    pub fn add(&mut self, other: &Tally) {
+    pub fn add(&mut self, other: &KeyCounts) {
         self.keys += other.keys;
         self.expiring += other.expiring;
         self.tombstones += other.tombstones;
@@ -176,35 +176,35 @@ impl RegionState {
 
     /// Adapts a region's state, as loaded from disk, to the new process. Resets the dot counter if the actor id has changed.
     /// `same` is whether the node kept its actor id, and is used only if the state records no actor.
-    pub(crate) fn wake(&mut self, incarnation: &ActorIncarnation, same: bool) {
+    pub(crate) fn resume_after_restart(&mut self, incarnation: &ActorIncarnation, same: bool) {
         self.incarnation = incarnation.nonce;
         if self.actor.map_or(!same, |actor| actor != incarnation.actor) {
             (self.counter, self.forgot) = (0, 0);
         }
-        self.count_as(incarnation);
+        self.adopt_actor(incarnation);
     }
 
     /// Switches the region to the node's current actor, if that has changed.
-    pub(crate) fn follow(&mut self, incarnation: &ActorIncarnation) {
+    pub(crate) fn refresh_actor(&mut self, incarnation: &ActorIncarnation) {
         if self.actor != Some(incarnation.actor) {
             (self.counter, self.forgot) = (0, 0);
-            self.count_as(incarnation);
+            self.adopt_actor(incarnation);
         }
     }
 
-    fn count_as(&mut self, incarnation: &ActorIncarnation) {
+    fn adopt_actor(&mut self, incarnation: &ActorIncarnation) {
         (self.actor, self.skipped) = (Some(incarnation.actor), incarnation.skipped);
         self.counter = self
             .counter
-            .max(self.clock.highest(incarnation.actor))
+            .max(self.clock.highest_counter(incarnation.actor))
             .max(incarnation.floor);
         self.forgot = self.forgot.max(incarnation.floor);
         self.learned = self.counter;
     }
 
-    /// Saves this node's current dot counter when another actor's change arrives, so that `has_learned_since` can tell which
+    /// Saves this node's current dot counter when another actor's change arrives, so that `has_remote_changes_since` can tell which
     /// local writes preceded that change.
-    pub(crate) fn learn(&mut self) {
+    pub(crate) fn record_remote_change(&mut self) {
         self.learned = self.counter;
     }
 
@@ -218,12 +218,12 @@ impl RegionState {
                 .map(|version| version.dot)
                 .filter(|dot| !self.clock.contains(*dot));
             self.syncs_in_flight
-                .note(row, &new.collect::<SmallVec<[Dot; 2]>>(), by);
+                .record_arrival(row, &new.collect::<SmallVec<[Dot; 2]>>(), by);
         }
     }
 
     /// Returns whether another actor's change may have arrived since this node issued `dot`.
-    pub(crate) fn has_learned_since(&self, dot: Dot) -> bool {
+    pub(crate) fn has_remote_changes_since(&self, dot: Dot) -> bool {
         self.actor != Some(dot.actor) || self.learned >= dot.counter
     }
 
@@ -242,12 +242,13 @@ impl RegionState {
     /// rollback.
     pub(crate) fn has_unissued(&self, clock: &Clock) -> bool {
         self.actor.is_some_and(|actor| {
-            clock.highest(actor) > self.counter || clock.touches(actor, self.skipped)
+            clock.highest_counter(actor) > self.counter
+                || clock.overlaps_interval(actor, self.skipped)
         })
     }
 
     /// Returns the Merkle root and a hash of the clock and range tombstone. Equal results mean that the region is unchanged.
-    pub(crate) fn digest_of_all(&self) -> (u128, u64) {
+    pub(crate) fn root_and_clock_hash(&self) -> (u128, u64) {
         let mut known = Vec::new();
         self.clock.put(&mut known);
         self.clear.iter().for_each(|clear| clear.put(&mut known));
@@ -255,7 +256,7 @@ impl RegionState {
     }
 
     /// Replaces or removes the region's range tombstone.
-    pub(crate) fn set_clear(&mut self, clear: Option<Clock>) {
+    pub(crate) fn set_range_tombstone(&mut self, clear: Option<Clock>) {
         // A range tombstone must never shrink, and may be removed only once its rows are purged and the clock covers it.
         // Otherwise deleted rows could reappear. See rule 2 (range tombstones).
         if let Some(former) = &self.clear {
@@ -270,11 +271,11 @@ impl RegionState {
                 ),
             }
         }
-        self.restore_clear(clear);
+        self.restore_range_tombstone(clear);
     }
 
     /// Sets the range tombstone without checks, to undo a change that was not submitted.
-    pub(crate) fn restore_clear(&mut self, clear: Option<Clock>) {
+    pub(crate) fn restore_range_tombstone(&mut self, clear: Option<Clock>) {
         self.under = clear.as_ref().map_or(0, |clear| {
             let mut raw = Vec::new();
             clear.put(&mut raw);
@@ -285,8 +286,8 @@ impl RegionState {
 
     /// Adds a key to the list of keys that await range tombstone cleanup, or removes it if its head row shows that none is
     /// needed.
-    pub(crate) fn note_ended(&mut self, row: &Bytes, head: &Cell) {
-        if head.is_ended() {
+    pub(crate) fn update_cleanup_list(&mut self, row: &Bytes, head: &Cell) {
+        if head.needs_collection_cleanup() {
             self.ended.insert(row.clone());
         } else if !self.ended.is_empty() {
             self.ended.remove(row);
@@ -295,7 +296,7 @@ impl RegionState {
 
     /// Returns the empty state that replaces this one when the region is dropped. It keeps the actor and the dot counter, so that
     /// no dot is issued twice. See rule 4 (handoff).
-    pub(crate) fn forgotten(&self) -> RegionState {
+    pub(crate) fn state_after_drop(&self) -> RegionState {
         RegionState {
             actor: self.actor,
             counter: self.counter,
@@ -309,7 +310,7 @@ impl RegionState {
 
     /// Returns the keys that a long-running operation has reserved. The holder of the region's lock may not access them.
     #[inline]
-    pub(crate) fn reserved(&self) -> Option<&Arc<KeySet>> {
+    pub(crate) fn reserved_keys(&self) -> Option<&Arc<KeySet>> {
         match &self.fence {
             Some(ReservedKeys::Around(keys)) => Some(keys),
             _ => None,
@@ -318,17 +319,17 @@ impl RegionState {
 
     /// Stops the operation if the key of `row` is reserved by another operation, or lies outside its own reservation.
     #[inline]
-    pub(crate) fn check_fence(&self, row: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn check_reservation(&self, row: &[u8]) -> Result<(), Fault> {
         match &self.fence {
             None => Ok(()),
             Some(ReservedKeys::Within(keys)) if keys.has_row(row) => Ok(()),
             Some(ReservedKeys::Around(keys)) if !keys.has_row(row) => Ok(()),
-            Some(_) => Err(self.effort.stop(Stop::Strayed)),
+            Some(_) => Err(self.effort.stop(InterruptReason::Strayed)),
         }
     }
 
     /// Returns a private state for a reservation of `keys`. It takes over their cached data, and collects changes to the Merkle
-    /// tree, counts and deadlines for [`RegionState::rejoin`].
+    /// tree, counts and deadlines for [`RegionState::merge_back`].
     pub(crate) fn split_off(&mut self, keys: &KeySet) -> RegionState {
         let ended = std::mem::take(&mut self.ended).into_iter();
         let (ended, others) = ended.partition(|row| keys.has_row(row));
@@ -339,14 +340,14 @@ impl RegionState {
             hidden_until: self.hidden_until,
             actor: self.actor,
             counter: self.counter,
-            learned: NOTHING_LEARNED,
+            learned: NO_REMOTE_CHANGE,
             forgot: self.forgot,
             skipped: self.skipped,
             incarnation: self.incarnation,
             tree: HashTree::new(),
             counts: self.counts,
             size: DataSize::default(),
-            expiry_index: ExpiryIndex::of_moves(),
+            expiry_index: ExpiryIndex::new_change_buffer(),
             noted: false,
             under: self.under,
             pending: self.pending.get_mut().split_off(keys).into(),
@@ -359,22 +360,22 @@ impl RegionState {
             blob_leaves: BTreeSet::new(),
             checkpoint: self.checkpoint,
             is_miscounted: false,
-            effort: Effort::default(),
+            effort: WorkMeter::default(),
             fence: None,
-            audited: Audited::Never,
+            audited: AuditStatus::Never,
         }
     }
 
     /// Copies the actor and dot counter from the region's shared state `whole` into this reservation's private state, so that the
     /// reservation's next dots follow those already issued.
-    pub(crate) fn count_on_from(&mut self, whole: &RegionState) {
+    pub(crate) fn copy_dot_counter_from(&mut self, whole: &RegionState) {
         (self.actor, self.counter) = (whole.actor, whole.counter);
         (self.forgot, self.skipped) = (whole.forgot, whole.skipped);
     }
 
     /// Merges `part`, the private region state that a long command used for its reserved keys, back into this state. `before`
     /// holds the key counts from when `part` was created, so that only the difference is added.
-    pub(crate) fn rejoin(&mut self, part: &mut RegionState, before: &Tally) {
+    pub(crate) fn merge_back(&mut self, part: &mut RegionState, before: &KeyCounts) {
         // The region cannot have been dropped or cleared meanwhile, because those operations wait until no keys are reserved.
         check!(
             (self.incarnation, self.under) == (part.incarnation, part.under),
@@ -385,11 +386,11 @@ impl RegionState {
             "a large write used version numbers that it had not reserved"
         );
         self.clock.join(&part.clock);
-        if part.learned != NOTHING_LEARNED {
-            self.learn();
+        if part.learned != NO_REMOTE_CHANGE {
+            self.record_remote_change();
         }
         self.tree.toggle_all(&part.tree);
-        let count = |of: fn(&Tally) -> u64| {
+        let count = |of: fn(&KeyCounts) -> u64| {
             let sum = of(&self.counts) + of(&part.counts);
             check!(
                 sum >= of(before),
@@ -397,7 +398,7 @@ impl RegionState {
             );
             sum.saturating_sub(of(before))
         };
-        self.counts = Tally {
+        self.counts = KeyCounts {
             keys: count(|it| it.keys),
             expiring: count(|it| it.expiring),
             tombstones: count(|it| it.tombstones),
@@ -405,41 +406,41 @@ impl RegionState {
             next_deadline: 0,
         };
         self.size.add(&part.size);
-        self.expiry_index.rejoin(&part.expiry_index);
+        self.expiry_index.merge_back(&part.expiry_index);
         self.noted |= part.noted;
-        self.pending.get_mut().rejoin(part.pending.get_mut());
-        self.ranks.get_mut().rejoin(part.ranks.get_mut());
+        self.pending.get_mut().merge_back(part.pending.get_mut());
+        self.ranks.get_mut().merge_back(part.ranks.get_mut());
         self.last = self.last.max(part.last);
         self.ended.append(&mut part.ended);
-        self.syncs_in_flight.rejoin(&mut part.syncs_in_flight);
+        self.syncs_in_flight.merge_back(&mut part.syncs_in_flight);
         self.has_pages |= part.has_pages;
         self.blob_leaves.append(&mut part.blob_leaves);
         self.checkpoint = self.checkpoint.max(part.checkpoint);
     }
 
-    pub(crate) fn tally(&self) -> Tally {
-        Tally {
-            next_deadline: self.expiry_index.first().unwrap_or(0),
+    pub(crate) fn key_counts(&self) -> KeyCounts {
+        KeyCounts {
+            next_deadline: self.expiry_index.earliest_deadline().unwrap_or(0),
             ..self.counts
         }
     }
 
     /// Updates the key counts and expiry index for a changed head row. Returns whether the key has just gained siblings.
-    pub(crate) fn count(&mut self, token: Token, before: &Cell, after: &Cell) -> bool {
+    pub(crate) fn count_head_change(&mut self, token: Token, before: &Cell, after: &Cell) -> bool {
         let (changes @ [.., siblings], may_expire) = count_changes(before, after);
         if changes != [0; 4] {
             self.add_counts(changes);
         }
         if may_expire {
             self.expiry_index
-                .moved(token, end_of(before), end_of(after));
+                .update_deadline(token, head_deadline(before), head_deadline(after));
         }
         siblings > 0
     }
 
-    /// Adds to the counts, in the order of [`Tally::counts`].
+    /// Adds to the counts, in the order of [`KeyCounts::counts`].
     pub(crate) fn add_counts(&mut self, changes: [i64; 4]) {
-        let Tally {
+        let KeyCounts {
             keys,
             expiring,
             tombstones,
@@ -459,7 +460,7 @@ impl RegionState {
     }
 
     /// Updates the Merkle tree for a changed head row. The key's elements are included through its key summary.
-    pub(crate) fn digest(
+    pub(crate) fn update_merkle_tree(
         &mut self,
         leaf: usize,
         seed: u64,
@@ -467,21 +468,22 @@ impl RegionState {
         before: &Cell,
         after: &Cell,
     ) {
-        self.tree.toggle(leaf, difference(seed, row, before, after));
+        self.tree
+            .toggle(leaf, merkle_hash_change(seed, row, before, after));
     }
 
     /// Resets the counts, Merkle tree and indexes to those of an empty region.
     pub(crate) fn reset_derived(&mut self) {
         self.tree = HashTree::new();
-        self.counts = Tally::default();
+        self.counts = KeyCounts::default();
         self.is_miscounted = false;
-        self.size.hide_all();
+        self.size.reset_visible();
         self.expiry_index = ExpiryIndex::default();
         self.ranks = RefCell::default();
     }
 
     /// Encodes the persistent part of the state: actor, counters, clock and range tombstone.
-    pub(crate) fn record(&self) -> Bytes {
+    pub(crate) fn to_record(&self) -> Bytes {
         let mut out = Vec::with_capacity(80);
         out.put_u8(RECORD_FORMAT);
         out.put_u64(self.actor.map_or(0, |actor| actor.0));
@@ -517,7 +519,7 @@ impl RegionState {
             forgot: reader.varint()?,
             ..RegionState::default()
         };
-        state.set_clear(clear);
+        state.set_range_tombstone(clear);
         if format == OLD_RECORD_FORMAT {
             // Skip the incarnation number that the old format stores.
             reader.varint()?;
@@ -546,7 +548,7 @@ impl RegionState {
 
 /// The initial `learned` in a reservation's private copy of the region state. It means that the copy has received no change from
 /// another actor.
-const NOTHING_LEARNED: u64 = u64::MAX;
+const NO_REMOTE_CHANGE: u64 = u64::MAX;
 
 /// The older format of a region's stored state. It lacks the actor id and the dot counter, which is then derived from the clock.
 const OLD_RECORD_FORMAT: u8 = 1;
@@ -561,7 +563,7 @@ pub(crate) fn record_key(region: Region) -> Bytes {
 
 /// Returns a token's Merkle leaf. The leaves divide a partition into equal token ranges.
 pub(crate) fn leaf_of(partitions: Partitions, token: Token) -> usize {
-    let (first, width) = span(partitions, partitions.of_token(token));
+    let (first, width) = token_span(partitions, partitions.of_token(token));
     // Divide by the number of tokens per leaf. That is a power of two, so a shift suffices.
     ((token.raw() - first) >> width.ilog2().saturating_sub(LEAVES.ilog2())) as usize
 }
@@ -572,14 +574,14 @@ pub(crate) fn tokens_of_leaf(
     partition: Partition,
     leaf: usize,
 ) -> (u64, u64) {
-    let (first, width) = span(partitions, partition);
+    let (first, width) = token_span(partitions, partition);
     let at =
         |leaf: usize| first + ((u128::from(width) * leaf as u128).div_ceil(LEAVES as u128)) as u64;
     (at(leaf), at(leaf + 1))
 }
 
 /// Returns a partition's first token and number of tokens, or `(0, 1)` if the partition does not exist.
-pub(crate) fn span(partitions: Partitions, partition: Partition) -> (u64, u64) {
+pub(crate) fn token_span(partitions: Partitions, partition: Partition) -> (u64, u64) {
     match partitions.tokens(partition) {
         Some(tokens) => (
             tokens.start().raw(),
@@ -620,13 +622,13 @@ const DOT_BYTES: usize = 16;
 
 /// Returns the value to XOR into the Merkle tree when a head row changes. The key's elements are included through its key
 /// summary.
-pub(crate) fn difference(seed: u64, row: &[u8], before: &Cell, after: &Cell) -> u128 {
+pub(crate) fn merkle_hash_change(seed: u64, row: &[u8], before: &Cell, after: &Cell) -> u128 {
     let others = |head: &Cell| head.summary().map_or(0, KeySummary::digest);
     row_hash(seed, row, before) ^ row_hash(seed, row, after) ^ others(before) ^ others(after)
 }
 
 /// Returns whether a head row is a single string without a deadline, the common case.
-fn is_plain(cell: &Cell) -> bool {
+fn is_plain_string(cell: &Cell) -> bool {
     let [version] = cell.versions() else {
         return false;
     };
@@ -635,10 +637,10 @@ fn is_plain(cell: &Cell) -> bool {
 }
 
 /// Returns a head row's contribution to the region's key counts.
-fn facts(cell: &Cell) -> RowFacts {
+fn count_contribution(cell: &Cell) -> RowFacts {
     if let Some(summary) = cell.summary().filter(|_| cell.versions().is_empty()) {
         // Fast path: the head row of most collections has only a summary, and no versions.
-        let there = || summary.parts.iter().filter(|part| part.is_there());
+        let there = || summary.parts.iter().filter(|part| part.exists());
         let expiring = there().any(|part| part.ending > 0);
         return RowFacts {
             present: there().next().is_some(),
@@ -659,7 +661,7 @@ fn facts(cell: &Cell) -> RowFacts {
     RowFacts {
         present,
         expiring: if more {
-            next_end_of_head(cell, 0).is_some()
+            earliest_deadline(cell, 0).is_some()
         } else {
             visible
                 .as_ref()
@@ -672,18 +674,20 @@ fn facts(cell: &Cell) -> RowFacts {
 
 /// Returns whether a change took a row from at most one value to several concurrent values.
 pub(crate) fn makes_siblings(before: &Cell, after: &Cell) -> bool {
-    after.versions().len() > 1 && facts(after).siblings && !facts(before).siblings
+    after.versions().len() > 1
+        && count_contribution(after).siblings
+        && !count_contribution(before).siblings
 }
 
-/// Returns the amounts to add to the key counts ([`Tally::counts`]) when a head row changes from `before` to `after`, and whether
+/// Returns the amounts to add to the key counts ([`KeyCounts::counts`]) when a head row changes from `before` to `after`, and whether
 /// the key's expiry time may have changed.
 #[inline]
 pub(crate) fn count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool) {
-    if is_plain(after) && (is_plain(before) || before.is_blank()) {
+    if is_plain_string(after) && (is_plain_string(before) || before.is_blank()) {
         return ([before.is_blank().into(), 0, 0, 0], false);
     }
     let [old, new] = [before, after]
-        .map(facts)
+        .map(count_contribution)
         .map(|it| [it.present, it.expiring, it.counter_tombstone, it.siblings]);
     (
         std::array::from_fn(|at| i64::from(new[at]) - i64::from(old[at])),
@@ -738,15 +742,15 @@ mod tests {
         ];
         for (before, after, made, siblings) in steps {
             assert_eq!(
-                state.count(Token::MAX, &row(before), &row(after)),
+                state.count_head_change(Token::MAX, &row(before), &row(after)),
                 made,
                 "{before} to {after}"
             );
-            assert_eq!(state.tally().siblings, siblings, "{before} to {after}");
+            assert_eq!(state.key_counts().siblings, siblings, "{before} to {after}");
         }
-        state.count(Token::MAX, &row(0), &row(2));
-        let mut sum = state.tally();
-        sum.add(&state.tally());
+        state.count_head_change(Token::MAX, &row(0), &row(2));
+        let mut sum = state.key_counts();
+        sum.add(&state.key_counts());
         assert_eq!((sum.siblings, sum.keys), (2, 2));
     }
 

@@ -7,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::task::block_in_place;
 
 use super::identity::Identity;
-use super::long_work::{Access, Demand, Length, LongWork, Stop};
+use super::long_work::{Access, AccessRequest, ExpectedDuration, InterruptReason, LongWork};
 use super::region::RegionState;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::timeouts::storage::{OUT_OF_ORDER_LOCK_WAIT, USUAL_LOCK_HOLD};
@@ -15,10 +15,10 @@ use crate::model::{Fault, KeySet};
 use crate::ring::partition::Partitions;
 
 /// Returns the error text for a region's waiters if a script has held the region for too long.
-pub type Busy = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
+pub type BusyCheck = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
 
 /// Returns the keys that an operation needs. Called only if some keys of the region are reserved.
-type Keys<'a> = &'a dyn Fn() -> KeySet;
+type LazyKeys<'a> = &'a dyn Fn() -> KeySet;
 
 /// The state of every region, each behind its own lock.
 pub(super) struct RegionTable {
@@ -26,13 +26,13 @@ pub(super) struct RegionTable {
     states: Vec<OnceLock<Box<Mutex<RegionState>>>>,
     partitions: Partitions,
     identity: Arc<Identity>,
-    busy: OnceLock<Busy>,
+    busy: OnceLock<BusyCheck>,
     long_work: Arc<LongWork>,
 }
 
-pub(super) struct Locked<'a>(MutexGuard<'a, RegionState>);
+pub(super) struct LockedRegion<'a>(MutexGuard<'a, RegionState>);
 
-impl Deref for Locked<'_> {
+impl Deref for LockedRegion<'_> {
     type Target = RegionState;
 
     fn deref(&self) -> &RegionState {
@@ -40,13 +40,13 @@ impl Deref for Locked<'_> {
     }
 }
 
-impl DerefMut for Locked<'_> {
+impl DerefMut for LockedRegion<'_> {
     fn deref_mut(&mut self) -> &mut RegionState {
         &mut self.0
     }
 }
 
-impl Drop for Locked<'_> {
+impl Drop for LockedRegion<'_> {
     #[inline]
     fn drop(&mut self) {
         self.0.effort.end();
@@ -73,8 +73,11 @@ impl RegionTable {
 
     /// Installs a region's stored state. Returns false if the region already has one.
     pub(crate) fn install(&self, region: Region, mut state: RegionState) -> bool {
-        state.wake(&self.identity.incarnation(), self.identity.is_continued());
-        self.states[self.place(region)]
+        state.resume_after_restart(
+            &self.identity.incarnation(),
+            self.identity.is_actor_reused(),
+        );
+        self.states[self.index_of(region)]
             .set(Box::new(Mutex::new(state)))
             .is_ok()
     }
@@ -98,62 +101,74 @@ impl RegionTable {
     }
 
     /// Returns whether the region lies within this node's databases and partitions. Validates peers' input.
-    pub(crate) fn knows(&self, region: Region) -> bool {
+    pub(crate) fn is_valid_region(&self, region: Region) -> bool {
         let own = self.states.len() - usize::from(self.partitions.count());
         region.partition.0 < self.partitions.count()
-            && (region.db == Db::OWN || self.place(region) < own)
+            && (region.db == Db::OWN || self.index_of(region) < own)
     }
 
-    /// Installs the check for regions that a script has locked for too long, which [`RegionTable::lock_soon`] uses.
-    pub(crate) fn set_busy(&self, busy: Busy) {
+    /// Installs the check for regions that a script has locked for too long, which [`RegionTable::lock_unless_busy`] uses.
+    pub(crate) fn set_busy_check(&self, busy: BusyCheck) {
         let _ = self.busy.set(busy);
     }
 
     /// Locks a region, creating it if necessary. Waits until none of its keys is reserved.
-    pub(crate) fn lock(&self, region: Region) -> Locked<'_> {
+    pub(crate) fn lock(&self, region: Region) -> LockedRegion<'_> {
         loop {
-            if let Some(state) =
-                self.unless_reserved(region, self.lock_beside(region), &KeySet::all)
-            {
+            if let Some(state) = self.keep_lock_or_wait_for_keys(
+                region,
+                self.lock_ignoring_reservation(region),
+                &KeySet::all,
+            ) {
                 return state;
             }
         }
     }
 
     /// Locks a region if it exists.
-    pub(crate) fn existing(&self, region: Region) -> Option<Locked<'_>> {
+    pub(crate) fn lock_existing(&self, region: Region) -> Option<LockedRegion<'_>> {
         self.exists(region).then(|| self.lock(region))
     }
 
     /// Like [`RegionTable::lock`], but does not wait for a long command that has reserved keys in the region. The returned state
     /// lacks that command's changes, and the caller must not read rows.
-    pub(crate) fn lock_beside(&self, region: Region) -> Locked<'_> {
+    pub(crate) fn lock_ignoring_reservation(&self, region: Region) -> LockedRegion<'_> {
         let state = self.state(region);
-        let locked = state.try_lock().or_else(|| self.lock_briefly(region));
+        let locked = state.try_lock().or_else(|| self.lock_with_timeout(region));
         let locked = locked.unwrap_or_else(|| block_in_place(|| state.lock()));
-        self.following(region, locked)
+        self.prepare_locked(region, locked)
     }
 
     /// Locks a region if it exists, without waiting for a long command to release its reserved keys. The caller must not read
     /// rows, since that command may be changing them.
-    pub(crate) fn existing_beside(&self, region: Region) -> Option<Locked<'_>> {
-        self.exists(region).then(|| self.lock_beside(region))
+    pub(crate) fn lock_existing_ignoring_reservation(
+        &self,
+        region: Region,
+    ) -> Option<LockedRegion<'_>> {
+        self.exists(region)
+            .then(|| self.lock_ignoring_reservation(region))
     }
 
     /// Like [`RegionTable::lock`], for requests of clients and peers: fails with [`Fault::Busy`]
     /// once a script has held the region for too long.
-    pub(crate) fn lock_soon(&self, region: Region) -> Result<Locked<'_>, Fault> {
-        self.lock_for(region, &KeySet::all)
+    pub(crate) fn lock_unless_busy(&self, region: Region) -> Result<LockedRegion<'_>, Fault> {
+        self.lock_for_keys(region, &KeySet::all)
     }
 
     /// Locks a region once none of `keys` is reserved. Fails if a script has held the region for too long.
     #[inline]
-    pub(crate) fn lock_for(&self, region: Region, keys: Keys) -> Result<Locked<'_>, Fault> {
+    pub(crate) fn lock_for_keys(
+        &self,
+        region: Region,
+        keys: LazyKeys,
+    ) -> Result<LockedRegion<'_>, Fault> {
         let state = self.state(region);
         loop {
-            let locked = state.try_lock().map_or_else(|| self.wait_for(region), Ok)?;
-            let locked = self.following(region, locked);
-            if let Some(state) = self.unless_reserved(region, locked, keys) {
+            let locked = state
+                .try_lock()
+                .map_or_else(|| self.wait_for_lock(region), Ok)?;
+            let locked = self.prepare_locked(region, locked);
+            if let Some(state) = self.keep_lock_or_wait_for_keys(region, locked, keys) {
                 return Ok(state);
             }
         }
@@ -161,57 +176,63 @@ impl RegionTable {
 
     /// Locks a region for a caller that already holds others. Returns `None` instead of waiting for a long-running operation.
     /// Unless all held regions sort before this one (`in_order`), waiting could deadlock, so the timeout is very short.
-    pub(crate) fn lock_further(
+    pub(crate) fn try_lock_additional(
         &self,
         region: Region,
-        keys: Keys,
+        keys: LazyKeys,
         in_order: bool,
-    ) -> Option<Locked<'_>> {
+    ) -> Option<LockedRegion<'_>> {
         let locked = self.state(region).try_lock_for(OUT_OF_ORDER_LOCK_WAIT);
-        let locked = locked.or_else(|| in_order.then(|| self.lock_briefly(region))?)?;
-        let is_free = locked.reserved().is_none_or(|it| !it.overlaps(&keys()));
-        is_free.then(|| self.following(region, locked))
+        let locked = locked.or_else(|| in_order.then(|| self.lock_with_timeout(region))?)?;
+        let is_free = locked
+            .reserved_keys()
+            .is_none_or(|it| !it.overlaps(&keys()));
+        is_free.then(|| self.prepare_locked(region, locked))
     }
 
     /// Locks a region if it exists, once none of `keys` is reserved. Fails if a script has held the region for too long.
-    pub(crate) fn existing_for(
+    pub(crate) fn lock_existing_for_keys(
         &self,
         region: Region,
-        keys: Keys,
-    ) -> Result<Option<Locked<'_>>, Fault> {
-        let lock = || self.lock_for(region, keys);
+        keys: LazyKeys,
+    ) -> Result<Option<LockedRegion<'_>>, Fault> {
+        let lock = || self.lock_for_keys(region, keys);
         self.exists(region).then(lock).transpose()
     }
 
     /// Returns whether a region has ever been used.
     #[inline]
     pub(crate) fn exists(&self, region: Region) -> bool {
-        let state = self.states.get(self.place(region));
+        let state = self.states.get(self.index_of(region));
         state.is_some_and(|state| state.get().is_some())
     }
 
     /// Locks a region if it exists and is free. The caller must issue no dots, because the state's actor may be outdated.
-    pub(crate) fn peek(&self, region: Region) -> Option<Locked<'_>> {
-        let state = self.states.get(self.place(region))?.get()?;
-        state.try_lock().map(Locked)
+    pub(crate) fn try_lock_existing(&self, region: Region) -> Option<LockedRegion<'_>> {
+        let state = self.states.get(self.index_of(region))?.get()?;
+        state.try_lock().map(LockedRegion)
     }
 
     /// Returns whether a slow operation holds the region's lock or any of these keys.
-    pub(crate) fn is_held(&self, region: Region, keys: Keys) -> bool {
-        let state = self.states.get(self.place(region)).and_then(OnceLock::get);
-        self.long_work.holds(region, keys)
-            || state.is_some_and(|state| state.is_locked() && self.lock_briefly(region).is_none())
+    pub(crate) fn is_held_by_long_work(&self, region: Region, keys: LazyKeys) -> bool {
+        let state = self
+            .states
+            .get(self.index_of(region))
+            .and_then(OnceLock::get);
+        self.long_work.holds_keys(region, keys)
+            || state
+                .is_some_and(|state| state.is_locked() && self.lock_with_timeout(region).is_none())
     }
 
     /// Returns the lock if none of `keys` is reserved. Otherwise releases it, blocks until the keys are free, and returns `None`.
     #[inline]
-    fn unless_reserved<'a>(
+    fn keep_lock_or_wait_for_keys<'a>(
         &self,
         region: Region,
-        state: Locked<'a>,
-        keys: Keys,
-    ) -> Option<Locked<'a>> {
-        let Some(reserved) = state.reserved() else {
+        state: LockedRegion<'a>,
+        keys: LazyKeys,
+    ) -> Option<LockedRegion<'a>> {
+        let Some(reserved) = state.reserved_keys() else {
             return Some(state);
         };
         let keys = keys();
@@ -219,13 +240,13 @@ impl RegionTable {
             return Some(state);
         }
         drop(state);
-        block_in_place(|| self.long_work.block(region, &keys));
+        block_in_place(|| self.long_work.block_until_free(region, &keys));
         None
     }
 
     /// Waits for a region's lock. Fails once a script has held it for too long.
     #[cold]
-    fn wait_for(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
+    fn wait_for_lock(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
         let busy = || self.busy.get().and_then(|busy| busy(region));
         let wait = || loop {
             match (self.state(region).try_lock_for(USUAL_LOCK_HOLD), busy()) {
@@ -234,20 +255,23 @@ impl RegionTable {
                 (None, None) => {}
             }
         };
-        self.lock_briefly(region)
+        self.lock_with_timeout(region)
             .map_or_else(|| block_in_place(wait), Ok)
     }
 
     /// Tries to lock a region, waiting at most `USUAL_LOCK_HOLD`. Returns `None` on timeout, or as soon as a long-running
     /// operation holds the whole region.
-    pub(crate) fn lock_briefly(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
-        (0..STEPS)
-            .take_while(|_| !self.long_work.holds_whole(region))
-            .find_map(|_| self.state(region).try_lock_for(USUAL_LOCK_HOLD / STEPS))
+    pub(crate) fn lock_with_timeout(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
+        (0..LONG_WORK_CHECKS_PER_WAIT)
+            .take_while(|_| !self.long_work.holds_whole_region(region))
+            .find_map(|_| {
+                self.state(region)
+                    .try_lock_for(USUAL_LOCK_HOLD / LONG_WORK_CHECKS_PER_WAIT)
+            })
     }
 
     /// Returns a region's index in `states`. The cluster's internal database always comes last.
-    fn place(&self, region: Region) -> usize {
+    fn index_of(&self, region: Region) -> usize {
         let count = usize::from(self.partitions.count());
         let first = match region.db {
             Db::OWN => self.states.len() - count,
@@ -259,48 +283,56 @@ impl RegionTable {
     /// Runs `work` with exclusive access to the keys in `demand`. Restarts it if it is stopped for running long or for using an
     /// undeclared key, so a stopped run must change nothing.
     #[inline]
-    pub(super) fn within<T, E: From<Fault>>(
+    pub(super) fn with_access<T, E: From<Fault>>(
         &self,
         region: Region,
-        mut demand: Demand,
+        mut demand: AccessRequest,
         mut work: impl FnMut(&mut Access) -> Result<T, E>,
     ) -> Result<T, E> {
         loop {
-            let mut access = self.access(region, demand)?;
+            let mut access = self.acquire_access(region, demand)?;
             let done = work(&mut access);
-            match access.effort.stopped() {
+            match access.effort.stop_reason() {
                 None => return done,
-                Some(Stop::Long) => demand.length = Length::Long,
-                Some(Stop::Strayed) => demand.keys = &KeySet::all,
-                Some(Stop::NoMemory) => return Err(Fault::NoMemory.into()),
+                Some(InterruptReason::Long) => demand.length = ExpectedDuration::Long,
+                Some(InterruptReason::Strayed) => demand.keys = &KeySet::all,
+                Some(InterruptReason::NoMemory) => return Err(Fault::NoMemory.into()),
             }
         }
     }
 
     /// Waits until the keys in `demand` are free, then locks the region or reserves the keys.
     #[inline]
-    pub(super) fn access(&self, region: Region, demand: Demand) -> Result<Access<'_>, Fault> {
-        let mut access = if demand.length == Length::Long {
+    pub(super) fn acquire_access(
+        &self,
+        region: Region,
+        demand: AccessRequest,
+    ) -> Result<Access<'_>, Fault> {
+        let mut access = if demand.length == ExpectedDuration::Long {
             Access::reserve(self, region, (demand.keys)())?
         } else {
-            Access::Locked(self.lock_for(region, demand.keys)?)
+            Access::Locked(self.lock_for_keys(region, demand.keys)?)
         };
-        let when_long = demand.length == Length::Unknown;
+        let when_long = demand.length == ExpectedDuration::Unknown;
         access.effort.allow_stops(when_long, demand.may_refuse);
         Ok(access)
     }
 
     fn state(&self, region: Region) -> &Mutex<RegionState> {
-        self.states[self.place(region)]
+        self.states[self.index_of(region)]
             .get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.incarnation()))))
     }
 
     /// Prepares a region that was just locked: switches it to the node's current actor, and starts counting the rows that the
     /// lock holder processes, to detect a long-running operation.
-    fn following<'a>(&self, region: Region, mut state: MutexGuard<'a, RegionState>) -> Locked<'a> {
-        state.follow(&self.identity.incarnation());
+    fn prepare_locked<'a>(
+        &self,
+        region: Region,
+        mut state: MutexGuard<'a, RegionState>,
+    ) -> LockedRegion<'a> {
+        state.refresh_actor(&self.identity.incarnation());
         state.effort.begin(region);
-        Locked(state)
+        LockedRegion(state)
     }
 
     pub(crate) fn long_work(&self) -> &Arc<LongWork> {
@@ -309,4 +341,4 @@ impl RegionTable {
 }
 
 /// How many times within [`USUAL_LOCK_HOLD`] a waiter checks whether the lock holder has become long-running.
-const STEPS: u32 = 10;
+const LONG_WORK_CHECKS_PER_WAIT: u32 = 10;

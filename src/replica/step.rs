@@ -18,15 +18,15 @@ use std::sync::Arc;
 
 use self::held::HeldRegions;
 use super::apply::RegionDraft;
-use super::long_work::{ROW_BYTES, Stop};
-use super::{Demand, Intake, Length, Replica};
+use super::long_work::{InterruptReason, ROW_BYTES};
+use super::{AccessRequest, ExpectedDuration, Intake, Replica};
 use crate::base::id::{Db, Partition, Region};
 use crate::base::invariant::enforce;
 use crate::causality::Dot;
 use crate::causality::context::Sealer;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
-use crate::model::{Backing, Changed, Draft, DraftContext, Fault, KeySet, View};
+use crate::model::{Backing, ChangedRow, Draft, DraftContext, Fault, KeySet, View};
 use crate::replica::apply::ApplyPath;
 use crate::replica::cache::row_cache::RowCache;
 use crate::replica::region_table::RegionTable;
@@ -37,7 +37,7 @@ use crate::storage::{Committer, Ticket};
 
 /// The maximum number of regions in which a long-running step exchanges its region locks for key reservations. With more regions
 /// it keeps the locks, because making the reservations would take too long.
-const MOST_RESERVED: usize = 8;
+const MAX_RESERVED_REGIONS: usize = 8;
 /// After restarting for this many undeclared regions, a step locks the whole database.
 const MAX_UNDECLARED_REGIONS: u32 = 4;
 
@@ -50,7 +50,7 @@ pub(crate) struct StepScope<'a> {
     /// The regions of the declared keys.
     pub(crate) regions: BTreeSet<Region>,
     /// The keys that the step declares, and how long it is expected to run.
-    pub(crate) demand: Demand<'a>,
+    pub(crate) demand: AccessRequest<'a>,
     /// Returns the wall time. Called after the declared regions are locked.
     pub(crate) now: &'a dyn Fn() -> u64,
 }
@@ -109,7 +109,7 @@ impl StepEvaluator<'_> {
         mut read: impl FnMut(&mut View) -> Result<T, E>,
     ) -> Result<T, E> {
         let (db, now) = (scope.db, scope.now);
-        self.holding(scope, None, |held| {
+        self.with_regions_held(scope, None, |held| {
             read(&mut view_of(held, self.sealer, db, now()))
         })
     }
@@ -122,16 +122,16 @@ impl StepEvaluator<'_> {
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
     ) -> Result<(T, Option<StepCommit>), E> {
         let (db, databases, now) = (scope.db, scope.databases, scope.now);
-        self.holding(scope, None, |held| {
+        self.with_regions_held(scope, None, |held| {
             loop {
                 let (answer, changes) = self.evaluate(held, (db, databases, now()), &mut change)?;
                 if !held.flushed.is_empty() {
-                    held.hold_flushed()?;
+                    held.hold_flushed_databases()?;
                 } else if changes.is_empty() {
                     return Ok((answer, None));
                 }
-                self.admit_step(held, &changes)?;
-                if held.take_dots(&changes) {
+                self.check_may_commit(held, &changes)?;
+                if held.try_claim_dots(&changes) {
                     return Ok((answer, self.commit_step(held, changes)?));
                 }
             }
@@ -147,7 +147,7 @@ impl StepEvaluator<'_> {
     ) -> Result<(T, BTreeMap<Region, RegionChanges>), E> {
         // The dot counters `counter` and `forgot` are placeholders: each region that the draft accesses supplies its own.
         let context = DraftContext {
-            region: first_region(db),
+            region: placeholder_region(db),
             partitions: self.partitions,
             moment: self.stamps.tick(now),
             actor: self.identity.actor(),
@@ -157,17 +157,17 @@ impl StepEvaluator<'_> {
         };
         let mut draft = Draft::new(held, self.sealer, context).in_any_region(databases);
         let answer = change(&mut draft);
-        let unissued = draft.names_unissued();
+        let unissued = draft.saw_unissued_dot();
         let changes = draft.finish_regions();
         if let Some(state) = held.states.values().next() {
-            self.identity.refuse_unissued(state, || unissued)?;
+            self.identity.reject_unissued_dot(state, || unissued)?;
         }
         Ok((answer?, changes))
     }
 
     /// Runs `work` with all regions that it uses locked. `work` is interrupted and restarted if it meets a locked region, runs
     /// long, or uses a key outside its reservation, so an interrupted run must have no side effects.
-    fn holding<T, E: From<Fault>>(
+    fn with_regions_held<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         used: Option<&RefCell<Vec<KeyId>>>,
@@ -175,23 +175,23 @@ impl StepEvaluator<'_> {
     ) -> Result<T, E> {
         let (mut regions, mut demand, mut surprises) = (scope.regions, scope.demand, 0);
         loop {
-            if regions.len() > MOST_RESERVED {
-                demand.length = Length::Any;
+            if regions.len() > MAX_RESERVED_REGIONS {
+                demand.length = ExpectedDuration::Any;
             }
             let mut held = HeldRegions::new(self, demand, used);
             let locked = regions.iter().try_for_each(|region| held.hold(*region));
             let done = locked.map_err(E::from).and_then(|()| work(&mut held));
-            let (stopped, contended) = (held.stopped(), held.contended);
+            let (stopped, contended) = (held.stop_reason(), held.contended);
             match stopped {
                 None if contended.is_none() => return done,
                 None => {}
-                Some(Stop::Long) => demand.length = Length::Long,
-                Some(Stop::Strayed) => demand.keys = &KeySet::all,
-                Some(Stop::NoMemory) => return Err(Fault::NoMemory.into()),
+                Some(InterruptReason::Long) => demand.length = ExpectedDuration::Long,
+                Some(InterruptReason::Strayed) => demand.keys = &KeySet::all,
+                Some(InterruptReason::NoMemory) => return Err(Fault::NoMemory.into()),
             }
             regions.extend(held.states.keys());
             if held.needs_locks {
-                (demand.length, demand.keys) = (Length::Any, &KeySet::all);
+                (demand.length, demand.keys) = (ExpectedDuration::Any, &KeySet::all);
             }
             drop(held);
             if let Some(region) = contended {
@@ -203,31 +203,36 @@ impl StepEvaluator<'_> {
                         ..region
                     }));
                 }
-                drop(self.regions.lock_for(region, demand.keys)?);
+                drop(self.regions.lock_for_keys(region, demand.keys)?);
             }
         }
     }
 
     /// Checks that a step may commit: it was not stopped, and there is enough memory and disk space.
-    fn admit_step(
+    fn check_may_commit(
         &self,
         held: &mut HeldRegions,
         changes: &BTreeMap<Region, RegionChanges>,
     ) -> Result<(), Fault> {
         let rows = || changes.values().flat_map(|(changed, _)| changed);
-        let bytes_of = |row: &Changed| row.after.texts().map(|text| text.weight()).sum::<usize>();
+        let bytes_of = |row: &ChangedRow| {
+            row.after
+                .texts()
+                .map(|text| text.approx_bytes())
+                .sum::<usize>()
+        };
         let (count, bytes) = (rows().count(), rows().map(bytes_of).sum::<usize>());
-        held.spend(count + bytes / ROW_BYTES)?;
+        held.charge_rows(count + bytes / ROW_BYTES)?;
         held.effort.prepare_commit(count)?;
         // Refuse to commit a step that was interrupted. This is checked here because a command may have ignored the error that
         // signalled the interruption.
-        if held.stopped().is_some() || held.contended.is_some() {
+        if held.stop_reason().is_some() || held.contended.is_some() {
             return Err(Fault::Stopped);
         }
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         changes
             .values()
-            .try_for_each(|(changed, _)| self.intake.check_changed(changed))
+            .try_for_each(|(changed, _)| self.intake.check_space_for(changed))
     }
 
     fn commit_step(
@@ -250,7 +255,7 @@ impl StepEvaluator<'_> {
             changes.is_empty(),
             "a transaction changed a region that it has not locked"
         );
-        let ticket = self.apply_path.commit_together(drafts, &held.flushed)?;
+        let ticket = self.apply_path.commit_regions(drafts, &held.flushed)?;
         let has_flushed = !held.flushed.is_empty();
         Ok(last.map(|last| StepCommit {
             last,
@@ -261,7 +266,7 @@ impl StepEvaluator<'_> {
 }
 
 /// Returns a placeholder region, for uses in which only the database matters.
-fn first_region(db: Db) -> Region {
+fn placeholder_region(db: Db) -> Region {
     Region {
         db,
         partition: Partition(0),

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use super::apply::RowUpdate;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::kind::Tag;
-use crate::model::dirty::Dirty;
-use crate::model::summarize::fresh_clears;
+use crate::model::dirty::DirtyKey;
+use crate::model::summarize::added_tombstones;
 use crate::model::{Fault, RowKey, RowSource};
 
 /// The memory overhead of a recorded key or row, in addition to its name and data.
@@ -30,7 +30,7 @@ pub(crate) struct Taps {
 pub struct Tap {
     partitions: BTreeSet<Partition>,
     limit: usize,
-    noted: Mutex<Result<Noted, TapError>>,
+    noted: Mutex<Result<RecordedChanges, TapError>>,
 }
 
 /// Why the recording of changed keys failed.
@@ -45,7 +45,7 @@ pub enum TapError {
 }
 
 #[derive(Default)]
-struct Noted {
+struct RecordedChanges {
     regions: BTreeMap<Region, DirtyRegion>,
     bytes: usize,
 }
@@ -53,13 +53,13 @@ struct Noted {
 #[derive(Default)]
 struct DirtyRegion {
     /// The changed keys, by head row key.
-    keys: BTreeMap<Bytes, Dirty>,
+    keys: BTreeMap<Bytes, DirtyKey>,
     bytes: usize,
 }
 
 impl Taps {
     #[inline]
-    pub(super) fn any(&self) -> bool {
+    pub(super) fn any_open(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
 
@@ -68,7 +68,7 @@ impl Taps {
         let tap = Arc::new(Tap {
             partitions: partitions.iter().copied().collect(),
             limit,
-            noted: Mutex::new(Ok(Noted::default())),
+            noted: Mutex::new(Ok(RecordedChanges::default())),
         });
         let mut all = self.all.lock();
         all.push(Arc::downgrade(&tap));
@@ -84,7 +84,7 @@ impl Taps {
         region: Region,
         rows: &[RowUpdate],
     ) {
-        self.note(region, |dirty| {
+        self.record_in_each(region, |dirty| {
             rows.iter()
                 .try_for_each(|row| dirty.note_row(row_source, row))
         });
@@ -92,18 +92,18 @@ impl Taps {
 
     /// Marks every key of a region as changed before the region is emptied. A Redis follower must delete them one by one, because
     /// Redis has no command that empties part of a database.
-    pub(super) fn note_clear(
+    pub(super) fn mark_all_keys_dirty(
         &self,
         region: Region,
         stored_rows: impl Fn() -> Result<Vec<Bytes>, Fault>,
     ) {
-        self.note(region, |dirty| {
+        self.record_in_each(region, |dirty| {
             for head in stored_rows()?
                 .into_iter()
                 .filter(|row| RowKey::is_head(row))
             {
                 dirty.bytes += ENTRY_BYTES + head.len();
-                dirty.keys.insert(head, Dirty::Whole);
+                dirty.keys.insert(head, DirtyKey::Whole);
             }
             Ok(())
         });
@@ -111,7 +111,11 @@ impl Taps {
 
     /// Calls `note` to record a change in each [`Tap`] (a Redis replica's set of unsent changes) that covers `region`. An error
     /// invalidates that tap, but never fails the write.
-    fn note(&self, region: Region, mut note: impl FnMut(&mut DirtyRegion) -> Result<(), Fault>) {
+    fn record_in_each(
+        &self,
+        region: Region,
+        mut note: impl FnMut(&mut DirtyRegion) -> Result<(), Fault>,
+    ) {
         let mut all = self.all.lock();
         all.retain(|tap| tap.strong_count() > 0);
         if all.is_empty() {
@@ -128,11 +132,11 @@ impl Taps {
         for tap in taps {
             // Move the region's set of changed keys out of the mutex that all regions share, so that other regions are not
             // blocked while `note` reads the store.
-            let Ok(mut dirty) = tap.lend(region) else {
+            let Ok(mut dirty) = tap.check_out_changes(region) else {
                 continue;
             };
             let noted = note(&mut dirty).map(|()| dirty);
-            tap.put_back(region, noted);
+            tap.return_changes(region, noted);
         }
     }
 }
@@ -140,29 +144,29 @@ impl Taps {
 impl Tap {
     /// Returns the regions in which something has changed.
     pub(crate) fn dirty_regions(&self) -> Result<Vec<Region>, TapError> {
-        self.with(|noted| noted.regions.keys().copied().collect())
+        self.with_changes(|noted| noted.regions.keys().copied().collect())
     }
 
     /// Takes the changed keys of a region, by head row. The caller holds the region's lock.
-    pub fn take(&self, region: Region) -> Result<BTreeMap<Bytes, Dirty>, TapError> {
-        self.with(|noted| {
+    pub fn take_dirty_keys(&self, region: Region) -> Result<BTreeMap<Bytes, DirtyKey>, TapError> {
+        self.with_changes(|noted| {
             let dirty = noted.regions.remove(&region).unwrap_or_default();
             noted.bytes -= dirty.bytes;
             dirty.keys
         })
     }
 
-    /// Removes and returns a region's recorded changes. The caller must return them with [`Tap::put_back`]; the region stays
+    /// Removes and returns a region's recorded changes. The caller must return them with [`Tap::return_changes`]; the region stays
     /// listed as changed meanwhile.
-    fn lend(&self, region: Region) -> Result<DirtyRegion, TapError> {
-        self.with(|noted| {
+    fn check_out_changes(&self, region: Region) -> Result<DirtyRegion, TapError> {
+        self.with_changes(|noted| {
             let dirty = std::mem::take(noted.regions.entry(region).or_default());
             noted.bytes -= dirty.bytes;
             dirty
         })
     }
 
-    fn put_back(&self, region: Region, dirty: Result<DirtyRegion, Fault>) {
+    fn return_changes(&self, region: Region, dirty: Result<DirtyRegion, Fault>) {
         let mut state = self.noted.lock();
         let Ok(noted) = &mut *state else { return };
         match dirty {
@@ -175,7 +179,7 @@ impl Tap {
         }
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Noted) -> T) -> Result<T, TapError> {
+    fn with_changes<T>(&self, work: impl FnOnce(&mut RecordedChanges) -> T) -> Result<T, TapError> {
         self.noted
             .lock()
             .as_mut()
@@ -204,18 +208,18 @@ impl DirtyRegion {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
                 self.bytes += ENTRY_BYTES + new.key().len();
-                let head = row_source.head(new.key())?;
-                new.insert(Dirty::new(&head))
+                let head = row_source.read_row(new.key())?;
+                new.insert(DirtyKey::new(&head))
             }
         };
-        let Dirty::Rows { kind, former, .. } = dirty else {
+        let DirtyKey::Rows { kind, former, .. } = dirty else {
             return Ok(());
         };
         // Updates for a follower are normally derived by comparing an element's old and new value. The pages of a large old value
         // are freed before then, so resend the whole key instead.
-        let was_large = *tag != Tag::HEAD && before.has_large();
-        if was_large || *tag == Tag::HEAD && fresh_clears(before, after).next().is_some() {
-            *dirty = Dirty::Whole;
+        let was_large = *tag != Tag::HEAD && before.has_large_value();
+        if was_large || *tag == Tag::HEAD && added_tombstones(before, after).next().is_some() {
+            *dirty = DirtyKey::Whole;
         } else if tag.kind() == Some(*kind) && !former.contains_key(row) {
             let data: usize = before
                 .versions()

@@ -17,8 +17,8 @@ use crate::storage::{Change, Space, Store, StoreError, Ticket};
 
 /// The key prefix of stored terms in [`Space::Node`]; the partition number follows.
 const PREFIX: &[u8] = b"term";
-const END: &[u8] = b"tern";
-pub(crate) const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..END;
+const PREFIX_END: &[u8] = b"tern";
+pub(crate) const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..PREFIX_END;
 
 /// The latest term of every partition.
 pub struct TermTable {
@@ -105,7 +105,7 @@ impl TermTable {
         if claims.iter().all(|(_, term)| *term == Term::NONE) {
             return Ok(None);
         }
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         // Hold the lock while submitting, so that terms are stored in ascending order.
         let mut terms = self.latest.write();
         let later = |(partition, term): &&(Partition, Term)| {
@@ -126,7 +126,7 @@ impl TermTable {
                 "the term of {partition:?} decreased from {known:?} to {term:?}"
             );
         }
-        let ticket = self.intake.submit(news.iter().map(change), &[])?;
+        let ticket = self.intake.submit(news.iter().map(store_change), &[])?;
         *self.unaudited.lock() = Some(ticket);
         for (partition, term) in news {
             terms
@@ -142,7 +142,7 @@ impl TermTable {
 fn load(store: &dyn Store, partitions: Partitions) -> Result<Vec<Term>, StoreError> {
     let mut terms = vec![Term::NONE; usize::from(partitions.count())];
     let mut odd = false;
-    store.visit(Space::Node, PREFIX, END, &mut |key, raw| {
+    store.visit(Space::Node, PREFIX, PREFIX_END, &mut |key, raw| {
         match (partition_of(key), read(raw)) {
             (Some(at), Ok(term)) => terms
                 .iter_mut()
@@ -162,7 +162,7 @@ fn load(store: &dyn Store, partitions: Partitions) -> Result<Vec<Term>, StoreErr
     }
 }
 
-fn change((partition, term): &(Partition, Term)) -> Change {
+fn store_change((partition, term): &(Partition, Term)) -> Change {
     let mut key = PREFIX.to_vec();
     key.put_u16(partition.0);
     let mut value = Vec::with_capacity(16);

@@ -61,9 +61,9 @@ fn new(actor: u64) -> (Arc<MemoryStore>, Replica) {
 fn stop_and_start(store: &Arc<MemoryStore>, replica: &Replica, fresh: u64) -> Replica {
     replica.checkpoints().write().unwrap();
     replica.committer.commit_pending();
-    replica.retire().unwrap();
+    replica.record_clean_shutdown().unwrap();
     let next = open(store, fresh);
-    next.identity().prove();
+    next.identity().confirm_actor();
     next
 }
 
@@ -113,7 +113,7 @@ fn row(key: &str) -> Bytes {
 
 fn text(replica: &Replica, key: &str) -> Option<String> {
     let text = replica
-        .view(REGION, 0, |view| view.text(key.as_bytes()))
+        .view(REGION, 0, |view| view.string_bytes(key.as_bytes()))
         .unwrap();
     text.map(|text| String::from_utf8(text.to_vec()).unwrap())
 }
@@ -151,7 +151,7 @@ fn range_tombstone_written_during_a_purge_outlives_that_purge() {
     set(&replica, "k", "1");
     replica.clear(REGION, false, |_| ()).unwrap();
     replica.committer.commit_pending();
-    let found = replica.reclaimer().hidden_until(REGION).unwrap();
+    let found = replica.reclaimer().pending_purge_ticket(REGION).unwrap();
     // Write a row and flush the region again. The purge's scan misses this row, which is still uncommitted, so the second flush's
     // range tombstone must remain to hide it.
     let later = |draft: &mut Draft| write(draft, "l", "2");
@@ -164,19 +164,19 @@ fn range_tombstone_written_during_a_purge_outlives_that_purge() {
         Ok(None)
     );
     replica.committer.commit_pending();
-    replica.reclaimer().drop_clear(REGION).unwrap();
+    replica.reclaimer().drop_range_tombstone(REGION).unwrap();
     assert_eq!((text(&replica, "k"), text(&replica, "l")), (None, None));
 
-    let found = replica.reclaimer().hidden_until(REGION).unwrap();
+    let found = replica.reclaimer().pending_purge_ticket(REGION).unwrap();
     assert_eq!(
         replica.reclaimer().purge(REGION, found, &Bytes::new(), 10),
         Ok(None)
     );
     replica.committer.commit_pending();
-    replica.reclaimer().drop_clear(REGION).unwrap();
+    replica.reclaimer().drop_range_tombstone(REGION).unwrap();
     assert_eq!(
         (
-            replica.reclaimer().hidden_until(REGION),
+            replica.reclaimer().pending_purge_ticket(REGION),
             text(&replica, "l")
         ),
         (None, None)
@@ -189,12 +189,12 @@ fn prefetch_waits_for_no_lock_and_changes_nothing() {
     (0..40).for_each(|n| drop(set(&replica, &format!("k{n}"), "v")));
     let keys: Vec<Bytes> = (0..60).map(|n| format!("k{n}").into()).collect();
     let state = replica.regions.lock(REGION);
-    let before = state.digest_of_all();
+    let before = state.root_and_clock_hash();
     replica.reader().prefetch(REGION.db, &keys);
-    assert_eq!(state.digest_of_all(), before);
+    assert_eq!(state.root_and_clock_hash(), before);
     drop(state);
     replica.reader().prefetch(REGION.db, &keys);
-    assert_eq!(replica.regions.lock(REGION).digest_of_all(), before);
+    assert_eq!(replica.regions.lock(REGION).root_and_clock_hash(), before);
     assert_eq!(
         (text(&replica, "k0"), text(&replica, "k59")),
         (Some("v".into()), None)
@@ -214,11 +214,11 @@ fn duplicate_delta_is_not_acknowledged_before_the_original_is_stored() {
             assert!(other.apply(&delta, 0, false).unwrap().ticket > other.committer.committed());
         }
         assert!(
-            other.submitted(REGION) > other.committer.committed(),
+            other.last_ticket(REGION) > other.committer.committed(),
             "nor is it said that it is there"
         );
         other.committer.commit_pending();
-        assert_eq!(other.submitted(REGION), other.committer.committed());
+        assert_eq!(other.last_ticket(REGION), other.committer.committed());
     }
 }
 
@@ -279,8 +279,8 @@ fn log_replay_does_not_restore_the_clock_of_a_dropped_region() {
         .unwrap()
         .unwrap();
     assert_eq!(
-        (text(&replica, "a"), replica.tally(REGION)),
-        (None, Tally::default()),
+        (text(&replica, "a"), replica.key_counts(REGION)),
+        (None, KeyCounts::default()),
         "at once"
     );
     replica.committer.commit_pending();
@@ -300,7 +300,7 @@ fn log_replay_does_not_restore_the_clock_of_a_dropped_region() {
         .map(|version| version.dot)
         .collect();
     assert_eq!(clock(&replica), dots);
-    assert_eq!(replica.tally(REGION).keys, 1);
+    assert_eq!(replica.key_counts(REGION).keys, 1);
 }
 
 #[test]
@@ -340,7 +340,7 @@ fn increment_after_a_region_drop_starts_a_new_counter_share() {
     let stand_in = stop_and_start(&store, &stand_in, 3);
     let outgoing = owner
         .anti_entropy()
-        .answer(REGION, &row("n"), &[])
+        .compare_dots(REGION, &row("n"), &[])
         .unwrap()
         .change;
     apply(&stand_in, &Delta::of_row(REGION, row("n"), outgoing));
@@ -365,7 +365,7 @@ fn increment_after_a_region_drop_starts_a_new_counter_share() {
 #[test]
 fn hincrby_recovered_after_its_hash_was_deleted_does_not_resurrect_earlier_increments() {
     let count = |draft: &mut Draft, field: u8, by: i64| {
-        draft.begin(b"h", Kind::Hash)?;
+        draft.prepare_write(b"h", Kind::Hash)?;
         draft
             .increment_element(b"h", Kind::Hash, &[field], by)
             .map_err(|_| Fault::WrongKind)
@@ -386,7 +386,7 @@ fn hincrby_recovered_after_its_hash_was_deleted_does_not_resurrect_earlier_incre
     let lost: Delta = lost.and_then(|commit| commit.replicated).unwrap();
     drop(mine);
     let mine = open(&store, 2);
-    mine.identity().prove();
+    mine.identity().confirm_actor();
     assert_eq!(
         run(&mine, |draft| count(draft, 0, 1)).unwrap().0,
         6,
@@ -479,19 +479,19 @@ fn region_drop_is_cancelled_if_the_region_changed_or_is_reassigned_to_this_node(
 #[test]
 fn unowned_region_is_listed_for_cleanup_and_dropping_it_keeps_its_hints() {
     let (_, replica) = new(1);
-    assert_eq!(replica.reclaimer().regions_outside(|_| false), []);
+    assert_eq!(replica.reclaimer().unowned_regions(|_| false), []);
     set(&replica, "k", "v");
     replica
         .hints()
-        .keep_own(OWNER, &Delta::new(REGION), 1)
+        .store_for_own_write(OWNER, &Delta::new(REGION), 1)
         .unwrap();
-    assert_eq!(replica.reclaimer().regions_outside(|_| false), [REGION]);
-    assert_eq!(replica.reclaimer().regions_outside(|_| true), []);
+    assert_eq!(replica.reclaimer().unowned_regions(|_| false), [REGION]);
+    assert_eq!(replica.reclaimer().unowned_regions(|_| true), []);
     replica
         .reclaimer()
         .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
         .unwrap();
-    assert_eq!(replica.reclaimer().regions_outside(|_| false), []);
+    assert_eq!(replica.reclaimer().unowned_regions(|_| false), []);
     assert!(replica.hints().any_in(REGION.partition), "hints stay");
 }
 
@@ -504,13 +504,13 @@ fn peer_clock_is_not_merged_if_either_incarnation_changed_during_the_sync() {
     let began = mine.anti_entropy().incarnation(REGION);
     assert_eq!(
         mine.anti_entropy()
-            .join(REGION, &snapshot, began, snapshot.incarnation + 1)
+            .merge_peer_clock(REGION, &snapshot, began, snapshot.incarnation + 1)
             .unwrap(),
         None
     );
     assert_eq!(
         mine.anti_entropy()
-            .join(REGION, &snapshot, began + 1, snapshot.incarnation)
+            .merge_peer_clock(REGION, &snapshot, began + 1, snapshot.incarnation)
             .unwrap(),
         None
     );
@@ -518,7 +518,7 @@ fn peer_clock_is_not_merged_if_either_incarnation_changed_during_the_sync() {
     let mine = open(&store, 3);
     assert_eq!(
         mine.anti_entropy()
-            .join(REGION, &snapshot, began, snapshot.incarnation)
+            .merge_peer_clock(REGION, &snapshot, began, snapshot.incarnation)
             .unwrap(),
         None,
         "opened again"
@@ -527,11 +527,15 @@ fn peer_clock_is_not_merged_if_either_incarnation_changed_during_the_sync() {
     let (_, mine) = new(4);
     let began = mine.anti_entropy().incarnation(REGION);
     mine.anti_entropy()
-        .merge_rows(REGION, &[(row("k"), Cell::default())], snapshot.known())
+        .merge_rows(
+            REGION,
+            &[(row("k"), Cell::default())],
+            snapshot.known_dots(),
+        )
         .unwrap();
     assert!(
         mine.anti_entropy()
-            .join_copy(REGION, &snapshot, began)
+            .merge_copy_clock(REGION, &snapshot, began)
             .unwrap()
             .is_some()
     );
@@ -556,20 +560,20 @@ fn stale_row_received_during_a_sync_does_not_resurrect_a_deleted_key() {
     let bring = |peer: &Replica, snapshot: &Snapshot| {
         let rows = ["k", "other"].map(|key| (row(key), cell(peer, key)));
         mine.anti_entropy()
-            .merge_rows(REGION, &rows, snapshot.known())
+            .merge_rows(REGION, &rows, snapshot.known_dots())
             .unwrap()
     };
     bring(&owner, &current);
     bring(&former, &old);
     assert_eq!(
         mine.anti_entropy()
-            .join(REGION, &current, began, current.incarnation)
+            .merge_peer_clock(REGION, &current, began, current.incarnation)
             .unwrap(),
         None
     );
     assert_eq!(
         pulling
-            .take_doubtful()
+            .take_rows_to_recheck()
             .unwrap()
             .into_iter()
             .collect::<Vec<_>>(),
@@ -579,14 +583,14 @@ fn stale_row_received_during_a_sync_does_not_resurrect_a_deleted_key() {
     let dots: Vec<Dot> = cell(&mine, "k").dots().collect();
     let answer = owner
         .anti_entropy()
-        .answer(REGION, &row("k"), &dots)
+        .compare_dots(REGION, &row("k"), &dots)
         .unwrap();
     apply(&mine, &Delta::of_row(REGION, row("k"), answer.change));
-    assert!(!pulling.is_doubtful());
-    pulling.note_proven();
+    assert!(!pulling.has_rows_to_recheck());
+    pulling.mark_verified();
     assert!(
         mine.anti_entropy()
-            .join(REGION, &current, began, current.incarnation)
+            .merge_peer_clock(REGION, &current, began, current.incarnation)
             .unwrap()
             .is_some()
     );
@@ -605,7 +609,7 @@ fn region_record_in_the_old_format_is_readable() {
     let (mut old, before) = (vec![1], clock(&replica));
     before.put(&mut old);
     old.extend([0, 0, 0]);
-    replica.retire().unwrap();
+    replica.record_clean_shutdown().unwrap();
     store
         .write(
             vec![Change::put(Space::Clocks, region::record_key(REGION), old)],
@@ -613,7 +617,7 @@ fn region_record_in_the_old_format_is_readable() {
         )
         .unwrap();
     let next = open(&store, 2);
-    next.identity().prove();
+    next.identity().confirm_actor();
     assert_eq!(clock(&next), before);
     let dot = set(&next, "k", "w").rows[0].1.new[0].dot;
     assert_eq!(dot, Dot::new(ActorId(1), 2));
@@ -659,7 +663,7 @@ fn requests_for_a_region_locked_by_a_slow_script_fail_with_busy() {
     let (_, replica) = new(1);
     let delta = set(&replica, "k", "v");
     let busy = || Fault::Busy("BUSY".into());
-    replica.set_busy(Box::new(|region| (region == REGION).then(|| "BUSY".into())));
+    replica.set_busy_check(Box::new(|region| (region == REGION).then(|| "BUSY".into())));
     let ((holds, held), (end, ended)) = (channel(), channel::<()>());
     std::thread::scope(|threads| {
         let script = move |_: &mut Draft| {
@@ -668,7 +672,10 @@ fn requests_for_a_region_locked_by_a_slow_script_fail_with_busy() {
         };
         let running = threads.spawn(|| run(&replica, script).map(drop));
         held.recv().unwrap();
-        assert_eq!(replica.view(REGION, 0, |view| view.text(b"k")), Err(busy()));
+        assert_eq!(
+            replica.view(REGION, 0, |view| view.string_bytes(b"k")),
+            Err(busy())
+        );
         assert_eq!(run(&replica, |draft| write(draft, "k", "w")), Err(busy()));
         assert_eq!(replica.apply(&delta, 0, false).map(drop), Err(busy()));
         end.send(()).unwrap();
@@ -715,17 +722,17 @@ fn key_with_siblings_expires_only_when_the_last_sibling_expires() {
         crate::causality::Stamp::at(earlier.stamp.ms().saturating_sub(1));
     here.apply(&sibling, 5, false).unwrap();
     assert_eq!(
-        here.reclaimer().expired(REGION, 15_000, 9).unwrap(),
+        here.reclaimer().expired_keys(REGION, 15_000, 9).unwrap(),
         [],
         "its sibling is there"
     );
-    assert_eq!(here.tally(REGION).next_deadline, 20_000);
-    let expired = Expired {
+    assert_eq!(here.key_counts(REGION).next_deadline, 20_000);
+    let expired = ExpiredKey {
         key: Bytes::from_static(b"k"),
         fields: BTreeSet::new(),
     };
     assert_eq!(
-        here.reclaimer().expired(REGION, 25_000, 9).unwrap(),
+        here.reclaimer().expired_keys(REGION, 25_000, 9).unwrap(),
         [expired]
     );
 }

@@ -10,7 +10,10 @@ fn cached_collection_needs_no_store_reads_after_many_adds_and_removes() {
     add(&replica, "k", "kept").unwrap();
     let replica = stop_and_start(&store, &replica, 2);
     assert_eq!(members(&replica, "k"), ["kept"]);
-    let (misses, bytes) = (replica.row_cache().misses(), replica.row_cache().weight());
+    let (misses, bytes) = (
+        replica.row_cache().misses(),
+        replica.row_cache().memory_bytes(),
+    );
     assert!(misses > 0, "the first read after a start");
     for n in 0..1_000 {
         add(&replica, "k", &format!("m{}", n + 1)).unwrap();
@@ -18,7 +21,7 @@ fn cached_collection_needs_no_store_reads_after_many_adds_and_removes() {
     }
     assert_eq!(members(&replica, "k"), ["kept", "m1000"]);
     assert_eq!(replica.row_cache().misses(), misses);
-    assert!(replica.row_cache().weight() < bytes + 1_000);
+    assert!(replica.row_cache().memory_bytes() < bytes + 1_000);
 }
 
 #[test]
@@ -32,7 +35,7 @@ fn reading_a_recreated_key_does_not_scan_its_deleted_rows() {
         (0..100).for_each(|n| drop(add(&replica, "k", &format!("m{n}")).unwrap()));
         delete(&replica);
         add(&replica, "k", "z").unwrap();
-        let (from, to) = (row("k"), RowKey::after_key(&row("k")));
+        let (from, to) = (row("k"), RowKey::key_upper_bound(&row("k")));
         let (rows, next) = replica
             .reader()
             .rows(&replica.regions.lock(REGION))
@@ -60,7 +63,7 @@ fn uncommitted_elements_stay_readable_after_cache_eviction() {
                         model.remove(&name),
                     ),
                     _ => {
-                        draft.begin(b"k", kind)?;
+                        draft.prepare_write(b"k", kind)?;
                         (
                             draft.put_element(b"k", kind, name.as_bytes(), Bytes::new(), ttl)?,
                             model.insert(name),

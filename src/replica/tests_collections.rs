@@ -8,10 +8,10 @@ use self::ranks::check_ranks;
 use super::*;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::base::rng::Rng;
-use crate::causality::{KeySummary, Known};
-use crate::model::key_reader::PAGE;
+use crate::causality::{KeySummary, KnownDots};
+use crate::model::key_reader::PAGE_ROWS;
 use crate::model::name::name_of;
-use crate::model::summarize::index_of;
+use crate::model::summarize::index_row_of;
 use crate::model::{Element, KeyReader, Span, rank};
 use crate::storage::HashTree;
 use crate::storage::tree::LEAVES;
@@ -20,7 +20,7 @@ const SET: Kind = Kind::Set;
 
 pub(super) fn add(replica: &Replica, key: &str, member: &str) -> Result<(bool, Outgoing), Fault> {
     run(replica, |draft| {
-        draft.begin(key.as_bytes(), SET)?;
+        draft.prepare_write(key.as_bytes(), SET)?;
         draft.put_element(
             key.as_bytes(),
             SET,
@@ -45,10 +45,10 @@ pub(super) fn members(replica: &Replica, key: &str) -> Vec<String> {
     let mut found = Vec::new();
     replica
         .view(REGION, 0, |view| {
-            let Some(held) = view.open(key.as_bytes(), SET)? else {
+            let Some(held) = view.open_collection(key.as_bytes(), SET)? else {
                 return Ok(());
             };
-            view.each(key.as_bytes(), held, |element| {
+            view.for_each_element(key.as_bytes(), held, |element| {
                 found.push(String::from_utf8(element.name.to_vec()).unwrap());
                 Ok::<(), Fault>(())
             })
@@ -64,7 +64,7 @@ fn scroll(
     key: &str,
 ) -> Option<impl Iterator<Item = Result<Element, Fault>> + use<>> {
     replica.view(REGION, 0, |view| {
-        let held = view.open(key.as_bytes(), SET).unwrap()?;
+        let held = view.open_collection(key.as_bytes(), SET).unwrap()?;
         Some(
             view.scroll(key.as_bytes(), held, SET.tag(), Span::default())
                 .unwrap(),
@@ -80,7 +80,7 @@ fn names(elements: impl Iterator<Item = Result<Element, Fault>>) -> Vec<String> 
 
 fn count(replica: &Replica, key: &str) -> Option<u64> {
     replica
-        .view(REGION, 0, |view| view.open(key.as_bytes(), SET))
+        .view(REGION, 0, |view| view.open_collection(key.as_bytes(), SET))
         .unwrap()
         .map(|held| held.count)
 }
@@ -98,8 +98,8 @@ fn stored(replica: &Replica) -> usize {
 /// Purges the rows of all deleted collections.
 pub(super) fn sweep(replica: &Replica) {
     let reclaimer = replica.reclaimer();
-    for head in reclaimer.ended(REGION) {
-        let Some(hidden) = reclaimer.hidden_in(REGION, &head).unwrap() else {
+    for head in reclaimer.keys_to_clean_up(REGION) {
+        let Some(hidden) = reclaimer.unpurged_dots(REGION, &head).unwrap() else {
             continue;
         };
         replica.committer.commit_pending();
@@ -107,7 +107,7 @@ pub(super) fn sweep(replica: &Replica) {
         while let Some(row) = from {
             from = reclaimer.purge_key(REGION, &head, &row, 3).unwrap();
         }
-        reclaimer.purged_key(REGION, &head, &hidden).unwrap();
+        reclaimer.finish_key_purge(REGION, &head, &hidden).unwrap();
         replica.committer.commit_pending();
     }
 }
@@ -123,13 +123,13 @@ fn set_counts_and_orders_its_members_and_is_deleted_with_the_last_one() {
         (members(&replica, "k"), count(&replica, "k")),
         (["a", "b", "c"].map(String::from).to_vec(), Some(3))
     );
-    assert_eq!(replica.tally(REGION).keys, 1);
+    assert_eq!(replica.key_counts(REGION).keys, 1);
     let again = stop_and_start(&store, &replica, 2);
     assert_eq!(
         (
             members(&again, "k").len(),
             count(&again, "k"),
-            again.tally(REGION).keys
+            again.key_counts(REGION).keys
         ),
         (3, Some(3), 1)
     );
@@ -137,7 +137,11 @@ fn set_counts_and_orders_its_members_and_is_deleted_with_the_last_one() {
         .iter()
         .for_each(|member| assert!(remove(&again, "k", member).unwrap().0));
     assert_eq!(
-        (count(&again, "k"), again.tally(REGION).keys, stored(&again)),
+        (
+            count(&again, "k"),
+            again.key_counts(REGION).keys,
+            stored(&again)
+        ),
         (None, 0, 0)
     );
     assert_eq!(
@@ -154,7 +158,7 @@ fn range_reads_include_uncommitted_rows() {
             REGION,
             0,
             |draft| {
-                draft.begin(b"k", SET)?;
+                draft.prepare_write(b"k", SET)?;
                 draft.put_element(
                     b"k",
                     SET,
@@ -174,8 +178,8 @@ fn range_reads_include_uncommitted_rows() {
     assert_eq!(members(&replica, "k"), expected);
     let page = |from: &[u8], to: Option<&[u8]>| {
         replica.view(REGION, 0, |view| {
-            let held = view.open(b"k", SET)?.unwrap();
-            view.page(b"k", held, Span { from, to }, PAGE)
+            let held = view.open_collection(b"k", SET)?.unwrap();
+            view.page(b"k", held, Span { from, to }, PAGE_ROWS)
         })
     };
     let (elements, next) = page(b"100", Some(b"103")).unwrap();
@@ -185,7 +189,7 @@ fn range_reads_include_uncommitted_rows() {
     loop {
         let (elements, next) = replica
             .view(REGION, 0, |view| {
-                let held = view.open(b"k", SET)?.unwrap();
+                let held = view.open_collection(b"k", SET)?.unwrap();
                 view.page_back(
                     b"k",
                     held,
@@ -249,7 +253,10 @@ fn deleting_a_large_set_replicates_a_single_row_and_purges_the_members_later() {
         (1, None, 102)
     );
     apply(&theirs, &delta);
-    assert_eq!((count(&theirs, "k"), theirs.tally(REGION).keys), (None, 0));
+    assert_eq!(
+        (count(&theirs, "k"), theirs.key_counts(REGION).keys),
+        (None, 0)
+    );
     apply(&theirs, &late);
     assert_eq!(
         (count(&theirs, "k"), members(&theirs, "k")),
@@ -275,12 +282,12 @@ fn range_read_omits_an_element_whose_write_was_just_rolled_back() {
     add(&replica, "s", "a").unwrap();
     let attempt = add(&replica, "s", "b").unwrap().1.unwrap().0;
     let again = |draft: &mut Draft| {
-        draft.editor().withdraw(&attempt)?;
+        draft.editor().undo_attempt(&attempt)?;
         let head = draft.head_row(b"s");
         draft.rows(
             &RowKey::element(&head, SET.tag(), b""),
-            &RowKey::after_key(&head),
-            PAGE,
+            &RowKey::key_upper_bound(&head),
+            PAGE_ROWS,
         )
     };
     let ((rows, _), _) = run(&replica, again).unwrap();
@@ -300,7 +307,7 @@ fn the_delta_that_deletes_a_small_hash_lists_only_fields_incremented_by_other_no
     let ((_, mine), (_, theirs)) = (new(1), new(2));
     let write = |replica: &Replica, field: u64| {
         let write = |draft: &mut Draft| {
-            draft.begin(b"h", Kind::Hash)?;
+            draft.prepare_write(b"h", Kind::Hash)?;
             let name = field.to_be_bytes();
             match field % 10 {
                 0 => draft
@@ -349,7 +356,7 @@ fn flush_deletes_collections_but_keeps_concurrently_added_elements() {
     });
     let beside = add(&theirs, "k", "beside").unwrap().1.unwrap().0;
     let (_, clear) = mine.clear(REGION, false, |delta| delta).unwrap().unwrap();
-    assert_eq!((count(&mine, "k"), mine.tally(REGION).keys), (None, 0));
+    assert_eq!((count(&mine, "k"), mine.key_counts(REGION).keys), (None, 0));
     apply(&theirs, &clear);
     apply(&mine, &beside);
     for replica in [&mine, &theirs] {
@@ -357,21 +364,21 @@ fn flush_deletes_collections_but_keeps_concurrently_added_elements() {
             (members(replica, "k"), count(replica, "k")),
             (vec!["beside".to_owned()], Some(1))
         );
-        assert_eq!(replica.tally(REGION).keys, 1);
+        assert_eq!(replica.key_counts(REGION).keys, 1);
     }
     let again = stop_and_start(&store, &mine, 3);
     assert_eq!(
-        (members(&again, "k"), again.tally(REGION).keys),
+        (members(&again, "k"), again.key_counts(REGION).keys),
         (vec!["beside".to_owned()], 1)
     );
-    let found = again.reclaimer().hidden_until(REGION).unwrap();
+    let found = again.reclaimer().pending_purge_ticket(REGION).unwrap();
     let mut from = Some(Bytes::new());
     while let Some(row) = from {
         again.committer.commit_pending();
         from = again.reclaimer().purge(REGION, found, &row, 7).unwrap();
     }
     again.committer.commit_pending();
-    again.reclaimer().drop_clear(REGION).unwrap();
+    again.reclaimer().drop_range_tombstone(REGION).unwrap();
     assert_eq!(
         (members(&again, "k"), count(&again, "k"), stored(&again)),
         (vec!["beside".to_owned()], Some(1), 2)
@@ -446,7 +453,7 @@ impl World {
                 run(replica, |draft| draft.remove(key.as_bytes())).map(|(_, outgoing)| outgoing)
             }
             16..=20 => run(replica, |draft| {
-                draft.begin(key.as_bytes(), Kind::Hash)?;
+                draft.prepare_write(key.as_bytes(), Kind::Hash)?;
                 Ok(draft
                     .increment_element(key.as_bytes(), Kind::Hash, member.as_bytes(), by)
                     .is_ok())
@@ -454,12 +461,12 @@ impl World {
             .map(|(_, outgoing)| outgoing),
             21 => run(replica, |draft| write(draft, key, "v")).map(|(_, outgoing)| outgoing),
             24..=31 => run(replica, |draft| {
-                draft.begin(key.as_bytes(), Kind::Zset)?;
+                draft.prepare_write(key.as_bytes(), Kind::Zset)?;
                 let (name, score) = (name_of(member.as_bytes()), f64::from(by as i32));
                 match by {
                     -4..=-2 => drop(draft.remove_element(key.as_bytes(), Kind::Zset, &name)?),
-                    -1..=1 => drop(draft.raise_element(key.as_bytes(), &name, score)?),
-                    _ => drop(draft.score_element(key.as_bytes(), &name, |_| Some(score))?),
+                    -1..=1 => drop(draft.increment_score(key.as_bytes(), &name, score)?),
+                    _ => drop(draft.update_score(key.as_bytes(), &name, |_| Some(score))?),
                 }
                 Ok(())
             })
@@ -524,8 +531,8 @@ impl World {
         let mut comparison =
             Comparison::of(leaves.map(|leaf| mine.anti_entropy().key_range_of_leaf(REGION, leaf)));
         loop {
-            let rows = match comparison.next(mine, REGION, &snapshot).unwrap() {
-                Next::Ask(key_ranges) => comparison
+            let rows = match comparison.next_action(mine, REGION, &snapshot).unwrap() {
+                ComparisonAction::Ask(key_ranges) => comparison
                     .receive(
                         theirs
                             .anti_entropy()
@@ -533,15 +540,15 @@ impl World {
                             .unwrap(),
                     )
                     .unwrap(),
-                Next::Merge(rows) => rows,
-                Next::Done => break,
+                ComparisonAction::Merge(rows) => rows,
+                ComparisonAction::Done => break,
             };
             mine.anti_entropy()
-                .merge_rows(REGION, &rows, snapshot.known())
+                .merge_rows(REGION, &rows, snapshot.known_dots())
                 .unwrap();
         }
         mine.anti_entropy()
-            .join_copy(REGION, &snapshot, incarnation)
+            .merge_copy_clock(REGION, &snapshot, incarnation)
             .unwrap();
         mine.committer.commit_pending();
     }
@@ -549,10 +556,10 @@ impl World {
     /// Removes the range tombstones that all replicas have seen.
     pub fn forget(&mut self, me: usize) {
         let clocks: Vec<Clock> = self.replicas.iter().map(clock).collect();
-        for head in self.replicas[me].reclaimer().ended(REGION) {
+        for head in self.replicas[me].reclaimer().keys_to_clean_up(REGION) {
             let clears = self.replicas[me]
                 .reclaimer()
-                .cleared(REGION, &head)
+                .purged_tombstones(REGION, &head)
                 .unwrap();
             let seen = |dot: &Dot, clear: &Clock| {
                 clocks
@@ -561,14 +568,14 @@ impl World {
             };
             let knows_all = clocks
                 .iter()
-                .all(|clock| self.replicas[me].reclaimer().covers(REGION, clock));
+                .all(|clock| self.replicas[me].reclaimer().clock_covers(REGION, clock));
             let mut keeps = self.replicas[me]
                 .reclaimer()
-                .keeps_seen(REGION, &head)
+                .has_cancelled_sums(REGION, &head)
                 .unwrap();
             while keeps && knows_all && clears.iter().all(|(dot, clear)| seen(dot, clear)) {
                 let (more, commit) = self.replicas[me]
-                    .take_off(REGION, &head, 0, 3, |delta, _| delta)
+                    .subtract_cancelled_sums(REGION, &head, 0, 3, |delta, _| delta)
                     .unwrap();
                 commit
                     .and_then(|commit| commit.replicated)
@@ -582,7 +589,7 @@ impl World {
                 .map(|(dot, _)| *dot)
                 .collect();
             let outgoing = run(&self.replicas[me], |draft| {
-                draft.editor().forget_clears(&head, &dots)
+                draft.editor().remove_range_tombstones(&head, &dots)
             })
             .unwrap()
             .1;
@@ -603,8 +610,9 @@ impl World {
             .stored_rows(REGION)
             .unwrap()
             .into_iter();
-        let rows = rows
-            .filter(|row| RowKey::split(row).is_some_and(|(tag, _)| tag.role() != RowRole::Index));
+        let rows = rows.filter(|row| {
+            RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() != RowRole::Index)
+        });
         let cells = rows.map(|row| self.replicas[of].reader().cell(REGION, &row).unwrap());
         cells
             .flat_map(|cell| {
@@ -623,11 +631,11 @@ impl World {
         let state = replica.regions.lock(REGION);
         let mut tree = HashTree::new();
         for key in KEYS {
-            let head = replica.reader().rows(&state).head(&row(key)).unwrap();
+            let head = replica.reader().rows(&state).read_row(&row(key)).unwrap();
             let counted = replica
                 .reader()
                 .rows(&state)
-                .recount(&row(key), &head, &head, &[])
+                .recompute_summary(&row(key), &head, &head, &[])
                 .unwrap();
             let facts = |summary: &KeySummary| {
                 let of = |part: &crate::causality::KindSummary| {
@@ -655,7 +663,7 @@ impl World {
                 super::region::leaf_of(replica.partitions, RowKey::token_of(&row(key)).unwrap());
             tree.toggle(
                 leaf,
-                super::region::difference(1, &row(key), &Cell::default(), &head),
+                super::region::merkle_hash_change(1, &row(key), &Cell::default(), &head),
             );
         }
         assert_eq!(tree.root(), state.tree.root(), "the tree of {of}");
@@ -669,7 +677,7 @@ fn check_index(replica: &Replica, state: &RegionState, head: &Bytes) {
         row_source
             .range(
                 &RowKey::element(head, tag, b""),
-                &RowKey::after_tag(head, tag),
+                &RowKey::tag_upper_bound(head, tag),
                 1_000,
             )
             .unwrap()
@@ -681,7 +689,7 @@ fn check_index(replica: &Replica, state: &RegionState, head: &Bytes) {
         .collect();
     let members = rows(Kind::Zset.tag()).into_iter();
     let wanted = members
-        .filter_map(|(row, cell)| index_of(head, Kind::Zset.tag(), &row, &cell))
+        .filter_map(|(row, cell)| index_row_of(head, Kind::Zset.tag(), &row, &cell))
         .map(|(row, _)| row);
     assert_eq!(indexed, wanted.collect());
 }
@@ -697,7 +705,7 @@ fn differs(mine: &Replica, theirs: &Replica, leaf: u16) -> bool {
     let at = |replica: &Replica| {
         replica
             .anti_entropy()
-            .leaves(REGION, usize::from(leaf) / 32)
+            .leaf_hashes(REGION, usize::from(leaf) / 32)
             .get(usize::from(leaf) % 32)
             .copied()
     };
@@ -750,7 +758,10 @@ fn check_losses(seeds: std::ops::Range<u64>) {
         for of in 0..3 {
             world.check_facts(of);
             assert!(
-                world.replicas[of].reclaimer().ended(REGION).is_empty(),
+                world.replicas[of]
+                    .reclaimer()
+                    .keys_to_clean_up(REGION)
+                    .is_empty(),
                 "seed {seed}, replica {of}"
             );
             assert_eq!(world.live(of), wanted, "seed {seed}, replica {of}");
@@ -772,7 +783,7 @@ fn element_of_a_deleted_collection_is_reported_to_peers_as_superseded() {
     run(&replica, |draft| draft.remove(b"k")).unwrap();
     let answer = replica
         .anti_entropy()
-        .answer(REGION, &element, &dots)
+        .compare_dots(REGION, &element, &dots)
         .unwrap();
     assert_eq!(
         (answer.change.superseded.to_vec(), answer.unseen.len()),
@@ -780,7 +791,7 @@ fn element_of_a_deleted_collection_is_reported_to_peers_as_superseded() {
     );
     let known = clock(&replica);
     assert!(
-        Known {
+        KnownDots {
             clock: &known,
             clear: None
         }

@@ -52,7 +52,7 @@ impl Counters {
             let field = self.world.rng.below(FIELDS).to_string();
             let by = self.world.rng.below(9) as i64 - 3;
             let (_, outgoing) = run(&self.world.replicas[me], |draft| {
-                draft.begin(KEY, Kind::Hash)?;
+                draft.prepare_write(KEY, Kind::Hash)?;
                 Ok(draft
                     .increment_element(KEY, Kind::Hash, field.as_bytes(), by)
                     .unwrap())
@@ -125,10 +125,10 @@ impl Counters {
     fn shown(&self, of: usize) -> BTreeMap<String, i64> {
         let mut shown = BTreeMap::new();
         let view = self.world.replicas[of].view(REGION, 0, |view| {
-            let Some(held) = view.open(KEY, Kind::Hash)? else {
+            let Some(held) = view.open_collection(KEY, Kind::Hash)? else {
                 return Ok(());
             };
-            view.each(KEY, held, |element| {
+            view.for_each_element(KEY, held, |element| {
                 let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
                 shown.insert(text(&element.name), text(&element.text(0)).parse().unwrap());
                 Ok::<(), Fault>(())

@@ -2,14 +2,14 @@
 
 use super::*;
 use crate::causality::RowAnswer;
-use crate::causality::counter::Seen;
+use crate::causality::counter::CancelledSums;
 use crate::causality::{CounterShare, Expiry, Value};
 use crate::storage::{Fingerprint, StoreError};
 
 fn unissued(replica: &Replica) -> Dot {
     let counter = replica
         .regions
-        .existing(REGION)
+        .lock_existing(REGION)
         .map_or(0, |state| state.counter);
     Dot::new(replica.actor(), counter + 1)
 }
@@ -39,8 +39,8 @@ const SAYINGS: usize = 17;
 
 fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
     let other = Dot::new(ActorId(99), 1 + which as u64);
-    let mut seen = Seen::default();
-    seen.note(Dot::new(dot.actor, 1), dot.counter, 3);
+    let mut seen = CancelledSums::default();
+    seen.record_sum(Dot::new(dot.actor, 1), dot.counter, 3);
     let named: Clock = [dot].into_iter().collect();
     let (snapshot, _) = replica.anti_entropy().snapshot(REGION)?;
     let incarnation = snapshot.incarnation;
@@ -78,18 +78,18 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
             generations: vec![dot],
         })),
         9 => replica
-            .keep(OWNER, &change([value(dot)], &[]), 0, false)
+            .apply_with_hint(OWNER, &change([value(dot)], &[]), 0, false)
             .map(drop),
         10 => replica
             .anti_entropy()
-            .answer(REGION, &row("k"), &[dot])
+            .compare_dots(REGION, &row("k"), &[dot])
             .map(drop),
         11 => replica
             .anti_entropy()
             .merge_rows(
                 REGION,
                 &[(row("k"), Cell::of([value(dot)]))],
-                snapshot.known(),
+                snapshot.known_dots(),
             )
             .map(drop),
         12 => {
@@ -99,12 +99,12 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
             };
             replica
                 .anti_entropy()
-                .merge_rows(REGION, &[(row("k"), Cell::default())], peer.known())
+                .merge_rows(REGION, &[(row("k"), Cell::default())], peer.known_dots())
                 .map(drop)
         }
         13 => replica
             .anti_entropy()
-            .join_copy(
+            .merge_copy_clock(
                 REGION,
                 &Snapshot {
                     clock: named,
@@ -115,7 +115,7 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
             .map(drop),
         14 => replica
             .anti_entropy()
-            .join_copy(
+            .merge_copy_clock(
                 REGION,
                 &Snapshot {
                     clear: Some(named),
@@ -147,7 +147,7 @@ fn request_with_a_dot_this_node_never_issued_is_refused_and_blocks_writes() {
             "saying {which}: {said:?}"
         );
         assert!(
-            replica.identity().is_doubted() && replica.identity().is_amnesiac(),
+            replica.identity().is_actor_suspended() && replica.identity().is_amnesiac(),
             "saying {which}"
         );
         assert_eq!(clock(&replica), before, "refused as a whole");
@@ -166,7 +166,7 @@ fn disk_rollback_is_detected_when_a_peer_sends_a_lost_write() {
     drop(first);
     let before = store.snapshot();
     let forgotten = open(&store, 2);
-    forgotten.identity().prove();
+    forgotten.identity().confirm_actor();
     let outgoing = set(&forgotten, "k", "v");
     drop(forgotten);
     // Each restart skips a random number of dot counters. Try several seeds, to cover a lost write whose dot is above the
@@ -178,7 +178,7 @@ fn disk_rollback_is_detected_when_a_peer_sends_a_lost_write() {
             matches!(replica.apply(&outgoing, 0, false), Err(Fault::NoDots(_))),
             "incarnation {fresh}"
         );
-        assert!(replica.identity().is_doubted());
+        assert!(replica.identity().is_actor_suspended());
     }
 }
 
@@ -186,17 +186,17 @@ fn disk_rollback_is_detected_when_a_peer_sends_a_lost_write() {
 fn node_suspects_data_loss_when_asked_about_an_own_dot_that_it_has_no_record_of() {
     let (_, replica) = new(1);
     set(&replica, "k", "v");
-    assert!(!replica.has(REGION, unissued(&replica)));
+    assert!(!replica.has_seen_dot(REGION, unissued(&replica)));
     assert!(
-        replica.identity().is_doubted(),
+        replica.identity().is_actor_suspended(),
         "somebody asks for a dot of ours that is none"
     );
     let (_, replica) = new(1);
     replica
         .anti_entropy()
-        .reply(REGION, &row("k"), &RowAnswer::default())
+        .change_for_peer(REGION, &row("k"), &RowAnswer::default())
         .unwrap();
-    assert!(!replica.identity().is_doubted());
+    assert!(!replica.identity().is_actor_suspended());
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn issued_dots_and_dots_of_other_actors_do_not_signal_data_loss() {
     set(&replica, "k", "v");
     let all = |replica: &Replica, dot| (0..SAYINGS).try_for_each(|which| say(replica, which, dot));
     assert_eq!(all(&replica, Dot::new(ActorId(1), 1)), Ok(()));
-    replica.identity().take_actor(ActorId(2), false).unwrap();
+    replica.identity().switch_actor(ActorId(2), false).unwrap();
     assert_eq!(
         all(&replica, Dot::new(ActorId(1), 1_000)),
         Ok(()),
@@ -215,7 +215,7 @@ fn issued_dots_and_dots_of_other_actors_do_not_signal_data_loss() {
     replica.committer.commit_pending();
     drop(replica);
     let replica = open(&store, 4);
-    replica.identity().prove();
+    replica.identity().confirm_actor();
     assert_eq!(replica.actor(), ActorId(2));
     let given_perhaps = Dot::new(ActorId(2), 1_000);
     assert_eq!(
@@ -223,7 +223,7 @@ fn issued_dots_and_dots_of_other_actors_do_not_signal_data_loss() {
         Ok(()),
         "after an unclean end counters go on above all of them"
     );
-    assert!(!replica.identity().is_doubted());
+    assert!(!replica.identity().is_actor_suspended());
 }
 
 #[test]
@@ -267,8 +267,8 @@ fn new_actor_starts_its_dot_counter_at_one_and_continues_after_a_restart() {
             .apply(&change([value(unissued(&replica))], &[]), 0, false)
             .is_err()
     );
-    replica.identity().take_actor(ActorId(2), false).unwrap();
-    assert!(replica.identity().is_proven() && !replica.identity().is_doubted());
+    replica.identity().switch_actor(ActorId(2), false).unwrap();
+    assert!(replica.identity().is_actor_confirmed() && !replica.identity().is_actor_suspended());
     assert!(
         replica.identity().is_amnesiac(),
         "what was doubted has lost something"
@@ -280,7 +280,7 @@ fn new_actor_starts_its_dot_counter_at_one_and_continues_after_a_restart() {
         Payload::Share(CounterShare::of(None, 2)),
         "another's run is not extended"
     );
-    replica.identity().recovered().unwrap();
+    replica.identity().mark_recovered().unwrap();
     assert!(!replica.identity().is_amnesiac());
     let replica = stop_and_start(&store, &replica, 3);
     assert!(!replica.identity().is_amnesiac());
@@ -300,12 +300,12 @@ fn new_actor_id_is_durable_before_it_is_used() {
     let (store, replica) = new(1);
     store.fail_writes("full");
     assert!(matches!(
-        replica.identity().take_actor(ActorId(2), false),
+        replica.identity().switch_actor(ActorId(2), false),
         Err(StoreError::Failed(_))
     ));
     assert_eq!(replica.actor(), ActorId(1));
     store.heal();
-    replica.identity().take_actor(ActorId(2), false).unwrap();
+    replica.identity().switch_actor(ActorId(2), false).unwrap();
     store.crash(0);
     drop(replica);
     assert_eq!(open(&store, 3).actor(), ActorId(2));
@@ -315,19 +315,19 @@ fn new_actor_id_is_durable_before_it_is_used() {
 fn restarted_node_refuses_writes_until_its_actor_id_is_confirmed() {
     let (store, replica) = new(1);
     assert!(
-        replica.identity().is_proven(),
+        replica.identity().is_actor_confirmed(),
         "a new one has no former incarnation"
     );
-    replica.retire().unwrap();
+    replica.record_clean_shutdown().unwrap();
     let replica = open(&store, 2);
-    assert!(replica.identity().is_continued() && !replica.identity().is_proven());
+    assert!(replica.identity().is_actor_reused() && !replica.identity().is_actor_confirmed());
     assert!(matches!(
         run(&replica, |draft| write(draft, "k", "v")),
         Err(Fault::NoDots(_))
     ));
     let (_, outgoing) = run(&replica, |draft| draft.remove(b"k")).unwrap();
     assert!(outgoing.is_none(), "what gives no dot is not refused");
-    replica.identity().prove();
+    replica.identity().confirm_actor();
     set(&replica, "k", "v");
 }
 
@@ -403,16 +403,16 @@ fn data_loss_flag_survives_restarts_and_actor_changes_until_recovery() {
     store.reboot();
     let replica = open(&store, 2);
     assert!(replica.identity().is_amnesiac());
-    replica.retire().unwrap();
+    replica.record_clean_shutdown().unwrap();
     let replica = open(&store, 3);
     assert!(
         replica.identity().is_amnesiac(),
         "stopping in order brings nothing back"
     );
-    replica.identity().take_actor(ActorId(4), false).unwrap();
+    replica.identity().switch_actor(ActorId(4), false).unwrap();
     assert!(replica.identity().is_amnesiac(), "nor does another name");
-    replica.identity().recovered().unwrap();
-    replica.tend().unwrap();
+    replica.identity().mark_recovered().unwrap();
+    replica.run_maintenance().unwrap();
     drop(replica);
     assert!(!open(&store, 5).identity().is_amnesiac());
 }
@@ -431,18 +431,18 @@ fn weaker_fsync_policy_takes_effect_only_after_it_is_recorded_on_disk() {
     replica.set_sync_policy(SyncPolicy::No);
     assert_eq!(replica.committer.policy(), SyncPolicy::Always);
     store.fail_writes("full");
-    assert!(replica.tend().is_err());
+    assert!(replica.run_maintenance().is_err());
     assert_eq!(replica.committer.policy(), SyncPolicy::Always);
     store.heal();
     replica.set_sync_policy(SyncPolicy::Always);
-    replica.tend().unwrap();
+    replica.run_maintenance().unwrap();
     assert_eq!(
         replica.committer.policy(),
         SyncPolicy::Always,
         "taken back in time"
     );
     replica.set_sync_policy(SyncPolicy::EverySec);
-    replica.tend().unwrap();
+    replica.run_maintenance().unwrap();
     assert_eq!(replica.committer.policy(), SyncPolicy::EverySec);
     drop(replica);
     store.crash(0);

@@ -64,7 +64,12 @@ impl Side {
                 .for_each(|delta| apply(&other.replica, &delta)),
             Step::Restart => self.replica = stop_and_start(&self.store, &self.replica, 9),
             Step::Spill(kept) => self.replica.reclaimer().spill_deadlines(kept * 8 * 32),
-            Step::FindExpired => drop(self.replica.reclaimer().expired(REGION, now, 1).unwrap()),
+            Step::FindExpired => drop(
+                self.replica
+                    .reclaimer()
+                    .expired_keys(REGION, now, 1)
+                    .unwrap(),
+            ),
             _ => self.change(step, key, now),
         }
         self.replica.committer.commit_pending();
@@ -77,7 +82,7 @@ impl Side {
                 Step::Set(end) => draft.set(key, "v".into(), Ttl::Set(end.into()))?,
                 Step::Increment => drop(draft.increment(key, 1)),
                 Step::Expire(end) => drop(draft.expire(key, end.into())?),
-                Step::Reap => drop(draft.reap(key, |_| true)?),
+                Step::Reap => drop(draft.delete_expired(key, |_| true)?),
                 _ => drop(draft.remove(key)?),
             }
             Ok::<(), Fault>(())
@@ -94,10 +99,15 @@ impl Side {
     fn reap_all(&mut self, now: u64) -> BTreeSet<Bytes> {
         let mut reaped = BTreeSet::new();
         for _ in 0..2_000 {
-            if !(1..now).contains(&self.replica.tally(REGION).next_deadline) {
+            if !(1..now).contains(&self.replica.key_counts(REGION).next_deadline) {
                 return reaped;
             }
-            for expired in self.replica.reclaimer().expired(REGION, now, 2).unwrap() {
+            for expired in self
+                .replica
+                .reclaimer()
+                .expired_keys(REGION, now, 2)
+                .unwrap()
+            {
                 self.change(Step::Reap, str::from_utf8(&expired.key).unwrap(), now);
                 reaped.insert(expired.key);
             }
@@ -111,7 +121,7 @@ impl Side {
         let clear = self
             .replica
             .regions
-            .existing(REGION)
+            .lock_existing(REGION)
             .and_then(|state| state.clear.clone());
         let rows = self.store.range(Space::Data, &[], &[], usize::MAX).unwrap();
         let expired = rows.into_iter().filter(|(_, raw)| {
@@ -145,12 +155,12 @@ proptest! {
             here.step(step, &format!("k{key}"), now, there);
         }
         for side in &mut sides {
-            let first = side.replica.tally(REGION).next_deadline;
+            let first = side.replica.key_counts(REGION).next_deadline;
             let until = if first == 0 { u64::MAX } else { first };
             prop_assert!(side.scan(until).is_empty());
             prop_assert!(first == 0 || has_spilled || !side.scan(first + 1).is_empty());
             for now in &moments {
-                let found = side.replica.reclaimer().expired(REGION, *now, usize::MAX).unwrap();
+                let found = side.replica.reclaimer().expired_keys(REGION, *now, usize::MAX).unwrap();
                 let mut keys: BTreeSet<_> = found.iter().map(|expired| expired.key.clone()).collect();
                 prop_assert_eq!(found.len(), keys.len(), "each once");
                 if has_spilled {
@@ -173,15 +183,21 @@ fn keys_trimmed_from_the_expiry_index_still_expire_on_time() {
         side.change(Step::Set(Some(10 + key)), &name(key), 0);
     }
     side.replica.reclaimer().spill_deadlines(50 * 8 * 32);
-    let entries = |side: &Side| side.replica.regions.lock(REGION).expiry_index.entries();
-    assert_eq!((entries(&side), side.replica.ends(REGION).keys), (50, 600));
+    let entries = |side: &Side| side.replica.regions.lock(REGION).expiry_index.entry_count();
+    assert_eq!(
+        (entries(&side), side.replica.expiry_sum(REGION).keys),
+        (50, 600)
+    );
     assert_eq!(
         side.reap_all(310),
         (0..300).map(|key| name(key).into()).collect()
     );
-    assert_eq!(side.replica.tally(REGION).next_deadline, 310);
+    assert_eq!(side.replica.key_counts(REGION).next_deadline, 310);
     assert_eq!((side.reap_all(1_000).len(), entries(&side)), (300, 0));
-    let left = (side.replica.tally(REGION), side.replica.ends(REGION));
+    let left = (
+        side.replica.key_counts(REGION),
+        side.replica.expiry_sum(REGION),
+    );
     assert_eq!(left, Default::default());
 }
 
@@ -205,34 +221,48 @@ fn expiry_index_returns_only_expired_keys_up_to_the_limit() {
     }
     let due = replica
         .regions
-        .existing(REGION)
+        .lock_existing(REGION)
         .unwrap()
         .expiry_index
-        .due(20, usize::MAX);
+        .expired_tokens(20, usize::MAX);
     assert_eq!(due.len(), 10, "so many places are looked at");
     assert_eq!(
         replica
             .reclaimer()
-            .expired(REGION, 20, usize::MAX)
+            .expired_keys(REGION, 20, usize::MAX)
             .unwrap()
             .len(),
         10
     );
-    assert_eq!(replica.reclaimer().expired(REGION, 20, 4).unwrap().len(), 4);
-    assert_eq!(replica.tally(REGION).next_deadline, 10);
+    assert_eq!(
+        replica
+            .reclaimer()
+            .expired_keys(REGION, 20, 4)
+            .unwrap()
+            .len(),
+        4
+    );
+    assert_eq!(replica.key_counts(REGION).next_deadline, 10);
 }
 
 #[test]
 fn expiry_index_tracks_two_keys_with_the_same_token_and_deadline() {
     let mut ends = super::super::expiry_index::ExpiryIndex::default();
     let token = crate::ring::slot::Token::MAX;
-    ends.moved(token, None, Some(5));
-    ends.moved(token, None, Some(5));
-    ends.moved(token, Some(5), Some(9));
-    assert_eq!((ends.first(), ends.due(6, 9).len()), (Some(5), 1));
-    ends.moved(token, Some(5), None);
+    ends.update_deadline(token, None, Some(5));
+    ends.update_deadline(token, None, Some(5));
+    ends.update_deadline(token, Some(5), Some(9));
     assert_eq!(
-        (ends.first(), ends.due(6, 9).len(), ends.due(10, 9).len()),
+        (ends.earliest_deadline(), ends.expired_tokens(6, 9).len()),
+        (Some(5), 1)
+    );
+    ends.update_deadline(token, Some(5), None);
+    assert_eq!(
+        (
+            ends.earliest_deadline(),
+            ends.expired_tokens(6, 9).len(),
+            ends.expired_tokens(10, 9).len()
+        ),
         (Some(9), 0, 1)
     );
 }
@@ -242,7 +272,7 @@ fn range_tombstones_dropped_from_memory_are_reloaded_and_cleaned_up() {
     let (_, replica) = new(1);
     for key in (0..7).map(|key| [key]) {
         let add = |draft: &mut Draft| {
-            draft.begin(&key, Kind::Set)?;
+            draft.prepare_write(&key, Kind::Set)?;
             let ttl = Ttl::Set(Deadline::Never);
             let put = |name| draft.put_element(&key, Kind::Set, &[name], Bytes::new(), ttl);
             (0..9).map(put).try_for_each(|put| put.map(drop))
@@ -250,20 +280,35 @@ fn range_tombstones_dropped_from_memory_are_reloaded_and_cleaned_up() {
         run(&replica, add).unwrap();
         run(&replica, |draft| draft.remove(&key)).unwrap();
     }
-    let all = replica.reclaimer().ended(REGION);
-    replica.reclaimer().shed();
-    assert_eq!((all.len(), replica.reclaimer().ended(REGION).len()), (7, 1));
+    let all = replica.reclaimer().keys_to_clean_up(REGION);
+    replica.reclaimer().shrink_region_caches();
+    assert_eq!(
+        (
+            all.len(),
+            replica.reclaimer().keys_to_clean_up(REGION).len()
+        ),
+        (7, 1)
+    );
     let mut listed = BTreeSet::new();
     for _ in 0..7 {
         collections::sweep(&replica);
-        for head in replica.reclaimer().ended(REGION) {
-            let clears = replica.reclaimer().cleared(REGION, &head).unwrap();
+        for head in replica.reclaimer().keys_to_clean_up(REGION) {
+            let clears = replica
+                .reclaimer()
+                .purged_tombstones(REGION, &head)
+                .unwrap();
             let dots: Vec<_> = clears.iter().map(|(dot, _)| *dot).collect();
-            run(&replica, |draft| draft.editor().forget_clears(&head, &dots)).unwrap();
+            run(&replica, |draft| {
+                draft.editor().remove_range_tombstones(&head, &dots)
+            })
+            .unwrap();
             listed.insert(head);
         }
-        assert_eq!(replica.reclaimer().ended(REGION), Vec::<Bytes>::new());
-        replica.reclaimer().relist().unwrap();
+        assert_eq!(
+            replica.reclaimer().keys_to_clean_up(REGION),
+            Vec::<Bytes>::new()
+        );
+        replica.reclaimer().reload_cleanup_keys().unwrap();
     }
     assert_eq!(listed, all.into_iter().collect());
 }

@@ -7,7 +7,7 @@ fn hint_and_its_rows_are_committed_together() {
     let (_, writer) = new(1);
     let (store, stand_in) = new(2);
     let delta = set(&writer, "k", "v");
-    stand_in.keep(OWNER, &delta, 5, false).unwrap();
+    stand_in.apply_with_hint(OWNER, &delta, 5, false).unwrap();
     drop(stand_in);
     let stand_in = open(&store, 3);
     assert_eq!(
@@ -15,13 +15,16 @@ fn hint_and_its_rows_are_committed_together() {
         (None, 0),
         "nothing was committed"
     );
-    stand_in.keep(OWNER, &delta, 5, false).unwrap();
-    stand_in.keep(OWNER, &delta, 6, false).unwrap();
+    stand_in.apply_with_hint(OWNER, &delta, 5, false).unwrap();
+    stand_in.apply_with_hint(OWNER, &delta, 6, false).unwrap();
     stand_in.committer.commit_pending();
     drop(stand_in);
     let stand_in = open(&store, 4);
     assert_eq!(text(&stand_in, "k").as_deref(), Some("v"));
-    let hints = stand_in.hints().after(OWNER, None, usize::MAX).unwrap();
+    let hints = stand_in
+        .hints()
+        .read_after(OWNER, None, usize::MAX)
+        .unwrap();
     assert_eq!(hints, [(1, 5, delta.clone()), (2, 6, delta)]);
 }
 
@@ -40,15 +43,15 @@ proptest! {
                 0..5 => {
                     ms += 1;
                     let delta = Delta::of_row(REGION, row(&at.to_string()), RowChange::default());
-                    replica.hints().keep_own(owner, &delta, ms).unwrap();
+                    replica.hints().store_for_own_write(owner, &delta, ms).unwrap();
                     hints.push((ms, delta));
                 }
                 5 | 6 if !hints.is_empty() => {
                     let which = which % hints.len();
                     replica.committer.commit_pending();
-                    let all = replica.hints().after(owner, None, usize::MAX).unwrap();
+                    let all = replica.hints().read_after(owner, None, usize::MAX).unwrap();
                     // Deleting hints must tolerate a repeated hint number and one that does not exist.
-                    replica.hints().forget(owner, &[all[which].0, all[which].0, 1_000]).unwrap();
+                    replica.hints().delete(owner, &[all[which].0, all[which].0, 1_000]).unwrap();
                     hints.remove(which);
                 }
                 _ => {
@@ -59,7 +62,7 @@ proptest! {
             }
             replica.committer.commit_pending();
             for (owner, hints) in &kept {
-                let found = replica.hints().after(*owner, None, usize::MAX).unwrap();
+                let found = replica.hints().read_after(*owner, None, usize::MAX).unwrap();
                 prop_assert!(found.is_sorted_by_key(|(number, ..)| *number));
                 prop_assert_eq!(&found.iter().map(|(_, ms, delta)| (*ms, delta.clone())).collect::<Vec<_>>(), hints);
                 let stats = replica.hints().stats().get(owner).copied().unwrap_or_default();
@@ -77,18 +80,18 @@ proptest! {
         let (_, replica) = new(1);
         let hint = |n: u64| Delta::of_row(REGION, row(&n.to_string()), RowChange::default());
         for n in 0..count {
-            replica.hints().keep_own(OWNER, &hint(n), n).unwrap();
+            replica.hints().store_for_own_write(OWNER, &hint(n), n).unwrap();
         }
         replica.committer.commit_pending();
         let (mut after, mut found) = (None, Vec::new());
         loop {
-            let page = replica.hints().after(OWNER, after, page).unwrap();
+            let page = replica.hints().read_after(OWNER, after, page).unwrap();
             let Some((last, ..)) = page.last() else { break };
             after = Some(*last);
             found.extend(page.into_iter().map(|(_, _, delta)| delta));
         }
         prop_assert_eq!(found, (0..count).map(hint).collect::<Vec<_>>());
-        prop_assert_eq!(replica.hints().after(OWNER, Some(u64::MAX), 1).unwrap(), []);
+        prop_assert_eq!(replica.hints().read_after(OWNER, Some(u64::MAX), 1).unwrap(), []);
     }
 }
 
@@ -97,11 +100,11 @@ fn write_over_the_hint_size_limit_stores_its_rows_but_no_hint() {
     let (_, writer) = new(1);
     let (_, stand_in) = new(2);
     stand_in
-        .keep(OWNER, &set(&writer, "a", "1"), 1, false)
+        .apply_with_hint(OWNER, &set(&writer, "a", "1"), 1, false)
         .unwrap();
     stand_in.hints().set_limit(1);
     stand_in
-        .keep(OWNER, &set(&writer, "b", "2"), 2, false)
+        .apply_with_hint(OWNER, &set(&writer, "b", "2"), 2, false)
         .unwrap();
     stand_in.committer.commit_pending();
     let stats = stand_in.hints().stats()[&OWNER];
@@ -109,7 +112,7 @@ fn write_over_the_hint_size_limit_stores_its_rows_but_no_hint() {
         (stats.count, stats.skipped, text(&stand_in, "b").as_deref()),
         (1, 1, Some("2"))
     );
-    stand_in.hints().forget(OWNER, &[1, 1, 99]).unwrap();
+    stand_in.hints().delete(OWNER, &[1, 1, 99]).unwrap();
     assert_eq!(
         stand_in.hints().stats()[&OWNER],
         HintStats {
@@ -118,7 +121,7 @@ fn write_over_the_hint_size_limit_stores_its_rows_but_no_hint() {
         }
     );
     stand_in
-        .keep(OWNER, &set(&writer, "c", "3"), 3, false)
+        .apply_with_hint(OWNER, &set(&writer, "c", "3"), 3, false)
         .unwrap();
     assert_eq!(
         stand_in.hints().stats()[&OWNER].count,
@@ -133,7 +136,7 @@ fn coordinator_can_store_a_hint_for_a_write_while_it_is_committing_that_write() 
     let broadcast = |delta: Delta, _| {
         replica
             .hints()
-            .keep_own(OWNER, &delta, 3)
+            .store_for_own_write(OWNER, &delta, 3)
             .map(|ticket| (delta, ticket))
     };
     let (_, commit) = replica
@@ -143,7 +146,7 @@ fn coordinator_can_store_a_hint_for_a_write_while_it_is_committing_that_write() 
     replica.committer.commit_pending();
     assert!(ticket <= replica.committer.committed());
     assert_eq!(
-        replica.hints().after(OWNER, None, 1).unwrap(),
+        replica.hints().read_after(OWNER, None, 1).unwrap(),
         [(1, 3, delta)]
     );
 }
@@ -165,7 +168,7 @@ fn hint_in_the_old_format_is_readable() {
     assert_eq!(
         open(&store, 3)
             .hints()
-            .after(OWNER, None, usize::MAX)
+            .read_after(OWNER, None, usize::MAX)
             .unwrap(),
         [(1, 5, delta)]
     );

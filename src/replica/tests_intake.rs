@@ -40,7 +40,11 @@ fn writes_of_a_failed_commit_are_invisible_to_clients_and_peers() {
     ))));
     assert!(
         no_writes(replica.anti_entropy().snapshot(REGION))
-            && no_writes(replica.anti_entropy().answer(REGION, &row("old"), &[]))
+            && no_writes(
+                replica
+                    .anti_entropy()
+                    .compare_dots(REGION, &row("old"), &[])
+            )
     );
     assert!(
         no_writes(replica.apply(&Delta::new(REGION), 0, false))
@@ -71,7 +75,9 @@ fn region_refuses_reads_after_its_flushdb_fails_to_commit() {
     replica.clear(REGION, false, drop).unwrap();
     assert_eq!(text(&replica, "k"), None, "it is on its way");
     replica.committer.commit_pending();
-    assert!(no_writes(replica.view(REGION, 0, |view| view.text(b"k"))));
+    assert!(no_writes(
+        replica.view(REGION, 0, |view| view.string_bytes(b"k"))
+    ));
     assert!(
         no_writes(replica.reader().cell(REGION, &row("k")))
             && no_writes(replica.reader().scan(REGION, 0, 10, 0, None))
@@ -89,7 +95,7 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
     set(&replica, "other", "v");
     replica.intake().set(Intake::Leaving, "little room");
     assert!(
-        no_writes(replica.intake().check_healthy()),
+        no_writes(replica.intake().check_unrestricted()),
         "others are to take over"
     );
     set(&replica, "k", "w");
@@ -121,7 +127,8 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
         no_writes(replica.apply(&delta, 0, false)) && no_writes(replica.clear(REGION, false, drop))
     );
     assert!(
-        replica.intake().check_sound().is_ok() && replica.anti_entropy().snapshot(REGION).is_ok(),
+        replica.intake().check_operational().is_ok()
+            && replica.anti_entropy().snapshot(REGION).is_ok(),
         "what is stored is sent"
     );
     replica.intake().set(Intake::All, "");

@@ -118,7 +118,7 @@ fn writes_that_read_existing_data_are_marked_conditional() {
     assert!(!conditional(&|draft| write(draft, "k", "1")));
     assert!(conditional(&|draft| draft.set(b"k", "2".into(), Ttl::Keep)));
     assert!(conditional(&|draft| draft
-        .text(b"k")
+        .string_bytes(b"k")
         .and_then(|_| write(draft, "k", "3"))));
     assert!(conditional(&|draft| draft
         .increment(b"k", 1)
@@ -138,23 +138,29 @@ fn writes_that_read_existing_data_are_marked_conditional() {
 fn replica_reports_whether_a_write_is_still_current_has_a_sibling_or_was_overwritten() {
     let (one, other) = (new(1).1, new(2).1);
     let attempt = set(&one, "k", "mine");
-    assert_eq!(one.outcome(REGION, &attempt, 0), Ok(WriteOutcome::Stands));
+    assert_eq!(
+        one.write_outcome(REGION, &attempt, 0),
+        Ok(WriteOutcome::Stands)
+    );
     apply(&one, &set(&other, "k", "theirs"));
     assert_eq!(
-        one.outcome(REGION, &attempt, 0),
+        one.write_outcome(REGION, &attempt, 0),
         Ok(WriteOutcome::Contested)
     );
     set(&one, "k", "later");
-    assert_eq!(one.outcome(REGION, &attempt, 0), Ok(WriteOutcome::Replaced));
     assert_eq!(
-        new(3).1.outcome(REGION, &attempt, 0),
+        one.write_outcome(REGION, &attempt, 0),
+        Ok(WriteOutcome::Replaced)
+    );
+    assert_eq!(
+        new(3).1.write_outcome(REGION, &attempt, 0),
         Ok(WriteOutcome::Replaced),
         "nothing is known of it"
     );
     let removal = run(&one, |draft| draft.remove(b"k")).unwrap().1.unwrap().0;
     set(&one, "k", "again");
     assert_eq!(
-        one.outcome(REGION, &removal, 0),
+        one.write_outcome(REGION, &removal, 0),
         Ok(WriteOutcome::Stands),
         "what is gone is gone"
     );
@@ -167,8 +173,8 @@ fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them()
     let (one, other) = (new(1).1, new(2).1);
     let append = |replica: &Replica, word: &str| {
         let command = |draft: &mut Draft| {
-            let before = draft.text(b"k")?.unwrap_or_default();
-            draft.amend(b"k", [&before[..], word.as_bytes()].concat().into())
+            let before = draft.string_bytes(b"k")?.unwrap_or_default();
+            draft.replace_winner(b"k", [&before[..], word.as_bytes()].concat().into())
         };
         run(replica, command).unwrap().1.unwrap().0
     };
@@ -185,7 +191,10 @@ fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them()
         2,
         "until the gap is filled"
     );
-    assert_eq!(one.outcome(REGION, &attempt, 0), Ok(WriteOutcome::Replaced));
+    assert_eq!(
+        one.write_outcome(REGION, &attempt, 0),
+        Ok(WriteOutcome::Replaced)
+    );
 }
 
 #[test]
@@ -194,36 +203,42 @@ fn replica_detects_remote_writes_and_deletions_received_after_a_given_local_writ
     let last = |delta: &Delta| delta.rows[0].1.new[0].dot;
     let attempt = last(&set(&one, "k", "mine"));
     set(&one, "k", "later");
-    assert!(!one.has_learned_since(REGION, attempt), "its own doing");
+    assert!(
+        !one.has_remote_changes_since(REGION, attempt),
+        "its own doing"
+    );
     apply(&one, &set(&other, "elsewhere", "theirs"));
-    assert!(one.has_learned_since(REGION, attempt));
+    assert!(one.has_remote_changes_since(REGION, attempt));
 
     let attempt = last(&set(&one, "k", "again"));
-    assert!(!one.has_learned_since(REGION, attempt), "it knew of that");
+    assert!(
+        !one.has_remote_changes_since(REGION, attempt),
+        "it knew of that"
+    );
     apply(&other, &set(&one, "k", "outgoing"));
     let snapshot = || other.anti_entropy().snapshot(REGION).unwrap().0;
     let joined = |peer: &Snapshot| {
         one.anti_entropy()
-            .join_copy(REGION, peer, one.anti_entropy().incarnation(REGION))
+            .merge_copy_clock(REGION, peer, one.anti_entropy().incarnation(REGION))
     };
     joined(&snapshot()).unwrap().unwrap();
     assert!(
-        !one.has_learned_since(REGION, attempt),
+        !one.has_remote_changes_since(REGION, attempt),
         "nothing is new in that clock"
     );
     set(&other, "k", "in between");
     run(&other, |draft| draft.remove(b"k")).unwrap();
     joined(&snapshot()).unwrap().unwrap();
-    assert!(one.has_learned_since(REGION, attempt));
+    assert!(one.has_remote_changes_since(REGION, attempt));
 
     let attempt = last(&set(&one, "k", "once more"));
     other
         .clear(REGION, false, |cleared| apply(&one, &cleared))
         .unwrap()
         .unwrap();
-    assert!(one.has_learned_since(REGION, attempt));
+    assert!(one.has_remote_changes_since(REGION, attempt));
     assert!(
-        one.has_learned_since(REGION, last(&set(&other, "k", "theirs"))),
+        one.has_remote_changes_since(REGION, last(&set(&other, "k", "theirs"))),
         "no dot of its own"
     );
 }
@@ -243,7 +258,7 @@ fn losing_concurrent_set_nx_withdraws_its_value_and_reports_failure() {
     assert!(won);
     apply(&one, &set(&other, "k", "theirs"));
     let (won, commit) = one
-        .update_again(REGION, 0, &attempt, nx, Some(|delta, _| delta))
+        .retry_update(REGION, 0, &attempt, nx, Some(|delta, _| delta))
         .unwrap();
     assert!(!won);
     let withdrawal = commit.unwrap().replicated.unwrap();
@@ -279,7 +294,7 @@ fn retried_write_replaces_old_values_on_replicas_that_missed_the_first_attempt()
     apply(&one, &set(&other, "k", "theirs"));
     let again = |draft: &mut Draft| write(draft, "k", "second");
     let (_, commit) = one
-        .update_again::<_, _, Fault>(REGION, 0, &attempt, again, Some(|delta, _| delta))
+        .retry_update::<_, _, Fault>(REGION, 0, &attempt, again, Some(|delta, _| delta))
         .unwrap();
     apply(&third, &commit.unwrap().replicated.unwrap());
     assert_eq!(
@@ -298,9 +313,9 @@ fn retried_write_replaces_old_values_on_replicas_that_missed_the_first_attempt()
 fn rolling_back_an_incr_has_no_effect_and_rolling_back_a_set_on_a_counter_acts_as_del() {
     let (one, other) = (new(1).1, new(2).1);
     let mine = incr(&one, "n", 1);
-    assert!(mine.only_shares() && !set(&one, "k", "v").only_shares());
+    assert!(mine.has_only_increments() && !set(&one, "k", "v").has_only_increments());
     let nothing = |_: &mut Draft| -> Result<(), Fault> { Ok(()) };
-    one.update_again::<_, _, Fault>(REGION, 0, &mine, nothing, Some(|delta, _| delta))
+    one.retry_update::<_, _, Fault>(REGION, 0, &mine, nothing, Some(|delta, _| delta))
         .unwrap();
     assert_eq!(text(&one, "n").as_deref(), Some("1"));
     // A `SET` overwrites a counter of 5 and is then rolled back. The 5 must stay deleted, so another node's later increment by 2
@@ -308,7 +323,7 @@ fn rolling_back_an_incr_has_no_effect_and_rolling_back_a_set_on_a_counter_acts_a
     apply(&one, &incr(&other, "m", 5));
     let attempt = set(&one, "m", "100");
     let (_, commit) = one
-        .update_again::<_, _, Fault>(REGION, 0, &attempt, nothing, Some(|delta, _| delta))
+        .retry_update::<_, _, Fault>(REGION, 0, &attempt, nothing, Some(|delta, _| delta))
         .unwrap();
     let withdrawal = commit.unwrap().replicated.unwrap();
     apply(&one, &incr(&other, "m", 2));

@@ -3,13 +3,13 @@
 use super::*;
 
 /// Returns the peer's rows that the pull has yet to deliver.
-fn missing(pulling: &Pulling, peer: &Replica) -> Vec<Bytes> {
+fn missing(pulling: &PullGuard, peer: &Replica) -> Vec<Bytes> {
     let leaves = (0..LEAVES as u16).collect();
     let held = peer
         .anti_entropy()
-        .held(REGION, &leaves, &Bytes::new(), &pulling.due())
+        .list_held_versions(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
         .unwrap();
-    pulling.missing(&held.rows).unwrap()
+    pulling.missing_rows(&held.rows).unwrap()
 }
 
 /// Concurrent syncs must learn of each other's deletions. Otherwise one would treat a row that the other has just deleted as
@@ -26,10 +26,10 @@ fn row_deleted_by_a_concurrent_sync_is_not_reported_as_missing() {
 
     let other = Arc::new(deleted.anti_entropy().snapshot(REGION).unwrap().0);
     let its_own = me.begin_pull(REGION, &other);
-    its_own.note_proven();
+    its_own.mark_verified();
     assert!(
         me.anti_entropy()
-            .join(
+            .merge_peer_clock(
                 REGION,
                 &other,
                 me.anti_entropy().incarnation(REGION),
@@ -56,7 +56,7 @@ fn check_for_missing_rows_returns_an_error_after_a_failed_commit() {
     let leaves = (0..LEAVES as u16).collect();
     let held = peer
         .anti_entropy()
-        .held(REGION, &leaves, &Bytes::new(), &pulling.due())
+        .list_held_versions(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
         .unwrap();
-    assert!(pulling.missing(&held.rows).is_err(), "it had come");
+    assert!(pulling.missing_rows(&held.rows).is_err(), "it had come");
 }

@@ -5,12 +5,12 @@ use super::*;
 /// Checks the cached ranks of the rows with the prefix `kin` against a scan.
 pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
     let (mut row_source, mut ranks) = (replica.reader().rows(state), state.ranks.borrow_mut());
-    let (mut there, (first, end)) = (Vec::new(), RowKey::kin_of(kin).unwrap());
+    let (mut there, (first, end)) = (Vec::new(), RowKey::collection_bounds(kin).unwrap());
     let each = |row: &Bytes| {
         there.push(row.clone());
         ControlFlow::Continue(())
     };
-    rank::walk(&mut row_source, &first, &end, each).unwrap();
+    rank::scan_elements(&mut row_source, &first, &end, each).unwrap();
     for (row, place) in there.iter().zip(0..) {
         assert_eq!(
             ranks.at_rank(&mut row_source, kin, place),
@@ -36,7 +36,7 @@ fn ranks_in_a_large_collection_match_a_scan_including_uncommitted_changes() {
             .collect();
         let adds = rng.below(300) > round / 2;
         let checked = run(&replica, |draft| {
-            draft.begin(b"k", SET)?;
+            draft.prepare_write(b"k", SET)?;
             for name in &names {
                 if adds {
                     draft.put_element(
@@ -101,7 +101,7 @@ fn rank_counts_built_in_batches_stay_correct_under_interleaved_writes() {
     assert!(turns > 5, "{turns}");
     for _ in 0..50 {
         replica
-            .view_keys((REGION, Demand::WHOLE), 0, |view| {
+            .view_keys((REGION, AccessRequest::WHOLE_REGION), 0, |view| {
                 check_places(view, &there, &mut rng)
             })
             .unwrap();
@@ -114,7 +114,7 @@ fn check_places(
     there: &BTreeSet<String>,
     rng: &mut Rng,
 ) -> Result<(), Fault> {
-    let Some(held) = reader.open(b"k", SET)? else {
+    let Some(held) = reader.open_collection(b"k", SET)? else {
         assert!(there.is_empty());
         return Ok(());
     };

@@ -24,7 +24,8 @@ use crate::model::{KeySet, RowKey, RowSource};
 use crate::ring::partition::Partitions;
 
 /// After this many new watches, without `maxmemory` and with it, those that no client needs any more are removed.
-const SWEPT_AFTER: (usize, usize) = (50_000, 3_500);
+const WATCHES_PER_SWEEP: usize = 50_000;
+const WATCHES_PER_SWEEP_WITH_MAXMEMORY: usize = 3_500;
 
 /// The offsets of the watched keys.
 pub(crate) struct Watches {
@@ -102,44 +103,44 @@ impl Watches {
     }
 
     #[inline]
-    pub(crate) fn any(&self) -> bool {
+    pub(crate) fn any_active(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
 
     /// Returns a key's offset, if it is watched.
-    pub(crate) fn offset(&self, key: KeyId) -> Option<u128> {
-        self.with(key, |watch| watch.as_ref().map(|it| it.offset))
+    pub(crate) fn digest_offset(&self, key: KeyId) -> Option<u128> {
+        self.with_watch(key, |watch| watch.as_ref().map(|it| it.offset))
     }
 
     /// Watches a key whose head row is `cell`, and returns its offset. That is `fresh` unless the key is watched already. The
     /// caller holds the key's lock.
     pub(crate) fn begin(&self, key: KeyId, cell: &Cell, now: u64, fresh: u128) -> u128 {
         let is_current = |it: &Watch| it.offset != 0 && it.seen == hash_of(cell, now, it.offset);
-        let known = self.with(key, |watch| watch.take().filter(is_current));
+        let known = self.with_watch(key, |watch| watch.take().filter(is_current));
         self.insert(key, cell, now, known.map_or(fresh, |it| it.offset))
     }
 
     /// Changes a key's offset by `by`, which cancels a change of its digest that `WATCH` must not see. A second call with the same
     /// value undoes the first.
-    pub(crate) fn toggle_offset(&self, head: &[u8], by: u128) {
+    pub(crate) fn xor_digest_offset(&self, head: &[u8], by: u128) {
         if let Some(key) = KeyId::of_row(head) {
-            self.with(key, |watch| watch.iter_mut().for_each(|it| it.offset ^= by));
+            self.with_watch(key, |watch| watch.iter_mut().for_each(|it| it.offset ^= by));
         }
     }
 
     /// Ends the watch of a key if this change of its head row is visible.
-    pub(super) fn note_head(&self, key: KeyId, before: &Cell, after: &Cell) {
+    pub(super) fn invalidate_if_changed(&self, key: KeyId, before: &Cell, after: &Cell) {
         let is_written = |it: &mut Watch| {
             kind_of_head(before, it.at) != kind_of_head(after, it.at)
                 || hash_of(after, it.at, it.offset) != it.seen
         };
-        self.with(key, |watch| watch.take_if(is_written));
+        self.with_watch(key, |watch| watch.take_if(is_written));
     }
 
     /// Ends the watch of a key if versions came and went without ever being in this row: within one step, or on other nodes.
     /// `unseen` are the dots that the change adds to the clock. One of them may only number the removal of older versions, if
     /// `may_mark` allows that.
-    pub(super) fn note_unseen<'d>(
+    pub(super) fn invalidate_if_unseen_writes<'d>(
         &self,
         row: &[u8],
         (before, after): (&Cell, &Cell),
@@ -157,13 +158,13 @@ impl Watches {
             _ => true,
         };
         if let Some(key) = KeyId::of_row(row).filter(|_| is_written) {
-            self.with(key, |watch| *watch = None);
+            self.with_watch(key, |watch| *watch = None);
         }
     }
 
     /// Ends all watches in a region.
     pub(super) fn forget_region(&self, region: Region) {
-        if self.any() {
+        if self.any_active() {
             *self.table.lock().gaps.entry(region).or_default() += 1;
         }
     }
@@ -171,9 +172,9 @@ impl Watches {
     /// Returns whether enough watches have begun for a sweep. If so, the caller must call [`Watches::end_sweep`].
     pub(crate) fn begin_sweep(&self) -> bool {
         let most = if HEADROOM.is_limited() {
-            SWEPT_AFTER.1
+            WATCHES_PER_SWEEP_WITH_MAXMEMORY
         } else {
-            SWEPT_AFTER.0
+            WATCHES_PER_SWEEP
         };
         let table = &mut *self.table.lock();
         // With many watches in use, sweep less often, so that the cost per watch stays constant.
@@ -210,7 +211,7 @@ impl Watches {
             offset: watch.offset,
             seen: watch.seen,
             at: watch.at,
-            gaps: table.gaps_of(key.region(self.partitions)),
+            gaps: table.unseen_write_count(key.region(self.partitions)),
         };
         table.older.remove(&key);
         table.recent.insert(key, watch);
@@ -218,12 +219,13 @@ impl Watches {
     }
 
     /// Calls `work` with a key's watch, which it may change or remove.
-    fn with<T>(&self, key: KeyId, work: impl FnOnce(&mut Option<Watch>) -> T) -> T {
+    fn with_watch<T>(&self, key: KeyId, work: impl FnOnce(&mut Option<Watch>) -> T) -> T {
         let mut table = self.table.lock();
         let found = table.recent.remove(&key);
         let is_recent = found.is_some();
         let found = found.or_else(|| table.older.remove(&key));
-        let mut watch = found.filter(|it| it.gaps == table.gaps_of(key.region(self.partitions)));
+        let mut watch =
+            found.filter(|it| it.gaps == table.unseen_write_count(key.region(self.partitions)));
         let result = work(&mut watch);
         match watch {
             Some(watch) if is_recent => drop(table.recent.insert(key, watch)),
@@ -238,7 +240,7 @@ impl Watches {
 }
 
 impl Table {
-    fn gaps_of(&self, region: Region) -> u64 {
+    fn unseen_write_count(&self, region: Region) -> u64 {
         self.gaps.get(&region).copied().unwrap_or(0)
     }
 }
@@ -255,12 +257,12 @@ impl Replica {
             return;
         };
         let region = key.region(self.partitions);
-        if !self.knows(region) || self.is_held(region, &KeySet::all) {
+        if !self.is_valid_region(region) || self.is_held_by_long_work(region, &KeySet::all) {
             return;
         }
         let state = self.regions.lock(region);
         if clock.covers(&state.clock)
-            && let Ok(cell) = self.reader().rows(&state).head(head)
+            && let Ok(cell) = self.reader().rows(&state).read_row(head)
         {
             self.watches.insert(key, &cell, now, offset);
         }
@@ -268,18 +270,20 @@ impl Replica {
 
     /// Returns this replica's watches in some regions, for a new coordinator.
     pub(crate) fn watches_in(&self, regions: &[Region]) -> Vec<RegionWatches> {
-        if !self.watches.any() {
+        if !self.watches.any_active() {
             return Vec::new();
         }
         // Read the clocks first: a watch that still exists afterwards has seen all writes in them.
-        let is_free = |it: &&Region| self.knows(**it) && !self.is_held(**it, &KeySet::all);
+        let is_free = |it: &&Region| {
+            self.is_valid_region(**it) && !self.is_held_by_long_work(**it, &KeySet::all)
+        };
         let clocks = regions.iter().filter(is_free);
         let mut found = BTreeMap::from_iter(clocks.map(|it| (*it, (self.clock(*it), Vec::new()))));
         let table = self.watches.table.lock();
         for (&key, watch) in table.recent.iter().chain(&table.older) {
             let region = key.region(self.partitions);
             if let Some((_, watches)) = found.get_mut(&region)
-                && watch.gaps == table.gaps_of(region)
+                && watch.gaps == table.unseen_write_count(region)
             {
                 watches.push(SentWatch {
                     key,
@@ -295,13 +299,13 @@ impl Replica {
 
     /// Takes over the watches of an owner that has checked every write that this replica has applied.
     pub(crate) fn adopt_watches(&self, (region, (clock, watches)): RegionWatches) {
-        if !self.knows(region) || self.is_held(region, &KeySet::all) {
+        if !self.is_valid_region(region) || self.is_held_by_long_work(region, &KeySet::all) {
             return;
         }
         let state = self.regions.lock(region);
         for watch in watches.into_iter().filter(|_| clock.covers(&state.clock)) {
             if watch.key.region(self.partitions) == region
-                && self.watches.offset(watch.key).is_none()
+                && self.watches.digest_offset(watch.key).is_none()
             {
                 self.watches.put(watch);
             }

@@ -27,8 +27,8 @@ use super::leadership::term::{HeldTerms, SlowWrite};
 use super::shared::change_stream::{ChangeStreams, Delivery, Receipt};
 use super::shared::large::Transfers;
 use super::shared::peer_latency::PeerLatencies;
-use super::shared::quorum::{Need, Nodes};
-use super::shared::trace::{self, Step};
+use super::shared::quorum::{Nodes, RequiredQuorum};
+use super::shared::trace::{self, TraceEvent};
 use super::shared::write_error::WriteError;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::check;
@@ -43,13 +43,13 @@ use crate::storage::{CommitWait, Ticket};
 
 /// The maximum number of rows in a delta that is batched with others for replication. A larger delta is sent separately, so that
 /// it does not delay the batch.
-const STREAMED_ROWS: usize = 256;
+const MAX_STREAMED_ROWS: usize = 256;
 
 /// A replica's response to a delta. `Ok(None)` means that it was stored normally.
 type Ack = Result<Option<Exception>, CallError>;
 
 /// The source of a pending acknowledgement.
-enum Expected {
+enum AckSource {
     /// The response to a batch in the change stream.
     Streamed(Receipt),
     /// The response to a request that was sent individually, outside the change stream.
@@ -59,7 +59,7 @@ enum Expected {
 }
 
 /// The result of polling the pending acknowledgements.
-enum Polled {
+enum AckPoll {
     /// The replica at this index of `pending` has responded.
     Answer(usize, Ack),
     /// No replica has responded yet. The caller needs no timer: it is woken when the batch that carries the write is acknowledged
@@ -71,7 +71,7 @@ enum Polled {
 
 /// The term and flags with which a delta is sent.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::replication) struct Under {
+pub(in crate::replication) struct SendOptions {
     /// The coordinator's term, if it holds one.
     pub(crate) term: Option<Term>,
     /// Whether stand-ins check a conditional write for conflicting versions. Their rows are often stale, so they never check in a
@@ -79,10 +79,10 @@ pub(in crate::replication) struct Under {
     pub(crate) stand_ins_check: bool,
 }
 
-impl Under {
+impl SendOptions {
     /// Returns the options for a non-strict delta that stand-ins do not check for conflicts.
-    pub(crate) fn plain(term: Option<Term>) -> Under {
-        Under {
+    pub(crate) fn plain(term: Option<Term>) -> SendOptions {
+        SendOptions {
             term,
             stand_ins_check: false,
         }
@@ -101,7 +101,7 @@ pub(in crate::replication) struct FanOut {
     conditional: bool,
     stand_ins_check: bool,
     /// The replicas that have not answered yet.
-    pending: SmallVec<[(ReplicaSlot, Expected); 3]>,
+    pending: SmallVec<[(ReplicaSlot, AckSource); 3]>,
     /// The nodes that were sent the delta or have it: none gets it twice.
     used: Nodes,
     /// The nodes that a stand-in has already replaced.
@@ -165,16 +165,16 @@ impl Replicator {
         &self,
         replica_slots: &ReplicaSlots,
         delta: Delta,
-        under: Under,
+        under: SendOptions,
         conditional: bool,
     ) -> Box<FanOut> {
         if let Some(owner) = self.replica_slot_here(replica_slots).stands_in_for {
             // Ignore a failure to store the hint: the owner still receives the change when this stand-in hands off the region.
-            let _ = self
-                .core
-                .replica
-                .hints()
-                .keep_own(owner, &delta, self.core.env.now_ms());
+            let _ = self.core.replica.hints().store_for_own_write(
+                owner,
+                &delta,
+                self.core.env.now_ms(),
+            );
         }
         let view = self.core.view.load();
         // The term must be recorded before use, or this node could claim it again after a restart. See rule 7 (terms).
@@ -185,8 +185,8 @@ impl Replicator {
         );
         let is_large = self.transfers.is_large(&delta);
         let is_slow = is_large || delta.large_texts().next().is_some();
-        let is_small = !is_slow && delta.clear.is_none() && delta.rows.len() <= STREAMED_ROWS;
-        let slow = is_slow.then(|| self.terms.slow_write(delta.region.partition));
+        let is_small = !is_slow && delta.clear.is_none() && delta.rows.len() <= MAX_STREAMED_ROWS;
+        let slow = is_slow.then(|| self.terms.begin_slow_write(delta.region.partition));
         let mut request = Request::Delta(DeltaRequest::Apply {
             delta,
             term: under.term,
@@ -205,9 +205,9 @@ impl Replicator {
                 *checks = conditional && owner.roles[0] != QuorumRole::Neither;
             }
             let expected = if is_small && self.core.sends_batches_to(&view, owner.node) {
-                Expected::Streamed(self.streams.send(owner.node, &request))
+                AckSource::Streamed(self.streams.send(owner.node, &request))
             } else {
-                Expected::Called(self.transfers.call(owner.node, &request))
+                AckSource::Called(self.transfers.call(owner.node, &request))
             };
             pending.push((*owner, expected));
         }
@@ -228,10 +228,10 @@ impl Replicator {
             deposed: None,
             conflicts: SmallVec::new(),
         });
-        trace::note(Step::Replicates(others().count()));
+        trace::note(TraceEvent::Replicates(others().count()));
         for replica_slot in others() {
             if let Some(owner) = replica_slot.stands_in_for {
-                fan_out.keep(self, *replica_slot, owner);
+                fan_out.send_hint(self, *replica_slot, owner);
             }
         }
         fan_out
@@ -241,12 +241,12 @@ impl Replicator {
     pub(crate) async fn copy_to_quorum(
         self: &Arc<Self>,
         delta: Delta,
-        need: Need,
+        need: RequiredQuorum,
     ) -> Result<Nodes, WriteError> {
         let replica_slots = self.core.view.load().replica_slots(delta.region);
-        let under = Under::plain(None);
+        let under = SendOptions::plain(None);
         let mut fan_out = self.start_fan_out(&replica_slots, delta, under, false);
-        self.commit_here(
+        self.add_local_commit(
             &mut fan_out,
             &replica_slots,
             self.core.replica.committer().last(),
@@ -256,7 +256,7 @@ impl Replicator {
             .await
         {
             FanOutResult::Enough => Ok(fan_out.stored.iter().map(|it| it.node).collect()),
-            _ => Err(fan_out.shortfall(self, need)),
+            _ => Err(fan_out.quorum_error(self, need)),
         };
         self.finish_fan_out(fan_out);
         copies
@@ -267,10 +267,10 @@ impl Replicator {
     pub(crate) fn finish_fan_out(self: &Arc<Self>, mut fan_out: Box<FanOut>) {
         fan_out.release_term();
         // Do not keep a very large delta in memory. Anti-entropy repairs any replica that misses it.
-        if fan_out.is_large && fan_out.delta.weight() > COUNTED_FROM {
+        if fan_out.is_large && fan_out.delta.approx_bytes() > COUNTED_FROM {
             return self.core.env.drop_aside(fan_out);
         }
-        let is_called = |it: &(_, Expected)| matches!(it.1, Expected::Called(_));
+        let is_called = |it: &(_, AckSource)| matches!(it.1, AckSource::Called(_));
         let view = self.core.view.load();
         let has_stand_ins = !view.ring.stand_ins_of(fan_out.delta.region).is_empty();
         // Await the remaining responses if a stand-in could replace a replica that fails. Also await those to requests sent
@@ -278,60 +278,64 @@ impl Replicator {
         let is_watched = has_stand_ins || fan_out.pending.iter().any(is_called);
         if is_watched
             && !fan_out.pending.is_empty()
-            && let Some(entered) = self.behind.enter(fan_out.delta.weight())
+            && let Some(entered) = self.behind.enter(fan_out.delta.approx_bytes())
         {
-            self.clone().follow(fan_out, entered);
+            self.clone().collect_late_acks(fan_out, entered);
         }
     }
 
     /// Collects a write's outstanding replica acknowledgements in the background. As long as all are responses to stream batches
     /// that are not overdue, it waits with a callback, to save the cost of a task. Otherwise it spawns a task.
-    fn follow(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
+    fn collect_late_acks(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
         let mut context = Context::from_waker(Waker::noop());
         while fan_out.is_only_streamed() {
             match fan_out.poll(&self, false, &mut context) {
-                Polled::Answer(at, ack) => fan_out.take(&self, at, ack),
-                Polled::Timely => {
+                AckPoll::Answer(at, ack) => fan_out.handle_ack(&self, at, ack),
+                AckPoll::Timely => {
                     if let Some(receipt) = fan_out.first_receipt() {
-                        receipt.then(move || self.follow_once_more(fan_out, entered));
+                        receipt.on_response_or_overdue(move || {
+                            self.resume_late_acks(fan_out, entered)
+                        });
                     }
                     return;
                 }
-                Polled::Unwatched => break,
+                AckPoll::Unwatched => break,
             }
         }
         if !fan_out.pending.is_empty() {
-            self.follow_in_a_task(fan_out, entered);
+            self.spawn_ack_collector(fan_out, entered);
         }
     }
 
     /// Resumes collecting a write's acknowledgements, after the batch that carried it to a replica was acknowledged or became
     /// overdue. For an overdue batch, a separate task continues the wait.
-    fn follow_once_more(self: Arc<Self>, fan_out: Box<FanOut>, entered: Share) {
+    fn resume_late_acks(self: Arc<Self>, fan_out: Box<FanOut>, entered: Share) {
         let delivery = fan_out.first_receipt().map(|it| it.delivery(Waker::noop()));
         match delivery {
-            Some(Delivery::Late) => self.follow_in_a_task(fan_out, entered),
-            _ => self.follow(fan_out, entered),
+            Some(Delivery::Late) => self.spawn_ack_collector(fan_out, entered),
+            _ => self.collect_late_acks(fan_out, entered),
         }
     }
 
-    fn follow_in_a_task(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
+    fn spawn_ack_collector(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
         self.core.env.clone().spawn(Box::pin(async move {
             let deadline = fan_out.began + self.core.timeout;
             // No client is waiting, so give slow replicas the full timeout before using stand-ins.
             fan_out.hurried = true;
-            while let FanOutResult::Doubted = fan_out.await_acks(&self, Need::MORE, deadline).await
+            while let FanOutResult::Doubted = fan_out
+                .await_acks(&self, RequiredQuorum::NEVER_MET, deadline)
+                .await
             {
-                fan_out.acquit();
+                fan_out.clear_conflict_reports();
             }
-            fan_out.hurry(&self);
+            fan_out.hedge_with_stand_ins(&self);
             drop(entered);
         }));
     }
 
     /// Records in `fan_out` that this coordinator was deposed, if this node knows a term later than `term`. Call it after the
     /// local commit, because until then a new coordinator may read this node's rows and miss the write.
-    pub(crate) fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
+    pub(crate) fn mark_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
         let known = self.core.replica.terms().latest(region.partition);
         if known > term {
             fan_out.depose(known);
@@ -340,7 +344,7 @@ impl Replicator {
 
     /// Sends a delta to the other live owners, without a term and without waiting.
     pub(crate) fn replicate(&self, delta: Delta) {
-        let peers = self.core.view.load().live_holders(delta.region);
+        let peers = self.core.view.load().live_joint_peers(delta.region);
         let request = Request::Delta(DeltaRequest::Apply {
             delta,
             term: None,
@@ -367,9 +371,14 @@ impl Replicator {
     }
 
     /// Adds the local commit to a fan-out as this node's acknowledgement.
-    pub(crate) fn commit_here(&self, fan_out: &mut FanOut, slots: &[ReplicaSlot], ticket: Ticket) {
+    pub(crate) fn add_local_commit(
+        &self,
+        fan_out: &mut FanOut,
+        slots: &[ReplicaSlot],
+        ticket: Ticket,
+    ) {
         let replica_slot = self.replica_slot_here(slots);
-        let expected = Expected::Committed(ticket, CommitWait::default());
+        let expected = AckSource::Committed(ticket, CommitWait::default());
         fan_out.used.push(replica_slot.node);
         fan_out.pending.insert(0, (replica_slot, expected));
     }
@@ -380,7 +389,7 @@ impl FanOut {
     pub(crate) async fn await_acks(
         &mut self,
         replicator: &Replicator,
-        need: Need,
+        need: RequiredQuorum,
         mut deadline: Instant,
     ) -> FanOutResult {
         let (progress, region) = (&replicator.core.progress, Some(self.delta.region));
@@ -388,8 +397,8 @@ impl FanOut {
             if self.deposed.is_some() || !self.conflicts.is_empty() {
                 return FanOutResult::Doubted;
             }
-            let enough = need.is_met(self.owners, |side| self.have(side, need.strict));
-            if enough && (need.zones <= 1 || !self.reach_zones(replicator, need)) {
+            let enough = need.is_met(self.owners, |side| self.ack_count(side, need.strict));
+            if enough && (need.zones <= 1 || !self.cover_missing_zones(replicator, need)) {
                 return FanOutResult::Enough;
             }
             if self.pending.is_empty() {
@@ -398,31 +407,31 @@ impl FanOut {
             let awaits_commit = self.stored.len() + 1 >= need.replicas;
             let timely = poll_fn(
                 |context| match self.poll(replicator, awaits_commit, context) {
-                    Polled::Answer(at, ack) => Poll::Ready(Some((at, ack))),
-                    Polled::Timely => Poll::Pending,
-                    Polled::Unwatched => Poll::Ready(None),
+                    AckPoll::Answer(at, ack) => Poll::Ready(Some((at, ack))),
+                    AckPoll::Timely => Poll::Pending,
+                    AckPoll::Unwatched => Poll::Ready(None),
                 },
             );
             if let Some((at, ack)) = timely.await {
-                self.take(replicator, at, ack);
+                self.handle_ack(replicator, at, ack);
                 continue;
             }
             let until = if self.hurried {
                 deadline
             } else {
-                self.late_at(replicator).min(deadline)
+                self.stand_in_deadline(replicator).min(deadline)
             };
             let answer = poll_fn(|context| match self.poll(replicator, true, context) {
-                Polled::Answer(at, ack) => Poll::Ready((at, ack)),
+                AckPoll::Answer(at, ack) => Poll::Ready((at, ack)),
                 _ => Poll::Pending,
             });
             match Box::pin(timeout_at(until, answer)).await {
-                Ok((at, ack)) => self.take(replicator, at, ack),
-                Err(_) if until < deadline => match progress.later(region) {
+                Ok((at, ack)) => self.handle_ack(replicator, at, ack),
+                Err(_) if until < deadline => match progress.extended_deadline(region) {
                     Some(later) if self.is_large => self.late_at = Some(later),
-                    _ => self.hurry(replicator),
+                    _ => self.hedge_with_stand_ins(replicator),
                 },
-                Err(_) => match progress.later(region) {
+                Err(_) => match progress.extended_deadline(region) {
                     Some(later) => deadline = later,
                     None => return FanOutResult::Short,
                 },
@@ -437,37 +446,37 @@ impl FanOut {
         replicator: &Replicator,
         awaits_commit: bool,
         context: &mut Context<'_>,
-    ) -> Polled {
-        let (committer, mut polled) = (replicator.core.replica.committer(), Polled::Unwatched);
+    ) -> AckPoll {
+        let (committer, mut polled) = (replicator.core.replica.committer(), AckPoll::Unwatched);
         for (at, (_, expected)) in self.pending.iter_mut().enumerate() {
             let ack = match expected {
-                Expected::Streamed(receipt) => match receipt.delivery(context.waker()) {
+                AckSource::Streamed(receipt) => match receipt.delivery(context.waker()) {
                     Delivery::Answered(ack) => Poll::Ready(ack),
                     Delivery::Timely => {
-                        polled = Polled::Timely;
+                        polled = AckPoll::Timely;
                         Poll::Pending
                     }
                     Delivery::Late => Poll::Pending,
                 },
-                Expected::Called(call) => call.poll_unpin(context).map_ok(|it| Exception::of(&it)),
-                Expected::Committed(ticket, wait)
+                AckSource::Called(call) => call.poll_unpin(context).map_ok(|it| Exception::of(&it)),
+                AckSource::Committed(ticket, wait)
                     if awaits_commit || *ticket <= committer.committed() =>
                 {
                     let stored = committer.poll_committed(*ticket, wait, context);
                     stored.map_ok(|()| None).map_err(|_| CallError::NoAnswer)
                 }
-                Expected::Committed(..) => Poll::Pending,
+                AckSource::Committed(..) => Poll::Pending,
             };
             if let Poll::Ready(ack) = ack {
-                return Polled::Answer(at, ack);
+                return AckPoll::Answer(at, ack);
             }
         }
         polled
     }
 
-    fn late_at(&mut self, replicator: &Replicator) -> Instant {
+    fn stand_in_deadline(&mut self, replicator: &Replicator) -> Instant {
         let peers = self.pending.iter();
-        let peers = peers.filter(|(_, expected)| !matches!(expected, Expected::Committed(..)));
+        let peers = peers.filter(|(_, expected)| !matches!(expected, AckSource::Committed(..)));
         let late = peers.map(|(it, _)| replicator.peer_latencies.give_up_after(it.node));
         let late = late.max().unwrap_or(Duration::ZERO);
         // Cap the wait, so that enough time remains to try a stand-in.
@@ -478,19 +487,19 @@ impl FanOut {
 
     fn is_only_streamed(&self) -> bool {
         let mut expected = self.pending.iter().map(|(_, expected)| expected);
-        !expected.any(|expected| matches!(expected, Expected::Called(_)))
+        !expected.any(|expected| matches!(expected, AckSource::Called(_)))
     }
 
     fn first_receipt(&self) -> Option<Receipt> {
         self.pending.iter().find_map(|it| match &it.1 {
-            Expected::Streamed(receipt) => Some(receipt.clone()),
+            AckSource::Streamed(receipt) => Some(receipt.clone()),
             _ => None,
         })
     }
 
     /// Returns whether too few zones have stored the delta. In a sloppy quorum, also sends it to a stand-in in each zone not yet
     /// reached.
-    fn reach_zones(&mut self, replicator: &Replicator, need: Need) -> bool {
+    fn cover_missing_zones(&mut self, replicator: &Replicator, need: RequiredQuorum) -> bool {
         let view = replicator.core.view.load();
         let region = self.delta.region;
         if need.lacks_zones(&view, region, &self.stored).is_none() {
@@ -501,13 +510,13 @@ impl FanOut {
         if !need.strict && need.lacks_zones(&view, region, &sent).is_some() {
             let mut reached = view.zones_of(sent.iter().map(|replica_slot| replica_slot.node));
             for owner in view
-                .holders(region)
+                .joint_owners(region)
                 .into_iter()
                 .filter(|owner| reached.insert(view.zone_of(*owner)))
             {
                 let is_free = |node| !self.used.contains(&node);
-                if let Some(replica_slot) = view.stand_in_beside(region, owner, is_free) {
-                    self.keep(replicator, replica_slot, owner);
+                if let Some(replica_slot) = view.stand_in_from_same_zone(region, owner, is_free) {
+                    self.send_hint(replicator, replica_slot, owner);
                 }
             }
         }
@@ -515,33 +524,33 @@ impl FanOut {
     }
 
     /// Counts the acknowledgements toward the quorum of the current owners (side 0) or pending owners (side 1).
-    pub(crate) fn have(&self, side: usize, strict: bool) -> usize {
+    pub(crate) fn ack_count(&self, side: usize, strict: bool) -> usize {
         self.stored
             .iter()
-            .filter(|replica_slot| replica_slot.counts(side, strict))
+            .filter(|replica_slot| replica_slot.counts_in_quorum(side, strict))
             .count()
     }
 
     /// Returns the error that describes the missed quorum.
-    pub(super) fn shortfall(&self, replicator: &Replicator, need: Need) -> WriteError {
+    pub(super) fn quorum_error(&self, replicator: &Replicator, need: RequiredQuorum) -> WriteError {
         let lacks = need.lacks_zones(
             &replicator.core.view.load(),
             self.delta.region,
             &self.stored,
         );
-        let (have, need) = (self.have(0, need.strict), need.replicas);
+        let (have, need) = (self.ack_count(0, need.strict), need.replicas);
         match lacks {
             Some(zones) => WriteError::FewZoneAcks { have, need, zones },
             None => WriteError::FewAcks { have, need },
         }
     }
 
-    pub(super) fn stored(&self) -> &[ReplicaSlot] {
+    pub(super) fn acked_slots(&self) -> &[ReplicaSlot] {
         &self.stored
     }
 
     /// Returns the replicas that have not answered yet.
-    pub(super) fn waited_for(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn pending_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.pending
             .iter()
             .map(|(replica_slot, _)| replica_slot.node)
@@ -553,7 +562,7 @@ impl FanOut {
         self.slow = None;
     }
 
-    pub(super) fn took(&self) -> Duration {
+    pub(super) fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
@@ -567,7 +576,7 @@ impl FanOut {
     }
 
     /// Returns the latest term known to have deposed this coordinator, if any.
-    pub(crate) fn deposed(&self) -> Option<Term> {
+    pub(crate) fn deposing_term(&self) -> Option<Term> {
         self.deposed
     }
 
@@ -582,13 +591,13 @@ impl FanOut {
     }
 
     /// Clears the replicas' reports of later terms and conflicts, so that waiting for acknowledgements can continue.
-    fn acquit(&mut self) {
+    fn clear_conflict_reports(&mut self) {
         self.deposed = None;
         self.conflicts.clear();
     }
 
     /// Sends the delta to a stand-in, as a hint for `owner`.
-    fn keep(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot, owner: NodeId) {
+    fn send_hint(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot, owner: NodeId) {
         metrics::HINTS_SENT.increment();
         let request = Request::Delta(DeltaRequest::Keep {
             owner,
@@ -597,11 +606,11 @@ impl FanOut {
         });
         let call = replicator.transfers.call(replica_slot.node, &request);
         self.used.push(replica_slot.node);
-        self.pending.push((replica_slot, Expected::Called(call)));
+        self.pending.push((replica_slot, AckSource::Called(call)));
     }
 
     /// Handles the response of the replica at index `at` of `pending`.
-    fn take(&mut self, replicator: &Replicator, at: usize, ack: Ack) {
+    fn handle_ack(&mut self, replicator: &Replicator, at: usize, ack: Ack) {
         let (replica_slot, expected) = self.pending.remove(at);
         let node = replica_slot.node;
         check!(
@@ -613,15 +622,15 @@ impl FanOut {
                 .core
                 .env
                 .call(node, &Request::Delta(DeltaRequest::Delayed(number)));
-            return self.pending.push((replica_slot, Expected::Called(call)));
+            return self.pending.push((replica_slot, AckSource::Called(call)));
         }
-        if ack.is_ok() && matches!(expected, Expected::Called(_)) && !self.is_large {
-            replicator.peer_latencies.note(node, self.began.elapsed());
+        if ack.is_ok() && matches!(expected, AckSource::Called(_)) && !self.is_large {
+            replicator.peer_latencies.record(node, self.began.elapsed());
         }
         trace::note(match (ack, expected) {
-            (Ok(None), Expected::Committed(..)) => Step::Stored,
-            (Ok(None), _) => Step::Has(node, replica_slot.stands_in_for),
-            _ => Step::Refused(node),
+            (Ok(None), AckSource::Committed(..)) => TraceEvent::Stored,
+            (Ok(None), _) => TraceEvent::Has(node, replica_slot.stands_in_for),
+            _ => TraceEvent::Refused(node),
         });
         match ack {
             Ok(None) => self.stored.push(replica_slot),
@@ -635,26 +644,26 @@ impl FanOut {
                 // The replica stored the delta but reports that it does not count towards the quorum, so send the delta to a
                 // stand-in too. Skip this if that was known beforehand, because a stand-in was chosen then.
                 if replica_slot.votes {
-                    self.replace(replicator, replica_slot);
+                    self.send_to_next_stand_in(replicator, replica_slot);
                 }
             }
-            _ => self.replace(replicator, replica_slot),
+            _ => self.send_to_next_stand_in(replicator, replica_slot),
         }
     }
 
     /// Sends the delta to a stand-in for each replica that has not responded. Late responses still count.
-    fn hurry(&mut self, replicator: &Replicator) {
+    fn hedge_with_stand_ins(&mut self, replicator: &Replicator) {
         self.hurried = true;
         let me = replicator.core.view.load().me;
         let pending = self.pending.iter().map(|(replica_slot, _)| *replica_slot);
         let late: SmallVec<[ReplicaSlot; 4]> = pending.filter(|it| it.node != me).collect();
         for replica_slot in late {
-            self.replace(replicator, replica_slot);
+            self.send_to_next_stand_in(replicator, replica_slot);
         }
     }
 
     /// Sends the delta to the next unused stand-in, as a hint for this replica slot's owner.
-    fn replace(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot) {
+    fn send_to_next_stand_in(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot) {
         if self.replaced.contains(&replica_slot.node) {
             return;
         }
@@ -664,11 +673,11 @@ impl FanOut {
         if let Some(node) = stand_ins
             .iter()
             .copied()
-            .find(|node| view.counts(*node) && !self.used.contains(node))
+            .find(|node| view.counts_in_quorum(*node) && !self.used.contains(node))
         {
-            self.keep(
+            self.send_hint(
                 replicator,
-                replica_slot.taken_by(node),
+                replica_slot.with_stand_in(node),
                 replica_slot.stands_in_for.unwrap_or(replica_slot.node),
             );
         }

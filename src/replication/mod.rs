@@ -27,8 +27,8 @@ pub(crate) mod unfenced;
 
 pub(crate) use self::shared::core::{CoordinatorCore, MAX_HOPS};
 pub use self::shared::finished::Finished;
-pub(crate) use self::shared::quorum::{Need, Quorums};
+pub(crate) use self::shared::quorum::{Quorums, RequiredQuorum};
 pub(crate) use self::shared::task::{MANY_ARGUMENTS, WriteCommand, arguments};
 pub use self::shared::task::{Started, Task};
+pub(crate) use self::shared::wrote::CommandWrites;
 pub use self::shared::wrote::ConnectionWrites;
-pub(crate) use self::shared::wrote::Wrote;

@@ -12,7 +12,7 @@ pub(super) struct Vertex(usize);
 
 /// A handle to an edge, for querying its flow after solving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Pipe(usize);
+pub(super) struct EdgeId(usize);
 
 /// A flow network. Edge `i` has the reverse edge `i ^ 1`.
 #[derive(Debug, Default)]
@@ -29,13 +29,19 @@ struct Edge {
 }
 
 impl Network {
-    pub(super) fn vertex(&mut self) -> Vertex {
+    pub(super) fn add_vertex(&mut self) -> Vertex {
         self.leaving.push(Vec::new());
         Vertex(self.leaving.len() - 1)
     }
 
     /// Adds an edge with a `capacity` and a `cost` per unit. A vertex's edges are tried in insertion order.
-    pub(super) fn pipe(&mut self, from: Vertex, to: Vertex, capacity: u64, cost: u32) -> Pipe {
+    pub(super) fn add_edge(
+        &mut self,
+        from: Vertex,
+        to: Vertex,
+        capacity: u64,
+        cost: u32,
+    ) -> EdgeId {
         let pipe = self.edges.len();
         self.edges.push(Edge {
             to: to.0,
@@ -49,25 +55,25 @@ impl Network {
         });
         self.leaving[from.0].push(pipe);
         self.leaving[to.0].push(pipe + 1);
-        Pipe(pipe)
+        EdgeId(pipe)
     }
 
     /// Returns the flow through an edge.
-    pub(super) fn carried(&self, pipe: Pipe) -> u64 {
+    pub(super) fn flow_through(&self, pipe: EdgeId) -> u64 {
         self.edges[pipe.0 ^ 1].capacity
     }
 
     /// Computes a minimum-cost maximum flow from `source` to `sink`, and returns its value.
-    pub(super) fn fill(&mut self, source: Vertex, sink: Vertex) -> u64 {
+    pub(super) fn min_cost_max_flow(&mut self, source: Vertex, sink: Vertex) -> u64 {
         let mut potential = vec![0; self.leaving.len()];
         let mut total = 0;
-        while self.settle(source.0, sink.0, &mut potential) {
+        while self.update_potentials(source.0, sink.0, &mut potential) {
             loop {
                 let levels = self.levels(source.0, &potential);
                 if levels[sink.0] == UNREACHED {
                     break;
                 }
-                total += self.fill_level(source.0, sink.0, levels, &potential);
+                total += self.send_blocking_flow(source.0, sink.0, levels, &potential);
             }
         }
         total
@@ -75,7 +81,7 @@ impl Network {
 
     /// Raises the potentials so that the edges on cheapest paths have reduced cost 0 and none has less (Dijkstra's
     /// algorithm on reduced costs). False if the sink cannot be reached any more.
-    fn settle(&self, source: usize, sink: usize, potential: &mut [i64]) -> bool {
+    fn update_potentials(&self, source: usize, sink: usize, potential: &mut [i64]) -> bool {
         let mut distance = vec![i64::MAX; potential.len()];
         let mut next = BinaryHeap::from([Reverse((0, source))]);
         distance[source] = 0;
@@ -83,8 +89,8 @@ impl Network {
             if so_far > distance[at] {
                 continue;
             }
-            for edge in self.open(at) {
-                let there = so_far + self.reduced(at, edge, potential);
+            for edge in self.residual_edges(at) {
+                let there = so_far + self.reduced_cost(at, edge, potential);
                 if there < distance[edge.to] {
                     distance[edge.to] = there;
                     next.push(Reverse((there, edge.to)));
@@ -108,8 +114,8 @@ impl Network {
         levels[source] = 0;
         while let Some(at) = queue.pop_front() {
             for edge in self
-                .open(at)
-                .filter(|edge| self.reduced(at, edge, potential) == 0)
+                .residual_edges(at)
+                .filter(|edge| self.reduced_cost(at, edge, potential) == 0)
             {
                 if levels[edge.to] == UNREACHED {
                     levels[edge.to] = levels[at] + 1;
@@ -122,7 +128,7 @@ impl Network {
 
     /// Sends a blocking flow through the level graph, and returns its value. Dead ends are marked unreachable so that they are
     /// not revisited.
-    fn fill_level(
+    fn send_blocking_flow(
         &mut self,
         source: usize,
         sink: usize,
@@ -135,7 +141,7 @@ impl Network {
         loop {
             let at = path.last().map_or(source, |&edge| self.edges[edge].to);
             if at == sink {
-                total += self.push(&path);
+                total += self.augment(&path);
                 path.clear();
                 continue;
             }
@@ -143,7 +149,7 @@ impl Network {
             let climbs = |edge: &Edge| {
                 edge.capacity > 0
                     && levels[edge.to] == levels[at] + 1
-                    && self.reduced(at, edge, potential) == 0
+                    && self.reduced_cost(at, edge, potential) == 0
             };
             match untried.iter().position(|&edge| climbs(&self.edges[edge])) {
                 Some(skipped) => {
@@ -157,7 +163,7 @@ impl Network {
     }
 
     /// Augments `path` by its bottleneck capacity.
-    fn push(&mut self, path: &[usize]) -> u64 {
+    fn augment(&mut self, path: &[usize]) -> u64 {
         let amount = path
             .iter()
             .map(|&edge| self.edges[edge].capacity)
@@ -170,14 +176,14 @@ impl Network {
         amount
     }
 
-    fn open(&self, at: usize) -> impl Iterator<Item = &Edge> {
+    fn residual_edges(&self, at: usize) -> impl Iterator<Item = &Edge> {
         self.leaving[at]
             .iter()
             .map(|&edge| &self.edges[edge])
             .filter(|edge| edge.capacity > 0)
     }
 
-    fn reduced(&self, from: usize, edge: &Edge, potential: &[i64]) -> i64 {
+    fn reduced_cost(&self, from: usize, edge: &Edge, potential: &[i64]) -> i64 {
         edge.cost + potential[from] - potential[edge.to]
     }
 }
@@ -194,25 +200,25 @@ mod tests {
     /// cost.
     fn assign(costs: &[Vec<Option<u32>>], jobs: usize) -> (u64, u64) {
         let mut net = Network::default();
-        let (source, sink) = (net.vertex(), net.vertex());
-        let replica_slots: Vec<Vertex> = (0..jobs).map(|_| net.vertex()).collect();
+        let (source, sink) = (net.add_vertex(), net.add_vertex());
+        let replica_slots: Vec<Vertex> = (0..jobs).map(|_| net.add_vertex()).collect();
         let mut pipes = Vec::new();
         for worker in costs {
-            let vertex = net.vertex();
-            net.pipe(source, vertex, 1, 0);
+            let vertex = net.add_vertex();
+            net.add_edge(source, vertex, 1, 0);
             for (replica_slot, cost) in replica_slots.iter().zip(worker) {
-                pipes.extend(cost.map(|cost| (net.pipe(vertex, *replica_slot, 1, cost), cost)));
+                pipes.extend(cost.map(|cost| (net.add_edge(vertex, *replica_slot, 1, cost), cost)));
             }
         }
         for replica_slot in replica_slots {
-            net.pipe(replica_slot, sink, 1, 0);
+            net.add_edge(replica_slot, sink, 1, 0);
         }
-        let taken = net.fill(source, sink);
+        let taken = net.min_cost_max_flow(source, sink);
         (
             taken,
             pipes
                 .iter()
-                .map(|&(pipe, cost)| net.carried(pipe) * u64::from(cost))
+                .map(|&(pipe, cost)| net.flow_through(pipe) * u64::from(cost))
                 .sum(),
         )
     }
@@ -252,11 +258,14 @@ mod tests {
     #[test]
     fn maximum_flow_equals_the_minimum_cut() {
         let mut net = Network::default();
-        let (source, middle, sink) = (net.vertex(), net.vertex(), net.vertex());
-        let wide = net.pipe(source, middle, 10, 0);
-        let cheap = net.pipe(middle, sink, 2, 0);
-        let dear = net.pipe(middle, sink, 3, 1);
-        assert_eq!(net.fill(source, sink), 5);
-        assert_eq!([wide, cheap, dear].map(|pipe| net.carried(pipe)), [5, 2, 3]);
+        let (source, middle, sink) = (net.add_vertex(), net.add_vertex(), net.add_vertex());
+        let wide = net.add_edge(source, middle, 10, 0);
+        let cheap = net.add_edge(middle, sink, 2, 0);
+        let dear = net.add_edge(middle, sink, 3, 1);
+        assert_eq!(net.min_cost_max_flow(source, sink), 5);
+        assert_eq!(
+            [wide, cheap, dear].map(|pipe| net.flow_through(pipe)),
+            [5, 2, 3]
+        );
     }
 }

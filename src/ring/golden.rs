@@ -135,7 +135,7 @@ fn preference_lists_match_golden_values() {
     let ring = Ring::new(layout(&nodes, 64, 2, None));
     let lists: Vec<Vec<u64>> = [0, 63]
         .map(|p| {
-            ring.preference(Partition(p))
+            ring.preference_list(Partition(p))
                 .iter()
                 .map(|id| id.0)
                 .collect()

@@ -41,14 +41,14 @@ impl Share {
     }
 
     /// Returns whether `load` is this share, rounded up or down.
-    pub(super) fn allows(self, load: u64) -> bool {
+    pub(super) fn rounds_to(self, load: u64) -> bool {
         (self.floor()..=self.ceil()).contains(&load)
     }
 }
 
 /// The number of partition replicas that each zone and node should hold, given the members' weights.
 #[derive(Debug)]
-pub(super) struct Ideal {
+pub(super) struct IdealLoads {
     /// The number of owners of each partition.
     pub(super) owners: u64,
     /// The zones that have nodes of non-zero weight, sorted by name.
@@ -78,9 +78,13 @@ pub(super) struct Node {
     pub(super) share: Share,
 }
 
-impl Ideal {
+impl IdealLoads {
     /// Computes the ideal loads of `members`, whose ids must be distinct and sorted.
-    pub(super) fn new(members: &[LayoutMember], partitions: Partitions, replicas: u8) -> Ideal {
+    pub(super) fn new(
+        members: &[LayoutMember],
+        partitions: Partitions,
+        replicas: u8,
+    ) -> IdealLoads {
         let mut by_zone: BTreeMap<&str, Vec<Node>> = BTreeMap::new();
         for LayoutMember { id, weight, zone } in members.iter().filter(|member| member.weight > 0) {
             by_zone.entry(zone).or_default().push(Node {
@@ -91,13 +95,13 @@ impl Ideal {
         }
         let sizes: Vec<u64> = by_zone.values().map(|nodes| nodes.len() as u64).collect();
         let owners = sizes.iter().sum::<u64>().min(replicas.into());
-        let level = even_level(&sizes, owners);
+        let level = even_replicas_per_zone(&sizes, owners);
         let zones = by_zone
             .into_iter()
             .map(|(name, nodes)| Zone::new(name, nodes, level))
             .collect();
-        let mut ideal = Ideal { owners, zones };
-        ideal.pour(partitions.count().into());
+        let mut ideal = IdealLoads { owners, zones };
+        ideal.distribute_replicas(partitions.count().into());
         ideal
     }
 
@@ -109,27 +113,30 @@ impl Ideal {
     /// Distributes all partition replicas over the zones in proportion to weight, within each zone's minimum and maximum. Each
     /// iteration pins either the zones below their minimum or those above their maximum, whichever are further out in total
     /// (pinning the others would only push them further out), and redistributes the remaining replicas.
-    fn pour(&mut self, partitions: u128) {
+    fn distribute_replicas(&mut self, partitions: u128) {
         let mut places = partitions * u128::from(self.owners);
         let mut free: Vec<&mut Zone> = self.zones.iter_mut().collect();
         loop {
             let level = Level::of(free.iter().flat_map(|zone| &zone.nodes), places, partitions);
-            free.iter_mut().for_each(|zone| zone.take(level));
-            let short: u128 = free.iter().map(|zone| zone.short(partitions)).sum();
-            let over: u128 = free.iter().map(|zone| zone.over(partitions)).sum();
+            free.iter_mut().for_each(|zone| zone.set_shares(level));
+            let short: u128 = free
+                .iter()
+                .map(|zone| zone.scaled_shortfall(partitions))
+                .sum();
+            let over: u128 = free.iter().map(|zone| zone.scaled_excess(partitions)).sum();
             if short == 0 && over == 0 {
                 return;
             }
             free.retain_mut(|zone| {
-                let bound = if short >= over && zone.short(partitions) > 0 {
+                let bound = if short >= over && zone.scaled_shortfall(partitions) > 0 {
                     zone.least
-                } else if over >= short && zone.over(partitions) > 0 {
+                } else if over >= short && zone.scaled_excess(partitions) > 0 {
                     zone.most
                 } else {
                     return true;
                 };
                 let held = partitions * u128::from(bound);
-                zone.take(Level::of(zone.nodes.iter(), held, partitions));
+                zone.set_shares(Level::of(zone.nodes.iter(), held, partitions));
                 places -= held;
                 false
             });
@@ -149,7 +156,7 @@ impl Zone {
         }
     }
 
-    fn take(&mut self, level: Level) {
+    fn set_shares(&mut self, level: Level) {
         for node in &mut self.nodes {
             node.share = level.share(node.weight);
         }
@@ -161,13 +168,13 @@ impl Zone {
 
     /// Returns the number of replicas by which the zone's ideal load falls short of its minimum, or 0. The result is multiplied
     /// by `share.parts` to keep it an integer.
-    fn short(&self, partitions: u128) -> u128 {
+    fn scaled_shortfall(&self, partitions: u128) -> u128 {
         (partitions * u128::from(self.least) * self.share.parts).saturating_sub(self.share.of)
     }
 
     /// Returns the number of replicas by which the zone's ideal load exceeds its maximum, or 0. The result is multiplied by
     /// `share.parts` to keep it an integer.
-    fn over(&self, partitions: u128) -> u128 {
+    fn scaled_excess(&self, partitions: u128) -> u128 {
         self.share
             .of
             .saturating_sub(partitions * u128::from(self.most) * self.share.parts)
@@ -191,11 +198,11 @@ impl Level {
             cap,
         };
         loop {
-            let full = nodes.clone().filter(|node| level.fills(node.weight));
+            let full = nodes.clone().filter(|node| level.reaches_cap(node.weight));
             let rest = places - cap * full.count() as u128;
             let weight = nodes
                 .clone()
-                .filter(|node| !level.fills(node.weight))
+                .filter(|node| !level.reaches_cap(node.weight))
                 .map(|node| u128::from(node.weight))
                 .sum();
             if weight == 0 {
@@ -217,7 +224,7 @@ impl Level {
     }
 
     /// Returns whether a node of this weight reaches the per-node limit on replicas. False while the total weight is 0.
-    fn fills(self, weight: u32) -> bool {
+    fn reaches_cap(self, weight: u32) -> bool {
         self.weight > 0 && u128::from(weight) * self.places >= self.cap * self.weight
     }
 
@@ -231,7 +238,7 @@ impl Level {
 
 /// Returns the largest number of a partition's replicas that every zone can be given without exceeding `owners` in total. A zone
 /// with fewer nodes than that (`sizes`) takes one replica per node.
-fn even_level(sizes: &[u64], owners: u64) -> u64 {
+fn even_replicas_per_zone(sizes: &[u64], owners: u64) -> u64 {
     let dealt = |level: u64| sizes.iter().map(|&size| size.min(level)).sum::<u64>();
     (1..=owners)
         .take_while(|&level| dealt(level) <= owners)
@@ -244,21 +251,21 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn ideal(nodes: &[(u32, usize)], partitions: u16, replicas: u8) -> Ideal {
+    fn ideal(nodes: &[(u32, usize)], partitions: u16, replicas: u8) -> IdealLoads {
         let member = |(id, (weight, zone)): (u64, &(u32, usize))| LayoutMember {
             id: NodeId(id),
             weight: *weight,
             zone: zone.to_string(),
         };
         let members: Vec<_> = (1..).zip(nodes).map(member).collect();
-        Ideal::new(&members, Partitions::new(partitions).unwrap(), replicas)
+        IdealLoads::new(&members, Partitions::new(partitions).unwrap(), replicas)
     }
 
     fn value(share: Share) -> f64 {
         share.of as f64 / share.parts as f64
     }
 
-    fn loads(ideal: &Ideal) -> Vec<f64> {
+    fn loads(ideal: &IdealLoads) -> Vec<f64> {
         let mut nodes: Vec<&Node> = ideal.nodes().collect();
         nodes.sort_by_key(|node| node.id);
         nodes.iter().map(|node| value(node.share)).collect()

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::ideal::{Ideal, Share};
+use super::ideal::{IdealLoads, Share};
 use super::partition::Partitions;
 use super::replicas::Replicas;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
@@ -27,7 +27,7 @@ const MAX_MEMBERS: usize = 1000;
 /// First byte of an encoded layout.
 const FORMAT: u8 = 1;
 /// First byte of an encoded layout with per-database replication factors.
-const WITH_OWN: u8 = 2;
+const FORMAT_WITH_OVERRIDES: u8 = 2;
 
 /// A node's placement attributes. A member of weight 0 owns no data and only forwards requests.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -118,7 +118,7 @@ impl Layout {
     /// Returns a region's owners: the first N owners of its partition, where N is its database's replication factor.
     pub fn owners_of(&self, region: Region) -> &[NodeId] {
         let owners = self.owners(region.partition);
-        let turned = self.has_turned(region.partition);
+        let turned = self.uses_next_replica_counts(region.partition);
         let replicas = self
             .turning
             .as_ref()
@@ -130,7 +130,7 @@ impl Layout {
     }
 
     /// Returns whether `partition` already uses the next layout's replication factors during a transition.
-    pub(super) fn has_turned(&self, partition: Partition) -> bool {
+    pub(super) fn uses_next_replica_counts(&self, partition: Partition) -> bool {
         self.turning
             .as_ref()
             .is_some_and(|(_, turned)| turned.contains(&partition))
@@ -148,36 +148,42 @@ impl Layout {
     }
 
     /// Returns each database that overrides the replication factor in either layout, preceded by `None` for all other databases.
-    pub(crate) fn kinds(&self, other: &Layout) -> impl Iterator<Item = Option<Db>> + use<> {
+    pub(crate) fn replication_classes(
+        &self,
+        other: &Layout,
+    ) -> impl Iterator<Item = Option<Db>> + use<> {
         let own: BTreeSet<Db> = self
             .replicas
-            .own()
+            .overrides()
             .keys()
-            .chain(other.replicas.own().keys())
+            .chain(other.replicas.overrides().keys())
             .copied()
             .collect();
         [None].into_iter().chain(own.into_iter().map(Some))
     }
 
     /// Counts the partitions in which `node` owns the data of `db`; `None` means a database with the default replication factor.
-    pub(crate) fn owned_of(&self, node: NodeId, db: Option<Db>) -> u64 {
+    pub(crate) fn owned_partition_count(&self, node: NodeId, db: Option<Db>) -> u64 {
         self.partitions
             .iter()
-            .filter(|at| self.owners_of(of(db, *at)).contains(&node))
+            .filter(|at| self.owners_of(region_of(db, *at)).contains(&node))
             .count() as u64
     }
 
     /// Returns the partitions in which some database has a different set of owners in `next`.
-    pub(crate) fn changes_to<'a>(
+    pub(crate) fn changed_partitions<'a>(
         &'a self,
         next: &'a Layout,
     ) -> impl Iterator<Item = Partition> + 'a {
         let same = |(one, other): (&[NodeId], &[NodeId])| {
             one.len() == other.len() && one.iter().all(|owner| other.contains(owner))
         };
-        let kinds: Vec<Option<Db>> = self.kinds(next).collect();
+        let kinds: Vec<Option<Db>> = self.replication_classes(next).collect();
         let differs = move |db: &Option<Db>, at| {
-            !same((self.owners_of(of(*db, at)), next.owners_of(of(*db, at))))
+            !same((
+                self.owners_of(region_of(*db, at)),
+                next.owners_of(region_of(*db, at)),
+            ))
         };
         self.partitions
             .iter()
@@ -186,7 +192,7 @@ impl Layout {
 
     /// Returns the layout in effect during the transition to `next`. Partitions in `kept` retain their current owners, and the
     /// rest use those of `next`. It has the members of both layouts.
-    pub(crate) fn between(&self, next: &Layout, kept: &BTreeSet<Partition>) -> Layout {
+    pub(crate) fn transitional(&self, next: &Layout, kept: &BTreeSet<Partition>) -> Layout {
         let members = self
             .members
             .iter()
@@ -216,15 +222,18 @@ impl Layout {
     /// Returns one move for each replica that a node gains in `next`. `from` is the replaced owner and not the data source: any
     /// old owner can send the data.
     pub fn moves(&self, next: &Layout) -> Vec<Move> {
-        self.kinds(next)
+        self.replication_classes(next)
             .flat_map(|db| self.moves_of(db, next))
             .collect()
     }
 
     /// Returns the nodes that become owners of `partition`, in at least one database, when `next` replaces this layout.
-    pub(crate) fn gainers(&self, partition: Partition, next: &Layout) -> BTreeSet<NodeId> {
-        self.kinds(next)
-            .flat_map(|db| self.moves_in(of(db, partition), next).collect::<Vec<_>>())
+    pub(crate) fn new_owners(&self, partition: Partition, next: &Layout) -> BTreeSet<NodeId> {
+        self.replication_classes(next)
+            .flat_map(|db| {
+                self.moves_in(region_of(db, partition), next)
+                    .collect::<Vec<_>>()
+            })
             .map(|(_, to)| to)
             .collect()
     }
@@ -232,23 +241,23 @@ impl Layout {
     /// Returns a lower bound on the number of replicas that must move to get from `previous` to a balanced layout of this
     /// layout's members. Zone constraints may require more. A database with fewer replicas than others is not balanced
     /// separately, so its bound is capped at the number that actually move.
-    pub fn least_moves(&self, previous: &Layout) -> u64 {
+    pub fn min_moves(&self, previous: &Layout) -> u64 {
         let least = |db: Option<Db>| {
             let replicas = self.replicas.of(db.unwrap_or(Db::OWN));
-            let least = self.least_moves_of(db, replicas, previous);
-            if replicas == self.replicas.most() {
+            let least = self.min_moves_of(db, replicas, previous);
+            if replicas == self.replicas.max_factor() {
                 least
             } else {
                 least.min(previous.moves_of(db, self).len() as u64)
             }
         };
-        self.kinds(previous).map(least).sum()
+        self.replication_classes(previous).map(least).sum()
     }
 
-    fn least_moves_of(&self, db: Option<Db>, replicas: u8, previous: &Layout) -> u64 {
-        let ideal = Ideal::new(&self.members, self.partitions, replicas);
+    fn min_moves_of(&self, db: Option<Db>, replicas: u8, previous: &Layout) -> u64 {
+        let ideal = IdealLoads::new(&self.members, self.partitions, replicas);
         let places = u64::from(self.partitions.count()) * ideal.owners;
-        let held = |id| previous.owned_of(id, db);
+        let held = |id| previous.owned_partition_count(id, db);
         let gained: u64 = ideal
             .nodes()
             .map(|node| node.share.floor().saturating_sub(held(node.id)))
@@ -267,14 +276,18 @@ impl Layout {
 
     /// Returns the canonical encoding.
     pub fn encode(&self) -> Vec<u8> {
-        let has_own = !self.replicas.own().is_empty();
-        let mut out = vec![if has_own { WITH_OWN } else { FORMAT }];
+        let has_own = !self.replicas.overrides().is_empty();
+        let mut out = vec![if has_own {
+            FORMAT_WITH_OVERRIDES
+        } else {
+            FORMAT
+        }];
         put_varint(&mut out, self.version);
         out.put_u128(self.parent);
         out.put_u16(self.partitions.count());
-        out.put_u8(self.replicas.all());
+        out.put_u8(self.replicas.default_factor());
         if has_own {
-            self.replicas.put_own(&mut out);
+            self.replicas.put_overrides(&mut out);
         }
         put_varint(&mut out, self.members.len() as u64);
         for member in &self.members {
@@ -297,15 +310,15 @@ impl Layout {
     pub fn decode(bytes: &Bytes) -> Decoded<Layout> {
         let mut reader = Reader::new(bytes.clone());
         let format = reader.u8()?;
-        if ![FORMAT, WITH_OWN].contains(&format) {
+        if ![FORMAT, FORMAT_WITH_OVERRIDES].contains(&format) {
             return Err(DecodeError::Unknown("layout format"));
         }
         let (version, parent) = (reader.varint()?, reader.u128()?);
         let partitions =
             Partitions::new(reader.u16()?).ok_or(DecodeError::Invalid("number of partitions"))?;
         let mut replicas = Replicas::from(reader.u8()?);
-        if format == WITH_OWN {
-            replicas.read_own(&mut reader)?;
+        if format == FORMAT_WITH_OVERRIDES {
+            replicas.read_overrides(&mut reader)?;
         }
         let members = (0..reader.count()?)
             .map(|_| read_member(&mut reader))
@@ -325,7 +338,7 @@ impl Layout {
             turning: None,
         };
         layout
-            .check_form()
+            .check_structure()
             .map_err(|_| DecodeError::Invalid("layout"))?;
         if layout.encode() == **bytes {
             Ok(layout)
@@ -336,19 +349,19 @@ impl Layout {
 
     /// Checks the planner's guarantees, and returns the first violation.
     pub fn check(&self) -> Result<(), String> {
-        self.check_form()?;
+        self.check_structure()?;
         self.check_zones()?;
         self.check_load()
     }
 
     /// Computes how many partition replicas each member should hold.
-    pub(super) fn ideal(&self) -> Ideal {
-        Ideal::new(&self.members, self.partitions, self.replicas.most())
+    pub(super) fn ideal_loads(&self) -> IdealLoads {
+        IdealLoads::new(&self.members, self.partitions, self.replicas.max_factor())
     }
 
     fn moves_of(&self, db: Option<Db>, next: &Layout) -> Vec<Move> {
         let of_partition = |partition| {
-            let moves = self.moves_in(of(db, partition), next);
+            let moves = self.moves_in(region_of(db, partition), next);
             moves.map(move |(from, to)| Move {
                 partition,
                 db,
@@ -373,7 +386,7 @@ impl Layout {
     }
 
     /// Checks the structural invariants of the layout.
-    fn check_form(&self) -> Result<(), String> {
+    fn check_structure(&self) -> Result<(), String> {
         ensure(self.version > 0, || "version 0".into())?;
         ensure(self.replicas.is_within(MAX_REPLICAS), || {
             format!("{:?}", self.replicas)
@@ -394,7 +407,7 @@ impl Layout {
             .filter(|m| m.weight > 0)
             .map(|m| m.id)
             .collect();
-        let due = weighted.len().min(self.replicas.most().into());
+        let due = weighted.len().min(self.replicas.max_factor().into());
         for (partition, owners) in self.owners.iter().enumerate() {
             let distinct: BTreeSet<NodeId> = owners.iter().copied().collect();
             ensure(distinct.len() == owners.len(), || {
@@ -417,7 +430,7 @@ impl Layout {
 
     /// Checks that each owner list, and each prefix of it, is spread over zones as evenly as possible.
     fn check_zones(&self) -> Result<(), String> {
-        let ideal = self.ideal();
+        let ideal = self.ideal_loads();
         let zone_of: BTreeMap<NodeId, usize> = ideal
             .zones
             .iter()
@@ -458,16 +471,16 @@ impl Layout {
 
     /// Checks that every node owns its fair share of partitions, rounded, and is first owner of a proportional part of them.
     fn check_load(&self) -> Result<(), String> {
-        let ideal = self.ideal();
+        let ideal = self.ideal_loads();
         for node in ideal.nodes() {
             let NodeShare { owned, coordinated } = self.share(node.id);
-            ensure(node.share.allows(owned), || {
+            ensure(node.share.rounds_to(owned), || {
                 format!("{} owns {owned} partitions, not {:?}", node.id, node.share)
             })?;
             let even = Share::new(owned.into(), ideal.owners.into());
             // Each node must coordinate an even share of its partitions. This is waived with per-database replication factors,
             // because reordering the owners to balance coordinators would then move data.
-            let fair = even.allows(coordinated) || !self.replicas.own().is_empty();
+            let fair = even.rounds_to(coordinated) || !self.replicas.overrides().is_empty();
             ensure(fair, || {
                 format!(
                     "{} coordinates {coordinated} of its {owned} partitions",
@@ -480,8 +493,8 @@ impl Layout {
 }
 
 /// Returns the region of `db` in `partition`. `None` selects a database with the default replication factor: see
-/// [`Layout::kinds`].
-fn of(db: Option<Db>, partition: Partition) -> Region {
+/// [`Layout::replication_classes`].
+fn region_of(db: Option<Db>, partition: Partition) -> Region {
     // The internal database always uses the default replication factor.
     Region {
         db: db.unwrap_or(Db::OWN),

@@ -38,8 +38,8 @@ use std::collections::BTreeMap;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::flow::{Network, Pipe, Vertex};
-use super::ideal::{Ideal, Share, Zone};
+use super::flow::{EdgeId, Network, Vertex};
+use super::ideal::{IdealLoads, Share, Zone};
 use super::layout::{Layout, LayoutMember, MAX_REPLICAS};
 use super::partition::Partitions;
 use super::replicas::Replicas;
@@ -61,14 +61,14 @@ pub fn plan(
     members.sort();
     members.dedup_by_key(|member| member.id);
     let replicas = replicas.into().clamped(MAX_REPLICAS);
-    let ideal = Ideal::new(&members, partitions, replicas.most());
-    let before = Before(previous.filter(|layout| layout.partitions() == partitions));
-    let chosen = choose(&ideal, partitions, before);
+    let ideal = IdealLoads::new(&members, partitions, replicas.max_factor());
+    let before = PreviousLayout(previous.filter(|layout| layout.partitions() == partitions));
+    let chosen = choose_owners(&ideal, partitions, before);
     // A database with replication factor N is stored on the first N owners of each partition. If databases have their own factors
     // and the members are unchanged, keep the owners' order, so that changing one factor moves no other database.
-    let stays =
-        !replicas.own().is_empty() && previous.is_some_and(|layout| layout.members == members);
-    let owners = order(&ideal, partitions, chosen, before, stays);
+    let stays = !replicas.overrides().is_empty()
+        && previous.is_some_and(|layout| layout.members == members);
+    let owners = order_owners(&ideal, partitions, chosen, before, stays);
     Layout {
         version: previous.map_or(1, |layout| layout.version().saturating_add(1)),
         parent: previous.map_or(0, Layout::hash),
@@ -81,42 +81,42 @@ pub fn plan(
 }
 
 /// Chooses the owners of each partition, without ordering them.
-fn choose(ideal: &Ideal, partitions: Partitions, before: Before) -> Owners {
-    let mut dealer = Dealer::new();
-    let drains = drains_by_weight(&mut dealer, ideal, partitions);
+fn choose_owners(ideal: &IdealLoads, partitions: Partitions, before: PreviousLayout) -> Owners {
+    let mut dealer = AssignmentNetwork::new();
+    let drains = add_weight_limits(&mut dealer, ideal, partitions);
     let floating = ideal.owners - ideal.zones.iter().map(|zone| zone.least).sum::<u64>();
     for partition in shuffled(partitions, before.version()) {
-        let place = dealer.vertex();
-        dealer.supply(place, floating);
+        let place = dealer.add_vertex();
+        dealer.add_source_edge(place, floating);
         let zones = sorted(ideal.zones.iter().zip(&drains), |(zone, _)| {
             zone_affinity(partition, zone)
         });
         for (zone, drains) in zones {
-            let entry = dealer.vertex();
-            dealer.supply(entry, zone.least);
-            dealer.net.pipe(place, entry, zone.most - zone.least, 0);
+            let entry = dealer.add_vertex();
+            dealer.add_source_edge(entry, zone.least);
+            dealer.net.add_edge(place, entry, zone.most - zone.least, 0);
             let nodes = sorted(zone.nodes.iter().zip(drains), |(node, _)| {
                 node_affinity(partition, node.id, node.share)
             });
             for (node, drain) in nodes {
-                dealer.offer(
+                dealer.add_candidate_edge(
                     partition,
                     entry,
                     node.id,
                     *drain,
-                    before.owned(partition, node.id, ideal.owners),
+                    before.was_owner(partition, node.id, ideal.owners),
                 );
             }
         }
     }
-    dealer.deal(partitions)
+    dealer.solve(partitions)
 }
 
 /// Adds the flow network's edges to the sink, which limit how many replicas each node and zone receives. Returns the nodes'
-/// vertices, grouped by zone in the order of [`Ideal`].
-fn drains_by_weight(
-    dealer: &mut Dealer,
-    ideal: &Ideal,
+/// vertices, grouped by zone in the order of [`IdealLoads`].
+fn add_weight_limits(
+    dealer: &mut AssignmentNetwork,
+    ideal: &IdealLoads,
     partitions: Partitions,
 ) -> Vec<Vec<Vertex>> {
     let places = u64::from(partitions.count()) * ideal.owners;
@@ -126,15 +126,15 @@ fn drains_by_weight(
             zone.nodes.iter().map(|node| node.share).collect(),
         )
     });
-    dealer.drains(places, shares.collect())
+    dealer.add_load_limits(places, shares.collect())
 }
 
 /// Orders each partition's owners, one position at a time. If `stays` is set, nodes keep their previous positions.
-fn order(
-    ideal: &Ideal,
+fn order_owners(
+    ideal: &IdealLoads,
     partitions: Partitions,
     mut chosen: Owners,
-    before: Before,
+    before: PreviousLayout,
     stays: bool,
 ) -> Owners {
     let zone_of: BTreeMap<NodeId, usize> = ideal
@@ -146,11 +146,11 @@ fn order(
     let mut ordered: Owners = vec![Vec::new(); chosen.len()];
     for position in 0..ideal.owners as usize {
         let eligible = |((partition, list), left): ((Partition, &Vec<NodeId>), &Vec<NodeId>)| {
-            let fresh = freshest(list, left, &zone_of);
+            let fresh = nodes_in_least_used_zones(list, left, &zone_of);
             let kept = fresh
                 .iter()
                 .copied()
-                .find(|node| stays && before.held(partition, position, *node));
+                .find(|node| stays && before.had_position(partition, position, *node));
             kept.map_or(fresh, |node| vec![node])
         };
         let eligible = partitions
@@ -159,7 +159,7 @@ fn order(
             .zip(&chosen)
             .map(eligible)
             .collect();
-        let next = deal_position(position, partitions, &ordered, eligible, before);
+        let next = assign_position(position, partitions, &ordered, eligible, before);
         for ((list, left), next) in ordered.iter_mut().zip(&mut chosen).zip(next) {
             left.retain(|owner| !next.contains(owner));
             list.extend(next);
@@ -169,7 +169,11 @@ fn order(
 }
 
 /// Returns the nodes in `left` whose zones appear least often in `list`.
-fn freshest(list: &[NodeId], left: &[NodeId], zone_of: &BTreeMap<NodeId, usize>) -> Vec<NodeId> {
+fn nodes_in_least_used_zones(
+    list: &[NodeId],
+    left: &[NodeId],
+    zone_of: &BTreeMap<NodeId, usize>,
+) -> Vec<NodeId> {
     let used = |node: &NodeId| {
         list.iter()
             .filter(|listed| zone_of.get(listed) == zone_of.get(node))
@@ -183,12 +187,12 @@ fn freshest(list: &[NodeId], left: &[NodeId], zone_of: &BTreeMap<NodeId, usize>)
 }
 
 /// Picks, for each partition, which of its `eligible` owners takes `position` in its owner list, balancing the nodes.
-fn deal_position(
+fn assign_position(
     position: usize,
     partitions: Partitions,
     ordered: &Owners,
     eligible: Owners,
-    before: Before,
+    before: PreviousLayout,
 ) -> Owners {
     let mut shares: BTreeMap<NodeId, BTreeMap<Option<NodeId>, u128>> = BTreeMap::new();
     for (list, eligible) in ordered.iter().zip(&eligible) {
@@ -197,19 +201,19 @@ fn deal_position(
                 .entry(*node)
                 .or_default()
                 .entry(list.last().copied())
-                .or_default() += WHOLE / eligible.len() as u128;
+                .or_default() += SHARE_DENOMINATOR / eligible.len() as u128;
         }
     }
-    let mut dealer = Dealer::new();
-    let drains = drains_by_pair(&mut dealer, partitions, &shares);
+    let mut dealer = AssignmentNetwork::new();
+    let drains = add_position_limits(&mut dealer, partitions, &shares);
     for ((partition, list), eligible) in partitions.iter().zip(ordered).zip(eligible) {
-        let place = dealer.vertex();
-        dealer.supply(place, 1);
+        let place = dealer.add_vertex();
+        dealer.add_source_edge(place, 1);
         for node in sorted(eligible.into_iter(), |node| {
             node_affinity(partition, *node, Share::new(1, 1))
         }) {
-            let kept = before.held(partition, position, node);
-            dealer.offer(
+            let kept = before.had_position(partition, position, node);
+            dealer.add_candidate_edge(
                 partition,
                 place,
                 node,
@@ -218,27 +222,27 @@ fn deal_position(
             );
         }
     }
-    dealer.deal(partitions)
+    dealer.solve(partitions)
 }
 
 /// The denominator for fractions of a partition. It is divisible by every owner count up to [`MAX_REPLICAS`].
-const WHOLE: u128 = 720_720;
+const SHARE_DENOMINATOR: u128 = 720_720;
 
 /// Adds the flow network's edges to the sink for one position in the owner lists. They limit how often each node takes that
 /// position, in total and after each preceding owner.
-fn drains_by_pair(
-    dealer: &mut Dealer,
+fn add_position_limits(
+    dealer: &mut AssignmentNetwork,
     partitions: Partitions,
     shares: &BTreeMap<NodeId, BTreeMap<Option<NodeId>, u128>>,
 ) -> BTreeMap<(NodeId, Option<NodeId>), Vertex> {
-    let share = |parts| Share::new(parts, WHOLE);
+    let share = |parts| Share::new(parts, SHARE_DENOMINATOR);
     let groups = shares.values().map(|pairs| {
         (
             share(pairs.values().sum()),
             pairs.values().map(|p| share(*p)).collect(),
         )
     });
-    let drains = dealer.drains(partitions.count().into(), groups.collect());
+    let drains = dealer.add_load_limits(partitions.count().into(), groups.collect());
     let names = shares
         .iter()
         .flat_map(|(node, pairs)| pairs.keys().map(|last| (*node, *last)));
@@ -275,20 +279,20 @@ fn sorted<T>(items: impl Iterator<Item = T>, key: impl Fn(&T) -> u64) -> Vec<T> 
 
 /// The previous layout, if any.
 #[derive(Clone, Copy)]
-struct Before<'a>(Option<&'a Layout>);
+struct PreviousLayout<'a>(Option<&'a Layout>);
 
-impl Before<'_> {
+impl PreviousLayout<'_> {
     fn version(self) -> u64 {
         self.0.map_or(0, Layout::version)
     }
 
     /// Returns whether `node` owned `partition` in the previous layout. If that layout has per-database replication factors, only
     /// its first `count` owners are considered, since owners later in the list store fewer databases.
-    fn owned(self, partition: Partition, node: NodeId, count: u64) -> bool {
+    fn was_owner(self, partition: Partition, node: NodeId, count: u64) -> bool {
         let owners = self.owners(partition);
         let alike = self
             .0
-            .is_none_or(|layout| layout.replicas().own().is_empty());
+            .is_none_or(|layout| layout.replicas().overrides().is_empty());
         let first = if alike {
             None
         } else {
@@ -297,7 +301,7 @@ impl Before<'_> {
         first.unwrap_or(owners).contains(&node)
     }
 
-    fn held(self, partition: Partition, position: usize, node: NodeId) -> bool {
+    fn had_position(self, partition: Partition, position: usize, node: NodeId) -> bool {
         self.owners(partition).get(position) == Some(&node)
     }
 
@@ -307,18 +311,18 @@ impl Before<'_> {
 }
 
 /// A flow network that assigns partitions to nodes.
-struct Dealer {
+struct AssignmentNetwork {
     net: Network,
     source: Vertex,
     sink: Vertex,
-    offers: Vec<(Partition, NodeId, Pipe)>,
+    offers: Vec<(Partition, NodeId, EdgeId)>,
 }
 
-impl Dealer {
-    fn new() -> Dealer {
+impl AssignmentNetwork {
+    fn new() -> AssignmentNetwork {
         let mut net = Network::default();
-        let (source, sink) = (net.vertex(), net.vertex());
-        Dealer {
+        let (source, sink) = (net.add_vertex(), net.add_vertex());
+        AssignmentNetwork {
             net,
             source,
             sink,
@@ -326,65 +330,76 @@ impl Dealer {
         }
     }
 
-    fn vertex(&mut self) -> Vertex {
-        self.net.vertex()
+    fn add_vertex(&mut self) -> Vertex {
+        self.net.add_vertex()
     }
 
     /// Adds an edge from the flow network's source to the vertex `at`, with capacity `places` and no cost.
-    fn supply(&mut self, at: Vertex, places: u64) {
-        self.net.pipe(self.source, at, places, 0);
+    fn add_source_edge(&mut self, at: Vertex, places: u64) {
+        self.net.add_edge(self.source, at, places, 0);
     }
 
     /// Adds an edge of capacity 1 to the flow network; flow through it assigns `partition` to `node`. It costs 0 if the previous
     /// layout has this assignment (`kept`) and otherwise 1, so the cheapest flow moves the fewest partitions.
-    fn offer(&mut self, partition: Partition, at: Vertex, node: NodeId, drain: Vertex, kept: bool) {
-        let pipe = self.net.pipe(at, drain, 1, u32::from(!kept));
+    fn add_candidate_edge(
+        &mut self,
+        partition: Partition,
+        at: Vertex,
+        node: NodeId,
+        drain: Vertex,
+        kept: bool,
+    ) {
+        let pipe = self.net.add_edge(at, drain, 1, u32::from(!kept));
         self.offers.push((partition, node, pipe));
     }
 
     /// Adds a vertex for each target load in `groups`, and returns the vertices. Their edges to the sink carry `places` units of
     /// flow in total, and give each vertex and each group its target, rounded up or down.
-    fn drains(&mut self, places: u64, groups: Vec<(Share, Vec<Share>)>) -> Vec<Vec<Vertex>> {
-        let spill = self.vertex();
+    fn add_load_limits(
+        &mut self,
+        places: u64,
+        groups: Vec<(Share, Vec<Share>)>,
+    ) -> Vec<Vec<Vertex>> {
+        let spill = self.add_vertex();
         let mut due = 0;
         let mut drains = Vec::new();
         for (group, shares) in groups {
-            let remainder = self.vertex();
+            let remainder = self.add_vertex();
             let taken = shares.iter().map(|share| share.floor()).sum();
             drains.push(
                 shares
                     .into_iter()
-                    .map(|share| self.drain(share, 0, remainder))
+                    .map(|share| self.add_load_limit(share, 0, remainder))
                     .collect(),
             );
-            self.rounded(remainder, group, taken, spill);
+            self.add_rounding_edges(remainder, group, taken, spill);
             due += group.floor();
         }
-        self.net.pipe(spill, self.sink, places - due, 0);
+        self.net.add_edge(spill, self.sink, places - due, 0);
         drains
     }
 
-    fn drain(&mut self, share: Share, taken: u64, remainder: Vertex) -> Vertex {
-        let at = self.vertex();
-        self.rounded(at, share, taken, remainder);
+    fn add_load_limit(&mut self, share: Share, taken: u64, remainder: Vertex) -> Vertex {
+        let at = self.add_vertex();
+        self.add_rounding_edges(at, share, taken, remainder);
         at
     }
 
     /// Adds edges that limit a load to its fractional target `share`, rounded down or up. The edge from `at` to the sink carries
     /// `share` rounded down, less the `taken` units that other edges carry. The edge to `remainder` carries the extra unit for
     /// rounding up.
-    fn rounded(&mut self, at: Vertex, share: Share, taken: u64, remainder: Vertex) {
-        self.net.pipe(at, self.sink, share.floor() - taken, 0);
+    fn add_rounding_edges(&mut self, at: Vertex, share: Share, taken: u64, remainder: Vertex) {
+        self.net.add_edge(at, self.sink, share.floor() - taken, 0);
         self.net
-            .pipe(at, remainder, share.ceil() - share.floor(), 0);
+            .add_edge(at, remainder, share.ceil() - share.floor(), 0);
     }
 
     /// Solves the min-cost flow, and returns each partition's owners.
-    fn deal(mut self, partitions: Partitions) -> Owners {
-        self.net.fill(self.source, self.sink);
+    fn solve(mut self, partitions: Partitions) -> Owners {
+        self.net.min_cost_max_flow(self.source, self.sink);
         let mut owners = vec![Vec::new(); partitions.count().into()];
         for (partition, node, pipe) in self.offers {
-            if self.net.carried(pipe) > 0 {
+            if self.net.flow_through(pipe) > 0 {
                 owners[usize::from(partition.0)].push(node);
             }
         }

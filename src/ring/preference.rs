@@ -40,18 +40,20 @@ impl Ring {
         let next = layout
             .turning
             .as_ref()
-            .map_or_else(Vec::new, |(next, _)| next.table());
-        let turned = layout
-            .turning
-            .iter()
-            .flat_map(|_| layout.partitions().iter().map(|at| layout.has_turned(at)));
-        let own = layout.replicas().own().keys();
+            .map_or_else(Vec::new, |(next, _)| next.factors_by_db());
+        let turned = layout.turning.iter().flat_map(|_| {
+            layout
+                .partitions()
+                .iter()
+                .map(|at| layout.uses_next_replica_counts(at))
+        });
+        let own = layout.replicas().overrides().keys();
         let dbs_with_own_n: BTreeSet<Db> = own
             .chain(
                 layout
                     .turning
                     .iter()
-                    .flat_map(|(next, _)| next.own().keys()),
+                    .flat_map(|(next, _)| next.overrides().keys()),
             )
             .copied()
             .collect();
@@ -59,7 +61,7 @@ impl Ring {
             dbs_with_own_n: dbs_with_own_n.into_iter().collect(),
             hash: layout.hash(),
             lists: preference_lists(&layout),
-            replicas: [layout.replicas().table(), next],
+            replicas: [layout.replicas().factors_by_db(), next],
             turned: turned.collect(),
             layout,
         }
@@ -79,7 +81,7 @@ impl Ring {
     }
 
     /// Returns all members in order of preference for `partition`: its owners first. Empty if there is no such partition.
-    pub fn preference(&self, partition: Partition) -> &[NodeId] {
+    pub fn preference_list(&self, partition: Partition) -> &[NodeId] {
         let members = self.layout.members().len();
         let start = usize::from(partition.0) * members;
         self.lists.get(start..start + members).unwrap_or(&[])
@@ -119,29 +121,38 @@ impl Ring {
 
     /// Returns a region's owners: the first N owners of its partition, where N is its database's replication factor.
     pub fn owners_of(&self, region: Region) -> &[NodeId] {
-        self.first_of(region, self.owners(region.partition), false)
+        self.first_n_owners(region, self.owners(region.partition), false)
     }
 
     /// During a layout change, returns a region's owners in the layout that its partition is not currently using. `others` lists
     /// the partition's owners in that layout; the result is its first N nodes, with N taken from that layout.
-    pub(crate) fn others_of<'a>(&self, region: Region, others: &'a [NodeId]) -> &'a [NodeId] {
-        self.first_of(region, others, true)
+    pub(crate) fn owners_in_other_layout<'a>(
+        &self,
+        region: Region,
+        others: &'a [NodeId],
+    ) -> &'a [NodeId] {
+        self.first_n_owners(region, others, true)
     }
 
-    fn first_of<'a>(&self, region: Region, owners: &'a [NodeId], other: bool) -> &'a [NodeId] {
+    fn first_n_owners<'a>(
+        &self,
+        region: Region,
+        owners: &'a [NodeId],
+        other: bool,
+    ) -> &'a [NodeId] {
         owners.get(..self.replicas(region, other)).unwrap_or(owners)
     }
 
     /// Returns the stand-ins of a region, in order. A node that owns other regions of its partition comes first.
     pub(crate) fn stand_ins_of(&self, region: Region) -> &[NodeId] {
-        self.preference(region.partition)
+        self.preference_list(region.partition)
             .get(self.owner_count(region)..)
             .unwrap_or(&[])
     }
 
     /// Returns the non-owners of `partition`, in the order in which they stand in for owners.
     pub(crate) fn stand_ins(&self, partition: Partition) -> &[NodeId] {
-        self.preference(partition)
+        self.preference_list(partition)
             .get(self.owners(partition).len()..)
             .unwrap_or(&[])
     }
@@ -156,7 +167,7 @@ impl Ring {
                 MemberRole::StandIn
             }
         };
-        self.preference(region.partition)
+        self.preference_list(region.partition)
             .iter()
             .enumerate()
             .map(move |(at, node)| (*node, role(at)))
@@ -176,7 +187,7 @@ impl Ring {
 /// Members are ordered by their first appearance as an owner along the ring. Visiting the partitions in reverse and moving each
 /// one's owners to the front yields that order. Two passes handle the wrap-around.
 pub(super) fn preference_lists(layout: &Layout) -> Vec<NodeId> {
-    let domains = Domains::new(layout);
+    let domains = StandInOrder::new(layout);
     let mut walk: Vec<NodeId> = layout.members().iter().map(|member| member.id).collect();
     let mut backwards = Vec::new();
     for last_round in [false, true] {
@@ -201,13 +212,13 @@ fn move_to_front(walk: &mut [NodeId], node: NodeId) {
 }
 
 /// The sort criteria for stand-ins: each member's zone number, and whether its weight is non-zero.
-struct Domains {
+struct StandInOrder {
     of: HashMap<NodeId, (usize, bool)>,
     zones: usize,
 }
 
-impl Domains {
-    fn new(layout: &Layout) -> Domains {
+impl StandInOrder {
+    fn new(layout: &Layout) -> StandInOrder {
         let zones: BTreeSet<&str> = layout
             .members()
             .iter()
@@ -222,7 +233,7 @@ impl Domains {
             .members()
             .iter()
             .map(|m| (m.id, (number[m.zone.as_str()], m.weight > 0)));
-        Domains {
+        StandInOrder {
             of: of.collect(),
             zones: zones.len(),
         }
@@ -290,10 +301,13 @@ mod tests {
         let partitions = Partitions::new(64).unwrap();
         let before = plan(&members(1), partitions, 3, None);
         let after = plan(&members(0), partitions, 3, Some(&before));
-        let ring = Ring::new(before.between(&after, &partitions.iter().collect()));
+        let ring = Ring::new(before.transitional(&after, &partitions.iter().collect()));
         assert!(partitions.iter().any(|at| ring.owners(at)[0] == NodeId(1)));
         for partition in partitions.iter() {
-            assert_eq!(ring.preference(partition)[..3], *ring.owners(partition));
+            assert_eq!(
+                ring.preference_list(partition)[..3],
+                *ring.owners(partition)
+            );
         }
     }
 
@@ -340,8 +354,8 @@ mod tests {
             let ring = ring(&members, replicas);
             for partition in ring.partitions().iter() {
                 prop_assert_eq!(ring.stand_ins(partition), stand_ins_naively(ring.layout(), partition));
-                prop_assert_eq!(ring.owners(partition), &ring.preference(partition)[..ring.owners(partition).len()]);
-                prop_assert_eq!(ring.preference(partition).len(), members.len());
+                prop_assert_eq!(ring.owners(partition), &ring.preference_list(partition)[..ring.owners(partition).len()]);
+                prop_assert_eq!(ring.preference_list(partition).len(), members.len());
             }
         }
     }
@@ -353,7 +367,7 @@ mod tests {
             .collect();
         let ring = ring(&members, 3);
         for partition in ring.partitions().iter() {
-            let zones: BTreeSet<u64> = ring.preference(partition)[..4]
+            let zones: BTreeSet<u64> = ring.preference_list(partition)[..4]
                 .iter()
                 .map(|node| node.0 % 4)
                 .collect();
@@ -373,7 +387,7 @@ mod tests {
             2,
         );
         for partition in ring.partitions().iter() {
-            assert_eq!(ring.preference(partition).last(), Some(&NodeId(9)));
+            assert_eq!(ring.preference_list(partition).last(), Some(&NodeId(9)));
             assert_eq!(
                 ring.role(region(partition), NodeId(9)),
                 Some(MemberRole::StandIn)
@@ -389,6 +403,6 @@ mod tests {
             Some(MemberRole::Owner)
         );
         assert_eq!(ring.role(region(Partition(0)), NodeId(2)), None);
-        assert!(ring.preference(Partition(64)).is_empty());
+        assert!(ring.preference_list(Partition(64)).is_empty());
     }
 }

@@ -9,8 +9,8 @@ use crate::base::id::NodeId;
 
 impl Layout {
     /// Returns whether some region has no owner among the remaining nodes.
-    pub(crate) fn has_orphans(&self, is_left: impl Fn(NodeId) -> bool) -> bool {
-        let least = usize::from(self.replicas.least());
+    pub(crate) fn has_ownerless_region(&self, is_left: impl Fn(NodeId) -> bool) -> bool {
+        let least = usize::from(self.replicas.min_factor());
         self.owners
             .iter()
             .any(|owners| !owners.iter().take(least).any(|owner| is_left(*owner)))
@@ -28,7 +28,7 @@ impl Layout {
         {
             return None;
         }
-        let least = usize::from(self.replicas.least());
+        let least = usize::from(self.replicas.min_factor());
         let lists = preference_lists(self);
         let replacements =
             lists
@@ -51,7 +51,7 @@ impl Layout {
     }
 
     /// Returns a copy of this layout with the version and parent of `next`, to replace `next`.
-    pub(crate) fn instead_of(&self, next: &Layout) -> Layout {
+    pub(crate) fn with_version_of(&self, next: &Layout) -> Layout {
         Layout {
             version: next.version,
             parent: next.parent,
@@ -104,13 +104,16 @@ mod tests {
     fn replacement_owners_are_assigned_only_to_regions_whose_owners_were_all_removed() {
         for (replicas, own) in [(1, None), (2, None), (3, None), (3, Some(1))] {
             let mut all = Replicas::from(replicas);
-            all.set_own(Db(5), own);
+            all.set_override(Db(5), own);
             let before = layout(6, all);
             for gone in [vec![], vec![2], vec![1, 3], vec![2, 4, 5], vec![1, 2, 3, 4]] {
                 let gone: BTreeSet<NodeId> = gone.into_iter().map(NodeId).collect();
                 let is_left = |id: NodeId| !gone.contains(&id);
                 let after = before.with_replacements(is_left).unwrap();
-                assert_eq!(before.has_orphans(is_left), lost(&before, &gone) > 0);
+                assert_eq!(
+                    before.has_ownerless_region(is_left),
+                    lost(&before, &gone) > 0
+                );
                 assert_eq!(
                     lost(&after, &gone),
                     0,
@@ -141,9 +144,9 @@ mod tests {
         let layout = layout(3, 2);
         assert_eq!(layout.with_replacements(|id| id == NodeId(3)), None);
         let next = plan(layout.members(), layout.partitions(), 1, Some(&layout));
-        let again = layout.instead_of(&next);
+        let again = layout.with_version_of(&next);
         assert_eq!((again.version(), again.parent()), (2, layout.hash()));
-        assert_eq!(layout.changes_to(&again).count(), 0);
+        assert_eq!(layout.changed_partitions(&again).count(), 0);
         assert_ne!(again.hash(), layout.hash());
     }
 }

@@ -38,13 +38,13 @@ impl From<u8> for Replicas {
 
 impl Replicas {
     /// Returns the default replication factor.
-    pub fn all(&self) -> u8 {
+    pub fn default_factor(&self) -> u8 {
         self.all
     }
 
     /// Returns the replication factors that were set for individual databases. They do not follow changes of the default, even if
     /// they currently equal it.
-    pub(crate) fn own(&self) -> &BTreeMap<Db, u8> {
+    pub(crate) fn overrides(&self) -> &BTreeMap<Db, u8> {
         &self.own
     }
 
@@ -53,27 +53,27 @@ impl Replicas {
         self.own.get(&db).copied().unwrap_or(self.all)
     }
 
-    fn each(&self) -> impl Iterator<Item = u8> {
+    fn factors(&self) -> impl Iterator<Item = u8> {
         [self.all].into_iter().chain(self.own.values().copied())
     }
 
     /// Returns the largest of the default and the per-database replication factors.
-    pub fn most(&self) -> u8 {
-        self.each().fold(self.all, u8::max)
+    pub fn max_factor(&self) -> u8 {
+        self.factors().fold(self.all, u8::max)
     }
 
     /// Returns the smallest of the default and the per-database replication factors.
-    pub(crate) fn least(&self) -> u8 {
-        self.each().fold(self.all, u8::min)
+    pub(crate) fn min_factor(&self) -> u8 {
+        self.factors().fold(self.all, u8::min)
     }
 
     /// Sets the default replication factor.
-    pub(crate) fn set_all(&mut self, replicas: u8) {
+    pub(crate) fn set_default(&mut self, replicas: u8) {
         self.all = replicas;
     }
 
     /// Sets or removes a database's override of the replication factor.
-    pub fn set_own(&mut self, db: Db, replicas: Option<u8>) {
+    pub fn set_override(&mut self, db: Db, replicas: Option<u8>) {
         match replicas {
             Some(replicas) => self.own.insert(db, replicas),
             None => self.own.remove(&db),
@@ -81,7 +81,7 @@ impl Replicas {
     }
 
     /// Formats the overrides as `database=N` pairs, such as `5=2,7=1`.
-    pub(crate) fn own_text(&self) -> String {
+    pub(crate) fn format_overrides(&self) -> String {
         let own: Vec<String> = self
             .own
             .iter()
@@ -101,11 +101,12 @@ impl Replicas {
 
     /// Returns whether every replication factor is in `1..=most` and the internal database has no override.
     pub(super) fn is_within(&self, most: u8) -> bool {
-        self.each().all(|number| (1..=most).contains(&number)) && !self.own.contains_key(&Db::OWN)
+        self.factors().all(|number| (1..=most).contains(&number))
+            && !self.own.contains_key(&Db::OWN)
     }
 
     /// Encodes the per-database replication factors.
-    pub(super) fn put_own(&self, out: &mut impl BufMut) {
+    pub(super) fn put_overrides(&self, out: &mut impl BufMut) {
         put_varint(out, self.own.len() as u64);
         for (db, replicas) in &self.own {
             out.put_slice(&[db.0, *replicas]);
@@ -113,7 +114,7 @@ impl Replicas {
     }
 
     /// Decodes the per-database replication factors.
-    pub(super) fn read_own(&mut self, reader: &mut Reader) -> Decoded<()> {
+    pub(super) fn read_overrides(&mut self, reader: &mut Reader) -> Decoded<()> {
         for _ in 0..reader.count()? {
             self.own.insert(Db(reader.u8()?), reader.u8()?);
         }
@@ -121,7 +122,7 @@ impl Replicas {
     }
 
     /// Returns the replication factors of all possible databases, indexed by database number.
-    pub(super) fn table(&self) -> Vec<u8> {
+    pub(super) fn factors_by_db(&self) -> Vec<u8> {
         (0..=u8::MAX).map(|db| self.of(Db(db))).collect()
     }
 }

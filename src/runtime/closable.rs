@@ -12,8 +12,8 @@ use bytes::Bytes;
 
 use super::wait_group::{WaitGroup, WaitToken};
 use crate::storage::{
-    Batch, Blobs, Damage, Durability, Fingerprint, Frozen, RangeResult, Scroll, Space, Staged,
-    Store, StoreError, StoreUsage, StoredPage, Visitor,
+    Batch, Blobs, Damage, Durability, Fingerprint, KeyspaceSnapshot, RangeResult, RowIterator,
+    Space, StagedBatch, Store, StoreError, StoreUsage, StoredPage, Visitor,
 };
 
 /// The reference to the store that the calls in progress share. The token is dropped after the reference.
@@ -51,7 +51,7 @@ impl ClosableStore {
         store.is_none() || self.calls.wait(timeout)
     }
 
-    fn with<T>(
+    fn with_store<T>(
         &self,
         call: impl FnOnce(&dyn Store) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -64,7 +64,7 @@ impl ClosableStore {
 
 impl Store for ClosableStore {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.with(|store| store.get(space, key))
+        self.with_store(|store| store.get(space, key))
     }
 
     fn visit(
@@ -74,15 +74,15 @@ impl Store for ClosableStore {
         to: &[u8],
         visit: &mut Visitor<'_>,
     ) -> Result<(), StoreError> {
-        self.with(|store| store.visit(space, from, to, visit))
+        self.with_store(|store| store.visit(space, from, to, visit))
     }
 
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        self.with(|store| store.range(space, from, to, limit))
+        self.with_store(|store| store.range(space, from, to, limit))
     }
 
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        self.with(|store| store.range_back(space, from, to, limit))
+        self.with_store(|store| store.range_back(space, from, to, limit))
     }
 
     fn page(
@@ -92,38 +92,38 @@ impl Store for ClosableStore {
         descends: bool,
         limit: usize,
     ) -> Result<StoredPage, StoreError> {
-        self.with(|store| store.page(space, range, descends, limit))
+        self.with_store(|store| store.page(space, range, descends, limit))
     }
 
-    fn scroll(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
-        let rows = self.with(|store| Ok(store.scroll(space, from, to)));
+    fn iter_range(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
+        let rows = self.with_store(|store| Ok(store.iter_range(space, from, to)));
         rows.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
     }
 
-    fn scroll_back(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
-        let rows = self.with(|store| Ok(store.scroll_back(space, from, to)));
+    fn iter_range_back(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
+        let rows = self.with_store(|store| Ok(store.iter_range_back(space, from, to)));
         rows.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
-        self.with(|store| store.write(batch, durability))
+        self.with_store(|store| store.write(batch, durability))
     }
 
-    fn freeze(&self, space: Space) -> Result<Arc<dyn Frozen>, StoreError> {
-        self.with(|store| store.freeze(space))
+    fn snapshot_keyspace(&self, space: Space) -> Result<Arc<dyn KeyspaceSnapshot>, StoreError> {
+        self.with_store(|store| store.snapshot_keyspace(space))
     }
 
-    fn stage(&self, batch: Batch) -> Result<Staged, StoreError> {
-        self.with(|store| store.stage(batch))
+    fn stage(&self, batch: Batch) -> Result<StagedBatch, StoreError> {
+        self.with_store(|store| store.stage(batch))
     }
 
     fn write_staged(
         &self,
-        staged: Staged,
+        staged: StagedBatch,
         batch: Batch,
         durability: Durability,
     ) -> Result<(), StoreError> {
-        self.with(|store| store.write_staged(staged, batch, durability))
+        self.with_store(|store| store.write_staged(staged, batch, durability))
     }
 
     fn blobs(&self) -> Arc<dyn Blobs> {
@@ -131,7 +131,8 @@ impl Store for ClosableStore {
     }
 
     fn damage(&self) -> Arc<Damage> {
-        self.with(|store| Ok(store.damage())).unwrap_or_default()
+        self.with_store(|store| Ok(store.damage()))
+            .unwrap_or_default()
     }
 
     fn await_flushes(&self, timeout: Duration) {
@@ -146,20 +147,21 @@ impl Store for ClosableStore {
         }
     }
 
-    fn is_ready(&self) -> bool {
-        self.with(|store| Ok(store.is_ready())).unwrap_or(true)
+    fn can_write_without_stall(&self) -> bool {
+        self.with_store(|store| Ok(store.can_write_without_stall()))
+            .unwrap_or(true)
     }
 
     fn sync(&self) -> Result<(), StoreError> {
-        self.with(|store| store.sync())
+        self.with_store(|store| store.sync())
     }
 
     fn mark(&self) -> Result<Option<Bytes>, StoreError> {
-        self.with(|store| store.mark())
+        self.with_store(|store| store.mark())
     }
 
     fn set_mark(&self, value: &[u8]) -> Result<(), StoreError> {
-        self.with(|store| store.set_mark(value))
+        self.with_store(|store| store.set_mark(value))
     }
 
     fn fingerprint(&self) -> Fingerprint {
@@ -171,11 +173,12 @@ impl Store for ClosableStore {
     }
 
     fn usage(&self) -> StoreUsage {
-        self.with(|store| Ok(store.usage())).unwrap_or_default()
+        self.with_store(|store| Ok(store.usage()))
+            .unwrap_or_default()
     }
 
-    fn tend(&self) -> Result<(), StoreError> {
-        self.with(|store| store.tend())
+    fn run_maintenance(&self) -> Result<(), StoreError> {
+        self.with_store(|store| store.run_maintenance())
     }
 }
 
@@ -207,7 +210,11 @@ mod tests {
         let (fingerprint, boot) = (below.fingerprint(), below.boot_id());
         let store = ClosableStore::new(Box::new(below));
         assert_eq!(
-            (store.fingerprint(), store.boot_id(), store.is_ready()),
+            (
+                store.fingerprint(),
+                store.boot_id(),
+                store.can_write_without_stall()
+            ),
             (fingerprint, boot, true)
         );
         store.set_mark(b"mark").unwrap();

@@ -10,7 +10,9 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::founding::{ClusterClaim, Seeds};
-use super::meeting::{DISMISSED, Introduction, NoCluster, STRANGER, Welcome, dial};
+use super::meeting::{
+    DISMISSED_ERROR, HandshakeContext, NoCluster, OTHER_CLUSTER_ERROR, Welcome, dial,
+};
 use super::peers::answer_without_cluster;
 use super::sockets::Listeners;
 use crate::base::timeouts::server::DIAL_TIMEOUT;
@@ -22,14 +24,15 @@ use crate::node::{CurrentNode, Node};
 /// The pause before a joining node tries its seed addresses again.
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
 /// The interval between searches for missing members: (no peer reachable, some peer reachable).
-const SEARCH_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
+const ISOLATED_SEARCH_PAUSE: Duration = Duration::from_secs(1);
+const CONNECTED_SEARCH_PAUSE: Duration = Duration::from_secs(3);
 
 /// Joins a cluster through any of `seeds`, retrying indefinitely. Returns `None` if this node should create a new cluster.
 pub(crate) async fn join(
     config: &Config,
     seeds: &Seeds,
     listeners: &Listeners,
-    introduction: &Introduction,
+    introduction: &HandshakeContext,
     me: &Member,
 ) -> Option<Welcome> {
     // While searching for a cluster, tell connecting peers that this node belongs to none. Stop when the search ends, because the
@@ -47,10 +50,10 @@ pub(crate) async fn join(
 async fn ask_seeds(
     config: &Config,
     seeds: &Seeds,
-    introduction: &Introduction,
+    introduction: &HandshakeContext,
     me: &Member,
 ) -> Option<Welcome> {
-    let greeting = introduction.hello_as(None, Some(me));
+    let greeting = introduction.startup_dial_options(None, Some(me));
     let needed = if config.found_by_majority {
         config.join.len() / 2 + 1
     } else {
@@ -85,11 +88,11 @@ async fn ask_seeds(
                         without_cluster.insert(id);
                         error.to_string()
                     }
-                    None => what_is_at(seed)
+                    None => diagnose_wrong_port(seed)
                         .await
                         .unwrap_or_else(|| format!("{error}; start that node, or correct 'join'")),
                 },
-                Err(_) => what_is_at(seed).await.unwrap_or_else(|| {
+                Err(_) => diagnose_wrong_port(seed).await.unwrap_or_else(|| {
                     "the node does not answer; it may still be joining the cluster".to_owned()
                 }),
             };
@@ -120,7 +123,7 @@ async fn ask_seeds(
 }
 
 /// Probes an address that failed the handshake, and returns advice if it is a client or HTTP port.
-async fn what_is_at(address: &str) -> Option<String> {
+async fn diagnose_wrong_port(address: &str) -> Option<String> {
     let asking = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
         stream.write_all(b"PING\r\n").await.ok()?;
@@ -139,16 +142,16 @@ async fn what_is_at(address: &str) -> Option<String> {
 }
 
 /// Returns the first of `seeds` that belongs to another cluster. Used by a node without peers.
-pub(crate) async fn find_strangers(
+pub(crate) async fn find_other_cluster(
     seeds: &[String],
-    introduction: &Introduction,
+    introduction: &HandshakeContext,
     membership: &Membership,
     me: &Member,
 ) -> Option<ClusterClaim> {
-    let greeting = introduction.hello_as(Some(membership.cluster), Some(me));
+    let greeting = introduction.startup_dial_options(Some(membership.cluster), Some(me));
     for seed in seeds {
         if let Ok(Err(error)) = timeout(IDENTIFY_TIMEOUT, dial(seed, &greeting)).await
-            && error.kind() == STRANGER
+            && error.kind() == OTHER_CLUSTER_ERROR
         {
             return Some(ClusterClaim {
                 at: seed.clone(),
@@ -164,7 +167,7 @@ pub(crate) async fn find_strangers(
 ///
 /// The search continues after the first response, since after an address change the members may have reconnected in separate
 /// groups.
-pub(crate) async fn search(introduction: &Introduction, node: &Node) -> bool {
+pub(crate) async fn search_missing_members(introduction: &HandshakeContext, node: &Node) -> bool {
     // Search all names in the `join` setting, even one that resolved to this node at startup, because it may also resolve to
     // other nodes.
     let join = introduction.policy.settings.config().join.clone();
@@ -174,19 +177,19 @@ pub(crate) async fn search(introduction: &Introduction, node: &Node) -> bool {
 }
 
 /// Dials all addresses that `name` resolves to.
-async fn search_at(name: &str, introduction: &Introduction, node: &Node) -> bool {
+async fn search_at(name: &str, introduction: &HandshakeContext, node: &Node) -> bool {
     let Ok(Ok(addresses)) = timeout(DIAL_TIMEOUT, lookup_host(name)).await else {
         tracing::debug!(%name, "could not resolve an address");
         return false;
     };
-    let greeting = &introduction.hello(node);
+    let greeting = &introduction.dial_options(node);
     let dials = addresses.map(|address| async move {
         match timeout(DIAL_TIMEOUT, dial(&address.to_string(), greeting)).await {
             Ok(Ok(welcome)) => {
-                node.members.welcomed(&welcome.membership, welcome.former);
+                node.members.merge_from_handshake(&welcome.membership, welcome.former);
                 return true;
             }
-            Ok(Err(error)) if error.kind() == DISMISSED => node.members.dismiss(&error.to_string()),
+            Ok(Err(error)) if error.kind() == DISMISSED_ERROR => node.members.dismiss(&error.to_string()),
             Ok(Err(error)) => tracing::debug!(%address, %error, "no member found"),
             Err(_) => tracing::debug!(%address, "no member found in time: the connection attempt timed out"),
         }
@@ -197,21 +200,25 @@ async fn search_at(name: &str, introduction: &Introduction, node: &Node) -> bool
 
 /// Periodically searches for unreachable members, which may have changed address. A node without peers also checks whether its
 /// `join` addresses belong to a cluster that was down when it started.
-pub(crate) async fn keep_searching(seeds: Seeds, introduction: Introduction, current: CurrentNode) {
+pub(crate) async fn search_loop(
+    seeds: Seeds,
+    introduction: HandshakeContext,
+    current: CurrentNode,
+) {
     let mut searched = Instant::now();
     loop {
-        sleep(SEARCH_PAUSE.0).await;
+        sleep(ISOLATED_SEARCH_PAUSE).await;
         let node = current.get();
-        if node.is_isolated() || searched.elapsed() >= SEARCH_PAUSE.1 {
-            search(&introduction, &node).await;
+        if node.is_isolated() || searched.elapsed() >= CONNECTED_SEARCH_PAUSE {
+            search_missing_members(&introduction, &node).await;
             searched = Instant::now();
         }
         if node.coordinator.view().load().is_alone()
-            && let Some(me) = node.member()
+            && let Some(me) = node.own_member()
             && let Some(claim) =
-                find_strangers(&seeds.others, &introduction, &node.membership(), &me).await
+                find_other_cluster(&seeds.others, &introduction, &node.membership(), &me).await
         {
-            introduction.claims.make(claim);
+            introduction.claims.record(claim);
         }
     }
 }

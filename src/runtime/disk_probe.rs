@@ -24,20 +24,20 @@ pub(crate) fn probe(dir: &Path) -> io::Result<()> {
 }
 
 /// Runs operations on a disk that may hang: one at a time, and no new one while one hangs.
-pub(crate) struct Questions<T> {
+pub(crate) struct DiskCallRunner<T> {
     asked: Option<JoinHandle<T>>,
 }
 
-impl<T> Default for Questions<T> {
+impl<T> Default for DiskCallRunner<T> {
     fn default() -> Self {
-        Questions { asked: None }
+        DiskCallRunner { asked: None }
     }
 }
 
-impl<T: Send + 'static> Questions<T> {
+impl<T: Send + 'static> DiskCallRunner<T> {
     /// Runs the disk operation `question` on a blocking thread, and returns `None` if it exceeds `time_limit`. The next call then
     /// waits for that same operation instead of starting its own, so a hung disk blocks only one thread.
-    pub(crate) async fn ask(
+    pub(crate) async fn run_with_timeout(
         &mut self,
         time_limit: Duration,
         question: impl FnOnce() -> T + Send + 'static,
@@ -65,16 +65,36 @@ mod tests {
 
     #[tokio::test]
     async fn no_new_disk_probe_starts_until_a_hung_one_has_returned_its_result() {
-        let mut questions = Questions::default();
+        let mut questions = DiskCallRunner::default();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let hanging = move || {
             let _ = ended.recv();
             1
         };
-        assert_eq!(questions.ask(Duration::from_millis(1), hanging).await, None);
-        assert_eq!(questions.ask(Duration::from_millis(1), || 2).await, None);
+        assert_eq!(
+            questions
+                .run_with_timeout(Duration::from_millis(1), hanging)
+                .await,
+            None
+        );
+        assert_eq!(
+            questions
+                .run_with_timeout(Duration::from_millis(1), || 2)
+                .await,
+            None
+        );
         end.send(()).unwrap();
-        assert_eq!(questions.ask(Duration::from_secs(60), || 3).await, Some(1));
-        assert_eq!(questions.ask(Duration::from_secs(60), || 4).await, Some(4));
+        assert_eq!(
+            questions
+                .run_with_timeout(Duration::from_secs(60), || 3)
+                .await,
+            Some(1)
+        );
+        assert_eq!(
+            questions
+                .run_with_timeout(Duration::from_secs(60), || 4)
+                .await,
+            Some(4)
+        );
     }
 }

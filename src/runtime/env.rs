@@ -15,9 +15,9 @@ use crate::env::{CallError, Env};
 use crate::peer::{Request, Response};
 
 /// How long a Tokio worker thread that is about to block waits for another thread to take over its tasks.
-const HANDOVER: Duration = Duration::from_millis(200);
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 /// How many times a runtime worker that is about to do long work tries to move its async tasks to another thread.
-const HANDOVERS: u32 = 5;
+const HANDOVER_ATTEMPTS: u32 = 5;
 
 pub(crate) struct TokioEnv {
     links: Arc<Links>,
@@ -62,9 +62,9 @@ impl Env for TokioEnv {
         }
         // `block_in_place` moves this thread's tasks to another thread, but they may move back if that thread blocks too. To
         // verify the move, block this thread briefly outside `block_in_place`, and retry if a test task does not run meanwhile.
-        for _ in 0..HANDOVERS {
-            tokio::task::block_in_place(|| runs_a_task_within(HANDOVER));
-            if runs_a_task_within(HANDOVER / 10) {
+        for _ in 0..HANDOVER_ATTEMPTS {
+            tokio::task::block_in_place(|| runs_a_task_within(HANDOVER_TIMEOUT));
+            if runs_a_task_within(HANDOVER_TIMEOUT / 10) {
                 return;
             }
         }

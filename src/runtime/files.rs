@@ -11,15 +11,15 @@ use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpStream;
 
 /// The upper bound for descriptor numbers. Higher ones would only enlarge the kernel's descriptor table.
-const MOST_PLACES: u64 = 1 << 16;
+const MAX_DESCRIPTOR: u64 = 1 << 16;
 
 /// Moves a peer connection to a high file descriptor, if one is free. If the process dies, Linux closes high descriptors first,
 /// so peers notice before clients do.
-pub(crate) fn place_last(stream: TcpStream) -> std::io::Result<TcpStream> {
+pub(crate) fn move_to_high_descriptor(stream: TcpStream) -> std::io::Result<TcpStream> {
     let places = getrlimit(Resource::Nofile)
         .current
-        .unwrap_or(MOST_PLACES)
-        .min(MOST_PLACES);
+        .unwrap_or(MAX_DESCRIPTOR)
+        .min(MAX_DESCRIPTOR);
     let last = i32::try_from(places - places / 8).unwrap_or(i32::MAX);
     let stream = stream.into_std()?;
     let moved = fcntl_dupfd_cloexec(&stream, last).map_or(stream, Socket::from);
@@ -42,7 +42,7 @@ mod tests {
             .await
             .unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
-        let mut accepted = place_last(accepted).unwrap();
+        let mut accepted = move_to_high_descriptor(accepted).unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();

@@ -19,7 +19,7 @@ use crate::storage::format;
 use crate::tls::Stream;
 
 /// The blocking import function, supplied by the `cli` module.
-pub type LoadFile = fn(&FirstLoad, OwnNode) -> Result<(), StartError>;
+pub type LoadFile = fn(&FirstLoad, LocalConnector) -> Result<(), StartError>;
 
 /// The Redis data file that a new node loads at its first start.
 #[derive(Clone)]
@@ -34,22 +34,22 @@ pub struct FirstLoad {
 }
 
 /// Opens in-process connections to this node, for the import at startup.
-pub struct OwnNode {
+pub struct LocalConnector {
     /// A private server that accepts commands while the public one replies `LOADING`. The configured users, renamed commands and
     /// client limits do not apply to it.
     server: Arc<Server>,
     runtime: Handle,
 }
 
-impl OwnNode {
-    fn beside(public: &Arc<Server>) -> Result<OwnNode, StartError> {
+impl LocalConnector {
+    fn for_server(public: &Arc<Server>) -> Result<LocalConnector, StartError> {
         let flags = [format!("--databases={}", public.node().options().databases)];
-        let settings = Arc::new(Sources::load_flags(&[], &flags).map_err(StartError::because)?);
+        let settings = Arc::new(Sources::load_flags(&[], &flags).map_err(StartError::from_error)?);
         let server = Server::new(public.current().clone(), settings, Arc::default(), None);
         // Creating the import's private server has applied its settings to the node, which both servers share. Restore the
         // settings of the public server.
         public.switch_to(public.node());
-        Ok(OwnNode {
+        Ok(LocalConnector {
             server,
             runtime: Handle::current(),
         })
@@ -84,14 +84,14 @@ impl FirstLoad {
             )
         };
         if chosen.is_none() || !files.uses_aof && find_aof(config).is_some() {
-            skip(config, why_not_the_other);
+            warn_not_loaded(config, why_not_the_other);
         }
         let Some(path) = chosen else { return Ok(None) };
         Ok(Some(FirstLoad {
             path,
             is_aof: files.uses_aof,
             accepts_truncated: files.accepts_truncated,
-            state: format::begin_load(&config.dir).map_err(StartError::because)?,
+            state: format::begin_load(&config.dir).map_err(StartError::from_error)?,
         }))
     }
 
@@ -102,7 +102,7 @@ impl FirstLoad {
         importer: LoadFile,
     ) -> Result<(), StartError> {
         tracing::info!("Loading {}", self.path.display());
-        let own = OwnNode::beside(server)?;
+        let own = LocalConnector::for_server(server)?;
         let (load, node) = (self.clone(), server.node());
         let dir = server.settings().config().dir.clone();
         let memory = tokio::spawn(server.clone().watch_memory());
@@ -111,13 +111,13 @@ impl FirstLoad {
             let committer = node.replica().committer();
             Handle::current()
                 .block_on(committer.wait(committer.last()))
-                .map_err(StartError::because)?;
-            committer.sync().map_err(StartError::because)?;
-            format::finish_load(&dir).map_err(StartError::because)
+                .map_err(StartError::from_error)?;
+            committer.sync().map_err(StartError::from_error)?;
+            format::finish_load(&dir).map_err(StartError::from_error)
         })
         .await;
         memory.abort();
-        loaded.map_err(StartError::because)??;
+        loaded.map_err(StartError::from_error)??;
         tracing::info!(
             "Loaded {}; it is left as it is, and will not be read again",
             self.path.display()
@@ -127,7 +127,7 @@ impl FirstLoad {
 }
 
 /// Warns that Redis' data in a new node's directory is not loaded, if there is any.
-pub(super) fn skip(config: &Config, why: &str) {
+pub(super) fn warn_not_loaded(config: &Config, why: &str) {
     if let Some(path) = find_aof(config).or_else(|| find(config, &config.redis_files.rdb)) {
         let path = path.display();
         tracing::warn!(

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use tokio::sync::SetOnce;
 
 use super::keeper::OpenStore;
-use super::meeting::Introduction;
-use super::{StartError, end};
+use super::meeting::HandshakeContext;
+use super::{StartError, shut_down};
 use crate::cluster::Membership;
 use crate::config::Config;
 use crate::node::Node;
@@ -44,7 +44,7 @@ pub(crate) struct Claims(Arc<SetOnce<ClusterClaim>>);
 
 impl Claims {
     /// Records that another cluster has contacted this node as one of its own members. Only the first such claim is kept.
-    pub(crate) fn make(&self, claim: ClusterClaim) {
+    pub(crate) fn record(&self, claim: ClusterClaim) {
         let _ = self.0.set(claim);
     }
 }
@@ -65,23 +65,28 @@ impl From<StartError> for Halt {
 
 /// Stops this node because another cluster lists it as a member, and decides whether it can join that cluster. The decision
 /// depends on whether the node holds data, so it is made only after writes have stopped.
-pub(crate) fn end_claimed(
+pub(crate) fn stop_on_cluster_claim(
     node: &Node,
     open: OpenStore,
     config: &Config,
     claim: ClusterClaim,
 ) -> Result<Halt, StartError> {
     let store = open.store.clone();
-    end(node, open)?;
-    Ok(judge(node, &*store, config, claim))
+    shut_down(node, open)?;
+    Ok(resolve_cluster_claim(node, &*store, config, claim))
 }
 
 /// Decides what this node does after it has stopped serving because another cluster claims it as a member. A node without keys
 /// joins that cluster; a node with keys records the conflict and exits with an error.
-fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -> Halt {
+fn resolve_cluster_claim(
+    node: &Node,
+    store: &dyn Store,
+    config: &Config,
+    claim: ClusterClaim,
+) -> Halt {
     let keys = super::count_keys(node.replica());
     if keys == 0 {
-        return give_way(config, claim);
+        return request_rejoin(config, claim);
     }
     // Store the address of the other cluster that claims this node. Otherwise, after a restart, this node would serve clients
     // until that cluster contacted it again.
@@ -91,7 +96,7 @@ fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -
             "could not record the address of a second cluster that lists this node as a member: {error}"
         );
     }
-    Halt::Failed(two_truths(
+    Halt::Failed(cluster_conflict_error(
         config,
         &claim,
         &format!("{keys} key{}", if keys == 1 { "" } else { "s" }),
@@ -100,7 +105,7 @@ fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -
 
 /// Requests a restart in which this node discards its own cluster and joins the one in `claim`. The node must hold no client
 /// writes.
-pub(crate) fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
+pub(crate) fn request_rejoin(config: &Config, claim: ClusterClaim) -> Halt {
     tracing::warn!(
         "This node holds no data: it discards its own cluster, and joins {} ({})",
         claim.at,
@@ -110,7 +115,7 @@ pub(crate) fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
 }
 
 /// Returns the stored address of another cluster that claimed this node as a member.
-pub(crate) fn rival(store: &dyn Store) -> Result<Option<String>, StoreError> {
+pub(crate) fn stored_claimant_address(store: &dyn Store) -> Result<Option<String>, StoreError> {
     Ok(store
         .get(Space::Node, RIVAL_KEY)?
         .and_then(|raw| String::from_utf8(raw.to_vec()).ok()))
@@ -118,7 +123,7 @@ pub(crate) fn rival(store: &dyn Store) -> Result<Option<String>, StoreError> {
 
 /// Returns the startup error for a node that has founded its own cluster and stored data in it, while another cluster also lists
 /// it as a member.
-pub(crate) fn two_truths(
+pub(crate) fn cluster_conflict_error(
     config: &Config,
     ClusterClaim { at, clusters }: &ClusterClaim,
     held: &str,
@@ -132,9 +137,9 @@ pub(crate) fn two_truths(
 }
 
 /// Discards the node's store and re-executes the program. Returns only on failure.
-pub(crate) fn restart(config: &Config, join: Option<String>) -> StartError {
-    if let Err(error) = format::start_over(&config.dir) {
-        return StartError::because(error);
+pub(crate) fn discard_store_and_restart(config: &Config, join: Option<String>) -> StartError {
+    if let Err(error) = format::mark_for_recreation(&config.dir) {
+        return StartError::from_error(error);
     }
     let mut arguments = std::env::args_os().skip(1).collect::<Vec<_>>();
     arguments.extend(
@@ -151,7 +156,7 @@ pub(crate) fn restart(config: &Config, join: Option<String>) -> StartError {
 }
 
 /// Logs configured values of `partitions` and `replicas` that the existing cluster overrides.
-pub(crate) fn note_fixed(config: &Config, membership: &Membership) {
+pub(crate) fn log_overridden_settings(config: &Config, membership: &Membership) {
     if membership.partitions.count() != config.partitions {
         let count = membership.partitions.count();
         tracing::info!(
@@ -179,7 +184,7 @@ pub(crate) struct Seeds {
 impl Seeds {
     /// Splits the `join` list into this node's own address and those of other nodes.
     pub(crate) fn of(config: &Config) -> Seeds {
-        let others = config.join.iter().filter(|it| !is_own(config, it));
+        let others = config.join.iter().filter(|it| !is_own_address(config, it));
         let others: Vec<String> = others.cloned().collect();
         Seeds {
             is_first: others.first() != config.join.first(),
@@ -189,7 +194,7 @@ impl Seeds {
 }
 
 /// Returns whether `address` is this node's own peer address.
-fn is_own(config: &Config, address: &str) -> bool {
+fn is_own_address(config: &Config, address: &str) -> bool {
     let announced = config
         .announce_ip
         .as_ref()
@@ -214,10 +219,13 @@ fn is_own(config: &Config, address: &str) -> bool {
         })
 }
 
-impl Introduction {
+impl HandshakeContext {
     /// Waits until a different cluster reports that this node is one of its members. If this node's own cluster has other members
     /// too, logs a warning and never returns.
-    pub(crate) async fn claimed(&self, current: &crate::node::CurrentNode) -> ClusterClaim {
+    pub(crate) async fn wait_for_cluster_claim(
+        &self,
+        current: &crate::node::CurrentNode,
+    ) -> ClusterClaim {
         let claim = self.claims.0.wait().await.clone();
         if current.get().coordinator.view().load().is_alone() {
             return claim;

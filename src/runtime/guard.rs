@@ -18,10 +18,10 @@ use crate::storage::{Committer, SyncPolicy};
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// If the process uses this much CPU time between two checks, it is busy rather than stalled.
-const AT_WORK: Duration = Duration::from_millis(25);
+const BUSY_CPU_TIME: Duration = Duration::from_millis(25);
 
 /// Starts the watchdog thread. Must be called within the serving Tokio runtime.
-pub fn begin(current: CurrentNode, settings: Arc<Settings>) -> io::Result<()> {
+pub fn start_watchdog(current: CurrentNode, settings: Arc<Settings>) -> io::Result<()> {
     let pulse = Arc::new(AtomicU64::new(0));
     let beating = pulse.clone();
     tokio::spawn(async move {
@@ -32,13 +32,13 @@ pub fn begin(current: CurrentNode, settings: Arc<Settings>) -> io::Result<()> {
     });
     thread::Builder::new()
         .name("redynamo-guard".to_owned())
-        .spawn(move || check(&current, &settings, &pulse))
+        .spawn(move || watchdog_loop(&current, &settings, &pulse))
         .map(drop)
 }
 
-fn check(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
+fn watchdog_loop(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
     let began = Instant::now();
-    let mut disk = Disk::default();
+    let mut disk = DiskWatchdog::default();
     let mut serving = Watchdog::default();
     let mut last_beats = 0;
     let mut computed_us = 0;
@@ -63,7 +63,7 @@ fn check(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
         if std::mem::replace(&mut last_beats, beats) == beats {
             let cpu = Process::read().cpu();
             let before = std::mem::replace(&mut computed_us, cpu.system_us + cpu.user_us);
-            worked += u64::from(u128::from(computed_us - before) >= AT_WORK.as_micros());
+            worked += u64::from(u128::from(computed_us - before) >= BUSY_CPU_TIME.as_micros());
         }
         if serving.check(now, u64::MAX, beats + worked) >= limit + ORDERLY_EXIT_TIMEOUT {
             let dir = settings.config().dir.display().to_string();
@@ -77,12 +77,12 @@ fn check(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
 
 /// Detects stalled commits and syncs.
 #[derive(Default)]
-struct Disk {
+struct DiskWatchdog {
     commits: Watchdog,
     syncs: Watchdog,
 }
 
-impl Disk {
+impl DiskWatchdog {
     fn check(&mut self, now: Duration, committer: &Committer) -> Duration {
         let (committed, synced) = (committer.committed().0, committer.synced().0);
         let to_sync = if committer.policy() == SyncPolicy::No {
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn the_disk_counts_as_stalled_while_a_pending_commit_or_fsync_makes_no_progress() {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::EverySec).unwrap();
-        let mut disk = Disk::default();
+        let mut disk = DiskWatchdog::default();
         let second = Duration::from_secs(1);
         let mut check = |at: u32| disk.check(second * at, &committer);
         assert_eq!(

@@ -23,7 +23,7 @@ use crate::base::id::NodeId;
 use crate::cluster::Membership;
 use crate::config::Config;
 use crate::metrics;
-use crate::node::{MEMBERSHIP_KEY, Node, StoreKept, check_other_owners};
+use crate::node::{MEMBERSHIP_KEY, Node, ReplacementRefusal, check_other_owners};
 use crate::replica::{Intake, STEP_KEYS, TERM_KEYS};
 use crate::server::Server;
 use crate::storage::capacity::DiskCapacity;
@@ -32,29 +32,29 @@ use crate::storage::{Batch, Change, DAMAGE_HELP, FileCheck, Space, StoreError, a
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum wait before replacing a damaged store. It gives this node time to notice a peer that is also replacing its store,
 /// and therefore no longer counts in quorums.
-const NOTICE: Duration = Duration::from_secs(2);
+const MIN_REPLACEMENT_DELAY: Duration = Duration::from_secs(2);
 /// If reads still fail on a damaged store after this long, peers are unlikely to be able to copy its data. The conditions for
 /// replacing it with an empty store are then relaxed: see [`Node::check_replaceable`].
-const IN_THE_WAY_AFTER: Duration = Duration::from_secs(60);
+const RELAX_CONDITIONS_AFTER: Duration = Duration::from_secs(60);
 
 /// Whether the node has completed its startup. Before that, replacing a damaged store requires repeating the startup; afterwards
 /// it does not.
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether startup failed on a damaged store and should be retried with an empty one.
-pub(crate) fn is_start_repeated(config: &Config) -> bool {
-    !HAS_STARTED.load(Ordering::Relaxed) && aside::is_ordered(&config.dir)
+pub(crate) fn should_retry_start(config: &Config) -> bool {
+    !HAS_STARTED.load(Ordering::Relaxed) && aside::is_replacement_requested(&config.dir)
 }
 
 /// Marks a damaged store for replacement at the next start attempt, if other nodes also own its keys. Returns the error for this
 /// attempt.
-pub(crate) fn give_up_store(config: &Config, what: impl Display) -> StartError {
+pub(crate) fn mark_store_for_replacement(config: &Config, what: impl Display) -> StartError {
     metrics::DAMAGE_FOUND.increment();
     let dir = &config.dir;
     let damaged = format!("{} is damaged: {what}", dir.display());
     StartError(
-        match check_node_rows(dir).map(|()| aside::order(dir, &damaged)) {
-            Ok(Ok(())) => format!("{damaged}. {}", next_step(dir)),
+        match check_node_rows(dir).map(|()| aside::request_replacement(dir, &damaged)) {
+            Ok(Ok(())) => format!("{damaged}. {}", replacement_message(dir)),
             Ok(Err(error)) => format!(
                 "{damaged}. The damaged store cannot be set aside for replacement: {error}. Make the disk writable, and start the node again"
             ),
@@ -67,15 +67,17 @@ pub(crate) fn give_up_store(config: &Config, what: impl Display) -> StartError {
 }
 
 /// Converts a read failure at startup into an error. A damaged store is marked for replacement if possible.
-pub(crate) fn unreadable(config: &Config, error: &StoreError) -> StartError {
+pub(crate) fn handle_read_failure(config: &Config, error: &StoreError) -> StartError {
     match error {
-        StoreError::Damaged(what) => give_up_store(config, FileCheck::explain(&config.dir, what)),
+        StoreError::Damaged(what) => {
+            mark_store_for_replacement(config, FileCheck::append_damaged_file(&config.dir, what))
+        }
         error => StartError(format!("{}: {error}", config.dir.display())),
     }
 }
 
-fn next_step(dir: &Path) -> String {
-    let aside = dir.join(aside::ASIDE);
+fn replacement_message(dir: &Path) -> String {
+    let aside = dir.join(aside::DAMAGED_DIR);
     format!(
         "The store is set aside in {}, and refilled from the other owners",
         aside.display()
@@ -83,7 +85,7 @@ fn next_step(dir: &Path) -> String {
 }
 
 /// Checks the saved copy of the membership for other owners that can refill an empty store.
-fn check_node_rows(dir: &Path) -> Result<(), StoreKept> {
+fn check_node_rows(dir: &Path) -> Result<(), ReplacementRefusal> {
     let read = || {
         let rows = aside::read_node_rows(dir)?;
         let row = |key: &[u8]| rows.iter().find(|row| row.key == key)?.value.clone();
@@ -93,7 +95,7 @@ fn check_node_rows(dir: &Path) -> Result<(), StoreKept> {
             me,
         ))
     };
-    let (membership, me) = read().ok_or(StoreKept::NoMembers)?;
+    let (membership, me) = read().ok_or(ReplacementRefusal::NoMembers)?;
     check_other_owners(&membership, me)
 }
 
@@ -109,13 +111,13 @@ pub async fn run(server: Arc<Server>) {
         let fails_reads = damage.failed_reads() != failed_reads;
         failed_reads = damage.failed_reads();
         let mut reason_to_replace = None;
-        if let Some(what) = damage.first_file() {
+        if let Some(what) = damage.first_file_error() {
             let waited = undamaged_at.elapsed();
-            let is_in_the_way = fails_reads && waited >= IN_THE_WAY_AFTER;
+            let is_in_the_way = fails_reads && waited >= RELAX_CONDITIONS_AFTER;
             let checked = node.check_replaceable(is_in_the_way).await;
             let kept = checked.and_then(|()| check_node_rows(&dir)).err();
             match (server.scrubs().set_kept(kept.clone()), kept) {
-                (_, None) => reason_to_replace = (waited >= NOTICE).then_some(what),
+                (_, None) => reason_to_replace = (waited >= MIN_REPLACEMENT_DELAY).then_some(what),
                 (true, Some(kept)) => tracing::warn!("The damaged store is kept: {kept}"),
                 (false, Some(_)) => {}
             }
@@ -123,7 +125,9 @@ pub async fn run(server: Arc<Server>) {
             undamaged_at = Instant::now();
             server.scrubs().set_kept(None);
         }
-        if let Ok(Err(error)) = spawn_blocking(move || tend(&node, &dir, reason_to_replace)).await {
+        if let Ok(Err(error)) =
+            spawn_blocking(move || advance_store_replacement(&node, &dir, reason_to_replace)).await
+        {
             tracing::warn!(
                 "could not update the files that track the replacement of a damaged store: {error}"
             );
@@ -133,18 +137,22 @@ pub async fn run(server: Arc<Server>) {
     }
 }
 
-fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Result<()> {
+fn advance_store_replacement(
+    node: &Node,
+    dir: &Path,
+    reason_to_replace: Option<String>,
+) -> io::Result<()> {
     let replica = node.replica();
     // If the replacement store runs out of disk space while it is refilled from intact owners, delete the data kept in
     // `damaged/`. Do so even if the replacement has failed, since its recovery may need the space.
     if replica.damage().is_refilling()
-        && !replica.intake().takes(Intake::All)
+        && !replica.intake().accepts(Intake::All)
         && is_short_of_space(node, dir)
         && node.are_other_owners_intact()
     {
-        aside::free_room(dir)?;
+        aside::free_disk_space(dir)?;
     }
-    if replica.intake().check_sound().is_err() {
+    if replica.intake().check_operational().is_err() {
         return Ok(());
     }
     if replica.damage().is_refilling() {
@@ -152,8 +160,8 @@ fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Resul
     }
     copy_node_rows(node, dir)?;
     if let Some(what) = reason_to_replace {
-        aside::order(dir, &what)?;
-        tracing::warn!("{}", next_step(dir));
+        aside::request_replacement(dir, &what)?;
+        tracing::warn!("{}", replacement_message(dir));
         replica
             .committer()
             .halt("the store is damaged, and is being replaced");
@@ -163,8 +171,8 @@ fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Resul
 
 /// Returns whether low disk space is the reason why writes are being refused.
 fn is_short_of_space(node: &Node, dir: &Path) -> bool {
-    node.replica().intake().check_sound().is_ok()
-        || DiskCapacity::at(dir).is_ok_and(|disk| disk.free < disk.size / 20)
+    node.replica().intake().check_operational().is_ok()
+        || DiskCapacity::measure(dir).is_ok_and(|disk| disk.free < disk.size / 20)
 }
 
 fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {

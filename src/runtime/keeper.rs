@@ -21,18 +21,18 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
 use super::closable::ClosableStore;
-use super::disk_probe::{Questions, probe};
+use super::disk_probe::{DiskCallRunner, probe};
 use super::env::{TokioEnv, random, wall_ms};
 use super::links::Links;
 use super::wait_group::WaitGroup;
-use super::watch::{DiskNeeds, IndexMemory, mb};
+use super::watch::{DiskNeeds, IndexMemory, format_megabytes};
 use super::{StartError, node_options, open_replica, open_store, start_committing};
 use crate::base::id::ActorId;
 use crate::base::timeouts::server::{DISK_PROBE_TIMEOUT, DISK_SPACE_TIMEOUT, STORE_CLOSE_TIMEOUT};
 use crate::cluster::Membership;
 use crate::config::{Config, Settings};
 use crate::metrics;
-use crate::node::{CurrentNode, DiskFigures, Node};
+use crate::node::{CurrentNode, DiskMeasurement, Node};
 use crate::replica::{Intake, Replica};
 use crate::server::{DiskSpace, Server};
 use crate::storage::capacity::DiskCapacity;
@@ -43,15 +43,16 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The shorter check interval while disk space is low, since a fast writer could exhaust the reserve.
 const SHORT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// The time allowed for peers to learn that this node is leaving the quorums.
-const NOTICE: Duration = Duration::from_millis(100);
+const PEER_NOTICE_DELAY: Duration = Duration::from_millis(100);
 /// How often the number of dropped log lines is logged.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The initial and maximum backoff before probing a failed disk.
-const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const INITIAL_PROBE_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_PROBE_BACKOFF: Duration = Duration::from_secs(30);
 /// The backoff is reset after this long without a store failure.
 const BACKOFF_RESET: Duration = Duration::from_secs(60);
 /// The number of retries when reopening the store.
-const TRIES: u32 = 5;
+const REOPEN_RETRIES: u32 = 5;
 
 /// A store that is open, and the threads that write to it.
 pub(crate) struct OpenStore {
@@ -61,7 +62,7 @@ pub(crate) struct OpenStore {
 }
 
 /// Why the node cannot keep running.
-pub enum Ended {
+pub enum StopReason {
     /// The node has left or was removed from the cluster.
     Dismissed(String),
     /// This process cannot recover its store.
@@ -69,14 +70,14 @@ pub enum Ended {
 }
 
 /// The free disk space, how much is required, and the memory of table indexes.
-struct Left {
+struct SpaceReport {
     space: DiskCapacity,
     needs: DiskNeeds,
     indexes: IndexMemory,
 }
 
 /// Watches the store, and reopens it after a failure.
-pub(crate) struct Keeper {
+pub(crate) struct StoreMonitor {
     settings: Arc<Settings>,
     server: Arc<Server>,
     current: CurrentNode,
@@ -84,8 +85,8 @@ pub(crate) struct Keeper {
     links: Arc<Links>,
     open: OpenStore,
     recovered: Option<Instant>,
-    space: Questions<std::io::Result<(DiskCapacity, StoreUsage)>>,
-    probes: Questions<std::io::Result<()>>,
+    space: DiskCallRunner<std::io::Result<(DiskCapacity, StoreUsage)>>,
+    probes: DiskCallRunner<std::io::Result<()>>,
     intake: Intake,
     intake_since: Instant,
     space_is_tight: bool,
@@ -94,14 +95,14 @@ pub(crate) struct Keeper {
     left_out: u64,
 }
 
-impl Keeper {
+impl StoreMonitor {
     pub(crate) fn new(
         server: Arc<Server>,
         env: Arc<TokioEnv>,
         links: Arc<Links>,
         open: OpenStore,
-    ) -> Keeper {
-        Keeper {
+    ) -> StoreMonitor {
+        StoreMonitor {
             settings: server.settings().clone(),
             current: server.current().clone(),
             server,
@@ -109,18 +110,18 @@ impl Keeper {
             links,
             open,
             recovered: None,
-            space: Questions::default(),
-            probes: Questions::default(),
+            space: DiskCallRunner::default(),
+            probes: DiskCallRunner::default(),
             intake: Intake::All,
             intake_since: Instant::now(),
             space_is_tight: false,
-            pause: PROBE_PAUSE.0,
+            pause: INITIAL_PROBE_BACKOFF,
             left_out: 0,
         }
     }
 
     /// Monitors the store until the node ceases to be a member or the store is unrecoverable.
-    pub(crate) async fn run(&mut self) -> Ended {
+    pub(crate) async fn run(&mut self) -> StopReason {
         let mut reported = Instant::now();
         loop {
             let node = self.current.get();
@@ -128,7 +129,7 @@ impl Keeper {
                 self.space_is_tight && matches!(self.intake, Intake::All | Intake::Leaving);
             tokio::select! {
                 biased;
-                why = node.members.dismissed() => return Ended::Dismissed(why),
+                why = node.members.wait_for_dismissal() => return StopReason::Dismissed(why),
                 () = sleep(if closely { SHORT_CHECK_INTERVAL } else { CHECK_INTERVAL }) => drop(node),
             }
             self.check_disk_space().await;
@@ -136,12 +137,12 @@ impl Keeper {
                 reported = Instant::now();
                 self.report_dropped_lines();
             }
-            let failure = self.committer().failed();
+            let failure = self.committer().failure();
             if let Some(failure) = failure
                 && let Err(error) = self.recover(&failure).await
             {
                 tracing::error!("{error}");
-                return Ended::Lost(error);
+                return StopReason::Lost(error);
             }
         }
     }
@@ -164,16 +165,17 @@ impl Keeper {
 
     /// Restricts writes when disk space or index memory is low, and lifts the restriction when space is freed.
     async fn check_disk_space(&mut self) {
-        let Some(Left {
+        let Some(SpaceReport {
             space,
             needs,
             indexes,
-        }) = self.space().await
+        }) = self.measure_space().await
         else {
             return;
         };
-        self.space_is_tight = needs.is_tight(space.free) || indexes.is_tight();
-        let may_wait = self.intake_since.elapsed() < NOTICE && !needs.is_urgent(space.free);
+        self.space_is_tight = needs.is_near_limit(space.free) || indexes.is_near_limit();
+        let may_wait =
+            self.intake_since.elapsed() < PEER_NOTICE_DELAY && !needs.is_critically_low(space.free);
         let next = match (self.intake, needs.intake(space.free, self.intake)) {
             // Keep accepting writes briefly while reporting this node as unhealthy, so that peers take over before any write is
             // refused.
@@ -182,7 +184,7 @@ impl Keeper {
             (_, next) => next,
         };
         let no_memory = indexes
-            .complaint(self.intake)
+            .restriction_message(self.intake)
             .filter(|_| next < Intake::Removals);
         let next = if no_memory.is_some() {
             Intake::Removals
@@ -193,7 +195,7 @@ impl Keeper {
             return;
         }
         let node = self.current.get();
-        let why = no_memory.unwrap_or_else(|| needs.complaint(space.free));
+        let why = no_memory.unwrap_or_else(|| needs.restriction_message(space.free));
         // Update even if the restriction is unchanged, since the figures in the message may differ.
         node.replica().intake().set(next, why.clone());
         if next == self.intake {
@@ -203,7 +205,7 @@ impl Keeper {
             Intake::All => {
                 tracing::info!(
                     "All writes are accepted again: {} of the disk are free",
-                    mb(space.free)
+                    format_megabytes(space.free)
                 )
             }
             Intake::Leaving => tracing::warn!("This node is excluded from quorums: {why}"),
@@ -227,28 +229,28 @@ impl Keeper {
             .recovered
             .is_some_and(|recovered| recovered.elapsed() < BACKOFF_RESET);
         self.pause = if again {
-            (self.pause * 2).min(PROBE_PAUSE.1)
+            (self.pause * 2).min(MAX_PROBE_BACKOFF)
         } else {
-            PROBE_PAUSE.0
+            INITIAL_PROBE_BACKOFF
         };
         old.replica().committer().stop();
         notify_peers(old.clone());
         sleep(self.pause).await;
-        self.until_the_disk_writes().await?;
+        self.wait_for_writable_disk().await?;
         old.stop();
         self.close().await?;
         let mut tries = 0;
         let node = loop {
-            match self.open_again(&old).await {
+            match self.reopen(&old).await {
                 Ok(node) => break node,
-                Err(error) if tries == TRIES => return Err(error),
+                Err(error) if tries == REOPEN_RETRIES => return Err(error),
                 Err(error) => tracing::warn!("The store cannot be opened: {error}"),
             }
             tries += 1;
-            sleep(PROBE_PAUSE.0).await;
+            sleep(INITIAL_PROBE_BACKOFF).await;
         };
         drop(old);
-        self.introduce(node).await;
+        self.install_node(node).await;
         self.recovered = Some(Instant::now());
         self.intake = Intake::All;
         metrics::STORE_RECOVERIES.increment();
@@ -260,22 +262,25 @@ impl Keeper {
     }
 
     /// Waits until the committer threads have exited, and the disk accepts writes and has free space.
-    async fn until_the_disk_writes(&mut self) -> Result<(), StartError> {
+    async fn wait_for_writable_disk(&mut self) -> Result<(), StartError> {
         let began = Instant::now();
         loop {
             let left = self.open.committing.wait(Duration::ZERO);
             if !left && began.elapsed() > STORE_CLOSE_TIMEOUT {
-                return Err(self.lost("a write to the store is hanging"));
+                return Err(self.unrecoverable_error("a write to the store is hanging"));
             }
             let dir = self.dir();
             let writes = self
                 .probes
-                .ask(DISK_PROBE_TIMEOUT, move || probe(&dir))
+                .run_with_timeout(DISK_PROBE_TIMEOUT, move || probe(&dir))
                 .await;
             // Consider the disk recovered once it has enough free space to accept deletions, since clients can then free more.
-            let has_space = self.space().await.is_some_and(|Left { space, needs, .. }| {
-                needs.intake(space.free, Intake::Nothing) != Intake::Nothing
-            });
+            let has_space =
+                self.measure_space()
+                    .await
+                    .is_some_and(|SpaceReport { space, needs, .. }| {
+                        needs.intake(space.free, Intake::Nothing) != Intake::Nothing
+                    });
             match writes {
                 Some(Ok(())) if left && has_space => return Ok(()),
                 Some(Err(error)) => {
@@ -283,7 +288,7 @@ impl Keeper {
                 }
                 _ => tracing::debug!(left, has_room = has_space, "the disk has not recovered yet"),
             }
-            sleep(PROBE_PAUSE.0).await;
+            sleep(INITIAL_PROBE_BACKOFF).await;
         }
     }
 
@@ -292,12 +297,12 @@ impl Keeper {
         let closing = tokio::task::spawn_blocking(move || store.close(STORE_CLOSE_TIMEOUT));
         match timeout(STORE_CLOSE_TIMEOUT * 2, closing).await {
             Ok(Ok(true)) => Ok(()),
-            _ => Err(self.lost("the store cannot be closed")),
+            _ => Err(self.unrecoverable_error("the store cannot be closed")),
         }
     }
 
     /// Reopens the store and creates a replacement for the node `old`, as after a crash and restart.
-    async fn open_again(&mut self, old: &Node) -> Result<Arc<Node>, StartError> {
+    async fn reopen(&mut self, old: &Node) -> Result<Arc<Node>, StartError> {
         let (config, mut membership) = (self.settings.config(), old.membership());
         let mut last_incarnation = 0;
         if let Some(me) = membership.members.get_mut(&old.me) {
@@ -307,7 +312,7 @@ impl Keeper {
         let members = membership.clone();
         let (opening, committed) = (config.clone(), old.replica().committer().committed_batch());
         let opened = tokio::task::spawn_blocking(move || open(&opening, &members, committed)).await;
-        let (replica, open) = opened.map_err(StartError::because)??;
+        let (replica, open) = opened.map_err(StartError::from_error)??;
         self.open = open;
         let node = Node::new(
             self.env.clone(),
@@ -316,35 +321,39 @@ impl Keeper {
             old.me,
             node_options(&config),
         );
-        node.members.remembers(last_incarnation);
+        node.members.set_last_incarnation(last_incarnation);
         Ok(node)
     }
 
     /// Starts `node` with the existing peer links, and makes it the current node.
-    async fn introduce(&self, node: Arc<Node>) {
-        node.members.keep_membership();
+    async fn install_node(&self, node: Arc<Node>) {
+        node.members.store_current_membership();
         node.start();
-        self.links.introduce(&node);
+        self.links.report_connected_peers(&node);
         node.gossip.ping_all().await;
         self.server.switch_to(node);
     }
 
-    async fn space(&mut self) -> Option<Left> {
+    async fn measure_space(&mut self) -> Option<SpaceReport> {
         let (dir, store) = (self.dir(), self.open.store.clone());
-        let measure = move || Ok((DiskCapacity::at(&dir)?, store.usage()));
-        let (space, usage) = self.space.ask(DISK_SPACE_TIMEOUT, measure).await?.ok()?;
+        let measure = move || Ok((DiskCapacity::measure(&dir)?, store.usage()));
+        let (space, usage) = self
+            .space
+            .run_with_timeout(DISK_SPACE_TIMEOUT, measure)
+            .await?
+            .ok()?;
         let needs = DiskNeeds::of(self.settings.config().disk_free_min, space.size, &usage);
         self.server.note_disk(DiskSpace {
             free: space.free,
             size: space.size,
-            least: needs.all(),
+            least: needs.min_free_bytes(),
         });
         if !self.server.is_starting() {
-            self.current.get().evictor.note_disk(DiskFigures {
+            self.current.get().evictor.note_disk(DiskMeasurement {
                 size: space.size,
                 free: space.free,
                 stored: usage.disk_bytes,
-                reserve: needs.to_resume(),
+                reserve: needs.free_bytes_to_resume(),
                 is_compacting: usage.compactions_running + usage.flushes_pending > 0,
             });
         }
@@ -358,7 +367,7 @@ impl Keeper {
             needs
         };
         let indexes = IndexMemory::of(self.settings.config().maxmemory, &usage);
-        Some(Left {
+        Some(SpaceReport {
             space,
             needs,
             indexes,
@@ -369,7 +378,7 @@ impl Keeper {
         self.settings.config().dir.clone()
     }
 
-    fn lost(&self, why: &str) -> StartError {
+    fn unrecoverable_error(&self, why: &str) -> StartError {
         StartError(format!(
             "The store in {} cannot be recovered by this process: {why}",
             self.dir().display()
@@ -388,7 +397,7 @@ fn open(
         if replica.committer().current_batch() < committed {
             // The reopened store has fewer batches than were committed, which can happen after a failed fsync.
             tracing::error!("The store has lost committed writes: this node is excluded from quorums until it has recovered them from other nodes");
-            replica.identity().take_actor(ActorId(random()), true).map_err(StartError::because)?;
+            replica.identity().switch_actor(ActorId(random()), true).map_err(StartError::from_error)?;
         }
         let committing = start_committing(replica.committer())?;
         Ok((Arc::new(replica), committing))

@@ -19,7 +19,10 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::meeting::{DISMISSED, Greeting, Introduction, STRANGER, abandon, dial};
+use super::meeting::{
+    DISMISSED_ERROR, DialOptions, HandshakeContext, OTHER_CLUSTER_ERROR, dial,
+    discard_unsent_on_close,
+};
 use super::outbox::Outbox;
 use super::protection::{self, LinkPolicy, Protection};
 use crate::base::id::NodeId;
@@ -39,24 +42,26 @@ use crate::tls::Stream;
 /// The maximum bytes of queued requests per peer. Further requests fail as if the peer were down.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 /// The maximum number of outstanding requests per peer.
-const MAX_WAITING: usize = 65_536;
+const MAX_WAITING_REQUESTS: usize = 65_536;
 /// The minimum number of outstanding requests at which cancelled ones are purged.
-const LEAST_TO_SWEEP: usize = 1024;
+const MIN_REQUESTS_TO_SWEEP: usize = 1024;
 /// The initial and maximum reconnect backoff.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+const INITIAL_RECONNECT_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
 /// The assumed minimum rate, in bytes per microsecond, at which a peer reads the data queued ahead of a ping.
-const TAKEN_PER_MICRO: u64 = 4;
+const MIN_READ_BYTES_PER_MICRO: u64 = 4;
 
 /// When a link switches connections: how long new requests wait so as not to overtake old ones, and how long responses are still
 /// read from the old connection.
-const SWITCH: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+const SWITCH_SEND_DELAY: Duration = Duration::from_millis(100);
+const SWITCH_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a message that reports a step's outcome may be delayed to share a socket write with the next request. It is delayed
 /// only if the previous outcome was sent less than this long ago.
-const COMPANY: Duration = Duration::from_millis(2);
+const COALESCE_DELAY: Duration = Duration::from_millis(2);
 
 /// A mutually authenticated connection.
-type Trusted = (Stream, Protection);
+type AuthenticatedStream = (Stream, Protection);
 
 type Answer = Result<Response, CallError>;
 
@@ -87,9 +92,9 @@ struct LinkState {
     /// Whether the output buffer contains a batched request, such as a batch of deltas. If so, the buffer is written without
     /// first yielding to let other tasks add requests.
     has_batch: bool,
-    /// Whether all buffered requests may be delayed briefly ([`COMPANY`]) to share a socket write with the next request.
+    /// Whether all buffered requests may be delayed briefly ([`COALESCE_DELAY`]) to share a socket write with the next request.
     may_wait: bool,
-    /// When a step's outcome was last sent on this link. If the next outcome follows within [`COMPANY`], the link is busy, so
+    /// When a step's outcome was last sent on this link. If the next outcome follows within [`COALESCE_DELAY`], the link is busy, so
     /// that outcome may be delayed to share a socket write with a later request.
     concluded: Option<Instant>,
     last_id: u64,
@@ -127,20 +132,24 @@ impl Links {
     }
 
     /// Keeps a link to each member that the node knows, for as long as the process runs.
-    pub(crate) async fn keep(self: Arc<Self>, current: CurrentNode, introduction: Introduction) {
-        let begin_missing = |_: &Node| self.begin_missing(&current, &introduction);
+    pub(crate) async fn maintain_links(
+        self: Arc<Self>,
+        current: CurrentNode,
+        introduction: HandshakeContext,
+    ) {
+        let begin_missing = |_: &Node| self.start_missing_links(&current, &introduction);
         current.watch_view(begin_missing).await;
     }
 
     /// Skips the reconnect backoff for a peer that has just connected to this node.
-    pub(crate) fn is_there(&self, id: NodeId) {
+    pub(crate) fn skip_reconnect_backoff(&self, id: NodeId) {
         if let Some(link) = self.links.get(&id) {
             link.there.notify_waiters();
         }
     }
 
     /// Reports the connected peers to a node that was recreated after a store failure.
-    pub(crate) fn introduce(&self, node: &Node) {
+    pub(crate) fn report_connected_peers(&self, node: &Node) {
         let up = self
             .links
             .iter()
@@ -148,13 +157,17 @@ impl Links {
             .map(|link| *link.key());
         up.collect::<Vec<_>>()
             .into_iter()
-            .for_each(|id| node.gossip.met(id));
+            .for_each(|id| node.gossip.note_link_up(id));
     }
 
     /// Waits until each member was reached or found unreachable. Before that, this node's view is
     /// too incomplete to serve clients.
-    pub(crate) async fn first_attempts(&self, current: &CurrentNode, introduction: &Introduction) {
-        self.begin_missing(current, introduction);
+    pub(crate) async fn wait_for_first_attempts(
+        &self,
+        current: &CurrentNode,
+        introduction: &HandshakeContext,
+    ) {
+        self.start_missing_links(current, introduction);
         let attempts: Vec<_> = self.links.iter().map(|it| it.tried.subscribe()).collect();
         let tried = async {
             for mut attempt in attempts {
@@ -165,7 +178,7 @@ impl Links {
         let _ = timeout(FIRST_ATTEMPTS_TIMEOUT, tried).await;
     }
 
-    fn begin_missing(&self, current: &CurrentNode, introduction: &Introduction) {
+    fn start_missing_links(&self, current: &CurrentNode, introduction: &HandshakeContext) {
         let node = current.get();
         for id in node
             .coordinator
@@ -187,24 +200,24 @@ impl Links {
 impl LinkState {
     /// Returns whether another request may be queued. This bounds the memory used for an unresponsive peer.
     fn has_capacity(&mut self, most_bytes: usize) -> bool {
-        if self.waiting.len() >= self.sweep_at.max(LEAST_TO_SWEEP) {
+        if self.waiting.len() >= self.sweep_at.max(MIN_REQUESTS_TO_SWEEP) {
             self.waiting.retain(|_, sender| !sender.is_closed());
-            self.sweep_at = (self.waiting.len() * 2).min(MAX_WAITING);
+            self.sweep_at = (self.waiting.len() * 2).min(MAX_WAITING_REQUESTS);
         }
-        let fits = self.out.len() <= most_bytes && self.waiting.len() < MAX_WAITING;
+        let fits = self.out.len() <= most_bytes && self.waiting.len() < MAX_WAITING_REQUESTS;
         if self.up && !fits {
             metrics::PEER_REQUESTS_REFUSED.increment();
         }
         self.up && fits
     }
 
-    fn rise(&mut self, peer: Option<&Member>) {
+    fn mark_up(&mut self, peer: Option<&Member>) {
         self.up = true;
         self.features = peer.map_or(0, |peer| peer.features & FEATURES);
     }
 
     /// Removes and returns the next bytes to write.
-    fn take(&mut self) -> BytesMut {
+    fn take_output(&mut self) -> BytesMut {
         let (out, last) = self.out.take();
         self.has_batch &= !self.out.is_empty();
         self.last_taken = self.last_taken.max(last);
@@ -212,7 +225,7 @@ impl LinkState {
     }
 
     /// Returns whether a response from the peer is overdue.
-    fn is_silent(&self) -> bool {
+    fn is_response_overdue(&self) -> bool {
         let late = |since: Instant| since.elapsed() > LINK_SILENCE_TIMEOUT;
         self.silent_since.is_some_and(late)
             && self.busy_until.is_none_or(|until| until < Instant::now())
@@ -228,7 +241,7 @@ impl LinkState {
 
     /// Fails all pending requests. Those still in the buffer were never sent, so the peer has not
     /// run them.
-    fn fall(&mut self) {
+    fn mark_down(&mut self) {
         self.up = false;
         self.out = Outbox::default();
         self.silent_since = None;
@@ -258,7 +271,7 @@ impl Link {
             && state
                 .concluded
                 .replace(Instant::now())
-                .is_some_and(|last| last.elapsed() < COMPANY);
+                .is_some_and(|last| last.elapsed() < COALESCE_DELAY);
         let wakes = state.out.is_empty() || state.may_wait && !may_wait;
         state.may_wait = may_wait && (state.may_wait || state.out.is_empty());
         state.last_id += 1;
@@ -289,8 +302,13 @@ impl Link {
     }
 
     /// Connects to the peer and serves the link, reconnecting after each failure.
-    async fn run(self: Arc<Self>, id: NodeId, current: CurrentNode, introduction: Introduction) {
-        let mut pause = RETRY.0;
+    async fn run(
+        self: Arc<Self>,
+        id: NodeId,
+        current: CurrentNode,
+        introduction: HandshakeContext,
+    ) {
+        let mut pause = INITIAL_RECONNECT_BACKOFF;
         let mut logged = String::new();
         loop {
             let node = current.get();
@@ -303,7 +321,7 @@ impl Link {
                 .map(|standing| standing.member.clone());
             let Some(peer) = peer else { return };
             let addr = peer.peer_addr();
-            let greeting = introduction.hello(&node).seeking(&peer);
+            let greeting = introduction.dial_options(&node).with_expected_peer(&peer);
             // Do not hold the node for the lifetime of the connection, since its store may have to be closed.
             drop(node);
             let target = Target {
@@ -314,47 +332,48 @@ impl Link {
             };
             match target.connect().await {
                 Ok(connection) => {
-                    pause = RETRY.0;
+                    pause = INITIAL_RECONNECT_BACKOFF;
                     logged.clear();
-                    self.begin(&current.get(), id);
+                    self.mark_up_and_ping(&current.get(), id);
                     let began = Instant::now();
                     let ended = self
-                        .carry_on(connection, &target, &introduction.policy)
+                        .serve_until_failure(connection, &target, &introduction.policy)
                         .await;
                     tracing::debug!(peer = %id, ?ended, "peer connection closed");
-                    self.state.lock().fall();
-                    current.get().gossip.broke(id);
-                    if began.elapsed() >= RETRY.1 {
+                    self.state.lock().mark_down();
+                    current.get().gossip.note_link_broken(id);
+                    if began.elapsed() >= MAX_RECONNECT_BACKOFF {
                         // The peer may still be up, so reconnect immediately.
                         continue;
                     }
                 }
-                Err(error) if error.kind() == DISMISSED => {
+                Err(error) if error.kind() == DISMISSED_ERROR => {
                     return current.get().members.dismiss(&error.to_string());
                 }
                 // A rejection persists until an operator acts, so log it once.
                 Err(error)
-                    if [ErrorKind::PermissionDenied, STRANGER].contains(&error.kind())
+                    if [ErrorKind::PermissionDenied, OTHER_CLUSTER_ERROR]
+                        .contains(&error.kind())
                         && logged != error.to_string() =>
                 {
                     tracing::warn!("No link to node {id} at {addr}: {error}");
                     logged = error.to_string();
-                    self.give_up(&current.get(), id);
+                    self.mark_unreachable(&current.get(), id);
                 }
                 Err(error) => {
                     tracing::debug!(peer = %id, %error, "could not connect to a peer");
-                    self.give_up(&current.get(), id);
+                    self.mark_unreachable(&current.get(), id);
                 }
             }
             let _ = timeout(pause, self.there.notified()).await;
-            pause = (pause * 2).min(RETRY.1);
+            pause = (pause * 2).min(MAX_RECONNECT_BACKOFF);
         }
     }
 
     /// Runs the peer link until it fails, switching connections when the TLS or secret settings change.
-    async fn carry_on(
+    async fn serve_until_failure(
         self: &Arc<Self>,
-        mut current: Trusted,
+        mut current: AuthenticatedStream,
         target: &Target<'_>,
         policy: &LinkPolicy,
     ) -> std::io::Error {
@@ -362,11 +381,11 @@ impl Link {
             let (stream, protection) = current;
             let successor = async {
                 tokio::select! {
-                    better = target.connect_better(policy, &protection) => Ok(better),
-                    why = policy.revokes(&protection) => Err(why),
+                    better = target.connect_with_preferred_protection(policy, &protection) => Ok(better),
+                    why = policy.wait_until_disallowed(&protection) => Err(why),
                 }
             };
-            match self.carry(stream, successor).await {
+            match self.serve_connection(stream, successor).await {
                 Ok(better) => current = better,
                 Err(error) => return error,
             }
@@ -374,11 +393,11 @@ impl Link {
     }
 
     /// Serves one connection until it breaks or `successor` yields a replacement.
-    async fn carry(
+    async fn serve_connection(
         self: &Arc<Self>,
         stream: Stream,
-        successor: impl Future<Output = std::io::Result<Trusted>>,
-    ) -> std::io::Result<Trusted> {
+        successor: impl Future<Output = std::io::Result<AuthenticatedStream>>,
+    ) -> std::io::Result<AuthenticatedStream> {
         let (mut reading, mut writing) = tokio::io::split(stream);
         let mut input = BytesMut::new();
         let write = async {
@@ -389,22 +408,22 @@ impl Link {
                 tokio::select! {
                     biased;
                     Some(better) = successor.next() => break better?,
-                    () = self.has_requests() => {}
+                    () = self.wait_for_requests() => {}
                 }
                 // Yield so that other ready tasks can add requests to this socket write, unless they were batched already.
                 if !self.state.lock().has_batch {
                     yield_now().await;
                 }
-                let out = self.state.lock().take();
+                let out = self.state.lock().take_output();
                 self.write(&mut writing, &out).await?;
             };
-            let _ = timeout(SWITCH.0, self.last_is_answered()).await;
+            let _ = timeout(SWITCH_SEND_DELAY, self.watch_last_response()).await;
             Ok(better)
         };
         let watch = async {
             loop {
                 sleep(LINK_SILENCE_TIMEOUT / 8).await;
-                if self.state.lock().is_silent() {
+                if self.state.lock().is_response_overdue() {
                     return Err(ErrorKind::TimedOut.into());
                 }
             }
@@ -423,23 +442,26 @@ impl Link {
                 input,
                 self.state.lock().last_taken,
             ))),
-            Err(error) if error.kind() == ErrorKind::TimedOut => {
-                stream.socket().into_iter().for_each(abandon)
-            }
+            Err(error) if error.kind() == ErrorKind::TimedOut => stream
+                .socket()
+                .into_iter()
+                .for_each(discard_unsent_on_close),
             Err(_) => {}
         }
         ended
     }
 
-    async fn has_requests(&self) {
+    async fn wait_for_requests(&self) {
         while self.state.lock().out.is_empty() {
             self.bell.notified().await;
         }
-        while self.state.lock().may_wait && timeout(COMPANY, self.bell.notified()).await.is_ok() {}
+        while self.state.lock().may_wait
+            && timeout(COALESCE_DELAY, self.bell.notified()).await.is_ok()
+        {}
     }
 
     /// Returns a future that resolves when the last request written to the socket has been answered.
-    fn last_is_answered(&self) -> oneshot::Receiver<()> {
+    fn watch_last_response(&self) -> oneshot::Receiver<()> {
         let (sender, answered) = oneshot::channel();
         let mut state = self.state.lock();
         let last = state.last_taken;
@@ -449,7 +471,7 @@ impl Link {
 
     /// Reads the remaining responses from a replaced connection, which carried the requests up to id `last`.
     async fn drain_responses(self: Arc<Self>, mut stream: Stream, mut input: BytesMut, last: u64) {
-        let _ = timeout(SWITCH.1, self.read(&mut stream, &mut input)).await;
+        let _ = timeout(SWITCH_DRAIN_TIMEOUT, self.read(&mut stream, &mut input)).await;
         self.state.lock().waiting.retain(|id, _| *id > last);
     }
 
@@ -466,8 +488,8 @@ impl Link {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
             metrics::PEER_INPUT_BYTES.add(read as u64);
-            while let Some(frame) = take_frame(input).map_err(invalid)? {
-                let response = Response::read(frame.body).map_err(invalid)?;
+            while let Some(frame) = take_frame(input).map_err(invalid_data_error)? {
+                let response = Response::read(frame.body).map_err(invalid_data_error)?;
                 if let Some(sender) = self.state.lock().take_waiter(frame.id) {
                     let _ = sender.send(Ok(response));
                 }
@@ -487,24 +509,25 @@ impl Link {
         }
         writing.flush().await?;
         metrics::PEER_OUTPUT_BYTES.add(out.len() as u64);
-        self.state.lock().busy_until =
-            Some(Instant::now() + Duration::from_micros(out.len() as u64 / TAKEN_PER_MICRO));
+        self.state.lock().busy_until = Some(
+            Instant::now() + Duration::from_micros(out.len() as u64 / MIN_READ_BYTES_PER_MICRO),
+        );
         Ok(())
     }
 
     /// Marks the link as up, and pings the peer.
-    fn begin(&self, node: &Node, id: NodeId) {
+    fn mark_up_and_ping(&self, node: &Node, id: NodeId) {
         let membership = node.membership();
-        node.gossip.met(id);
-        self.state.lock().rise(membership.members.get(&id));
+        node.gossip.note_link_up(id);
+        self.state.lock().mark_up(membership.members.get(&id));
         tokio::spawn(node.gossip.clone().ping(id));
         self.tried.send_replace(true);
     }
 
     /// Marks the peer as unreachable after a failed connection attempt.
-    fn give_up(&self, node: &Node, id: NodeId) {
-        self.state.lock().fall();
-        node.gossip.lost(id);
+    fn mark_unreachable(&self, node: &Node, id: NodeId) {
+        self.state.lock().mark_down();
+        node.gossip.note_connect_failed(id);
         self.tried.send_replace(true);
     }
 }
@@ -513,26 +536,31 @@ impl Link {
 struct Target<'a> {
     id: NodeId,
     addr: &'a str,
-    greeting: Greeting,
+    greeting: DialOptions,
     current: &'a CurrentNode,
 }
 
 impl Target<'_> {
     /// Connects to the member. If a different member responds, the nodes exchange addresses and the call fails.
-    async fn connect(&self) -> std::io::Result<Trusted> {
+    async fn connect(&self) -> std::io::Result<AuthenticatedStream> {
         let dialled = timeout(LINK_CONNECT_TIMEOUT, dial(self.addr, &self.greeting)).await;
         let dialled = dialled.unwrap_or_else(|late| Err(late.into()));
-        self.greeting.record(self.id, dialled.as_ref().err());
+        self.greeting
+            .record_outcome(self.id, dialled.as_ref().err());
         let welcome = dialled?;
         self.current
             .get()
             .members
-            .welcomed(&welcome.membership, welcome.former);
+            .merge_from_handshake(&welcome.membership, welcome.former);
         welcome.link_to(self.id)
     }
 
     /// Waits for a new connection that matches the TLS and secret settings better than `present`.
-    async fn connect_better(&self, policy: &LinkPolicy, present: &Protection) -> Trusted {
+    async fn connect_with_preferred_protection(
+        &self,
+        policy: &LinkPolicy,
+        present: &Protection,
+    ) -> AuthenticatedStream {
         loop {
             sleep(protection::CHECK_INTERVAL).await;
             if !policy.prefers(present)
@@ -545,7 +573,7 @@ impl Target<'_> {
     }
 }
 
-pub(super) fn invalid(error: crate::base::codec::DecodeError) -> std::io::Error {
+pub(super) fn invalid_data_error(error: crate::base::codec::DecodeError) -> std::io::Error {
     std::io::Error::new(ErrorKind::InvalidData, error)
 }
 
@@ -558,15 +586,15 @@ mod tests {
     #[tokio::test]
     async fn link_failure_reports_buffered_requests_as_not_sent() {
         let link = Link::default();
-        link.state.lock().rise(None);
+        link.state.lock().mark_up(None);
         let written = link
             .send(&Request::Cluster(ClusterRequest::Describe), 100)
             .unwrap();
-        assert!(!link.state.lock().take().is_empty());
+        assert!(!link.state.lock().take_output().is_empty());
         let left_behind = link
             .send(&Request::Cluster(ClusterRequest::Describe), 100)
             .unwrap();
-        link.state.lock().fall();
+        link.state.lock().mark_down();
         assert_eq!(written.await.unwrap().unwrap_err(), CallError::NoAnswer);
         assert_eq!(left_behind.await.unwrap().unwrap_err(), CallError::NotSent);
         assert!(

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::founding::{Claims, ClusterClaim};
-use super::links::invalid;
+use super::links::invalid_data_error;
 use super::protection::{LinkPolicy, Protection};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::timeouts::server::IDENTIFY_TIMEOUT;
@@ -20,12 +20,12 @@ use crate::cluster::is_supported;
 use crate::cluster::{Member, Membership};
 use crate::commands::acl::UserRecord;
 use crate::config::Requirement;
-use crate::node::{Node, Reception};
+use crate::node::{AdmitOutcome, Node};
+use crate::peer::HandshakeRefusal;
 use crate::peer::frame::{put_frame, take_frame};
 use crate::peer::handshake::{
     HandshakeStep, Hello, LinkSecret, NONCE_BYTES, Prover, VERSION, check_sender,
 };
-use crate::peer::{ClusterRequest, Objection, Request, Response};
 use crate::server::Server;
 use crate::server::readiness::LinkFailures;
 use crate::tls::Stream;
@@ -34,9 +34,9 @@ use crate::tls::Stream;
 const MAX_STEP_BYTES: usize = 1 << 20;
 
 /// The handshake error kind for a connecting node that has been removed from the cluster.
-pub(crate) const DISMISSED: ErrorKind = ErrorKind::AlreadyExists;
+pub(crate) const DISMISSED_ERROR: ErrorKind = ErrorKind::AlreadyExists;
 /// The handshake error kind for a peer that belongs to another cluster.
-pub(crate) const STRANGER: ErrorKind = ErrorKind::Unsupported;
+pub(crate) const OTHER_CLUSTER_ERROR: ErrorKind = ErrorKind::Unsupported;
 
 /// A handshake error: the peer with this id belongs to no cluster.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ impl NoCluster {
 
 /// The identity and settings that this node uses in every handshake.
 #[derive(Clone)]
-pub(crate) struct Introduction {
+pub(crate) struct HandshakeContext {
     pub(crate) cluster_name: String,
     pub(crate) name: String,
     /// The TLS and secret settings for peer links.
@@ -63,10 +63,10 @@ pub(crate) struct Introduction {
     pub(crate) failures: Arc<LinkFailures>,
 }
 
-impl Introduction {
-    pub(crate) fn of(server: &Server) -> Introduction {
+impl HandshakeContext {
+    pub(crate) fn of(server: &Server) -> HandshakeContext {
         let config = server.settings().config();
-        Introduction {
+        HandshakeContext {
             cluster_name: config.cluster_name.clone(),
             name: config.node_name.clone(),
             policy: LinkPolicy {
@@ -79,14 +79,18 @@ impl Introduction {
     }
 
     /// Returns the handshake parameters of a running member.
-    pub(crate) fn hello(&self, node: &Node) -> Greeting {
+    pub(crate) fn dial_options(&self, node: &Node) -> DialOptions {
         let membership = node.membership();
-        self.hello_as(Some(membership.cluster), membership.members.get(&node.me))
+        self.startup_dial_options(Some(membership.cluster), membership.members.get(&node.me))
     }
 
     /// Returns the handshake parameters for use during startup. Without a `cluster`, they request to join one.
-    pub(crate) fn hello_as(&self, cluster: Option<ClusterId>, member: Option<&Member>) -> Greeting {
-        Greeting {
+    pub(crate) fn startup_dial_options(
+        &self,
+        cluster: Option<ClusterId>,
+        member: Option<&Member>,
+    ) -> DialOptions {
+        DialOptions {
             introduction: self.clone(),
             cluster,
             member: member.cloned(),
@@ -96,19 +100,23 @@ impl Introduction {
 }
 
 /// The parameters of one outgoing handshake.
-pub(crate) struct Greeting {
-    introduction: Introduction,
+pub(crate) struct DialOptions {
+    introduction: HandshakeContext,
     cluster: Option<ClusterId>,
     member: Option<Member>,
     /// The id and name of the member that is expected at the address.
     seeks: Option<(NodeId, String)>,
 }
 
-impl Greeting {
+impl DialOptions {
     /// Records the success or failure of a handshake with a member.
-    pub(crate) fn record(&self, member: NodeId, error: Option<&Error>) {
-        let is_refusal =
-            |error: &&Error| matches!(error.kind(), ErrorKind::PermissionDenied | STRANGER);
+    pub(crate) fn record_outcome(&self, member: NodeId, error: Option<&Error>) {
+        let is_refusal = |error: &&Error| {
+            matches!(
+                error.kind(),
+                ErrorKind::PermissionDenied | OTHER_CLUSTER_ERROR
+            )
+        };
         let why = error.filter(is_refusal).map(Error::to_string);
         self.introduction
             .failures
@@ -116,8 +124,8 @@ impl Greeting {
     }
 
     /// Sets the member that is expected at the dialled address.
-    pub(crate) fn seeking(self, peer: &Member) -> Greeting {
-        Greeting {
+    pub(crate) fn with_expected_peer(self, peer: &Member) -> DialOptions {
+        DialOptions {
             seeks: Some((peer.id, peer.name.clone())),
             ..self
         }
@@ -141,26 +149,30 @@ pub struct Welcome {
 impl Welcome {
     /// Returns the connection if the peer is the `expected` member: see rule 15 (identity).
     pub(crate) fn link_to(self, expected: NodeId) -> std::io::Result<(Stream, Protection)> {
-        check_sender(&self.membership, self.sender, expected).map_err(|why| objected(&why))?;
+        check_sender(&self.membership, self.sender, expected)
+            .map_err(|why| refusal_to_error(&why))?;
         Ok((self.stream, self.protection))
     }
 }
 
-/// How long sent data may stay unacknowledged (`TCP_USER_TIMEOUT`). `IDLE` has the keepalive time, interval and retries.
-const UNACKNOWLEDGED: Duration = Duration::from_secs(10);
-const IDLE: (Duration, Duration, u32) = (Duration::from_secs(10), Duration::from_secs(3), 3);
+/// How long sent data may stay unacknowledged (`TCP_USER_TIMEOUT`).
+const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(10);
+const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+const KEEPALIVE_RETRIES: u32 = 3;
 
 /// Sets the socket options of a peer link, skipping those that the system lacks.
-pub(super) fn tune(stream: &TcpStream) {
+pub(super) fn set_socket_options(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let socket = SockRef::from(stream);
-    let (idle, pause, times) = IDLE;
-    let keepalive = TcpKeepalive::new().with_time(idle);
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME);
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "macos"))]
-    let keepalive = keepalive.with_interval(pause).with_retries(times);
+    let keepalive = keepalive
+        .with_interval(KEEPALIVE_INTERVAL)
+        .with_retries(KEEPALIVE_RETRIES);
     let _ = socket.set_tcp_keepalive(&keepalive);
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    let _ = socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+    let _ = socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT));
     // Limit the unsent data in the kernel's socket buffer. The rest stays in this process's queue, where a ping can be sent ahead
     // of it.
     #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -168,32 +180,34 @@ pub(super) fn tune(stream: &TcpStream) {
 }
 
 /// Makes closing a stalled connection discard its unsent data, which could otherwise arrive after the network recovers.
-pub(super) fn abandon(stream: &TcpStream) {
+pub(super) fn discard_unsent_on_close(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
 /// Connects to a peer and performs the handshake.
-pub(crate) async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
+pub(crate) async fn dial(addr: &str, greeting: &DialOptions) -> std::io::Result<Welcome> {
     let policy = &greeting.introduction.policy;
-    let connect = || async { TcpStream::connect(addr).await.inspect(tune) };
-    let plain = || async { greet(Stream::Plain(connect().await?), greeting).await };
+    let connect = || async { TcpStream::connect(addr).await.inspect(set_socket_options) };
+    let plain = || async { initiate_handshake(Stream::Plain(connect().await?), greeting).await };
     if policy.encryption() == Requirement::No {
         return plain().await;
     }
     let handshake = policy.tls.connect(connect().await?);
     if policy.encryption() == Requirement::Yes {
-        return greet(handshake.await.map_err(explain_tls)?, greeting)
+        return initiate_handshake(handshake.await.map_err(explain_tls)?, greeting)
             .await
             .map_err(explain_tls);
     }
     let Ok(Ok(stream)) = timeout(OPTIONAL_TLS_TIMEOUT, handshake).await else {
         return plain().await;
     };
-    match greet(stream, greeting).await {
+    match initiate_handshake(stream, greeting).await {
         Err(error) if NoCluster::sender(&error).is_some() => Err(error),
         // TLS is optional here, so retry in plaintext. The error may mean that the peer rejected this node's certificate, which
         // TLS 1.3 reports only after the handshake.
-        Err(error) if ![DISMISSED, STRANGER].contains(&error.kind()) => plain().await,
+        Err(error) if ![DISMISSED_ERROR, OTHER_CLUSTER_ERROR].contains(&error.kind()) => {
+            plain().await
+        }
         welcome => welcome,
     }
 }
@@ -204,7 +218,7 @@ fn explain_tls(error: Error) -> Error {
         .get_ref()
         .and_then(|inner| inner.downcast_ref::<rustls::Error>())
     {
-        Some(why) => refusal(&format!(
+        Some(why) => permission_error(&format!(
             "TLS failed ({}): both sides need tls-cluster, and must trust each other's certificate authority",
             crate::tls::describe(why)
         )),
@@ -216,7 +230,7 @@ fn explain_tls(error: Error) -> Error {
 /// create its own cluster.
 pub(crate) async fn refuse_encryption(socket: TcpStream) {
     let mut stream = Stream::Plain(socket);
-    refuse(&mut stream, Objection::Encryption).await;
+    refuse(&mut stream, HandshakeRefusal::Encryption).await;
     let _ = stream.shutdown().await;
     let _ = timeout(
         IDENTIFY_TIMEOUT,
@@ -226,12 +240,15 @@ pub(crate) async fn refuse_encryption(socket: TcpStream) {
 }
 
 /// The dialler's side of the handshake.
-async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welcome> {
+async fn initiate_handshake(
+    mut stream: Stream,
+    greeting: &DialOptions,
+) -> std::io::Result<Welcome> {
     let member = greeting
         .member
         .clone()
         .ok_or_else(|| Error::new(ErrorKind::NotFound, "this node is not a cluster member"))?;
-    let Introduction {
+    let HandshakeContext {
         cluster_name,
         policy,
         ..
@@ -250,14 +267,14 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
     let transcript = [&hello[..], &stream.channel_binding()?].concat();
     let (nonce, proof) = match receive(&mut stream, &mut input).await? {
         HandshakeStep::Challenge { nonce, proof } => (nonce, proof),
-        HandshakeStep::Refused(why) => return Err(objected(&why)),
-        _ => return Err(refusal("unexpected handshake message")),
+        HandshakeStep::Refused(why) => return Err(refusal_to_error(&why)),
+        _ => return Err(permission_error("unexpected handshake message")),
     };
     let proved = policy
         .secrets()
         .into_iter()
         .find(|secret| secret.accepts(&proof, Prover::Acceptor, &transcript, &nonce));
-    let secret = proved.ok_or_else(|| objected(&Objection::Secret))?;
+    let secret = proved.ok_or_else(|| refusal_to_error(&HandshakeRefusal::Secret))?;
     send(
         &mut stream,
         &HandshakeStep::Proof(secret.proof(Prover::Dialler, &transcript, &nonce)),
@@ -278,11 +295,11 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
             } => {
                 let Some(sender) = sender else {
                     // Such a version does not say which member it is.
-                    let mut others = membership.present().filter(|it| it.id != me);
+                    let mut others = membership.current_members().filter(|it| it.id != me);
                     let old = others
                         .find(|it| expected.map_or(!is_supported(it.features), |id| id == it.id));
                     let name = old.map_or("at this address", |it| &it.name);
-                    return Err(objected(&Objection::TooOld(name.to_owned())));
+                    return Err(refusal_to_error(&HandshakeRefusal::TooOld(name.to_owned())));
                 };
                 return Ok(Welcome {
                     stream,
@@ -294,9 +311,9 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
                 });
             }
             HandshakeStep::NoCluster(id) => return Err(Error::other(NoCluster(id))),
-            HandshakeStep::Dismissed(why) => return Err(Error::new(DISMISSED, why)),
-            HandshakeStep::Refused(why) => return Err(objected(&why)),
-            _ => return Err(refusal("unexpected handshake message")),
+            HandshakeStep::Dismissed(why) => return Err(Error::new(DISMISSED_ERROR, why)),
+            HandshakeStep::Refused(why) => return Err(refusal_to_error(&why)),
+            _ => return Err(permission_error("unexpected handshake message")),
         }
     }
 }
@@ -306,13 +323,13 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
 pub(crate) async fn accept(
     stream: &mut Stream,
     node: &Node,
-    introduction: &Introduction,
+    introduction: &HandshakeContext,
 ) -> std::io::Result<(Member, Protection, BytesMut)> {
     let mut input = BytesMut::new();
     let (hello, transcript) = receive_hello(stream, &mut input).await?;
     let membership = node.membership();
-    let objection = hello.objection(&introduction.cluster_name, Some(membership.cluster));
-    let claims = hello.claims(
+    let objection = hello.refusal_reason(&introduction.cluster_name, Some(membership.cluster));
+    let claims = hello.claims_for_other_cluster(
         &introduction.cluster_name,
         membership.cluster,
         &introduction.name,
@@ -324,7 +341,7 @@ pub(crate) async fn accept(
     let is_itself =
         |own: &Member| (own.id, own.incarnation) == (hello.member.id, hello.member.incarnation);
     if membership.members.get(&node.me).is_some_and(is_itself) {
-        return Err(refuse(stream, Objection::Itself).await);
+        return Err(refuse(stream, HandshakeRefusal::Itself).await);
     }
     let mut member = hello.member.clone();
     if member.host.is_empty() {
@@ -337,7 +354,7 @@ pub(crate) async fn accept(
             .to_string();
     }
     if let Some(clusters) = objection {
-        introduction.claims.make(ClusterClaim {
+        introduction.claims.record(ClusterClaim {
             at: member.peer_addr(),
             clusters: clusters.to_string(),
         });
@@ -348,11 +365,11 @@ pub(crate) async fn accept(
         .admit(member.clone(), hello.cluster.is_none())
         .await
     {
-        Ok(Reception::New) => None,
-        Ok(Reception::Known(former)) => Some(former),
-        Ok(Reception::Dismissed(why)) => {
+        Ok(AdmitOutcome::New) => None,
+        Ok(AdmitOutcome::Known(former)) => Some(former),
+        Ok(AdmitOutcome::Dismissed(why)) => {
             send(stream, &HandshakeStep::Dismissed(why.clone())).await?;
-            return Err(refusal(&why));
+            return Err(permission_error(&why));
         }
         Err(why) => return Err(refuse(stream, why).await),
     };
@@ -384,7 +401,7 @@ pub(crate) async fn accept(
             input,
         ))
     } else {
-        Err(refusal(
+        Err(permission_error(
             "the joining node has the name of an existing member, and will reconnect with that member's id",
         ))
     }
@@ -394,11 +411,11 @@ pub(crate) async fn accept(
 pub(crate) async fn accept_without_cluster(
     stream: &mut Stream,
     me: NodeId,
-    introduction: &Introduction,
+    introduction: &HandshakeContext,
 ) -> std::io::Result<()> {
     let mut input = BytesMut::new();
     let (hello, transcript) = receive_hello(stream, &mut input).await?;
-    if let Some(why) = hello.objection(&introduction.cluster_name, None) {
+    if let Some(why) = hello.refusal_reason(&introduction.cluster_name, None) {
         return Err(refuse(stream, why).await);
     }
     authenticate(stream, &mut input, &transcript, introduction).await?;
@@ -411,9 +428,9 @@ async fn receive_hello(
     input: &mut BytesMut,
 ) -> std::io::Result<(Hello, Bytes)> {
     let transcript = receive_frame(stream, input).await?;
-    match HandshakeStep::read(transcript.clone()).map_err(invalid)? {
+    match HandshakeStep::read(transcript.clone()).map_err(invalid_data_error)? {
         HandshakeStep::Hello(hello) => Ok((hello, transcript)),
-        _ => Err(refusal("unexpected handshake message")),
+        _ => Err(permission_error("unexpected handshake message")),
     }
 }
 
@@ -422,7 +439,7 @@ async fn authenticate(
     stream: &mut Stream,
     input: &mut BytesMut,
     hello: &[u8],
-    introduction: &Introduction,
+    introduction: &HandshakeContext,
 ) -> std::io::Result<LinkSecret> {
     let nonce = nonce();
     let secret = introduction.policy.secret();
@@ -435,7 +452,7 @@ async fn authenticate(
         {
             Ok(secret)
         }
-        _ => Err(refuse(stream, Objection::Secret).await),
+        _ => Err(refuse(stream, HandshakeRefusal::Secret).await),
     }
 }
 
@@ -451,17 +468,17 @@ async fn send(stream: &mut Stream, step: &HandshakeStep) -> std::io::Result<Byte
 }
 
 async fn receive(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<HandshakeStep> {
-    HandshakeStep::read(receive_frame(stream, input).await?).map_err(invalid)
+    HandshakeStep::read(receive_frame(stream, input).await?).map_err(invalid_data_error)
 }
 
 /// Reads the body of the next frame.
 async fn receive_frame(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<Bytes> {
     loop {
-        if let Some(frame) = take_frame(input).map_err(invalid)? {
+        if let Some(frame) = take_frame(input).map_err(invalid_data_error)? {
             return Ok(frame.body);
         }
         if input.len() > MAX_STEP_BYTES {
-            return Err(refusal("a handshake message is too long"));
+            return Err(permission_error("a handshake message is too long"));
         }
         if stream.read_buf(input).await? == 0 {
             return Err(ErrorKind::UnexpectedEof.into());
@@ -469,19 +486,19 @@ async fn receive_frame(stream: &mut Stream, input: &mut BytesMut) -> std::io::Re
     }
 }
 
-async fn refuse(stream: &mut Stream, why: Objection) -> Error {
+async fn refuse(stream: &mut Stream, why: HandshakeRefusal) -> Error {
     let _ = send(stream, &HandshakeStep::Refused(why.clone())).await;
-    objected(&why)
+    refusal_to_error(&why)
 }
 
-fn objected(why: &Objection) -> Error {
+fn refusal_to_error(why: &HandshakeRefusal) -> Error {
     match why {
-        Objection::OtherCluster(_) => Error::new(STRANGER, why.to_string()),
-        _ => refusal(&why.to_string()),
+        HandshakeRefusal::OtherCluster(_) => Error::new(OTHER_CLUSTER_ERROR, why.to_string()),
+        _ => permission_error(&why.to_string()),
     }
 }
 
-fn refusal(why: &str) -> Error {
+fn permission_error(why: &str) -> Error {
     Error::new(ErrorKind::PermissionDenied, why.to_owned())
 }
 

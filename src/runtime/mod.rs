@@ -44,15 +44,15 @@ use tokio::time::{sleep, timeout};
 use self::closable::ClosableStore;
 use self::env::{TokioEnv, random, wall_ms};
 use self::first_load::{FirstLoad, LoadFile};
-use self::founding::{Halt, Seeds, end_claimed, note_fixed};
-use self::healing::{give_up_store, unreadable};
-use self::keeper::{Ended, Keeper, OpenStore};
+use self::founding::{Halt, Seeds, log_overridden_settings, stop_on_cluster_claim};
+use self::healing::{handle_read_failure, mark_store_for_replacement};
+use self::keeper::{OpenStore, StopReason, StoreMonitor};
 use self::links::Links;
-use self::meeting::{Introduction, Welcome};
+use self::meeting::{HandshakeContext, Welcome};
 use self::pidfile::PidFile;
 use self::sockets::Listeners;
 use self::supervisor::Supervisor;
-use self::vacant::vacant_node;
+use self::vacant::placeholder_node;
 use self::wait_group::WaitGroup;
 use crate::base::id::{ActorId, ClusterId, NodeId};
 use crate::base::timeouts::server::{
@@ -87,7 +87,7 @@ const BLOCKING_THREADS: usize = 32;
 pub struct StartError(pub String);
 
 impl StartError {
-    fn because(error: impl fmt::Display) -> StartError {
+    fn from_error(error: impl fmt::Display) -> StartError {
         StartError(error.to_string())
     }
 }
@@ -116,16 +116,16 @@ pub fn run(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError
     lower_maxclients(&settings);
     // Startup runs twice if the store is damaged. Both runs share this, so a signal during the first also stops the second.
     let stop = Arc::new(Notify::new());
-    match attempt(settings.clone(), stop.clone(), importer) {
-        Err(error) if healing::is_start_repeated(&config) => {
+    match run_once(settings.clone(), stop.clone(), importer) {
+        Err(error) if healing::should_retry_start(&config) => {
             tracing::error!("{error}");
-            attempt(settings, stop, importer)
+            run_once(settings, stop, importer)
         }
         ended => ended,
     }
 }
 
-fn attempt(
+fn run_once(
     settings: Arc<Settings>,
     stop: Arc<Notify>,
     importer: LoadFile,
@@ -138,10 +138,10 @@ fn attempt(
         .max_blocking_threads(BLOCKING_THREADS)
         .thread_name("redynamo-io")
         .build()
-        .map_err(StartError::because)?;
+        .map_err(StartError::from_error)?;
     let ended = runtime.block_on(serve(settings, renames, stop, importer));
     // The node has stopped, so shut down the Tokio runtime without running its remaining tasks to completion.
-    if healing::is_start_repeated(&config) {
+    if healing::should_retry_start(&config) {
         // Wait for the ports to be released before the next start attempt.
         runtime.shutdown_timeout(COMMITTER_STOP_TIMEOUT);
     } else {
@@ -150,7 +150,7 @@ fn attempt(
     match ended {
         Ok(()) => Ok(()),
         Err(Halt::Failed(error)) => Err(error),
-        Err(Halt::Restart(join)) => Err(founding::restart(&config, join)),
+        Err(Halt::Restart(join)) => Err(founding::discard_store_and_restart(&config, join)),
     }
 }
 
@@ -185,7 +185,7 @@ async fn serve(
     importer: LoadFile,
 ) -> Result<(), Halt> {
     let config = settings.config();
-    watch_for_the_end(&config, &stop)?;
+    watch_shutdown_signals(&config, &stop)?;
     let mut listeners = Listeners::bind(&config)?;
     // Create the data directory first, since it may hold the Unix socket and the pid file.
     std::fs::create_dir_all(&config.dir).map_err(|error| {
@@ -197,7 +197,7 @@ async fn serve(
     let supervisor = Supervisor::find(config.supervised);
     let links = Arc::new(Links::new(memory_shares(&config).peer_link));
     let env = Arc::new(TokioEnv::new(links.clone()));
-    let current = CurrentNode::new(vacant_node(&config, env.clone())?);
+    let current = CurrentNode::new(placeholder_node(&config, env.clone())?);
     let server = Server::new(current.clone(), settings.clone(), stop.clone(), renames);
     server
         .tls()
@@ -208,19 +208,19 @@ async fn serve(
     listeners.serve(&server);
     tokio::spawn(server.logins().clone().watch_logins());
     let store = open_store(&config)?;
-    let introduction = Introduction::of(&server);
+    let introduction = HandshakeContext::of(&server);
     let me = own_member(&*store, &config)?;
     let seeds = Seeds::of(&config);
     let joined = tokio::select! {
         biased;
         () = stop.notified() => return Ok(()),
-        joined = members(&*store, &config, &introduction, me, &seeds, &listeners) => joined?,
+        joined = establish_membership(&*store, &config, &introduction, me, &seeds, &listeners) => joined?,
     };
     let (membership, me, load) = (joined.membership, joined.me, joined.load);
     server
         .shared()
         .read(&*store)
-        .map_err(|error| unreadable(&config, &error))?;
+        .map_err(|error| handle_read_failure(&config, &error))?;
     let replica = open_replica(&config, store.clone(), &membership, joined.returning)?;
     let replica = Arc::new(replica);
     let open = OpenStore {
@@ -228,8 +228,8 @@ async fn serve(
         store,
     };
     let node = Node::new(env.clone(), replica, membership, me, node_options(&config));
-    node.members.remembers(joined.last_incarnation);
-    node.members.keep_membership();
+    node.members.set_last_incarnation(joined.last_incarnation);
+    node.members.store_current_membership();
     server.switch_to(node.clone());
     node.start();
     if let Some(load) = &load {
@@ -242,27 +242,31 @@ async fn serve(
     listeners.serve_peers(&current, &links, &introduction);
     tokio::select! {
         biased;
-        () = stop.notified() => return Ok(end(&node, open)?),
-        why = node.members.dismissed() => return Ok(end_dismissed(&node, open, why)?),
-        claim = introduction.claimed(&current) => return Err(match load {
+        () = stop.notified() => return Ok(shut_down(&node, open)?),
+        why = node.members.wait_for_dismissal() => return Ok(shut_down_dismissed(&node, open, why)?),
+        claim = introduction.wait_for_cluster_claim(&current) => return Err(match load {
             // Another cluster lists this node as a member. The store can be discarded to join it, because all its keys were
             // imported from a Redis file that still exists.
-            Some(_) => end(&node, open).map(|()| founding::give_way(&config, claim))?,
-            None => end_claimed(&node, open, &config, claim)?,
+            Some(_) => shut_down(&node, open).map(|()| founding::request_rejoin(&config, claim))?,
+            None => stop_on_cluster_claim(&node, open, &config, claim)?,
         }),
         () = discover_peers(&current, &links, &introduction, joined.founded) => {}
     }
-    tokio::spawn(discovery::keep_searching(
+    tokio::spawn(discovery::search_loop(
         seeds,
         introduction.clone(),
         current.clone(),
     ));
-    tokio::spawn(links.clone().keep(current.clone(), introduction.clone()));
+    tokio::spawn(
+        links
+            .clone()
+            .maintain_links(current.clone(), introduction.clone()),
+    );
     server
         .shared()
         .take_up(&*open.store)
         .await
-        .map_err(|error| unreadable(&config, &error))?;
+        .map_err(|error| handle_read_failure(&config, &error))?;
     server.open();
     server.spawn_background_tasks();
     tokio::spawn(schedule::run(server.clone()));
@@ -271,20 +275,20 @@ async fn serve(
     if let Some(port) = config.port {
         tracing::info!("try: redis-cli -p {port} ping");
     }
-    supervisor.ready();
+    supervisor.notify_ready();
     drop(node);
-    guard::begin(current.clone(), settings.clone()).map_err(StartError::because)?;
-    let mut keeper = Keeper::new(server.clone(), env, links, open);
+    guard::start_watchdog(current.clone(), settings.clone()).map_err(StartError::from_error)?;
+    let mut keeper = StoreMonitor::new(server.clone(), env, links, open);
     let ended = tokio::select! {
         biased;
         () = stop.notified() => None,
         ended = keeper.run() => Some(ended),
-        claim = introduction.claimed(&current) => {
-            return Err(end_claimed(&current.get(), keeper.into_store(), &config, claim)?);
+        claim = introduction.wait_for_cluster_claim(&current) => {
+            return Err(stop_on_cluster_claim(&current.get(), keeper.into_store(), &config, claim)?);
         }
     };
-    supervisor.stopping();
-    if !matches!(ended, Some(Ended::Lost(_))) {
+    supervisor.notify_stopping();
+    if !matches!(ended, Some(StopReason::Lost(_))) {
         tokio::select! {
             biased;
             // A second stop request skips waiting for clients to leave.
@@ -294,9 +298,9 @@ async fn serve(
     }
     let node = current.get();
     match ended {
-        None => end(&node, keeper.into_store())?,
-        Some(Ended::Dismissed(why)) => end_dismissed(&node, keeper.into_store(), why)?,
-        Some(Ended::Lost(error)) => return Err(error.into()),
+        None => shut_down(&node, keeper.into_store())?,
+        Some(StopReason::Dismissed(why)) => shut_down_dismissed(&node, keeper.into_store(), why)?,
+        Some(StopReason::Lost(error)) => return Err(error.into()),
     }
     // Close the listening ports before the client connections: a client may restart the node as soon as it is disconnected, and
     // the ports must then be free. The timeout uses a blocking thread, as a script may block Tokio's timers.
@@ -313,27 +317,29 @@ async fn serve(
 async fn discover_peers(
     current: &CurrentNode,
     links: &Links,
-    introduction: &Introduction,
+    introduction: &HandshakeContext,
     founded: bool,
 ) {
     if founded {
         sleep(BE_CLAIMED_TIMEOUT).await;
     }
-    links.first_attempts(current, introduction).await;
+    links.wait_for_first_attempts(current, introduction).await;
     let node = current.get();
-    if node.is_isolated() && discovery::search(introduction, &node).await {
+    if node.is_isolated() && discovery::search_missing_members(introduction, &node).await {
         let met = node.liveness.wait_until(|| !node.is_isolated());
         let _ = timeout(BE_KNOWN_TIMEOUT, met).await;
     }
     node.gossip.ping_all().await;
-    let known = node.liveness.wait_until(|| node.liveness.is_known_to_all());
+    let known = node
+        .liveness
+        .wait_until(|| node.liveness.is_seen_live_by_all());
     // Wait until all live peers consider this node live, but ignore a timeout, so that a peer that cannot reach this node does
     // not block startup.
     let _ = timeout(BE_KNOWN_TIMEOUT, known).await;
 }
 
 /// Stops the node, syncs all data and writes the clean-shutdown marker.
-fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
+fn shut_down(node: &Node, open: OpenStore) -> Result<(), StartError> {
     let replica = node.replica();
     tracing::info!("User requested shutdown...");
     node.stop();
@@ -347,7 +353,7 @@ fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
         ));
     }
     open.committing.wait(Duration::MAX);
-    match replica.retire() {
+    match replica.record_clean_shutdown() {
         Ok(()) => tracing::info!("redynamo is now ready to exit, bye bye..."),
         Err(error) => return Err(StartError(format!("unclean shutdown: {error}"))),
     }
@@ -355,8 +361,8 @@ fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
 }
 
 /// Stops a node that has ceased to be a member. Returns an error unless it left on request.
-fn end_dismissed(node: &Node, open: OpenStore, why: String) -> Result<(), StartError> {
-    end(node, open)?;
+fn shut_down_dismissed(node: &Node, open: OpenStore, why: String) -> Result<(), StartError> {
+    shut_down(node, open)?;
     if node.members.has_left() {
         tracing::info!("{why}");
         return Ok(());
@@ -365,9 +371,9 @@ fn end_dismissed(node: &Node, open: OpenStore, why: String) -> Result<(), StartE
 }
 
 /// Notifies `stop` on SIGTERM, on SIGINT and, with `exit-with-stdin`, when standard input closes.
-fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartError> {
+fn watch_shutdown_signals(config: &Config, stop: &Arc<Notify>) -> Result<(), StartError> {
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
-        let mut signals = signal(kind).map_err(StartError::because)?;
+        let mut signals = signal(kind).map_err(StartError::from_error)?;
         let stop = stop.clone();
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
@@ -377,7 +383,7 @@ fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartErr
         });
     }
     // Ignore SIGHUP from a closed terminal or log rotation. The log file is reopened for each line anyway.
-    let mut hangups = signal(SignalKind::hangup()).map_err(StartError::because)?;
+    let mut hangups = signal(SignalKind::hangup()).map_err(StartError::from_error)?;
     tokio::spawn(async move {
         while hangups.recv().await.is_some() {
             tracing::info!("Received SIGHUP, which is ignored");
@@ -385,7 +391,7 @@ fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartErr
     });
     if config.exit_with_stdin {
         let stop = stop.clone();
-        lifeline::when_stdin_closes(move || stop.notify_one()).map_err(StartError::because)?;
+        lifeline::when_stdin_closes(move || stop.notify_one()).map_err(StartError::from_error)?;
     }
     Ok(())
 }
@@ -410,8 +416,8 @@ fn open_store(config: &Config) -> Result<Arc<ClosableStore>, StartError> {
         }
     };
     let store = opened.map_err(|error| match error {
-        OpenError::Damaged { what, .. } => give_up_store(config, what),
-        error => StartError::because(error),
+        OpenError::Damaged { what, .. } => mark_store_for_replacement(config, what),
+        error => StartError::from_error(error),
     })?;
     tracing::info!(
         "Data directory {}: {} bytes on disk",
@@ -428,7 +434,7 @@ fn open_replica(
     returning: bool,
 ) -> Result<Replica, StartError> {
     let began = Instant::now();
-    let replica = replica_over(config, store, membership, returning)?;
+    let replica = build_replica(config, store, membership, returning)?;
     let keys = count_keys(&replica);
     tracing::info!(
         "DB loaded: {keys} keys in {:.3} seconds",
@@ -438,11 +444,11 @@ fn open_replica(
 }
 
 fn count_keys(replica: &Replica) -> u64 {
-    let tallies = replica.regions().map(|region| replica.tally(region));
+    let tallies = replica.regions().map(|region| replica.key_counts(region));
     tallies.map(|tally| tally.keys).sum()
 }
 
-fn replica_over(
+fn build_replica(
     config: &Config,
     store: Arc<dyn Store>,
     membership: &Membership,
@@ -471,8 +477,8 @@ fn replica_over(
         },
     };
     Replica::open(store, options).map_err(|error| match error {
-        replica::ReplicaOpenError::Store(error) => unreadable(config, &error),
-        replica::ReplicaOpenError::Damaged(what) => give_up_store(config, what),
+        replica::ReplicaOpenError::Store(error) => handle_read_failure(config, &error),
+        replica::ReplicaOpenError::Damaged(what) => mark_store_for_replacement(config, what),
         error @ replica::ReplicaOpenError::Database(_) => {
             StartError(format!("{}: {error}", config.dir.display()))
         }
@@ -481,7 +487,7 @@ fn replica_over(
 
 /// Starts the committer's threads: one for commits, and one for syncs and store maintenance.
 fn start_committing(committer: &Committer) -> Result<WaitGroup, StartError> {
-    committer.let_waiters_lead();
+    committer.enable_commit_by_waiters();
     let (threads, token) = WaitGroup::new();
     let start = |name: &str, work: fn(&Committer)| {
         let (committer, token) = (committer.clone(), token.clone());
@@ -490,7 +496,7 @@ fn start_committing(committer: &Committer) -> Result<WaitGroup, StartError> {
             drop((committer, token));
         };
         let thread = std::thread::Builder::new().name(name.to_owned());
-        thread.spawn(run).map_err(StartError::because)
+        thread.spawn(run).map_err(StartError::from_error)
     };
     start("redynamo-commit", Committer::run)?;
     start("redynamo-sync", Committer::run_sync)?;
@@ -499,13 +505,18 @@ fn start_committing(committer: &Committer) -> Result<WaitGroup, StartError> {
 
 /// Returns this node's own membership record. Generates and stores an id at the first start.
 fn own_member(store: &dyn Store, config: &Config) -> Result<Member, StartError> {
-    let unreadable = |error: StoreError| unreadable(config, &error);
+    let unreadable = |error: StoreError| handle_read_failure(config, &error);
     let stored = store.get(Space::Node, NODE_ID_KEY).map_err(unreadable)?;
     let id = match stored.as_deref().map(<[u8; 8]>::try_from) {
         Some(Ok(raw)) => NodeId(u64::from_be_bytes(raw)),
-        Some(Err(_)) => return Err(give_up_store(config, "the node's id cannot be read")),
+        Some(Err(_)) => {
+            return Err(mark_store_for_replacement(
+                config,
+                "the node's id cannot be read",
+            ));
+        }
         None if store.mark().map_err(unreadable)?.is_some() => {
-            return Err(give_up_store(
+            return Err(mark_store_for_replacement(
                 config,
                 "all rows are missing, though the MARK file shows that the directory was used before",
             ));
@@ -537,18 +548,18 @@ fn own_member(store: &dyn Store, config: &Config) -> Result<Member, StartError> 
 
 fn new_id(store: &dyn Store) -> Result<NodeId, StartError> {
     let id = NodeId(random());
-    keep_id(store, id).map(|()| id)
+    store_node_id(store, id).map(|()| id)
 }
 
-fn keep_id(store: &dyn Store, id: NodeId) -> Result<(), StartError> {
+fn store_node_id(store: &dyn Store, id: NodeId) -> Result<(), StartError> {
     let change = crate::storage::Change::put(Space::Node, NODE_ID_KEY, id.0.to_be_bytes().to_vec());
     store
         .write(vec![change], crate::storage::Durability::Synced)
-        .map_err(StartError::because)
+        .map_err(StartError::from_error)
 }
 
 /// The cluster membership and this node's identity, as determined at startup.
-struct Joined {
+struct StartupMembership {
     membership: Membership,
     me: NodeId,
     /// This node's previous incarnation number as stored on disk; 0 if none, `u64::MAX` after joining with an empty directory.
@@ -561,33 +572,37 @@ struct Joined {
 }
 
 /// Loads the stored membership, or else joins or creates a cluster.
-async fn members(
+async fn establish_membership(
     store: &dyn Store,
     config: &Config,
-    introduction: &Introduction,
+    introduction: &HandshakeContext,
     me: Member,
     seeds: &Seeds,
     listeners: &Listeners,
-) -> Result<Joined, Halt> {
+) -> Result<StartupMembership, Halt> {
     let stored = store
         .get(Space::Node, MEMBERSHIP_KEY)
-        .map_err(|error| unreadable(config, &error))?;
+        .map_err(|error| handle_read_failure(config, &error))?;
     if let Some(raw) = stored {
         let mut reader = crate::base::codec::Reader::new(raw);
         let mut membership = Membership::read(&mut reader).map_err(|error| {
-            give_up_store(config, format!("cannot read the member list: {error}"))
+            mark_store_for_replacement(config, format!("cannot read the member list: {error}"))
         })?;
-        note_fixed(config, &membership);
-        if membership.present().all(|member| member.id == me.id) {
-            check_alone(store, config, introduction, &membership, &me, &seeds.others).await?;
+        log_overridden_settings(config, &membership);
+        if membership
+            .current_members()
+            .all(|member| member.id == me.id)
+        {
+            check_no_other_cluster(store, config, introduction, &membership, &me, &seeds.others)
+                .await?;
         }
         let id = me.id;
         let last_incarnation = membership
             .members
             .get(&id)
             .map_or(0, |former| former.incarnation);
-        take_place(&mut membership, me)?;
-        return Ok(Joined {
+        register_new_incarnation(&mut membership, me)?;
+        return Ok(StartupMembership {
             membership,
             me: id,
             last_incarnation,
@@ -609,15 +624,15 @@ async fn members(
             membership.cluster,
             membership.members.len()
         );
-        note_fixed(config, &membership);
-        first_load::skip(config, "this node has joined a cluster");
-        server::users::store_joined(store, &users).map_err(StartError::because)?;
-        let me = adopt(store, &membership, me)?;
+        log_overridden_settings(config, &membership);
+        first_load::warn_not_loaded(config, "this node has joined a cluster");
+        server::users::store_joined(store, &users).map_err(StartError::from_error)?;
+        let me = adopt_replaced_id(store, &membership, me)?;
         let id = me.id;
         if former.is_some() {
-            take_place(&mut membership, me)?;
+            register_new_incarnation(&mut membership, me)?;
         }
-        return Ok(Joined {
+        return Ok(StartupMembership {
             membership,
             me: id,
             last_incarnation: u64::MAX,
@@ -648,7 +663,7 @@ async fn members(
     };
     let load = FirstLoad::prepare(config)?;
     let founded = config.cluster_secret.is_some() || load.is_some();
-    Ok(Joined {
+    Ok(StartupMembership {
         membership,
         me: id,
         last_incarnation: 0,
@@ -659,18 +674,19 @@ async fn members(
 }
 
 /// Checks whether a node without peers is configured to join another cluster, or is listed as a member by one.
-async fn check_alone(
+async fn check_no_other_cluster(
     store: &dyn Store,
     config: &Config,
-    introduction: &Introduction,
+    introduction: &HandshakeContext,
     membership: &Membership,
     me: &Member,
     seeds: &[String],
 ) -> Result<(), Halt> {
-    let unreadable = |error: StoreError| unreadable(config, &error);
-    let rival = founding::rival(store).map_err(unreadable)?;
+    let unreadable = |error: StoreError| handle_read_failure(config, &error);
+    let rival = founding::stored_claimant_address(store).map_err(unreadable)?;
     let asked: Vec<String> = rival.into_iter().chain(seeds.iter().cloned()).collect();
-    let Some(claim) = discovery::find_strangers(&asked, introduction, membership, me).await else {
+    let Some(claim) = discovery::find_other_cluster(&asked, introduction, membership, me).await
+    else {
         return Ok(());
     };
     if store
@@ -681,19 +697,25 @@ async fn check_alone(
         let join = Some(claim.at).filter(|at| !seeds.contains(at));
         return Err(Halt::Restart(join));
     }
-    Err(Halt::Failed(founding::two_truths(config, &claim, "data")))
+    Err(Halt::Failed(founding::cluster_conflict_error(
+        config, &claim, "data",
+    )))
 }
 
 /// If the cluster admitted this empty node as the replacement for a member of the same name, stores that member's id and returns
 /// `me` with that id. Otherwise returns `me` unchanged.
-fn adopt(store: &dyn Store, membership: &Membership, me: Member) -> Result<Member, StartError> {
-    match membership.named(&me.name) {
+fn adopt_replaced_id(
+    store: &dyn Store,
+    membership: &Membership,
+    me: Member,
+) -> Result<Member, StartError> {
+    match membership.member_named(&me.name) {
         Some(former) if !membership.members.contains_key(&me.id) => {
             tracing::info!(
                 "This node takes the place of member {} with the same name, without that member's data",
                 former.id
             );
-            keep_id(store, former.id)?;
+            store_node_id(store, former.id)?;
             Ok(Member {
                 id: former.id,
                 ..me
@@ -704,7 +726,7 @@ fn adopt(store: &dyn Store, membership: &Membership, me: Member) -> Result<Membe
 }
 
 /// Replaces this node's membership record with one of a higher incarnation, even if the clock was set back.
-fn take_place(membership: &mut Membership, mut me: Member) -> Result<(), StartError> {
+fn register_new_incarnation(membership: &mut Membership, mut me: Member) -> Result<(), StartError> {
     let former = membership.members.get(&me.id);
     if former.is_some_and(|former| !former.is_present()) {
         return Err(StartError(format!(

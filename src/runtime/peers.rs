@@ -14,9 +14,11 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::yield_now;
 use tokio::time::{Duration, Instant, timeout};
 
-use super::files::place_last;
-use super::links::{Links, invalid};
-use super::meeting::{Introduction, accept, accept_without_cluster, refuse_encryption, tune};
+use super::files::move_to_high_descriptor;
+use super::links::{Links, invalid_data_error};
+use super::meeting::{
+    HandshakeContext, accept, accept_without_cluster, refuse_encryption, set_socket_options,
+};
 use super::outbox::Outbox;
 use super::protection::LinkPolicy;
 use crate::base::id::NodeId;
@@ -61,7 +63,7 @@ impl Answers {
     }
 
     /// Waits until the queued responses are within their size limit.
-    async fn keep_up(&self) {
+    async fn wait_for_capacity(&self) {
         while self.out.lock().len() > MAX_ANSWER_BYTES.min(HEADROOM.limit() / 64) {
             self.written.notified().await;
         }
@@ -73,7 +75,7 @@ pub(crate) async fn accept_peers(
     listener: TcpListener,
     current: CurrentNode,
     links: Arc<Links>,
-    introduction: Introduction,
+    introduction: HandshakeContext,
 ) {
     let places = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     while let Ok(place) = places.clone().acquire_owned().await {
@@ -100,7 +102,7 @@ pub(crate) async fn accept_peers(
 pub(crate) async fn answer_without_cluster(
     listeners: &[TcpListener],
     me: NodeId,
-    introduction: &Introduction,
+    introduction: &HandshakeContext,
 ) -> Infallible {
     let connections = listeners
         .iter()
@@ -108,7 +110,7 @@ pub(crate) async fn answer_without_cluster(
     let answers =
         select_all(connections).for_each_concurrent(MAX_HANDSHAKES, |accepted| async move {
             let answer = async {
-                let mut stream = secure(accepted?.0, &introduction.policy).await?;
+                let mut stream = negotiate_tls(accepted?.0, &introduction.policy).await?;
                 accept_without_cluster(&mut stream, me, introduction).await
             };
             if let Ok(Err(error)) = timeout(HANDSHAKE_TIMEOUT, answer).await {
@@ -122,8 +124,8 @@ pub(crate) async fn answer_without_cluster(
 }
 
 /// Accepts TLS according to `tls-cluster`. Rejected peers keep retrying, so a repeated error is logged once a minute.
-async fn secure(socket: TcpStream, policy: &LinkPolicy) -> std::io::Result<Stream> {
-    static LOGGED: Mutex<Option<(String, Instant)>> = Mutex::new(None);
+async fn negotiate_tls(socket: TcpStream, policy: &LinkPolicy) -> std::io::Result<Stream> {
+    static LAST_LOGGED_ERROR: Mutex<Option<(String, Instant)>> = Mutex::new(None);
     let from = socket.peer_addr()?;
     let Refused { error, socket } = match policy
         .tls
@@ -134,7 +136,7 @@ async fn secure(socket: TcpStream, policy: &LinkPolicy) -> std::io::Result<Strea
         Err(refused) => refused,
     };
     let why = error.to_string();
-    let is_known = LOGGED
+    let is_known = LAST_LOGGED_ERROR
         .lock()
         .as_ref()
         .is_some_and(|(last, at)| *last == why && at.elapsed() < Duration::from_secs(60));
@@ -142,7 +144,7 @@ async fn secure(socket: TcpStream, policy: &LinkPolicy) -> std::io::Result<Strea
         tracing::warn!(
             "A connection from {from} is refused on the port for nodes: {why} (see tls-cluster)"
         );
-        *LOGGED.lock() = Some((why, Instant::now()));
+        *LAST_LOGGED_ERROR.lock() = Some((why, Instant::now()));
     }
     if let Some(socket) = socket {
         refuse_encryption(socket).await;
@@ -154,12 +156,16 @@ async fn serve(
     socket: TcpStream,
     current: CurrentNode,
     links: &Links,
-    introduction: Introduction,
+    introduction: HandshakeContext,
     place: OwnedSemaphorePermit,
 ) -> std::io::Result<()> {
-    tune(&socket);
+    set_socket_options(&socket);
     let policy = &introduction.policy;
-    let mut stream = timeout(HANDSHAKE_TIMEOUT, secure(place_last(socket)?, policy)).await??;
+    let mut stream = timeout(
+        HANDSHAKE_TIMEOUT,
+        negotiate_tls(move_to_high_descriptor(socket)?, policy),
+    )
+    .await??;
     let (member, protection, input) = timeout(
         HANDSHAKE_TIMEOUT,
         accept(&mut stream, &current.get(), &introduction),
@@ -167,7 +173,7 @@ async fn serve(
     .await??;
     let _counted = (!protection.tls).then(|| policy.tls.count_plain_link());
     drop(place);
-    links.is_there(member.id);
+    links.skip_reconnect_backoff(member.id);
     let answers = Arc::new(Answers::default());
     let (mut reading, mut writing) = tokio::io::split(stream);
     let write = async {
@@ -190,13 +196,13 @@ async fn serve(
     let read = async {
         let mut input = input;
         loop {
-            while let Some(frame) = take_frame(&mut input).map_err(invalid)? {
-                let request = Request::read(frame.body).map_err(invalid)?;
+            while let Some(frame) = take_frame(&mut input).map_err(invalid_data_error)? {
+                let request = Request::read(frame.body).map_err(invalid_data_error)?;
                 // Look up the current `Node` for each request. A reference held for the whole connection would keep a failed
                 // store from being closed and reopened.
                 let node = current.get();
-                node.replica().keep_up().await;
-                answers.keep_up().await;
+                node.replica().wait_for_commit_queue().await;
+                answers.wait_for_capacity().await;
                 answer(&node, member.id, frame.id, request, &answers);
             }
             input.reserve(16 * 1024);
@@ -211,7 +217,7 @@ async fn serve(
         biased;
         ended = read => ended,
         ended = write => ended,
-        why = policy.revokes(&protection) => Err(why),
+        why = policy.wait_until_disallowed(&protection) => Err(why),
     }
 }
 

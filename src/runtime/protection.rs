@@ -67,7 +67,7 @@ impl LinkPolicy {
 
     /// Waits until the TLS or cluster secret settings have disallowed the peer connection `link` for [`OUTDATED_LINK_GRACE`].
     /// Returns the error with which to close it.
-    pub(crate) async fn revokes(&self, link: &Protection) -> io::Error {
+    pub(crate) async fn wait_until_disallowed(&self, link: &Protection) -> io::Error {
         let counts = || {
             (link.tls || self.encryption() != Requirement::Yes)
                 && self.secrets().contains(&link.secret)

@@ -8,18 +8,18 @@ use tokio::time::sleep;
 
 use super::env::wall_ms;
 use crate::cluster::BACKUP_CUT;
-use crate::node::{BackupStage, Node, Occasion};
+use crate::node::{BackupStage, BackupTrigger, Node};
 use crate::server::Server;
 use crate::storage::backup::catalog::{is_scheduled, scheduled_name};
 
 const TICK: Duration = Duration::from_millis(250);
 /// How long `DYNAMO.BACKUP` keeps showing the previous result before a scheduled backup starts, for clients that poll it.
-const STATUS_STAYS_MS: u64 = 1000;
+const STATUS_RETENTION_MS: u64 = 1000;
 const RETRY_SECONDS: u64 = 60;
 /// How long a node leaves each live node before it to start a scheduled backup.
-const TURN_SECONDS: u64 = 1;
+const STAGGER_SECONDS: u64 = 1;
 /// How late a node may still start a scheduled backup, which would otherwise not show the time in its name.
-const LATEST_SECONDS: u64 = 300;
+const MAX_LATENESS_SECONDS: u64 = 300;
 
 /// Starts each scheduled backup when it is due.
 pub(super) async fn run(server: Arc<Server>) {
@@ -33,20 +33,22 @@ pub(super) async fn run(server: Arc<Server>) {
             .backup
             .schedule
             .as_ref()
-            .and_then(|times| times.before((now + 1).saturating_sub(delay_of(&node))))
+            .and_then(|times| times.before((now + 1).saturating_sub(start_delay_seconds(&node))))
         else {
             attempts = Attempts::since(now);
             continue;
         };
         let status = node.backups.backup_status();
-        let busy = status.is_running() || wall_ms().abs_diff(status.ended_ms) < STATUS_STAYS_MS;
-        if !busy && attempts.begin(due, now, node.backups.last_backup().failed) {
+        let busy = status.is_running() || wall_ms().abs_diff(status.ended_ms) < STATUS_RETENTION_MS;
+        if !busy && attempts.try_begin(due, now, node.backups.last_backup().failed) {
             let cluster = node.membership().cluster;
             let name = scheduled_name(cluster, due);
             let is_later = is_scheduled(cluster, &status.name)
                 && (due..=now).contains(&(status.began_ms / 1000));
             let is_made = status.stage == BackupStage::Written && (status.name == name || is_later);
-            if !is_made && let Err(error) = node.backups.begin_backup(&name, Occasion::Schedule) {
+            if !is_made
+                && let Err(error) = node.backups.begin_backup(&name, BackupTrigger::Schedule)
+            {
                 tracing::warn!("The scheduled backup {name} did not begin: {error}");
                 node.backups.note_backup(None);
             }
@@ -55,16 +57,16 @@ pub(super) async fn run(server: Arc<Server>) {
 }
 
 /// Returns how many seconds after the scheduled time it is this node's turn.
-fn delay_of(node: &Node) -> u64 {
+fn start_delay_seconds(node: &Node) -> u64 {
     let view = node.coordinator.view().load();
-    if !view.all_can(BACKUP_CUT) {
+    if !view.all_support(BACKUP_CUT) {
         return 0;
     }
     let earlier = view
         .nodes
         .keys()
-        .filter(|it| **it < view.me && view.counts(**it));
-    earlier.count() as u64 * TURN_SECONDS
+        .filter(|it| **it < view.me && view.counts_in_quorum(**it));
+    earlier.count() as u64 * STAGGER_SECONDS
 }
 
 /// Decides when to start or retry a scheduled backup. Times are Unix seconds.
@@ -85,8 +87,8 @@ impl Attempts {
     }
 
     /// Returns whether to start or retry the backup scheduled for `due`.
-    fn begin(&mut self, due: u64, now: u64, failed: bool) -> bool {
-        if self.handled > now + LATEST_SECONDS {
+    fn try_begin(&mut self, due: u64, now: u64, failed: bool) -> bool {
+        if self.handled > now + MAX_LATENESS_SECONDS {
             // The last backup's time is far in the future, so the clock was set back. Restart the schedule from now, or no backup
             // would run until that time.
             *self = Attempts::since(now);
@@ -94,7 +96,7 @@ impl Attempts {
         let retry = failed
             && due == self.handled
             && self.latest.is_some_and(|at| now >= at + RETRY_SECONDS);
-        let begin = (due > self.handled || retry) && now <= due + LATEST_SECONDS;
+        let begin = (due > self.handled || retry) && now <= due + MAX_LATENESS_SECONDS;
         if begin {
             *self = Attempts {
                 handled: due,
@@ -112,7 +114,7 @@ mod tests {
     fn hourly(started: u64, seconds: impl Iterator<Item = u64>, failed: bool) -> Vec<u64> {
         let mut attempts = Attempts::since(started);
         seconds
-            .filter(|now| attempts.begin(now / 3600 * 3600, *now, failed))
+            .filter(|now| attempts.try_begin(now / 3600 * 3600, *now, failed))
             .collect()
     }
 

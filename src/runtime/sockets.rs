@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 
 use super::StartError;
 use super::links::Links;
-use super::meeting::Introduction;
+use super::meeting::HandshakeContext;
 use super::peers::accept_peers;
 use super::unix_socket::SocketFile;
 use crate::config::{Bind, Config};
@@ -92,7 +92,7 @@ impl Listeners {
         &mut self,
         current: &CurrentNode,
         links: &Arc<Links>,
-        introduction: &Introduction,
+        introduction: &HandshakeContext,
     ) {
         for listener in self.peers.drain(..) {
             self.serving.push(tokio::spawn(accept_peers(

@@ -59,7 +59,7 @@ impl Supervisor {
     }
 
     /// Reports that the node serves clients.
-    pub(crate) fn ready(&self) {
+    pub(crate) fn notify_ready(&self) {
         if let Supervisor::Starter = self {
             // The parent may have timed out and closed the pipe.
             let _ = writeln!(io::stderr(), "{READY}");
@@ -68,7 +68,7 @@ impl Supervisor {
     }
 
     /// Reports that the node is stopping.
-    pub(crate) fn stopping(&self) {
+    pub(crate) fn notify_stopping(&self) {
         self.notify("STOPPING=1\nSTATUS=Stopping\n");
     }
 
@@ -127,8 +127,8 @@ mod tests {
         let socket = UnixDatagram::bind(&path).unwrap();
         for supervised in [Supervised::Systemd, Supervised::Auto] {
             let supervisor = Supervisor::of(supervised, Some(path.as_os_str()));
-            supervisor.ready();
-            supervisor.stopping();
+            supervisor.notify_ready();
+            supervisor.notify_stopping();
             assert!(received(&socket).starts_with("READY=1\n"));
             assert!(received(&socket).starts_with("STOPPING=1\n"));
         }
@@ -139,7 +139,7 @@ mod tests {
     fn systemd_notify_socket_may_have_an_abstract_name() {
         let name = format!("redynamo-test-{}", std::process::id());
         let socket = UnixDatagram::bind_addr(&abstract_address(name.as_bytes()).unwrap()).unwrap();
-        Supervisor::of(Supervised::Systemd, Some(OsStr::new(&format!("@{name}")))).ready();
+        Supervisor::of(Supervised::Systemd, Some(OsStr::new(&format!("@{name}")))).notify_ready();
         assert!(received(&socket).starts_with("READY=1\n"));
     }
 
@@ -165,6 +165,6 @@ mod tests {
     fn notifying_a_missing_supervisor_socket_does_not_panic() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("gone");
-        Supervisor::of(Supervised::Systemd, Some(path.as_os_str())).ready();
+        Supervisor::of(Supervised::Systemd, Some(path.as_os_str())).notify_ready();
     }
 }

@@ -22,7 +22,7 @@ impl SocketFile {
         backlog: u32,
     ) -> io::Result<(SocketFile, UnixListener)> {
         let address = SockAddr::unix(path)?;
-        if is_left_over(path, &address)? {
+        if is_stale_socket(path, &address)? {
             fs::remove_file(path)?;
         }
         let socket = new_socket()?;
@@ -57,7 +57,7 @@ fn new_socket() -> io::Result<Socket> {
 
 /// Returns whether `path` is a socket file on which no process listens, so that it may be replaced. Unlike Redis, the node never
 /// replaces a socket in use: during a migration it may belong to the source server.
-fn is_left_over(path: &Path, address: &SockAddr) -> io::Result<bool> {
+fn is_stale_socket(path: &Path, address: &SockAddr) -> io::Result<bool> {
     let is_socket = fs::metadata(path).is_ok_and(|found| found.file_type().is_socket());
     let is_refused = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
     Ok(is_socket && new_socket()?.connect(address).is_err_and(is_refused))

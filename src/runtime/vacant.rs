@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::env::{TokioEnv, random};
-use super::{StartError, node_options, own_member, replica_over};
+use super::{StartError, build_replica, node_options, own_member};
 use crate::base::id::ClusterId;
 use crate::cluster::{Layouts, Membership};
 use crate::config::Config;
@@ -13,7 +13,10 @@ use crate::ring::Partitions;
 use crate::storage::{MemoryStore, Store};
 
 /// Creates the placeholder node that is used during startup.
-pub(crate) fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Node>, StartError> {
+pub(crate) fn placeholder_node(
+    config: &Config,
+    env: Arc<TokioEnv>,
+) -> Result<Arc<Node>, StartError> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let member = own_member(&*store, config)?;
     let me = member.id;
@@ -25,7 +28,7 @@ pub(crate) fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Nod
         members: [(me, member)].into(),
         layouts: Layouts::default(),
     };
-    let replica = Arc::new(replica_over(config, store, &membership, false)?);
+    let replica = Arc::new(build_replica(config, store, &membership, false)?);
     Ok(Node::new(
         env,
         replica,

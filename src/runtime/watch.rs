@@ -43,7 +43,7 @@ impl Watchdog {
 
 /// The default of `disk-free-min`, in bytes. If the setting has this value and an eighth of the disk is smaller, that eighth is
 /// used instead.
-const USUAL_LEAST: u64 = 64 << 20;
+const DEFAULT_MIN_FREE_BYTES: u64 = 64 << 20;
 
 /// The free disk space that is required, by purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub(crate) struct DiskNeeds {
 impl DiskNeeds {
     /// Computes the requirements from `disk-free-min` (`set`), the disk's `size` and the store's `usage`.
     pub(crate) fn of(set: u64, size: u64, usage: &StoreUsage) -> DiskNeeds {
-        let least = if set == USUAL_LEAST {
+        let least = if set == DEFAULT_MIN_FREE_BYTES {
             set.min(size / 8)
         } else {
             set
@@ -78,7 +78,7 @@ impl DiskNeeds {
     }
 
     /// Returns the free space below which only deletions are accepted; 0 if there is no limit.
-    pub(crate) fn all(&self) -> u64 {
+    pub(crate) fn min_free_bytes(&self) -> u64 {
         match self.least {
             0 => 0,
             least => least
@@ -88,7 +88,7 @@ impl DiskNeeds {
     }
 
     /// Returns the free space needed to accept all writes again, including space for flushes and compaction.
-    pub(crate) fn to_resume(self) -> u64 {
+    pub(crate) fn free_bytes_to_resume(self) -> u64 {
         [self.least / 4, self.unwritten, self.merging]
             .into_iter()
             .fold(self.least, u64::saturating_add)
@@ -105,7 +105,7 @@ impl DiskNeeds {
         let spare = |given_up: bool| if given_up { self.least / 4 } else { 0 };
         if self.is_congested || free < self.least / 2 + spare(before == Intake::Nothing) / 2 {
             Intake::Nothing
-        } else if free < self.all() + spare(before != Intake::All) {
+        } else if free < self.min_free_bytes() + spare(before != Intake::All) {
             Intake::Removals
         } else {
             Intake::All
@@ -113,27 +113,30 @@ impl DiskNeeds {
     }
 
     /// Returns whether free disk space is so low that writes could reach the limit at any moment.
-    pub(crate) fn is_tight(&self, free: u64) -> bool {
-        self.least > 0 && free < self.all().saturating_add(USUAL_LEAST)
+    pub(crate) fn is_near_limit(&self, free: u64) -> bool {
+        self.least > 0 && free < self.min_free_bytes().saturating_add(DEFAULT_MIN_FREE_BYTES)
     }
 
     /// Returns whether half of the disk space reserve is used up. Writes are then refused at once, without the usual delay that
     /// lets peers take over.
-    pub(crate) fn is_urgent(&self, free: u64) -> bool {
-        free < self.all().saturating_sub(self.least / 2)
+    pub(crate) fn is_critically_low(&self, free: u64) -> bool {
+        free < self.min_free_bytes().saturating_sub(self.least / 2)
     }
 
     /// Returns the message that explains why writes are restricted.
-    pub(crate) fn complaint(&self, free: u64) -> String {
+    pub(crate) fn restriction_message(&self, free: u64) -> String {
         if self.is_congested {
             return format!(
                 "too many tables wait to be merged, which needs up to {} of disk space, and {} are free",
-                mb(self.merging),
-                mb(free)
+                format_megabytes(self.merging),
+                format_megabytes(free)
             );
         }
         let part = if self.least < self.set {
-            format!(", capped at an eighth of the disk, {}", mb(self.least))
+            format!(
+                ", capped at an eighth of the disk, {}",
+                format_megabytes(self.least)
+            )
         } else {
             String::new()
         };
@@ -141,10 +144,10 @@ impl DiskNeeds {
         format!(
             "only {} of the disk are free, and {} are required: 'disk-free-min' is {}{part}, and {} are for flushes and \
              compaction",
-            mb(free),
-            mb(self.all().saturating_add(self.least / 4)),
-            mb(self.set),
-            mb(work)
+            format_megabytes(free),
+            format_megabytes(self.min_free_bytes().saturating_add(self.least / 4)),
+            format_megabytes(self.set),
+            format_megabytes(work)
         )
     }
 }
@@ -165,12 +168,12 @@ impl IndexMemory {
     }
 
     /// Returns whether a few flushes could reach the limit.
-    pub(crate) fn is_tight(&self) -> bool {
+    pub(crate) fn is_near_limit(&self) -> bool {
         self.used > self.limit / 2
     }
 
     /// Returns why only deletions are accepted, if so. The restriction is lifted with some margin, so that it does not flap.
-    pub(crate) fn complaint(&self, before: Intake) -> Option<String> {
+    pub(crate) fn restriction_message(&self, before: Intake) -> Option<String> {
         let margin = if before == Intake::All {
             0
         } else {
@@ -178,14 +181,14 @@ impl IndexMemory {
         };
         (self.used > self.limit - margin).then(|| format!(
             "table indexes need {} of memory, and have {}: raise 'maxmemory', or delete keys with long names, fields or members",
-            mb(self.used),
-            mb(self.limit)
+            format_megabytes(self.used),
+            format_megabytes(self.limit)
         ))
     }
 }
 
 /// Formats a byte count in megabytes.
-pub(crate) fn mb(bytes: u64) -> String {
+pub(crate) fn format_megabytes(bytes: u64) -> String {
     format!("{:.1} MB", bytes as f64 / (1024.0 * 1024.0))
 }
 
@@ -206,7 +209,7 @@ mod tests {
                 ..StoreUsage::default()
             };
             IndexMemory::of(maxmemory.map(|it| it << 20), &usage)
-                .complaint(before)
+                .restriction_message(before)
                 .is_some()
         };
         assert!(refuses(Some(256), 33, Intake::All) && !refuses(Some(256), 32, Intake::All));
@@ -314,10 +317,10 @@ mod tests {
             is_congested: true,
             ..StoreUsage::default()
         };
-        for set in [0, USUAL_LEAST] {
+        for set in [0, DEFAULT_MIN_FREE_BYTES] {
             let needs = DiskNeeds::of(set, 1 << 40, &usage);
             assert_eq!(needs.intake(60 * MIB, Intake::Removals), Intake::Nothing);
-            let message = needs.complaint(60 * MIB);
+            let message = needs.restriction_message(60 * MIB);
             assert!(
                 message.contains("merged, which needs up to 90.0 MB"),
                 "{message}"
@@ -335,14 +338,18 @@ mod tests {
                 ..StoreUsage::default()
             },
         );
-        let seen =
-            [85, 84, 15, 14].map(|free| (needs.is_tight(free * MIB), needs.is_urgent(free * MIB)));
+        let seen = [85, 84, 15, 14].map(|free| {
+            (
+                needs.is_near_limit(free * MIB),
+                needs.is_critically_low(free * MIB),
+            )
+        });
         assert_eq!(
             seen,
             [(false, false), (true, false), (true, false), (true, true)]
         );
         assert!(
-            !DiskNeeds::of(0, 100 * MIB, &StoreUsage::default()).is_tight(0),
+            !DiskNeeds::of(0, 100 * MIB, &StoreUsage::default()).is_near_limit(0),
             "no margin, no limit"
         );
     }
@@ -354,7 +361,7 @@ mod tests {
             merge_bytes: 2 * MIB,
             ..StoreUsage::default()
         };
-        let message = DiskNeeds::of(32 * MIB, 100 * MIB, &usage).complaint(30 * MIB);
+        let message = DiskNeeds::of(32 * MIB, 100 * MIB, &usage).restriction_message(30 * MIB);
         assert!(
             message.starts_with("only 30.0 MB of the disk are free, and 43.0 MB are required"),
             "{message}"
@@ -363,9 +370,9 @@ mod tests {
             message.contains("'disk-free-min' is 32.0 MB, and 3.0 MB are for"),
             "{message}"
         );
-        let small = DiskNeeds::of(USUAL_LEAST, 80 * MIB, &usage);
-        assert_eq!(small.all(), 13 * MIB);
-        let message = small.complaint(MIB);
+        let small = DiskNeeds::of(DEFAULT_MIN_FREE_BYTES, 80 * MIB, &usage);
+        assert_eq!(small.min_free_bytes(), 13 * MIB);
+        let message = small.restriction_message(MIB);
         assert!(
             message
                 .contains("'disk-free-min' is 64.0 MB, capped at an eighth of the disk, 10.0 MB"),

@@ -42,7 +42,7 @@ impl Server {
             reserve: self.disk_reserve(),
             last_sync_s: self.sampler.synced_s(synced_s),
         })?;
-        Ok(node.coordinator.detached(async move {
+        Ok(node.coordinator.spawn_detached(async move {
             match saving.await {
                 Ok(()) => Reply::ok().into(),
                 Err(why) => Reply::error(format!("ERR the file was not saved: {why}")).into(),

@@ -25,7 +25,7 @@ use crate::commands::events::Classes;
 use crate::config::{ClusterValues, Config, Fsync, Reload, SettingRecord, SettingText, Settings};
 use crate::node::{CurrentNode, Node};
 use crate::peer::{Response, ServerRequest};
-use crate::replication::shared::throttle::Rules;
+use crate::replication::shared::throttle::ThrottleSettings;
 use crate::storage::{Change, Space, Store, StoreError, SyncPolicy};
 
 /// The storage key of the settings in [`Space::Node`].
@@ -329,7 +329,7 @@ impl ClusterSettings {
 
 /// Applies the runtime-changeable settings that are not constructor options to `node`. Idempotent.
 pub(super) fn configure(node: &Node, config: &Config) {
-    node.coordinator.throttle().set_rules(rules(config));
+    node.coordinator.throttle().set_settings(rules(config));
     node.coordinator.quorums().set_zones(config.write_zones);
     node.coordinator
         .tracking()
@@ -340,7 +340,9 @@ pub(super) fn configure(node: &Node, config: &Config) {
     node.replica().hints().set_limit(config.hint_limit);
     apply_shares(&memory_shares(config), node);
     let (scripts, cache) = (node.coordinator.scripts(), node.replica().row_cache());
-    scripts.running().set_threshold(config.busy_reply_threshold);
+    scripts
+        .running()
+        .set_busy_threshold(config.busy_reply_threshold);
     scripts.running().set_timeout(config.script_timeout_ms);
     node.evictor.configure(config.eviction);
     cache.set_type_settings(config.type_settings);
@@ -351,13 +353,13 @@ pub(super) fn configure(node: &Node, config: &Config) {
 }
 
 /// The settings of the background throttle.
-fn rules(config: &Config) -> Rules {
-    Rules {
+fn rules(config: &Config) -> ThrottleSettings {
+    ThrottleSettings {
         throttle: config.background_throttle,
         limit: config.background_limit,
         floor: config.background_floor,
         processors: std::thread::available_parallelism().map_or(1, usize::from),
-        ..Rules::default()
+        ..ThrottleSettings::default()
     }
 }
 

@@ -49,7 +49,7 @@ use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::Handler;
 use crate::commands::{Call, CommandError, Session, Spec};
 use crate::config::Requirement;
-use crate::coordinator::blocking::waiting::is_nothing;
+use crate::coordinator::blocking::waiting::found_no_data;
 use crate::memory::NO_MEMORY;
 use crate::metrics;
 use crate::node::Node;
@@ -414,7 +414,7 @@ impl Connection {
         let is_pipelined = self.is_pipelined(spec, &args);
         if !is_pipelined && !self.waiting.is_empty()
             || self.server.pause.active().is_some()
-            || node.replica().is_behind()
+            || node.replica().is_commit_queue_full()
             || !credit::try_pay(&self.session, node, spec, &args)
         {
             return Some(Box::pin(self.serve_in_turn(node, called, args, began)));
@@ -430,7 +430,7 @@ impl Connection {
             // A key is tracked when its read is added. An earlier write that ran only afterwards would end that tracking.
             let is_tracked =
                 self.session.tracking.is_some() && matches!(spec.run, Handler::Read(_));
-            Pipeline::takes(&Call { spec, args }) && !(is_tracked && self.pipeline.has_writes())
+            Pipeline::accepts(&Call { spec, args }) && !(is_tracked && self.pipeline.has_writes())
         })
     }
 
@@ -454,7 +454,7 @@ impl Connection {
         if let Err(full) = credit::pay(&self.session, &self.server.stats, node, spec, &args).await {
             return self.refuse(full, began);
         }
-        node.replica().keep_up().await;
+        node.replica().wait_for_commit_queue().await;
         let is_pipelined = self.is_pipelined(spec, &args);
         if !self.must_end()
             && let Some(rest) = self.start_one(node, called, args, is_pipelined, began)
@@ -490,7 +490,7 @@ impl Connection {
         } else {
             let start = || server.start(node, session, called, args, &self.wrote);
             let (started, ran) = match &trace {
-                Some((trace, _)) => trace.around(start),
+                Some((trace, _)) => trace.start_traced(start),
                 None => start(),
             };
             (Some(started), ran)
@@ -536,7 +536,7 @@ impl Connection {
         began: &mut Instant,
     ) {
         let (finished, ticket) = finished(started).await;
-        if is_nothing(&finished.reply) {
+        if found_no_data(&finished.reply) {
             self.waits = Some(waiting.after(finished.reply, running.held));
         } else {
             self.take_answer(finished, ticket, running, began);
@@ -570,19 +570,23 @@ impl Connection {
             self.replies.end_here();
         }
         let Finished { reply, wrote, .. } = finished;
-        self.wrote.note(&wrote, self.is_alone);
+        self.wrote.record(&wrote, self.is_alone);
         let took = now.saturating_duration_since(running.began);
         if let Some(spec) = running.spec {
             self.server.stats.ran(spec, took, reply.is_error());
             self.server.spikes.ran(spec, took);
             if matches!(spec.run, Handler::Read(_) | Handler::Write(_)) {
-                self.server.current.load().coordinator.note(took, &reply);
+                self.server
+                    .current
+                    .load()
+                    .coordinator
+                    .record_latency(took, &reply);
             }
             self.server.stats.looked_up(spec, &reply);
         }
         let steps = || {
             running.trace.as_ref().map_or(Vec::new(), |(trace, _)| {
-                self.server.node().coordinator.steps_of(trace)
+                self.server.node().coordinator.trace_events(trace)
             })
         };
         if let Some(held) = running.held {
@@ -701,7 +705,7 @@ impl Server {
         let began = Instant::now();
         let committed = node.replica().committer().wait(ticket).await;
         // One latency sample covers the batch, since all its writes waited for the same commit.
-        node.coordinator.throttle().note(began.elapsed());
+        node.coordinator.throttle().record_latency(began.elapsed());
         self.spikes.note("commit", began.elapsed());
         committed
     }

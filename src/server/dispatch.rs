@@ -23,7 +23,7 @@ use crate::coordinator::Coordinator;
 use crate::memory::{HEADROOM, NoHeadroom};
 use crate::node::Node;
 use crate::replication::routing::pipeline::Pipeline;
-use crate::replication::shared::trace::{Trace, shown};
+use crate::replication::shared::trace::{Trace, events_to_reply};
 use crate::replication::{ConnectionWrites, Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 
@@ -84,7 +84,7 @@ impl Server {
         )
     }
 
-    /// Checks permissions, and adds a command to a pipeline that [takes](Pipeline::takes) it. Returns its result if it has one
+    /// Checks permissions, and adds a command to a pipeline that [takes](Pipeline::accepts) it. Returns its result if it has one
     /// already, and its declaration unless it was refused.
     pub(super) fn start_pipelined(
         &self,
@@ -139,7 +139,7 @@ impl Server {
                 Ok(ClusterCall::Watch(keys)) => start_watch(node, session, keys),
                 Ok(ClusterCall::Sleep { ms }) => self.start_sleep(ms),
                 Ok(ClusterCall::SetReaping(enabled)) => {
-                    node.chores.set_reaping(enabled);
+                    node.chores.set_active_expiry(enabled);
                     done(Reply::ok())
                 }
                 Ok(ClusterCall::Save) => self
@@ -271,9 +271,9 @@ impl Server {
         if !quorum.trace {
             return self.start_admitted(node, session, spec, args, quorum, wrote);
         }
-        let trace = Trace::here();
+        let trace = Trace::current_or_new();
         let coordinator = node.coordinator.clone();
-        let (started, ()) = trace.around(|| {
+        let (started, ()) = trace.start_traced(|| {
             let started = self.start_admitted(node, session, spec, args, quorum, wrote);
             (started, ())
         });
@@ -293,12 +293,12 @@ fn task_of(session: &Session, spec: &'static Spec, args: Arguments, quorum: Quor
 
 /// A command's reply together with its trace.
 async fn explain(coordinator: &Arc<Coordinator>, trace: &Trace, started: Started) -> Finished {
-    let (finished, steps) = coordinator.explained(trace, started).await;
+    let (finished, steps) = coordinator.finish_with_trace(trace, started).await;
     let took_us = i64::try_from(trace.age().as_micros()).unwrap_or(i64::MAX);
     let reply = Reply::map([
         ("reply", finished.reply),
         ("took-us", Reply::Int(took_us)),
-        ("steps", shown(steps)),
+        ("steps", events_to_reply(steps)),
     ]);
     Finished { reply, ..finished }
 }
@@ -311,7 +311,7 @@ fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> Sta
         let in_db = |known: &WatchedKey| (known.db == db).then(|| known.key.clone());
         let known: HashSet<Bytes> = watched.lock().iter().filter_map(in_db).collect();
         let keys: Vec<Bytes> = keys.into_iter().filter(|it| !known.contains(it)).collect();
-        match coordinator.seen(db, quorum, &keys).await {
+        match coordinator.fetch_fingerprints(db, quorum, &keys).await {
             Ok(seen) => {
                 watched.lock().extend(seen);
                 Reply::ok().into()

@@ -385,15 +385,15 @@ mod tests {
         set(&server, "write-quorum", "3").unwrap();
         assert_eq!(
             (
-                coordinator.quorums().least_write(&[]),
+                coordinator.quorums().min_configured_w(&[]),
                 server.settings.config().read_quorum
             ),
             (3, 2)
         );
         set(&server, "background-throttle", "no").unwrap();
-        coordinator.throttle().step();
+        coordinator.throttle().end_interval();
         assert_eq!(
-            coordinator.throttle().slice().reason,
+            coordinator.throttle().current_rate().reason,
             ThrottleReason::Unlimited
         );
         set(&server, "slowlog-max-len", "0").unwrap();
@@ -408,7 +408,7 @@ mod tests {
         assert_eq!(server.slow_commands_len(), 0);
         assert!(set(&server, "write-quorum", "4").is_err());
         assert_eq!(
-            coordinator.quorums().least_write(&[]),
+            coordinator.quorums().min_configured_w(&[]),
             3,
             "what is refused changes nothing"
         );
@@ -422,7 +422,7 @@ mod tests {
                 .node()
                 .coordinator
                 .quorums()
-                .write_of(crate::base::id::Db(db))
+                .configured_w(crate::base::id::Db(db))
         };
         set(&server, "database-quorum", "3 1 3").unwrap();
         assert_eq!((write_of(3), write_of(2)), (3, 2));

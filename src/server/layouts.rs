@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::operate::{int, millis, node_or_nil};
 use super::removal_loss::{RemovalLoss, removal_loss};
 use crate::base::id::{Db, NodeId, Partition};
-use crate::cluster::{ClusterView, Membership, Subject};
+use crate::cluster::{ClusterView, EditTarget, Membership};
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::dynamo::layout::{LayoutEdit, OfLayout};
 use crate::node::{LayoutError, LayoutRequest, Node};
@@ -50,7 +50,7 @@ fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<LayoutRequest, Stri
     let id = |called: &String| {
         let is = |id: &NodeId, name: &str| name == called || id.to_string() == *called;
         let found = members
-            .present()
+            .current_members()
             .find(|member| is(&member.id, &member.name));
         found
             .map(|member| member.id)
@@ -93,12 +93,12 @@ fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<LayoutRequest, Stri
 fn layout(node: &Node) -> Reply {
     let members = node.membership();
     let view = node.coordinator.view().load_full();
-    let settled = members.settled();
-    let nodes = members.present().map(|member| {
+    let settled = members.active_layout();
+    let nodes = members.current_members().map(|member| {
         let (place, share) = (settled.member(member.id), settled.share(member.id));
         Reply::map([
             ("node", node_or_nil(&view, Some(member.id))),
-            ("state", Reply::bulk_static(members.state_of(member).word())),
+            ("state", Reply::bulk_static(members.state_of(member).name())),
             ("live", Reply::Bool(view.is_live(member.id))),
             (
                 "zone",
@@ -109,16 +109,19 @@ fn layout(node: &Node) -> Reply {
                 place.map_or(Reply::Nil, |place| int(place.weight.into())),
             ),
             ("owned", int(share.owned)),
-            ("coordinated", int(view.led_by(member.id) as u64)),
+            (
+                "coordinated",
+                int(view.usual_coordinated_count(member.id) as u64),
+            ),
         ])
     });
     Reply::map([
         ("version", int(settled.version())),
         ("hash", Reply::bulk(format!("{:032x}", settled.hash()))),
-        ("replicas", int(settled.replicas().all().into())),
+        ("replicas", int(settled.replicas().default_factor().into())),
         (
             "database-replicas",
-            Reply::bulk(settled.replicas().own_text()),
+            Reply::bulk(settled.replicas().format_overrides()),
         ),
         ("partitions", int(settled.partitions().count().into())),
         ("nodes", Reply::array(nodes)),
@@ -126,7 +129,7 @@ fn layout(node: &Node) -> Reply {
             "staged",
             Reply::array(
                 members
-                    .staged()
+                    .staged_edits()
                     .into_iter()
                     .map(|subject| staged(&members, &view, subject)),
             ),
@@ -140,16 +143,19 @@ fn change_in_progress(members: &Membership, view: &ClusterView) -> Reply {
     if members.layouts.change().is_none() {
         return Reply::Nil;
     }
-    let (next, changing) = (members.latest(), members.changing().len());
+    let (next, changing) = (members.latest_layout(), members.changing_partitions().len());
     let waits = members
-        .waits_for()
+        .nodes_blocking_change()
         .into_iter()
         .map(|id| node_or_nil(view, Some(id)));
     Reply::map([
         ("version", int(next.version())),
         ("hash", Reply::bulk(format!("{:032x}", next.hash()))),
         ("partitions", int(changing as u64)),
-        ("done", int((changing - members.left().len()) as u64)),
+        (
+            "done",
+            int((changing - members.unswitched_partitions().len()) as u64),
+        ),
         ("waits-for", Reply::array(waits)),
     ])
 }
@@ -160,27 +166,27 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
     let (members, subjects) = match change {
         Some(change) => node
             .layout
-            .suppose(&resolve_names(node, change)?)
+            .preview_edit(&resolve_names(node, change)?)
             .map_err(|why| format!("ERR {why}"))?,
         None => {
             let members = node.membership();
-            let staged = members.staged();
+            let staged = members.staged_edits();
             (members, staged)
         }
     };
     let next = match members.layouts.change() {
-        Some(_) if change.is_none() => members.latest(),
-        _ => members.planned(&subjects).into(),
+        Some(_) if change.is_none() => members.latest_layout(),
+        _ => members.plan_layout(&subjects).into(),
     };
     // When previewing the edit in `change`, count data moves from the target of any layout change in progress, since the edit
     // could start only after that one ends.
     let settled = if change.is_some() {
-        members.latest()
+        members.latest_layout()
     } else {
-        members.settled()
+        members.active_layout()
     };
     let moves = settled.moves(&next);
-    let least = next.least_moves(&settled);
+    let least = next.min_moves(&settled);
     let bytes = bytes_of(node, &settled, &next);
     let ids: BTreeSet<NodeId> = settled
         .members()
@@ -264,14 +270,18 @@ fn sloppy_warning(node: &Node, settled: &Layout, next: &Layout) -> Reply {
 fn transfers(node: &Node) -> Reply {
     let members = node.membership();
     let view = node.coordinator.view().load_full();
-    let own = node.layout.transfer();
+    let own = node.layout.transfer_progress();
     let took = node
         .layout
-        .pulling_for()
+        .transfer_elapsed()
         .unwrap_or_default()
         .as_secs_f64()
         .max(0.001);
-    let (gains, settled, latest) = (members.gains(), members.settled(), members.latest());
+    let (gains, settled, latest) = (
+        members.transfer_counts(),
+        members.active_layout(),
+        members.latest_layout(),
+    );
     let bytes = bytes_of(node, &settled, &latest);
     let moves = settled.moves(&latest);
     let mut sum = 0;
@@ -331,7 +341,7 @@ fn transfers(node: &Node) -> Reply {
 pub(super) fn to_take_over(node: &Node) -> (u64, Option<Duration>) {
     let (due, held) = node
         .membership()
-        .gains()
+        .transfer_counts()
         .get(&node.me)
         .copied()
         .unwrap_or_default();
@@ -341,13 +351,13 @@ pub(super) fn to_take_over(node: &Node) -> (u64, Option<Duration>) {
 /// Estimates the bytes per partition of each database, to predict how much data a layout change moves. This node's disk usage is
 /// divided among databases by key count, and evenly among partitions.
 fn bytes_of(node: &Node, settled: &Layout, next: &Layout) -> Bytes {
-    let kinds: Vec<_> = settled.kinds(next).collect();
+    let kinds: Vec<_> = settled.replication_classes(next).collect();
     let kind_of = |db: Db| Some(db).filter(|db| kinds.contains(&Some(*db)));
     let mut held: BTreeMap<Option<Db>, (BTreeSet<Partition>, u64)> = BTreeMap::new();
     for region in node.replica().regions() {
         let (partitions, keys) = held.entry(kind_of(region.db)).or_default();
         partitions.insert(region.partition);
-        *keys += node.replica().tally(region).keys;
+        *keys += node.replica().key_counts(region).keys;
     }
     let all = held.values().map(|(_, keys)| keys).sum::<u64>();
     let stored = node.replica().store().usage().disk_bytes;
@@ -374,17 +384,19 @@ impl Bytes {
     fn owned(&self, layout: &Layout, node: NodeId) -> u64 {
         self.0
             .iter()
-            .map(|(db, bytes)| layout.owned_of(node, *db) * bytes)
+            .map(|(db, bytes)| layout.owned_partition_count(node, *db) * bytes)
             .sum()
     }
 }
 
 /// Formats a staged layout change as the command arguments that stage it.
-fn staged(members: &Membership, view: &ClusterView, subject: Subject) -> Reply {
+fn staged(members: &Membership, view: &ClusterView, subject: EditTarget) -> Reply {
     let id = match subject {
-        Subject::Member(id) => id,
-        Subject::Replicas => return Reply::bulk(format!("REPLICAS {}", members.staged_replicas())),
-        Subject::ReplicasOf(Db(db)) => {
+        EditTarget::Member(id) => id,
+        EditTarget::Replicas => {
+            return Reply::bulk(format!("REPLICAS {}", members.staged_replicas()));
+        }
+        EditTarget::ReplicasOf(Db(db)) => {
             let own = members
                 .staged_replicas_of(Db(db))
                 .map_or("-".into(), |replicas| replicas.to_string());
@@ -402,8 +414,8 @@ fn staged(members: &Membership, view: &ClusterView, subject: Subject) -> Reply {
     {
         return Reply::bulk(format!("REMOVE {name}"));
     }
-    Reply::bulk(match members.staged_place(id) {
-        Some(place) if members.place_of(id).is_none() => {
+    Reply::bulk(match members.staged_placement(id) {
+        Some(place) if members.placement_of(id).is_none() => {
             format!("JOIN {name} WEIGHT {}", place.weight)
         }
         Some(place) => format!("JOIN {name} WEIGHT {} ZONE {}", place.weight, place.zone),

@@ -33,8 +33,8 @@ pub(crate) fn memory_shares(config: &Config) -> MemoryShares {
 pub(super) fn apply_shares(shares: &MemoryShares, node: &Node) {
     let replica = node.replica();
     replica.pages().budget().set_limit(shares.in_flight);
-    replica.committer().set_limit_at_most(shares.commits);
-    node.evictor.limit_stats(shares.key_stats);
+    replica.committer().set_capped_limit(shares.commits);
+    node.evictor.set_stats_memory_limit(shares.key_stats);
     node.coordinator
         .limit_queues(shares.commands, shares.deltas, shares.scripts);
 }
@@ -82,7 +82,7 @@ fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     let capacity = replica.row_cache().capacity();
     let next = shares.next_rows(
         capacity,
-        replica.row_cache().weight(),
+        replica.row_cache().memory_bytes(),
         resident() + for_clients,
     );
     if next != capacity {
@@ -90,8 +90,8 @@ fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     }
     replica.reclaimer().spill_deadlines(shares.rows);
     if next == shares.min_rows && HEADROOM.is_tight() {
-        replica.reclaimer().shed();
-    } else if let Err(fault) = replica.reclaimer().relist() {
+        replica.reclaimer().shrink_region_caches();
+    } else if let Err(fault) = replica.reclaimer().reload_cleanup_keys() {
         tracing::debug!(%fault, "could not list range tombstones");
     }
 }

@@ -13,13 +13,13 @@ use super::observe::hot::HotKeys;
 use super::observe::slow::SlowLog;
 use super::observe::system::now_ms;
 use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::view::Standing;
-use crate::cluster::{ClusterView, Membership, Opinion, Placement};
+use crate::cluster::view::MemberStatus;
+use crate::cluster::{ClusterView, Membership, PeerDiagnosis, Placement};
 use crate::commands::dynamo::operate::{FailoverRequest, OperatorRequest, SyncScope};
 use crate::metrics::REPAIRED_ROWS;
-use crate::node::{BackupError, Failover, FailoverError, Node, Occasion, Unverified};
+use crate::node::{BackupError, BackupTrigger, Failover, FailoverError, Node, SyncAge};
 use crate::replica::HintStats;
-use crate::replication::shared::trace::shown;
+use crate::replication::shared::trace::events_to_reply;
 use crate::resp::Reply;
 
 impl Server {
@@ -42,7 +42,7 @@ impl Server {
             OperatorRequest::SyncNow(scope) => begin_sync(node, scope),
             OperatorRequest::Backups => Ok(backups(node, config)),
             OperatorRequest::Backup(name) => {
-                begun(node.backups.begin_backup(name, Occasion::Command))
+                begun(node.backups.begin_backup(name, BackupTrigger::Command))
             }
             OperatorRequest::BackupList { refresh } => Ok(backup_list(node, config, *refresh)),
             OperatorRequest::Restore(restore) => {
@@ -90,7 +90,7 @@ fn member_called(view: &ClusterView, called: &str) -> Result<NodeId, String> {
 pub(super) fn nodes(node: &Node) -> Reply {
     let view = node.coordinator.view().load_full();
     let members = node.membership();
-    let opinions = node.liveness.opinions();
+    let opinions = node.liveness.peer_diagnoses();
     let opinion = |id| {
         opinions
             .iter()
@@ -127,15 +127,18 @@ fn known_of_itself(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
     let hash = format!("{:032x}", ring.layout().hash());
     [
         ("amnesiac", own_bool(replica.identity().is_amnesiac())),
-        ("sick", own_bool(replica.intake().check_healthy().is_err())),
-        ("alone", own_bool(node.members.is_lonely())),
+        (
+            "sick",
+            own_bool(replica.intake().check_unrestricted().is_err()),
+        ),
+        ("alone", own_bool(node.members.has_lost_all_peers())),
         ("layout-hash", own(Reply::bulk(hash))),
     ]
 }
 
 fn round_trip(node: &Node, id: NodeId) -> [(&'static str, Reply); 3] {
     let pace = node.coordinator.peer_latencies().of(id);
-    let same = !node.gossip.disputed().contains(&id);
+    let same = !node.gossip.peers_with_other_layout().contains(&id);
     [
         ("mean-us", micros(pace.mean())),
         ("p99-us", micros(pace.p99())),
@@ -244,14 +247,14 @@ fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
 /// Returns the current rate limit of background work, and the reason for it.
 fn background_reply(node: &Node) -> Reply {
     let throttle = node.coordinator.throttle();
-    let slice = throttle.slice();
+    let slice = throttle.current_rate();
     Reply::map([
         ("bytes-per-second", int(slice.bytes_per_s)),
         ("reason", Reply::bulk_static(slice.reason.name())),
         ("foreground-p99-us", micros(slice.foreground)),
         ("calm-p99-us", micros(slice.calm)),
         ("limit-us", micros(slice.limit)),
-        ("waited-ms", int(throttle.throttled().as_millis() as u64)),
+        ("waited-ms", int(throttle.total_wait().as_millis() as u64)),
     ])
 }
 
@@ -307,7 +310,7 @@ fn slow_with_steps(slow: &SlowLog, count: usize) -> Reply {
             ),
             ("client", Reply::bulk(entry.addr)),
             ("client-name", Reply::Bulk(entry.name)),
-            ("steps", shown(entry.steps)),
+            ("steps", events_to_reply(entry.steps)),
         ])
     }))
 }
@@ -326,10 +329,10 @@ fn hot_keys(hot: &HotKeys) -> Reply {
 fn described(
     view: &ClusterView,
     members: &Membership,
-    standing: &Standing,
+    standing: &MemberStatus,
 ) -> [(&'static str, Reply); 11] {
     let (member, id) = (&standing.member, standing.member.id);
-    let place = members.place_of(id).unwrap_or(Placement {
+    let place = members.placement_of(id).unwrap_or(Placement {
         weight: member.weight,
         zone: member.zone.clone(),
     });
@@ -346,7 +349,7 @@ fn described(
         ("peer-address", Reply::bulk(member.peer_addr())),
         ("zone", Reply::bulk(place.zone)),
         ("weight", int(place.weight.into())),
-        ("state", Reply::bulk_static(members.state_of(member).word())),
+        ("state", Reply::bulk_static(members.state_of(member).name())),
         ("incarnation", int(member.incarnation)),
         ("features", int(member.features)),
         ("owned", int(view.ring.layout().share(id).owned)),
@@ -357,8 +360,8 @@ fn described(
 /// The failure detector's opinion of a member, with its evidence. A node has no opinion of itself.
 fn believed(
     view: &ClusterView,
-    standing: &Standing,
-    opinion: Option<&Opinion>,
+    standing: &MemberStatus,
+    opinion: Option<&PeerDiagnosis>,
 ) -> [(&'static str, Reply); 10] {
     let names =
         |nodes: &[NodeId]| Reply::array(nodes.iter().map(|id| node_or_nil(view, Some(*id))));
@@ -371,7 +374,7 @@ fn believed(
         (
             "opinion",
             opinion.map_or(Reply::Nil, |opinion| {
-                Reply::bulk_static(opinion.verdict.word())
+                Reply::bulk_static(opinion.verdict.name())
             }),
         ),
         (
@@ -408,7 +411,7 @@ pub(super) fn node_or_nil(view: &ClusterView, node: Option<NodeId>) -> Reply {
 }
 
 /// Describes a (partition, peer) pair, with the time since its last anti-entropy run, or since startup if there was none.
-fn pair_or_nil(view: &ClusterView, pair: Option<Unverified>) -> Reply {
+fn pair_or_nil(view: &ClusterView, pair: Option<SyncAge>) -> Reply {
     pair.map_or(Reply::Nil, |pair| {
         Reply::map([
             ("partition", Reply::Int(pair.partition.0.into())),
@@ -421,7 +424,7 @@ fn pair_or_nil(view: &ClusterView, pair: Option<Unverified>) -> Reply {
 }
 
 /// Summarizes the anti-entropy state with one peer.
-fn verified_with(view: &ClusterView, peer: NodeId, pairs: &[Unverified]) -> Reply {
+fn verified_with(view: &ClusterView, peer: NodeId, pairs: &[SyncAge]) -> Reply {
     let shared = || pairs.iter().filter(|pair| pair.peer == peer);
     let oldest = shared().map(|pair| pair.age).max().unwrap_or_default();
     Reply::map([
@@ -559,7 +562,7 @@ mod tests {
                 .node()
                 .replica()
                 .hints()
-                .keep_own(NodeId(2), &kept, at)
+                .store_for_own_write(NodeId(2), &kept, at)
                 .unwrap();
         }
         let some = run(&server, "DYNAMO HINTS");

@@ -138,7 +138,7 @@ impl PubSub {
         let mut register = self.register.write();
         let inbox = register.subscriber(id, client).inbox.clone();
         if register.monitors.insert(id, inbox.clone()).is_none() && inbox.is_standalone {
-            self.subscribers.change(Topic::Commands, 1);
+            self.subscribers.adjust_count(Topic::Commands, 1);
         }
         self.monitored.store(true, Ordering::Relaxed);
     }
@@ -150,7 +150,7 @@ impl PubSub {
             .remove(&id)
             .is_some_and(|inbox| inbox.is_standalone)
         {
-            self.subscribers.change(Topic::Commands, -1);
+            self.subscribers.adjust_count(Topic::Commands, -1);
         }
         self.monitored
             .store(!register.monitors.is_empty(), Ordering::Relaxed);
@@ -178,7 +178,7 @@ impl PubSub {
     /// Adjusts the subscriber count that is shared with other nodes.
     fn count_subscription(&self, inbox: &Inbox, kind: Subscription, name: &Bytes, by: isize) {
         if !inbox.is_sentinel {
-            self.subscribers.change(topic(kind, name), by);
+            self.subscribers.adjust_count(topic(kind, name), by);
         }
     }
 

@@ -30,11 +30,11 @@ use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{ClusterCall, Flags, Handler, Spec};
 use crate::commands::generic::listing::keys_in_slot;
 use crate::commands::{Call, Prefixed, Session};
-use crate::coordinator::migrate::Dumped;
+use crate::coordinator::migrate::DumpedKey;
 use crate::memory::HEADROOM;
 use crate::model::Draft;
 use crate::node::Node;
-use crate::replication::routing::start::REPORT_OF_SEVERAL;
+use crate::replication::routing::start::MULTI_PARTITION_REPORT_ERROR;
 use crate::replication::{Finished, Task};
 use crate::resp::{Arguments, Reply};
 
@@ -79,12 +79,12 @@ struct Question {
     spec: &'static Spec,
     args: Arguments,
     db: Db,
-    migration: Option<(Box<Migration>, Vec<Dumped>)>,
+    migration: Option<(Box<Migration>, Vec<DumpedKey>)>,
     guess: Option<Known>,
 }
 
 impl Server {
-    /// Runs a step that [needs more](Finished::needs_more) than its coordinator can give.
+    /// Runs a step that [needs more](Finished::needs_wider_scope) than its coordinator can give.
     pub(super) async fn run_with_questions(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -92,7 +92,7 @@ impl Server {
         mut task: Task,
     ) -> Finished {
         if task.quorum.report {
-            return Reply::error(REPORT_OF_SEVERAL).into();
+            return Reply::error(MULTI_PARTITION_REPORT_ERROR).into();
         }
         let questions = Arc::new(NodeQuestions {
             server: self.clone(),
@@ -118,7 +118,7 @@ impl Server {
             let finished = coordinator
                 .finish(coordinator.start_step(task.clone(), session.mode))
                 .await;
-            if !finished.needs_more() {
+            if !finished.needs_wider_scope() {
                 return finished;
             }
             task.quorum = questions.ask_open().await;
@@ -180,7 +180,12 @@ impl NodeQuestions {
                 Quorum::PLAIN,
                 &None.into(),
             );
-            let reply = coordinator.finish(started).await.gathered().await.reply;
+            let reply = coordinator
+                .finish(started)
+                .await
+                .fetch_whole_reply()
+                .await
+                .reply;
             return Known {
                 reply: reply.into_whole(),
                 moved: Vec::new(),
@@ -205,7 +210,7 @@ impl NodeQuestions {
     fn recall(&self, call: &Call, draft: &mut Draft, migration: Option<Box<Migration>>) -> Answer {
         let mut dumps = Vec::new();
         for key in migration.iter().flat_map(|it| &it.keys) {
-            dumps.extend(draft.read(|view| Dumped::of(view, key))?);
+            dumps.extend(draft.read(|view| DumpedKey::of(view, key))?);
         }
         let mut hasher = Xxh3::with_seed(draft.db().0.into());
         for part in call
@@ -270,7 +275,7 @@ impl Questions for NodeQuestions {
                     (Prefixed::parse(call, options)?.quorum, self.state.lock());
                 state.wanted = coordinator
                     .quorums()
-                    .raised(draft.db(), state.wanted, asked);
+                    .stricter_of(draft.db(), state.wanted, asked);
                 if state.wanted == state.quorum {
                     Ok(Reply::ok())
                 } else {

@@ -9,7 +9,7 @@ use crate::base::version::redis_version;
 use crate::commands::node::follow::Follower;
 use crate::commands::node::info::OWN_VERSION;
 use crate::coordinator::Coordinator;
-use crate::coordinator::export::{Export, ExportError, ExportSummary, Round};
+use crate::coordinator::export::{Export, ExportError, ExportPass, ExportSummary};
 use crate::rdb::write::{END, RdbVersion, put_aux, put_header, put_library};
 
 /// An RDB file that is read in pieces.
@@ -20,7 +20,7 @@ pub(super) struct RdbFile<'a> {
     pub(super) libraries: Vec<Bytes>,
     preamble: Option<Bytes>,
     /// `None` once the file has ended.
-    records: Option<Round<'a>>,
+    records: Option<ExportPass<'a>>,
     checksum: u64,
 }
 
@@ -54,7 +54,7 @@ impl<'a> RdbFile<'a> {
             summary,
             libraries,
             preamble: Some(preamble.into()),
-            records: Some(export.round()),
+            records: Some(export.next_pass()),
             checksum: 0,
         })
     }

@@ -10,8 +10,8 @@ use super::Server;
 use super::observe::facts::flag;
 use crate::base::id::NodeId;
 use crate::base::timeouts::replication::PROBE_WAIT;
-use crate::cluster::view::Standing;
-use crate::cluster::{FreeSpaceLevel, MemberState, Subject};
+use crate::cluster::view::MemberStatus;
+use crate::cluster::{EditTarget, FreeSpaceLevel, MemberState};
 use crate::node::Node;
 use crate::replication::routing::availability::Availability;
 use crate::replication::{Finished, Started};
@@ -132,10 +132,12 @@ impl Server {
         }
         let (members, view) = (node.membership(), node.coordinator.view().load());
         let is_about_to_join = !node.options().joins_staged
-            && members.place_of(node.me).is_none()
-            && (members.staged().contains(&Subject::Member(node.me))
+            && members.placement_of(node.me).is_none()
+            && (members
+                .staged_edits()
+                .contains(&EditTarget::Member(node.me))
                 || node
-                    .member()
+                    .own_member()
                     .is_some_and(|own| own.state == MemberState::Up));
         let can_change = view.nodes.values().all(|standing| standing.live);
         if can_change && (is_about_to_join || view.epoch.is_changing()) {
@@ -145,9 +147,9 @@ impl Server {
     }
 
     /// Describes the members that match the filter `chosen` and cannot take part in quorums; `None` if there are none.
-    fn ailing(&self, node: &Node, chosen: fn(&Standing) -> bool) -> Option<String> {
+    fn ailing(&self, node: &Node, chosen: fn(&MemberStatus) -> bool) -> Option<String> {
         let refusals = self.link_failures.refusals.lock();
-        let describe = |standing: &Standing| {
+        let describe = |standing: &MemberStatus| {
             let (member, live, health) = (&standing.member, standing.live, standing.health);
             let name = &member.name;
             match refusals.get(&member.id) {
@@ -190,8 +192,8 @@ impl Server {
             facts.extend([
                 ("weak_databases", weak.join(" ")),
                 ("caught_up", flag(node.catch_up.is_done())),
-                ("keys_readable", available.readable.word().to_owned()),
-                ("keys_writable", available.writable.word().to_owned()),
+                ("keys_readable", available.readable.name().to_owned()),
+                ("keys_writable", available.writable.name().to_owned()),
                 ("stand_ins_needed", flag(available.needs_stand_ins)),
                 (
                     "failures_tolerated",
@@ -216,6 +218,6 @@ fn check_probes(node: &Node) -> Result<(), Unready> {
 }
 
 fn check_store(node: &Node) -> Result<(), Unready> {
-    let checked = node.replica().intake().check_healthy();
+    let checked = node.replica().intake().check_unrestricted();
     checked.map_err(|fault| Unready::Store(fault.to_string()))
 }

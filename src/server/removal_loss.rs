@@ -28,7 +28,8 @@ pub(super) fn removal_loss(
     }
     // Besides the removed members, count owners that are still recovering from data loss: their only source may be a member that
     // is being removed.
-    let has_no_copy = |id: &&NodeId| is_removed(id) || view.is_live(**id) && !view.counts(**id);
+    let has_no_copy =
+        |id: &&NodeId| is_removed(id) || view.is_live(**id) && !view.counts_in_quorum(**id);
 
     let mut loss = RemovalLoss::default();
     for partition in view.ring.partitions().iter() {
@@ -36,7 +37,8 @@ pub(super) fn removal_loss(
         for db in (0..node.options().databases).map(|db| Db(db as u8)) {
             let owners = view.ring.layout().owners_of(Region { db, partition });
             if owners.iter().any(is_removed) {
-                let quorum = usize::from(node.coordinator.quorums().write_of(db)).min(owners.len());
+                let quorum =
+                    usize::from(node.coordinator.quorums().configured_w(db)).min(owners.len());
                 at_risk |= owners.iter().filter(has_no_copy).count() >= quorum;
                 lost |= owners.iter().all(is_removed);
             }
@@ -44,7 +46,9 @@ pub(super) fn removal_loss(
         loss.at_risk += u64::from(at_risk);
         loss.lost += u64::from(lost);
     }
-    let down = after.present().filter(|member| !view.is_live(member.id));
+    let down = after
+        .current_members()
+        .filter(|member| !view.is_live(member.id));
     loss.down = down.map(|member| member.name.clone()).collect();
     Some(loss)
 }

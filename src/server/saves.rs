@@ -103,7 +103,7 @@ impl SaveOrder {
         partial.as_mut_os_string().push(".partial");
         let written = tokio::select! {
             written = self.write(&export, wants, &partial) => written,
-            error = export.keep() => Err(error.into()),
+            error = export.keep_alive() => Err(error.into()),
         };
         drop(export);
         let path = self.path.clone();
@@ -121,7 +121,7 @@ impl SaveOrder {
     async fn write(&self, export: &Export, wants: Follower, to: &Path) -> Result<(), SaveError> {
         let mut source = RdbFile::of(&self.node.coordinator, export, wants).await?;
         let to = to.to_owned();
-        let creating = on_disk(move || Ok((File::create(&to)?, DiskCapacity::at(&to)?)));
+        let creating = on_disk(move || Ok((File::create(&to)?, DiskCapacity::measure(&to)?)));
         let (mut file, disk) = creating.await?;
         if disk.free < source.summary.bytes.saturating_add(self.reserve) {
             return Err(SaveError::NoSpace(source.summary.bytes));

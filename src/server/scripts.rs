@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::Server;
 use super::tracking::lists_reads;
-use crate::base::limits::MAX_KEY_BYTES;
 use crate::commands::core::errors::check_key_length;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Handler;
@@ -41,7 +40,7 @@ impl Server {
         quorum: Quorum,
     ) -> Started {
         let catalog = node.coordinator.script_catalog();
-        let known = catalog.known_script(&called.script);
+        let known = catalog.resolve_locally(&called.script);
         let (script, coordinator) = (called.script.clone(), node.coordinator.clone());
         let (server, node) = (self.clone(), node.clone());
         let calling = move |found| Calling {
@@ -164,7 +163,7 @@ impl Calling {
         };
         let place = place.unwrap_or_default();
         let started = match coordinator.start_step(self.task(session, &place), session.mode) {
-            Started::Done(finished) if !finished.needs_more() => {
+            Started::Done(finished) if !finished.needs_wider_scope() => {
                 return Started::Done(self.for_client(session, finished));
             }
             Started::Committed(finished, ticket) => {
@@ -175,7 +174,7 @@ impl Calling {
         let session = session.clone();
         Started::Later(Box::pin(async move {
             let mut finished = coordinator.finish(started).await;
-            if finished.needs_more() {
+            if finished.needs_wider_scope() {
                 let task = self.task(&session, &place);
                 finished =
                     Box::pin(self.server.run_with_questions(&self.node, &session, task)).await;
@@ -226,7 +225,7 @@ impl Calling {
     /// Builds the task that runs the script. `place` is the key by which the task is routed.
     fn task(&self, session: &Session, place: &Bytes) -> Task {
         let (keys, rest) = (self.keys(), self.rest());
-        let mut task = script::task(
+        let mut task = script::eval_task(
             session.db,
             self.quorum,
             &self.found,
@@ -237,12 +236,12 @@ impl Calling {
         );
         // This node has just confirmed or withdrawn its finding that the data is too large; the coordinator's may be outdated.
         let credit = self.node.coordinator.credit();
-        if self.found.permissions.allow_oom || credit.is_on() && !credit.is_full() {
+        if self.found.permissions.allow_oom || credit.is_on() && !credit.is_data_limit_reached() {
             script::ignore_data_limit(&mut task);
         }
         task.requester.clone_from(&session.requester);
         if lists_reads(session, self.quorum) {
-            script::list_reads(&mut task);
+            script::request_read_keys(&mut task);
         }
         task
     }
@@ -250,7 +249,8 @@ impl Calling {
     /// Strips the list of keys read from a script's result, and registers those keys for `CLIENT TRACKING`.
     fn for_client(&self, session: &Session, mut finished: Finished) -> Finished {
         if lists_reads(session, self.quorum) {
-            finished.reply = read_keys::detach(finished.reply, &self.server.tracking, session.id);
+            finished.reply =
+                read_keys::track_and_strip_keys(finished.reply, &self.server.tracking, session.id);
         }
         finished
     }

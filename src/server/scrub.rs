@@ -16,7 +16,7 @@ use crate::config::Settings;
 use crate::env::blocking;
 use crate::metrics;
 use crate::model::Fault;
-use crate::node::{CurrentNode, Node, StoreKept};
+use crate::node::{CurrentNode, Node, ReplacementRefusal};
 use crate::replica::Intake;
 use crate::replication::repair::large_values::ValueScope;
 use crate::resp::Reply;
@@ -38,7 +38,7 @@ struct State {
     ended: [u64; 2],
     is_running: bool,
     error: Option<Fault>,
-    kept: Option<StoreKept>,
+    kept: Option<ReplacementRefusal>,
     /// The damaged values that the last repair could not replace.
     unrepaired: BTreeSet<DamagedPart>,
 }
@@ -74,7 +74,7 @@ impl Scrubs {
     }
 
     /// Records why a damaged store cannot be replaced yet. Returns true if no reason was recorded before.
-    pub(crate) fn set_kept(&self, kept: Option<StoreKept>) -> bool {
+    pub(crate) fn set_kept(&self, kept: Option<ReplacementRefusal>) -> bool {
         std::mem::replace(&mut self.state.lock().kept, kept).is_none()
     }
 
@@ -148,7 +148,7 @@ impl Scrubs {
     async fn scrub(&self, node: &Node) -> Result<(), Fault> {
         flush_wal(node).await;
         self.check_files(node).await?;
-        if node.replica().damage().first_file().is_some() {
+        if node.replica().damage().first_file_error().is_some() {
             // A table file is damaged, so end the scrub. Large values cannot be located without the tables, and the repair
             // replaces the whole store, including those values.
             return Ok(());
@@ -185,7 +185,7 @@ impl Scrubs {
             let (step, rest) = stepped.ok_or(Fault::Stopped)?;
             check = rest;
             // Stop the scrub if the store has failed: recovery may move the files that remain to be checked.
-            node.replica().intake().check_sound()?;
+            node.replica().intake().check_operational()?;
             match step {
                 Some(Ok(bytes)) => node.coordinator.value_scrubber().note_scrubbed(bytes).await,
                 Some(Err(bad)) if bad.is_damaged() => {
@@ -241,7 +241,7 @@ impl Scrubs {
             ("damage", parts.into_values().next().unwrap_or_default()),
             (
                 "damage_kept",
-                kept.map(StoreKept::to_string).unwrap_or_default(),
+                kept.map(ReplacementRefusal::to_string).unwrap_or_default(),
             ),
             ("refilling", flag(damage.is_refilling())),
         ]
@@ -262,7 +262,7 @@ fn damaged_values(node: &Node) -> BTreeSet<DamagedPart> {
 
 /// Flushes the memtables to tables. This makes any damaged write-ahead log obsolete, without needing another replica.
 async fn flush_wal(node: &Node) {
-    if !node.replica().intake().takes(Intake::All) {
+    if !node.replica().intake().accepts(Intake::All) {
         return;
     }
     let store = node.replica().store().clone();

@@ -90,7 +90,7 @@ impl Sentinel {
                     view.is_fit(member.id),
                     health.votes,
                     Reverse(Demotion::rank(view.demotion(member.id))),
-                    view.led_by(member.id),
+                    view.usual_coordinated_count(member.id),
                     // Break ties by lowest name. When one node coordinates all partitions, its successor is chosen in the same
                     // order.
                     Reverse(member.name.clone()),

@@ -101,7 +101,7 @@ impl SharedState {
         if node.coordinator.view().load().is_alone() && !matches!(change, SharedChange::Settings) {
             return Started::Done(reply.into());
         }
-        Started::Later(node.coordinator.detached(async move {
+        Started::Later(node.coordinator.spawn_detached(async move {
             this.share(change).await;
             reply.into()
         }))

@@ -109,7 +109,7 @@ impl Server {
         let table = self.tracking.clone();
         let tracking = self.node().coordinator.tracking().clone();
         Started::Later(Box::pin(async move {
-            tracking.connect().await;
+            tracking.await_first_polls().await;
             if is_new {
                 table.discard_held(id);
             }
@@ -147,7 +147,7 @@ impl Server {
         table.hold_back(id, HoldBack::Everything);
         if flags.has(Flags::READONLY) {
             if !is_script && tracking.remembers() {
-                table.remember(id, call.keys());
+                table.track_keys(id, call.keys());
             }
         } else if quorum.writer.is_none() {
             // A remote coordinator's invalidation may arrive after the reply, so invalidate locally: the client must see its own

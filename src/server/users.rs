@@ -240,7 +240,7 @@ impl Accounts {
     /// Holds back the reply to a command that changed users until the change is on this disk and at all live nodes.
     pub(super) fn after_spreading(self: &Arc<Self>, reply: Reply) -> Started {
         let this = self.clone();
-        Started::Later(self.current.get().coordinator.detached(async move {
+        Started::Later(self.current.get().coordinator.spawn_detached(async move {
             this.spread_users()
                 .await
                 .map_or_else(Finished::unknown, |()| reply.into())

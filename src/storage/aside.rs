@@ -16,28 +16,28 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Bytes, BytesMut};
 
-use super::format::{STORE_FILES, replace_file, sync_dir, unless_absent};
+use super::format::{STORE_FILES, ignore_not_found, replace_file, sync_dir};
 use super::{Batch, Change, segment};
 use crate::metrics;
 
-pub(super) const NODE: &str = "NODE";
-const NODE_NEW: &str = "NODE.new";
-const ORDER: &str = "damaged.new";
-const WHY: &str = "WHY";
+pub(super) const NODE_FILE: &str = "NODE";
+const NODE_TEMP_FILE: &str = "NODE.new";
+const REPLACEMENT_REQUEST: &str = "damaged.new";
+const REASON_FILE: &str = "WHY";
 /// The directory that holds damaged stores after they are replaced.
-pub(crate) const ASIDE: &str = "damaged";
+pub(crate) const DAMAGED_DIR: &str = "damaged";
 const PREFIX: &str = "store-";
 
 /// Replaces the `NODE` file, a spare copy of the node's metadata rows.
 pub fn write_node_rows(dir: &Path, rows: &[Change]) -> io::Result<()> {
     let mut frame = BytesMut::new();
     segment::put_frame(&mut frame, 0, 0, 0, rows);
-    replace_file(dir, NODE_NEW, NODE, &frame)
+    replace_file(dir, NODE_TEMP_FILE, NODE_FILE, &frame)
 }
 
 /// Reads the spare copy of the node's metadata rows; `None` if it is missing or unreadable.
 pub fn read_node_rows(dir: &Path) -> Option<Batch> {
-    let raw = Bytes::from(fs::read(dir.join(NODE)).ok()?);
+    let raw = Bytes::from(fs::read(dir.join(NODE_FILE)).ok()?);
     let mut rows = Batch::new();
     segment::read_rows(&segment::frame_at(&raw, 0, 0)?.rows, |space, row| {
         let (key, value) = (row.key_bytes(), row.value());
@@ -48,28 +48,33 @@ pub fn read_node_rows(dir: &Path) -> Option<Batch> {
 }
 
 /// Durably requests that the store be moved to `damaged/` when it is next opened.
-pub fn order(dir: &Path, why: &str) -> io::Result<()> {
-    let order = dir.join(ORDER);
+pub fn request_replacement(dir: &Path, why: &str) -> io::Result<()> {
+    let order = dir.join(REPLACEMENT_REQUEST);
     fs::create_dir_all(&order)?;
     sync_dir(dir)?;
-    replace_file(&order, "WHY.new", WHY, format!("{why}\n").as_bytes())
+    replace_file(
+        &order,
+        "WHY.new",
+        REASON_FILE,
+        format!("{why}\n").as_bytes(),
+    )
 }
 
 /// Returns whether the store will be moved to `damaged/` when it is next opened.
-pub(crate) fn is_ordered(dir: &Path) -> bool {
-    dir.join(ORDER).join(WHY).is_file()
+pub(crate) fn is_replacement_requested(dir: &Path) -> bool {
+    dir.join(REPLACEMENT_REQUEST).join(REASON_FILE).is_file()
 }
 
 /// Moves the store's files to `damaged/`. The caller holds the directory lock.
 pub(super) fn move_store(dir: &Path) -> io::Result<()> {
-    let (order, aside) = (dir.join(ORDER), dir.join(ASIDE));
+    let (order, aside) = (dir.join(REPLACEMENT_REQUEST), dir.join(DAMAGED_DIR));
     for name in STORE_FILES {
-        unless_absent(fs::rename(dir.join(name), order.join(name)))?;
+        ignore_not_found(fs::rename(dir.join(name), order.join(name)))?;
     }
     fs::create_dir_all(&aside)?;
     sync_dir(&order)?;
     sync_dir(dir)?;
-    let number = stores(dir)?.into_iter().max().unwrap_or(0);
+    let number = store_numbers(dir)?.into_iter().max().unwrap_or(0);
     fs::rename(&order, path_of(dir, number.saturating_add(1)))?;
     metrics::STORES_REPLACED.increment();
     sync_dir(&aside)?;
@@ -78,12 +83,12 @@ pub(super) fn move_store(dir: &Path) -> io::Result<()> {
 
 /// Returns whether `damaged/` holds a store.
 pub fn exists(dir: &Path) -> io::Result<bool> {
-    Ok(!stores(dir)?.is_empty())
+    Ok(!store_numbers(dir)?.is_empty())
 }
 
 /// Frees disk space by deleting the data of the stores in `damaged/`. [`exists`] still returns true afterwards.
-pub fn free_room(dir: &Path) -> io::Result<()> {
-    for number in stores(dir)? {
+pub fn free_disk_space(dir: &Path) -> io::Result<()> {
+    for number in store_numbers(dir)? {
         let paths = STORE_FILES.map(|name| path_of(dir, number).join(name));
         let mut folders = paths.iter().filter(|path| path.is_dir());
         folders.try_for_each(fs::remove_dir_all)?;
@@ -93,16 +98,16 @@ pub fn free_room(dir: &Path) -> io::Result<()> {
 
 /// Deletes the stores in `damaged/`.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    for number in stores(dir)? {
+    for number in store_numbers(dir)? {
         fs::remove_dir_all(path_of(dir, number))?;
     }
     // Ignore a failure to remove `damaged/` itself: it may contain unrelated files, which are kept.
-    let _ = fs::remove_dir(dir.join(ASIDE));
+    let _ = fs::remove_dir(dir.join(DAMAGED_DIR));
     Ok(())
 }
 
-fn stores(dir: &Path) -> io::Result<Vec<u64>> {
-    let (aside, mut numbers) = (dir.join(ASIDE), Vec::new());
+fn store_numbers(dir: &Path) -> io::Result<Vec<u64>> {
+    let (aside, mut numbers) = (dir.join(DAMAGED_DIR), Vec::new());
     if aside.try_exists()? && !aside.is_file() {
         for entry in fs::read_dir(aside)? {
             let name = entry?.file_name();
@@ -114,5 +119,5 @@ fn stores(dir: &Path) -> io::Result<Vec<u64>> {
 }
 
 fn path_of(dir: &Path, number: u64) -> PathBuf {
-    dir.join(ASIDE).join(format!("{PREFIX}{number}"))
+    dir.join(DAMAGED_DIR).join(format!("{PREFIX}{number}"))
 }

@@ -20,14 +20,14 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::capacity::DiskCapacity;
-use super::damage::is_loss;
+use super::damage::is_data_loss;
 use super::format::sync_dir;
 use super::{Damage, DamagedPart, StoreError};
 
-const BLOCK: usize = 4096;
-const SUM: usize = 8;
+const BLOCK_BYTES: usize = 4096;
+const CHECKSUM_BYTES: usize = 8;
 /// Bytes written between syncs. A single large sync would stall the file system's journal, and thus the WAL.
-const SYNCED_EVERY: u64 = 8 << 20;
+const SYNC_INTERVAL_BYTES: u64 = 8 << 20;
 
 /// The blobs of a store. All methods may block on a disk, and a failure concerns that blob alone.
 pub trait Blobs: Send + Sync {
@@ -94,11 +94,11 @@ impl BlobFiles {
     /// Reads the blocks that overlap `range`, with their checksums.
     fn read_blocks(&self, id: u64, range: &Range<usize>) -> io::Result<Vec<u8>> {
         let file = File::open(self.path(id))?;
-        let (first, end) = (range.start / BLOCK, range.end.div_ceil(BLOCK));
-        let mut raw = vec![0; (end - first) * (BLOCK + SUM)];
+        let (first, end) = (range.start / BLOCK_BYTES, range.end.div_ceil(BLOCK_BYTES));
+        let mut raw = vec![0; (end - first) * (BLOCK_BYTES + CHECKSUM_BYTES)];
         let mut filled = 0;
         while filled < raw.len() {
-            let at = first * (BLOCK + SUM) + filled;
+            let at = first * (BLOCK_BYTES + CHECKSUM_BYTES) + filled;
             match file.read_at(&mut raw[filled..], at as u64)? {
                 0 => break,
                 read => filled += read,
@@ -112,13 +112,13 @@ impl BlobFiles {
 impl Blobs for BlobFiles {
     fn create(&self, id: u64, len: usize) -> Result<Box<dyn BlobWriter>, StoreError> {
         // Keep some space free: a full disk would fail the WAL and stop all writes.
-        if let Ok(DiskCapacity { free, size }) = DiskCapacity::at(&self.dir)
+        if let Ok(DiskCapacity { free, size }) = DiskCapacity::measure(&self.dir)
             && free.saturating_sub(len as u64) < (size / 20).min(1 << 30)
         {
             let why = format!("the disk has no space for a value of {len} bytes");
             return Err(StoreError::NoSpace(why.into()));
         }
-        let file = File::create_new(self.path(id)).map_err(unwritten)?;
+        let file = File::create_new(self.path(id)).map_err(write_error)?;
         Ok(Box::new(FileWriter {
             file,
             dir: self.dir.clone(),
@@ -137,7 +137,7 @@ impl Blobs for BlobFiles {
         let what = |why: &str| format!("{}: {why}", self.path(id).display());
         let damaged = |why: &str| self.damage.note(DamagedPart::Value(id), what(why));
         let mut raw = self.read_blocks(id, &range).map_err(|error| {
-            if is_loss(&error) {
+            if is_data_loss(&error) {
                 damaged(&error.to_string())
             } else {
                 StoreError::Unreachable(what(&error.to_string()).into())
@@ -145,10 +145,10 @@ impl Blobs for BlobFiles {
         })?;
         let mut len = 0;
         for (at, number) in (0..raw.len())
-            .step_by(BLOCK + SUM)
-            .zip(range.start as u64 / BLOCK as u64..)
+            .step_by(BLOCK_BYTES + CHECKSUM_BYTES)
+            .zip(range.start as u64 / BLOCK_BYTES as u64..)
         {
-            let block = &raw[at..raw.len().min(at + BLOCK + SUM)];
+            let block = &raw[at..raw.len().min(at + BLOCK_BYTES + CHECKSUM_BYTES)];
             let data = match block.split_last_chunk() {
                 Some((data, sum)) if *sum == checksum(id, number, data) => data.len(),
                 _ => return Err(damaged("a block does not match its checksum")),
@@ -156,7 +156,7 @@ impl Blobs for BlobFiles {
             raw.copy_within(at..at + data, len);
             len += data;
         }
-        let skipped = range.start % BLOCK;
+        let skipped = range.start % BLOCK_BYTES;
         if len < skipped + range.len() {
             return Err(damaged("the file is too short"));
         }
@@ -167,9 +167,9 @@ impl Blobs for BlobFiles {
         let path = self.path(id);
         let len = match fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            found => found.map_err(unwritten)?.len(),
+            found => found.map_err(write_error)?.len(),
         };
-        fs::remove_file(&path).map_err(unwritten)?;
+        fs::remove_file(&path).map_err(write_error)?;
         let less = |bytes: u64| Some(bytes.saturating_sub(len));
         let _ = self
             .bytes
@@ -201,7 +201,7 @@ impl FileWriter {
             .fetch_add(out.len() as u64, Ordering::Relaxed);
         self.file.write_all(out)?;
         self.unsynced += out.len() as u64;
-        if self.unsynced >= SYNCED_EVERY {
+        if self.unsynced >= SYNC_INTERVAL_BYTES {
             self.unsynced = 0;
             self.file.sync_data()?;
         }
@@ -211,19 +211,20 @@ impl FileWriter {
 
 impl BlobWriter for FileWriter {
     fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
-        let mut out = Vec::with_capacity((bytes.len() / BLOCK + 1) * (BLOCK + SUM));
-        let (filling, bytes) = bytes.split_at(bytes.len().min(BLOCK - self.rest.len()));
+        let mut out =
+            Vec::with_capacity((bytes.len() / BLOCK_BYTES + 1) * (BLOCK_BYTES + CHECKSUM_BYTES));
+        let (filling, bytes) = bytes.split_at(bytes.len().min(BLOCK_BYTES - self.rest.len()));
         self.rest.extend_from_slice(filling);
-        if self.rest.len() == BLOCK {
+        if self.rest.len() == BLOCK_BYTES {
             let mut block = std::mem::take(&mut self.rest);
             self.put_block(&block, &mut out);
-            let blocks = bytes.chunks_exact(BLOCK);
+            let blocks = bytes.chunks_exact(BLOCK_BYTES);
             block.clear();
             block.extend_from_slice(blocks.remainder());
             self.rest = block;
             blocks.for_each(|block| self.put_block(block, &mut out));
         }
-        self.append(&out).map_err(unwritten)
+        self.append(&out).map_err(write_error)
     }
 
     fn finish(mut self: Box<Self>) -> Result<(), StoreError> {
@@ -234,15 +235,15 @@ impl BlobWriter for FileWriter {
         self.append(&out)
             .and_then(|()| self.file.sync_data())
             .and_then(|()| sync_dir(&self.dir))
-            .map_err(unwritten)
+            .map_err(write_error)
     }
 }
 
-fn checksum(id: u64, block: u64, data: &[u8]) -> [u8; SUM] {
+fn checksum(id: u64, block: u64, data: &[u8]) -> [u8; CHECKSUM_BYTES] {
     xxh3_64_with_seed(data, id ^ block.rotate_left(40)).to_be_bytes()
 }
 
-fn unwritten(error: io::Error) -> StoreError {
+fn write_error(error: io::Error) -> StoreError {
     StoreError::NoSpace(format!("a large value cannot be written: {error}").into())
 }
 
@@ -271,7 +272,7 @@ mod tests {
 
         #[test]
         fn reading_any_blob_range_returns_the_written_bytes(
-            pieces in prop::collection::vec(prop_oneof![0..9usize, Just(BLOCK), 0..3 * BLOCK], 1..6),
+            pieces in prop::collection::vec(prop_oneof![0..9usize, Just(BLOCK_BYTES), 0..3 * BLOCK_BYTES], 1..6),
             ends: [prop::sample::Index; 2],
         ) {
             let dir = tempfile::tempdir().unwrap();
@@ -287,12 +288,12 @@ mod tests {
     #[test]
     fn flipped_bit_fails_only_reads_of_its_block() {
         let dir = tempfile::tempdir().unwrap();
-        let (blobs, all) = written(&dir, &[3 * BLOCK]);
+        let (blobs, all) = written(&dir, &[3 * BLOCK_BYTES]);
         let mut raw = fs::read(blobs.path(7)).unwrap();
-        raw[BLOCK + SUM + 5] ^= 1;
+        raw[BLOCK_BYTES + CHECKSUM_BYTES + 5] ^= 1;
         fs::write(blobs.path(7), raw).unwrap();
-        assert_eq!(blobs.read(7, 0..BLOCK).unwrap(), all[..BLOCK]);
-        let spoiled = blobs.read(7, BLOCK - 1..BLOCK + 1);
+        assert_eq!(blobs.read(7, 0..BLOCK_BYTES).unwrap(), all[..BLOCK_BYTES]);
+        let spoiled = blobs.read(7, BLOCK_BYTES - 1..BLOCK_BYTES + 1);
         assert!(matches!(spoiled, Err(StoreError::Damaged(_))));
     }
 

@@ -8,9 +8,9 @@ use std::path::Path;
 
 /// The maximum size of a WAL segment or table. Smaller sizes mean more files; larger ones need more memory and temporary disk
 /// space.
-const LARGEST: u64 = 64 << 20;
+const MAX_FILE_BYTES: u64 = 64 << 20;
 /// The minimum size of a WAL segment or table, below which per-file overhead dominates.
-const SMALLEST: u64 = 256 << 10;
+const MIN_FILE_BYTES: u64 = 256 << 10;
 
 /// The size and free space of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(crate) struct DiskCapacity {
 
 impl DiskCapacity {
     /// Measures the disk that holds `path`, or will once it is created.
-    pub(crate) fn at(path: &Path) -> io::Result<DiskCapacity> {
+    pub(crate) fn measure(path: &Path) -> io::Result<DiskCapacity> {
         let there = path
             .ancestors()
             .find(|path| path.exists())
@@ -37,13 +37,13 @@ impl DiskCapacity {
     }
 
     /// Returns whether the disk is so full that reclaiming space takes priority over speed.
-    pub(crate) fn is_short(&self) -> bool {
+    pub(crate) fn is_nearly_full(&self) -> bool {
         self.free < self.size / 4
     }
 
     /// Returns the target size of a new WAL segment or table.
-    pub(crate) fn part(&self) -> u64 {
-        (self.free / 128).clamp(SMALLEST, LARGEST)
+    pub(crate) fn target_file_bytes(&self) -> u64 {
+        (self.free / 128).clamp(MIN_FILE_BYTES, MAX_FILE_BYTES)
     }
 }
 
@@ -54,12 +54,12 @@ mod tests {
     #[test]
     fn missing_directory_reports_the_disk_size_of_its_nearest_ancestor() {
         let dir = tempfile::tempdir().unwrap();
-        let here = DiskCapacity::at(dir.path()).unwrap();
-        let below = DiskCapacity::at(&dir.path().join("a/b")).unwrap();
+        let here = DiskCapacity::measure(dir.path()).unwrap();
+        let below = DiskCapacity::measure(&dir.path().join("a/b")).unwrap();
         assert!(here.size > 0 && here.size == below.size && here.free <= here.size);
         assert_eq!(
-            DiskCapacity::at(Path::new("not-there")).unwrap().size,
-            DiskCapacity::at(Path::new(".")).unwrap().size
+            DiskCapacity::measure(Path::new("not-there")).unwrap().size,
+            DiskCapacity::measure(Path::new(".")).unwrap().size
         );
     }
 
@@ -70,11 +70,11 @@ mod tests {
                 free,
                 size: 1 << 40,
             }
-            .part()
+            .target_file_bytes()
         };
         assert_eq!(
             [1 << 40, 1 << 30, 1 << 20].map(part),
-            [LARGEST, 8 << 20, SMALLEST]
+            [MAX_FILE_BYTES, 8 << 20, MIN_FILE_BYTES]
         );
     }
 }

@@ -10,7 +10,7 @@
 //! ticket. The next batch accumulates meanwhile, so batches grow with load. Submissions commit in order and are never split, so a
 //! caller's ordering (such as rows before the cursor that covers them) holds on disk.
 //!
-//! The group commit leader is the thread in [`Committer::run`] or, with [`Committer::let_waiters_lead`], the first waiting caller
+//! The group commit leader is the thread in [`Committer::run`] or, with [`Committer::enable_commit_by_waiters`], the first waiting caller
 //! that finds no commit in progress, which avoids two thread switches. That caller first yields so that runnable tasks can submit
 //! too, then commits the queue, and repeats for submissions that arrived meanwhile. The thread still commits slow batches (those
 //! that sync, wait for the store or exceed 1 MiB) and submissions that no caller waits for within `COMMIT_DELAY`.
@@ -37,7 +37,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::waiters::Waiters;
-use super::{Batch, Change, Durability, Staged, Store, StoreError, notes};
+use super::{Batch, Change, Durability, StagedBatch, Store, StoreError, notes};
 use crate::base::invariant::{self, enforce};
 use crate::base::timeouts::storage::{COMMIT_DELAY, SYNC_INTERVAL};
 
@@ -48,14 +48,14 @@ const DEFAULT_LIMIT_BYTES: usize = 64 * 1024 * 1024;
 const IDLE_TICKS: u32 = 40;
 
 /// The maximum number of batches that a caller commits as group commit leader before handing over to the commit thread.
-const LED_BATCHES: u32 = 3;
+const MAX_LEADER_BATCHES: u32 = 3;
 
 /// The maximum number of logged clock updates that a checkpoint deletes per batch. A busy minute logs a million records, and
 /// deleting them in one batch would stall all writers.
-const DROPPED_AT_ONCE: u64 = 1000;
+const MAX_NOTES_DROPPED_PER_BATCH: u64 = 1000;
 
 /// The largest batch that a waiting caller commits itself. A larger one would stall the other connections on its thread.
-const LED_BYTES: usize = 1024 * 1024;
+const MAX_LEADER_BYTES: usize = 1024 * 1024;
 
 /// When committed writes are synced to disk, like Redis' `appendfsync`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,7 +132,7 @@ struct Queue {
 }
 
 /// A dequeued batch that is about to be written.
-struct Taken {
+struct DequeuedBatch {
     changes: Batch,
     last: u64,
     bytes: usize,
@@ -142,7 +142,7 @@ struct Taken {
 impl Committer {
     /// Creates a committer, which continues the log of clock updates in `store`.
     pub fn new(store: Arc<dyn Store>, policy: SyncPolicy) -> Result<Self, StoreError> {
-        let (first_batch, next_batch) = notes::bounds(&*store)?;
+        let (first_batch, next_batch) = notes::batch_bounds(&*store)?;
         Ok(Committer(Arc::new(Inner {
             store,
             queue: Mutex::new(Queue {
@@ -184,12 +184,12 @@ impl Committer {
     /// Like [`submit`](Self::submit), for a batch large enough to stall other writers. Blocks until the batch is staged and
     /// committed after all earlier submissions. A commit error is returned when the caller waits for the ticket.
     pub(crate) fn commit_large(&self, mut batch: Batch, note: &[u8]) -> Result<Ticket, StoreError> {
-        keep_last(&mut batch);
+        keep_last_change_per_row(&mut batch);
         // Memtable insertion is faster in key order.
         batch.sort_by(|a, b| a.key.cmp(&b.key));
         let staged = self.0.store.stage(batch)?;
         let one_at_a_time = self.0.writing.lock();
-        self.failed().map_or(Ok(()), Err)?;
+        self.failure().map_or(Ok(()), Err)?;
         let mut queue = self.0.queue.lock();
         let before = queue.take();
         queue.notes.extend_from_slice(note);
@@ -204,7 +204,7 @@ impl Committer {
         self.0.commit(own, Some(staged));
         drop(one_at_a_time);
         // Wake the commit thread for the writes that were queued while this large batch held the write lock.
-        self.0.ring();
+        self.0.wake_commit_thread();
         Ok(ticket)
     }
 
@@ -220,7 +220,11 @@ impl Committer {
         let ticket = self.enqueue(|queue| {
             queue.extend(changes)?;
             let until = before.min(queue.next_batch);
-            let now = until.min(queue.first_batch.saturating_add(DROPPED_AT_ONCE));
+            let now = until.min(
+                queue
+                    .first_batch
+                    .saturating_add(MAX_NOTES_DROPPED_PER_BATCH),
+            );
             if now > queue.first_batch {
                 queue.extend(notes::drop_rows(queue.first_batch, now))?;
                 queue.first_batch = now;
@@ -274,7 +278,7 @@ impl Committer {
     }
 
     /// Waits until the queue is not empty. Only one task may wait: the task that calls [`commit_pending`](Self::commit_pending).
-    pub async fn pending(&self) {
+    pub async fn wait_for_pending(&self) {
         poll_fn(|context| {
             let mut queue = self.0.queue.lock();
             if !queue.is_empty() {
@@ -302,7 +306,7 @@ impl Committer {
     pub fn run(&self) {
         while self.0.sleep_until_pending() {
             self.commit_pending();
-            if self.failed().is_some() {
+            if self.failure().is_some() {
                 return;
             }
         }
@@ -315,11 +319,11 @@ impl Committer {
     /// Once a second, checks the store's health and, under [`SyncPolicy::EverySec`], syncs it. Returns after [`stop`](Self::stop)
     /// or a failure. Needs its own thread, so that commits continue during a sync.
     pub fn run_sync(&self) {
-        while self.0.sleep_an_interval() && self.failed().is_none() {
+        while self.0.sleep_an_interval() && self.failure().is_none() {
             if self.policy() == SyncPolicy::EverySec {
                 let _ = self.sync();
             }
-            if let Err(error) = self.0.store.tend() {
+            if let Err(error) = self.0.store.run_maintenance() {
                 self.0.fail(error);
             }
         }
@@ -334,7 +338,7 @@ impl Committer {
     }
 
     /// Returns the error that stopped the committer, if any.
-    pub fn failed(&self) -> Option<StoreError> {
+    pub fn failure(&self) -> Option<StoreError> {
         self.0.failure.get().cloned()
     }
 
@@ -370,7 +374,7 @@ impl Committer {
     }
 
     /// Sets the queue size above which callers should refuse new writes, capped at the default.
-    pub(crate) fn set_limit_at_most(&self, bytes: usize) {
+    pub(crate) fn set_capped_limit(&self, bytes: usize) {
         self.set_limit(bytes.min(DEFAULT_LIMIT_BYTES));
     }
 
@@ -383,12 +387,12 @@ impl Committer {
         self.0.policy.store(policy as u8, Ordering::Relaxed);
         // Wake the commit thread. The sync policy determines whether that thread or the waiting callers write the queued changes,
         // so after a switch they could be left unwritten.
-        self.0.ring();
+        self.0.wake_commit_thread();
     }
 
     /// Lets a caller that waits for a commit write the pending batch on its own thread, as group commit leader. A dedicated
     /// thread must still call [`run`](Self::run).
-    pub fn let_waiters_lead(&self) {
+    pub fn enable_commit_by_waiters(&self) {
         self.0.leads.store(true, Ordering::Relaxed);
     }
 
@@ -405,7 +409,7 @@ impl Committer {
         &self,
         fill: impl FnOnce(&mut Queue) -> Result<(), StoreError>,
     ) -> Result<Ticket, StoreError> {
-        self.failed().map_or(Ok(()), Err)?;
+        self.failure().map_or(Ok(()), Err)?;
         let mut queue = self.0.queue.lock();
         let (ticket, added, waker) = queue.add(fill)?;
         self.0.last.fetch_max(ticket.0, Ordering::SeqCst);
@@ -436,7 +440,7 @@ impl Committer {
         if number.reached() >= ticket.0 {
             return Poll::Ready(Ok(()));
         }
-        if self.0.waiters_lead() {
+        if self.0.may_waiters_commit() {
             if !std::mem::replace(&mut waiting.let_others_go_first, true) {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
@@ -454,7 +458,7 @@ impl Committer {
             waiting.registered = Some(context.waker().clone());
         }
         // Check after registering the waker, so that a concurrent failure is not missed.
-        match self.failed() {
+        match self.failure() {
             Some(error) => Poll::Ready(Err(error)),
             None => Poll::Pending,
         }
@@ -481,15 +485,17 @@ impl Inner {
 
     /// Returns whether callers that wait for a commit may write the batch on their own thread. Not if every commit syncs, since
     /// the fsync would block that thread.
-    fn waiters_lead(&self) -> bool {
+    fn may_waiters_commit(&self) -> bool {
         self.leads.load(Ordering::Relaxed) && self.policy() != SyncPolicy::Always
     }
 
     /// Commits the queued writes on the calling thread. Returns at once if another thread is committing, since that thread checks
     /// the queue again when it finishes.
     fn lead_group_commit(&self) {
-        for _ in 0..LED_BATCHES {
-            if !self.store.is_ready() || self.pending_bytes.load(Ordering::Relaxed) > LED_BYTES {
+        for _ in 0..MAX_LEADER_BATCHES {
+            if !self.store.can_write_without_stall()
+                || self.pending_bytes.load(Ordering::Relaxed) > MAX_LEADER_BYTES
+            {
                 break;
             }
             let Some(one_at_a_time) = self.writing.try_lock() else {
@@ -503,11 +509,11 @@ impl Inner {
                 return;
             }
         }
-        self.ring();
+        self.wake_commit_thread();
     }
 
     /// Wakes the thread in `run` to commit the queue.
-    fn ring(&self) {
+    fn wake_commit_thread(&self) {
         self.queue.lock().urgent = true;
         self.bell.notify_one();
     }
@@ -523,13 +529,13 @@ impl Inner {
 
     fn commit(
         &self,
-        Taken {
+        DequeuedBatch {
             mut changes,
             last,
             bytes,
             next_batch,
-        }: Taken,
-        staged: Option<Staged>,
+        }: DequeuedBatch,
+        staged: Option<StagedBatch>,
     ) {
         if self.failure.get().is_some() {
             return;
@@ -549,7 +555,7 @@ impl Inner {
         if invariant::has_failed() {
             return self.fail(StoreError::Failed("an assertion failed".into()));
         }
-        keep_last(&mut changes);
+        keep_last_change_per_row(&mut changes);
         let count = changes.len() as u64;
         let always = self.policy() == SyncPolicy::Always;
         let durability = if always {
@@ -567,7 +573,7 @@ impl Inner {
             return self.fail(error);
         }
         self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.count([1, count, u64::from(always)]);
+        self.add_to_totals([1, count, u64::from(always)]);
         self.committed_batch.store(next_batch, Ordering::Release);
         self.committed.advance(last);
         if always {
@@ -584,7 +590,7 @@ impl Inner {
             self.store
                 .sync()
                 .inspect_err(|error| self.fail(error.clone()))?;
-            self.count([0, 0, 1]);
+            self.add_to_totals([0, 0, 1]);
             self.synced.advance(upto);
         }
         Ok(())
@@ -601,10 +607,10 @@ impl Inner {
         let mut queue = self.queue.lock();
         let mut seen = queue.last;
         let mut idle = 0;
-        while !queue.stopping && (queue.is_empty() || !self.is_for_the_thread(&mut queue, seen)) {
+        while !queue.stopping && (queue.is_empty() || !self.needs_commit_thread(&mut queue, seen)) {
             idle = if seen == queue.last { idle + 1 } else { 0 };
             seen = queue.last;
-            if self.waiters_lead() && (idle < IDLE_TICKS || !queue.is_empty()) {
+            if self.may_waiters_commit() && (idle < IDLE_TICKS || !queue.is_empty()) {
                 self.bell.wait_for(&mut queue, COMMIT_DELAY);
             } else {
                 queue.sleeping = true;
@@ -619,8 +625,8 @@ impl Inner {
     /// Returns whether the commit thread must write the queued changes instead of leaving that to a caller that waits for them.
     /// It must if callers may not write, the queue is urgent, or a change has been queued since before the previous poll. `seen`
     /// is the last ticket at that poll.
-    fn is_for_the_thread(&self, queue: &mut Queue, seen: u64) -> bool {
-        !self.waiters_lead() || queue.urgent || queue.taken < seen
+    fn needs_commit_thread(&self, queue: &mut Queue, seen: u64) -> bool {
+        !self.may_waiters_commit() || queue.urgent || queue.taken < seen
     }
 
     /// Sleeps for one sync interval. Returns false if the committer is stopping.
@@ -632,7 +638,7 @@ impl Inner {
         !queue.stopping
     }
 
-    fn count(&self, more: [u64; 3]) {
+    fn add_to_totals(&self, more: [u64; 3]) {
         for (total, more) in self.totals.iter().zip(more) {
             total.fetch_add(more, Ordering::Relaxed);
         }
@@ -673,13 +679,13 @@ impl Queue {
     fn extend(&mut self, changes: impl IntoIterator<Item = Change>) -> Result<(), StoreError> {
         for change in changes {
             change.check()?;
-            self.bytes = self.bytes.saturating_add(change.weight());
+            self.bytes = self.bytes.saturating_add(change.size_bytes());
             self.changes.push(change);
         }
         Ok(())
     }
 
-    fn take(&mut self) -> Taken {
+    fn take(&mut self) -> DequeuedBatch {
         let capacity = self.changes.len();
         if !self.notes.is_empty() {
             let notes: Bytes = self.notes.split().freeze();
@@ -688,7 +694,7 @@ impl Queue {
         }
         let changes = std::mem::replace(&mut self.changes, Vec::with_capacity(capacity));
         self.taken = self.last;
-        Taken {
+        DequeuedBatch {
             changes,
             last: self.last,
             bytes: std::mem::take(&mut self.bytes),
@@ -707,7 +713,7 @@ impl Drop for FailOnPanic<'_> {
 }
 
 /// Keeps only the last change to each row. Duplicates are found by hash, because sorting by key costs 5% of a pipelined `LPUSH`.
-fn keep_last(batch: &mut Batch) {
+fn keep_last_change_per_row(batch: &mut Batch) {
     let hashes = batch
         .iter()
         .map(|change| xxh3_64_with_seed(&change.key, change.space as u64));

@@ -42,7 +42,7 @@ impl Damage {
         self.failed_reads.fetch_add(1, Ordering::Relaxed);
         let error = StoreError::Damaged(what.as_str().into());
         let is_located = part != DamagedPart::SomeTable;
-        if !is_located && self.first_file().is_some() {
+        if !is_located && self.first_file_error().is_some() {
             return error;
         }
         if self.parts.lock().insert(part, what.clone()).is_none() {
@@ -69,14 +69,14 @@ impl Damage {
     }
 
     /// Returns the error message of the first damaged file.
-    pub(crate) fn first_file(&self) -> Option<String> {
+    pub(crate) fn first_file_error(&self) -> Option<String> {
         let parts = self.parts.lock();
         let (part, what) = parts.first_key_value()?;
         matches!(part, DamagedPart::File(_)).then(|| what.clone())
     }
 
     /// Returns whether the damage affects the whole store rather than individual values.
-    pub(crate) fn concerns_store(&self) -> bool {
+    pub(crate) fn affects_whole_store(&self) -> bool {
         let parts = self.parts.lock();
         let first = parts.keys().next();
         first.is_some_and(|part| !matches!(part, DamagedPart::Value(_)))
@@ -97,17 +97,17 @@ impl Damage {
     }
 
     /// Whether the write-ahead log ended with a frame that was written in full and is unreadable. It may have been acknowledged.
-    pub(crate) fn has_lost_end(&self) -> bool {
+    pub(crate) fn has_lost_wal_tail(&self) -> bool {
         self.has_lost_end.load(Ordering::Relaxed)
     }
 
-    pub(super) fn note_lost_end(&self) {
+    pub(super) fn note_lost_wal_tail(&self) {
         self.has_lost_end.store(true, Ordering::Relaxed);
     }
 }
 
 /// Returns whether a read error means that data is lost. A lack of memory, file descriptors or permissions does not.
-pub(super) fn is_loss(error: &io::Error) -> bool {
+pub(super) fn is_data_loss(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData
@@ -115,7 +115,7 @@ pub(super) fn is_loss(error: &io::Error) -> bool {
 }
 
 /// Creates the error for a checksum mismatch.
-pub(super) fn mismatch() -> io::Error {
+pub(super) fn checksum_error() -> io::Error {
     io::Error::new(
         ErrorKind::InvalidData,
         "the data does not match its checksum",

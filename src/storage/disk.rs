@@ -15,7 +15,7 @@
 //! - A flush writes one keyspace at a time. It is idempotent, so it is simply repeated after a crash; the segment is therefore
 //!   synced first under every policy. The tables record the last flushed segment. If the later segments have a gap, the store
 //!   does not open.
-//! - The number of unflushed segments is bounded. At the limit writes block, which [`Store::is_ready`] reports in advance.
+//! - The number of unflushed segments is bounded. At the limit writes block, which [`Store::can_write_without_stall`] reports in advance.
 //! - After a failed append, sync or ingestion, the store is read-only until it is reopened.
 
 mod layers;
@@ -33,8 +33,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-use self::layers::{FrozenLayers, Layers, Merged};
-use self::sorting::Unsorted;
+use self::layers::{FrozenLayers, Layers, MergeIterator};
+use self::sorting::UnsortedFrames;
 use super::blobs::BlobFiles;
 use super::capacity::DiskCapacity;
 use super::disk_options::DiskOptions;
@@ -43,17 +43,18 @@ use super::memtable::{Memtable, Rows};
 use super::segment;
 use super::staged::{self, Stage, StagedFile};
 use super::tables::Tables;
-use super::wal::{self, Recovered, Sealed, Wal, Writer};
+use super::wal::{self, RecoveredWal, SealedSegment, Wal, Writer};
 use super::{
-    Batch, Blobs, Change, Damage, Durability, FileCheck, Frozen, MAX_ROW_KEY_BYTES, RESERVED_KEY,
-    RangeResult, Scroll, Space, Staged, Store, StoreError, StoreUsage, StoredPage, Visitor, aside,
+    Batch, Blobs, Change, Damage, Durability, FileCheck, KeyspaceSnapshot, MAX_ROW_KEY_BYTES,
+    RESERVED_KEY, RangeResult, RowIterator, Space, StagedBatch, Store, StoreError, StoreUsage,
+    StoredPage, Visitor, aside,
 };
 use crate::base::timeouts::storage::{
     FLUSH_RECHECK, MERGE_INTERVAL, STAGED_FLUSH_WAIT, STORE_IDLE_AFTER,
 };
 
 /// The minimum number of memtable tombstones that justifies an early flush to free memory.
-const MANY_REMOVED: usize = 10_000;
+const EARLY_FLUSH_TOMBSTONES: usize = 10_000;
 
 /// A [`Store`] in a data directory, with its sort, flush and merge threads.
 pub struct DiskStore {
@@ -70,9 +71,9 @@ struct Shared {
     path: PathBuf,
     tables: Tables,
     wal: Wal,
-    /// The memtables. Read the active one through [`Shared::sorted`], which first inserts queued rows.
+    /// The memtables. Read the active one through [`Shared::current_memtables`], which first inserts queued rows.
     rows: RwLock<Layers>,
-    unsorted: Unsorted,
+    unsorted: UnsortedFrames,
     /// The size at which a WAL segment is sealed, adjusted to the available disk space.
     segment_bytes: AtomicU64,
     /// When a WAL segment was last sealed.
@@ -91,7 +92,7 @@ impl DiskStore {
     pub fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
         let mut store = DiskStore::open_without_threads(path, options, boot_id())?;
         store.spawn("redynamo-carry", Shared::flush_loop)?;
-        store.spawn("redynamo-merge", Shared::merge)?;
+        store.spawn("redynamo-merge", Shared::merge_loop)?;
         store.spawn("redynamo-sort", Shared::sort_loop)?;
         if aside::exists(path).map_err(OpenError::io(path))? {
             store.begin_refill()?;
@@ -106,13 +107,13 @@ impl DiskStore {
         self.dir.damage().set_refilling(true);
         if self
             .range(Space::Node, b"", b"", 1)
-            .map_err(unopened(path))?
+            .map_err(to_open_error(path))?
             .is_empty()
         {
             let rows = aside::read_node_rows(path)
                 .ok_or_else(|| OpenError::damaged(path, "its file NODE cannot be read"))?;
             self.write(rows, Durability::Synced)
-                .map_err(unopened(path))?;
+                .map_err(to_open_error(path))?;
         }
         Ok(())
     }
@@ -138,7 +139,7 @@ impl DiskStore {
                 staged: None,
                 sealed,
             }),
-            unsorted: Unsorted::default(),
+            unsorted: UnsortedFrames::default(),
             segment_bytes: AtomicU64::new(0),
             sealed_at: Mutex::new(Instant::now()),
             options: DiskOptions {
@@ -182,7 +183,7 @@ impl Store for DiskStore {
         if key.is_empty() || key.len() > MAX_ROW_KEY_BYTES || key == RESERVED_KEY {
             return Ok(None);
         }
-        let known = self.shared.sorted().get(space, key);
+        let known = self.shared.current_memtables().get(space, key);
         known.map_or_else(|| self.shared.tables.get(space, key), Ok)
     }
 
@@ -193,7 +194,7 @@ impl Store for DiskStore {
         to: &[u8],
         visit: &mut Visitor<'_>,
     ) -> Result<(), StoreError> {
-        for row in self.shared.merged(space, from, to) {
+        for row in self.shared.merged_rows(space, from, to) {
             let (key, value) = row?;
             if visit(&key, &value).is_break() {
                 break;
@@ -203,12 +204,15 @@ impl Store for DiskStore {
     }
 
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        self.shared.merged(space, from, to).take(limit).collect()
+        self.shared
+            .merged_rows(space, from, to)
+            .take(limit)
+            .collect()
     }
 
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         self.shared
-            .merged_back(space, from, to)
+            .merged_rows_back(space, from, to)
             .take(limit)
             .collect()
     }
@@ -221,24 +225,24 @@ impl Store for DiskStore {
         limit: usize,
     ) -> Result<StoredPage, StoreError> {
         let scroll = if descends {
-            Self::scroll_back
+            Self::iter_range_back
         } else {
-            Self::scroll
+            Self::iter_range
         };
         StoredPage::take(scroll(self, space, range.start, range.end), limit)
     }
 
-    fn scroll(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
-        Box::new(self.shared.merged(space, from, to))
+    fn iter_range(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
+        Box::new(self.shared.merged_rows(space, from, to))
     }
 
-    fn scroll_back(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
-        Box::new(self.shared.merged_back(space, from, to))
+    fn iter_range_back(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
+        Box::new(self.shared.merged_rows_back(space, from, to))
     }
 
-    fn freeze(&self, space: Space) -> Result<Arc<dyn Frozen>, StoreError> {
-        let layers = self.shared.sorted();
-        let tables = self.shared.tables.freeze(space);
+    fn snapshot_keyspace(&self, space: Space) -> Result<Arc<dyn KeyspaceSnapshot>, StoreError> {
+        let layers = self.shared.current_memtables();
+        let tables = self.shared.tables.snapshot_keyspace(space);
         Ok(Arc::new(FrozenLayers::new(space, &layers, tables)))
     }
 
@@ -248,21 +252,21 @@ impl Store for DiskStore {
         self.make_durable(durability)
     }
 
-    fn stage(&self, batch: Batch) -> Result<Staged, StoreError> {
+    fn stage(&self, batch: Batch) -> Result<StagedBatch, StoreError> {
         batch.iter().try_for_each(Change::check)?;
-        self.shared.alive()?;
+        self.shared.check_not_failed()?;
         let file = StagedFile::write(self.shared.wal.dir(), batch).map_err(|error| {
             StoreError::NoSpace(
                 format!("a large change cannot be written to its staging file: {error}").into(),
             )
         })?;
         self.shared.await_flushes_for_staged();
-        Ok(Staged(Stage::File(Box::new(file))))
+        Ok(StagedBatch(Stage::File(Box::new(file))))
     }
 
     fn write_staged(
         &self,
-        staged: Staged,
+        staged: StagedBatch,
         batch: Batch,
         durability: Durability,
     ) -> Result<(), StoreError> {
@@ -297,7 +301,7 @@ impl Store for DiskStore {
         }
     }
 
-    fn is_ready(&self) -> bool {
+    fn can_write_without_stall(&self) -> bool {
         // Do not block on the WAL lock. If another thread holds it, assume that a write need not wait for a flush, although that
         // thread may itself be waiting for one.
         self.shared
@@ -307,7 +311,7 @@ impl Store for DiskStore {
     }
 
     fn sync(&self) -> Result<(), StoreError> {
-        self.shared.alive()?;
+        self.shared.check_not_failed()?;
         self.shared.wal.sync().map_err(|e| {
             self.shared
                 .fail(format!("the journal cannot be synced: {e}"))
@@ -315,7 +319,7 @@ impl Store for DiskStore {
     }
 
     fn mark(&self) -> Result<Option<Bytes>, StoreError> {
-        self.dir.mark()
+        self.dir.read_mark_file()
     }
 
     fn set_mark(&self, value: &[u8]) -> Result<(), StoreError> {
@@ -344,13 +348,13 @@ impl Store for DiskStore {
             memtable_bytes: wal_bytes,
             flushes_pending: rows.sealed.len() as u64,
             // A failed store does not merge tables until it is reopened, so it does not report congestion.
-            is_congested: tables.is_congested && self.shared.alive().is_ok(),
+            is_congested: tables.is_congested && self.shared.check_not_failed().is_ok(),
             ..tables
         }
     }
 
-    fn tend(&self) -> Result<(), StoreError> {
-        self.shared.alive()
+    fn run_maintenance(&self) -> Result<(), StoreError> {
+        self.shared.check_not_failed()
     }
 }
 
@@ -375,35 +379,35 @@ impl std::fmt::Debug for DiskStore {
 
 impl Shared {
     fn append(&self, batch: &[Change]) -> Result<(), StoreError> {
-        self.alive()?;
+        self.check_not_failed()?;
         let mut writer = self.wal.writer();
         if self.is_full(&writer) {
             self.seal(&mut writer)?;
         }
-        self.sort_later(self.log(&mut writer, batch)?);
+        self.queue_for_memtable(self.append_to_wal(&mut writer, batch)?);
         Ok(())
     }
 
     /// Commits a large batch that is already in its own file: starts a WAL segment that refers to it, and adopts its memtable.
     fn append_staged(&self, mut file: StagedFile, mut batch: Batch) -> Result<(), StoreError> {
-        self.alive()?;
+        self.check_not_failed()?;
         let mut writer = self.wal.writer();
         if !writer.is_empty() {
             self.seal(&mut writer)?;
         }
-        batch.insert(0, file.mention());
-        let (rows, mut written) = (self.log(&mut writer, &batch)?, Vec::new());
+        batch.insert(0, file.wal_reference());
+        let (rows, mut written) = (self.append_to_wal(&mut writer, &batch)?, Vec::new());
         segment::read_rows(&rows, |space, row| written.push((space, row)))
             .map_err(|e| self.fail(format!("cannot read the journal's rows: {e}")))?;
         self.wal.count_staged(&mut writer, file.bytes);
         file.memtable.put_all(written.into_iter().skip(1));
-        let mut layers = self.sorted_mut();
+        let mut layers = self.current_memtables_mut();
         (layers.active, layers.staged) = (file.memtable, Some(file.number));
         Ok(())
     }
 
     /// Appends a batch to the WAL and returns its encoded rows.
-    fn log(&self, writer: &mut Writer, batch: &[Change]) -> Result<Bytes, StoreError> {
+    fn append_to_wal(&self, writer: &mut Writer, batch: &[Change]) -> Result<Bytes, StoreError> {
         self.wal
             .append(writer, batch)
             .map_err(|e| self.fail(format!("the journal cannot be written: {e}")))
@@ -418,7 +422,7 @@ impl Shared {
 
     /// Blocks until at most `most` WAL segments remain to be flushed, the store fails, or `timeout` elapses.
     fn await_backlog(&self, most: usize, timeout: Duration) {
-        let must_wait = || self.rows.read().sealed.len() > most && self.alive().is_ok();
+        let must_wait = || self.rows.read().sealed.len() > most && self.check_not_failed().is_ok();
         if must_wait() {
             let mut writer = self.wal.writer();
             self.flushed
@@ -437,18 +441,18 @@ impl Shared {
     /// Hands the current WAL segment to the flush thread and starts a new one. Blocks while too many segments await flushing.
     fn seal(&self, writer: &mut MutexGuard<'_, Writer>) -> Result<(), StoreError> {
         while self.rows.read().sealed.len() >= self.options.segments_waiting {
-            self.alive()?;
+            self.check_not_failed()?;
             self.flushed.wait(writer);
         }
-        self.alive()?;
+        self.check_not_failed()?;
         let (marker, bytes) = self
             .wal
             .rotate(writer)
             .map_err(|e| self.fail(format!("cannot start a new journal segment: {e}")))?;
-        let mut layers = self.sorted_mut();
+        let mut layers = self.current_memtables_mut();
         let memtable = Arc::new(std::mem::take(&mut layers.active));
         let staged = layers.staged.take();
-        layers.sealed.push(Arc::new(Sealed {
+        layers.sealed.push(Arc::new(SealedSegment {
             marker,
             memtable,
             bytes,
@@ -462,14 +466,14 @@ impl Shared {
     }
 
     /// Returns the rows in `[from, to)` from a consistent snapshot of the memtables and tables.
-    fn merged(
+    fn merged_rows(
         &self,
         space: Space,
         from: &[u8],
         to: &[u8],
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
         let (layers, tables) = self.layers_and_tables(space, from, to);
-        Merged::new(layers, tables)
+        MergeIterator::new(layers, tables)
     }
 
     fn layers_and_tables(
@@ -481,7 +485,7 @@ impl Shared {
         Vec<Rows>,
         impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<>,
     ) {
-        let rows = self.sorted();
+        let rows = self.current_memtables();
         let layers = if !to.is_empty() && from >= to {
             Vec::new()
         } else {
@@ -493,15 +497,15 @@ impl Shared {
     }
 
     /// Returns the rows in `[from, to)` in descending order, from a consistent snapshot of the memtables and tables.
-    fn merged_back(
+    fn merged_rows_back(
         &self,
         space: Space,
         from: &[u8],
         to: &[u8],
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
         let (layers, tables) = self.layers_and_tables(space, from, to);
-        let layers = layers.into_iter().map(Rows::back).collect();
-        Merged::new(layers, tables.rev())
+        let layers = layers.into_iter().map(Rows::into_descending).collect();
+        MergeIterator::new(layers, tables.rev())
     }
 
     /// Runs the flush thread, which prepares a spare WAL segment and flushes the oldest sealed one to the tables.
@@ -518,14 +522,14 @@ impl Shared {
 
     /// Waits for work. Returns a segment to flush, `Some(None)` if only a spare segment is needed, or `None` if the store is
     /// closing.
-    fn await_work(&self) -> Option<Option<Arc<Sealed>>> {
+    fn await_work(&self) -> Option<Option<Arc<SealedSegment>>> {
         let mut stopping = self.stopping.lock();
         loop {
             if *stopping {
                 return None;
             }
             let oldest = self.rows.read().sealed.first().cloned();
-            if oldest.is_some() && !self.tables.behind() {
+            if oldest.is_some() && !self.tables.is_merging_behind() {
                 return Some(oldest);
             }
             match self.wal.try_writer().map(|writer| writer.has_spare()) {
@@ -536,8 +540,8 @@ impl Shared {
         }
     }
 
-    fn flush_one(&self, oldest: Option<&Sealed>) -> Result<(), String> {
-        self.wal.prepare().map_err(|e| e.to_string())?;
+    fn flush_one(&self, oldest: Option<&SealedSegment>) -> Result<(), String> {
+        self.wal.ensure_spare_segment().map_err(|e| e.to_string())?;
         let Some(oldest) = oldest else { return Ok(()) };
         self.wal
             .sync_through(oldest.marker)
@@ -556,21 +560,21 @@ impl Shared {
     }
 
     /// Runs the merge thread, which merges tables and reclaims disk space until the store closes.
-    fn merge(&self) {
+    fn merge_loop(&self) {
         let mut checked_at = Instant::now();
         let mut written = 0;
         let mut checked_len = 0;
-        while self.pause() && self.alive().is_ok() {
+        while self.sleep_until_merge_check() && self.check_not_failed().is_ok() {
             let before = std::mem::replace(&mut written, self.wal.writer().len());
             if before == written && checked_len != written {
                 checked_len = written;
-                self.seal_what_was_removed();
+                self.seal_if_mostly_tombstones();
             }
             if checked_at.elapsed() >= STORE_IDLE_AFTER {
                 checked_at = Instant::now();
-                self.seal_what_removes_much();
+                self.seal_to_reclaim_disk();
             }
-            if let Err(reason) = self.tidy() {
+            if let Err(reason) = self.compact() {
                 self.fail(format!("tables cannot be merged: {reason}"));
                 return self.notify_flushed();
             }
@@ -579,28 +583,30 @@ impl Shared {
 
     fn fit_segment_size(&self) {
         self.segment_bytes.store(
-            self.capacity().part().min(self.options.segment_bytes),
+            self.capacity()
+                .target_file_bytes()
+                .min(self.options.segment_bytes),
             Ordering::Relaxed,
         );
     }
 
-    fn tidy(&self) -> Result<(), String> {
+    fn compact(&self) -> Result<(), String> {
         self.fit_segment_size();
         let busy = || self.sealed_at.lock().elapsed() < STORE_IDLE_AFTER;
         self.tables
-            .tidy(&|| self.capacity(), &|| *self.stopping.lock(), &busy)
+            .compact(&|| self.capacity(), &|| *self.stopping.lock(), &busy)
     }
 
     /// Seals the active WAL segment early if its rows overwrite or delete much data in the tables. That disk space can be
     /// reclaimed only after the segment is flushed, and on an idle node the segment would never fill up.
-    fn seal_what_removes_much(&self) {
+    fn seal_to_reclaim_disk(&self) {
         let removes_much = Space::ALL.into_iter().any(|space| {
             let (rows, count) = self.active_rows(space);
-            let replaced = self.tables.replaced_by(space, rows, count);
+            let replaced = self.tables.bytes_replaced_by(space, rows, count);
             replaced > 0
                 && self
                     .tables
-                    .is_stale(space, replaced, self.capacity(), false)
+                    .is_worth_rewriting(space, replaced, self.capacity(), false)
         });
         let mut writer = self.wal.writer();
         if removes_much && self.can_rotate(&writer) {
@@ -611,15 +617,15 @@ impl Shared {
 
     /// Seals the active segment early if its memtable is mostly tombstones. Deleted rows hold memory until a flush, which an idle
     /// node would otherwise never reach.
-    fn seal_what_was_removed(&self) {
+    fn seal_if_mostly_tombstones(&self) {
         let (rows, count) = self.active_rows(Space::Data);
-        let removed = if count < MANY_REMOVED {
+        let removed = if count < EARLY_FLUSH_TOMBSTONES {
             0
         } else {
             rows.filter(|row| row.value().is_none()).count()
         };
         let mut writer = self.wal.writer();
-        if removed >= MANY_REMOVED.max(count / 2) && self.can_rotate(&writer) {
+        if removed >= EARLY_FLUSH_TOMBSTONES.max(count / 2) && self.can_rotate(&writer) {
             // The error can be ignored: the store records it and returns it from the next write.
             let _ = self.seal(&mut writer);
         }
@@ -627,20 +633,20 @@ impl Shared {
 
     /// Returns the rows of `space` in the active memtable, and their number.
     fn active_rows(&self, space: Space) -> (Rows, usize) {
-        let active = &self.sorted().active;
-        (active.range(space, b"", b""), active.rows(space))
+        let active = &self.current_memtables().active;
+        (active.range(space, b"", b""), active.row_count(space))
     }
 
     /// Returns the free and total disk space, or unlimited space if the query fails.
     fn capacity(&self) -> DiskCapacity {
-        DiskCapacity::at(&self.path).unwrap_or(DiskCapacity {
+        DiskCapacity::measure(&self.path).unwrap_or(DiskCapacity {
             free: u64::MAX,
             size: u64::MAX,
         })
     }
 
     /// Sleeps until the next merge check. Returns false if the store is closing.
-    fn pause(&self) -> bool {
+    fn sleep_until_merge_check(&self) -> bool {
         let mut stopping = self.stopping.lock();
         if !*stopping {
             self.work.wait_for(&mut stopping, MERGE_INTERVAL);
@@ -654,7 +660,7 @@ impl Shared {
         self.flushed.notify_all();
     }
 
-    fn alive(&self) -> Result<(), StoreError> {
+    fn check_not_failed(&self) -> Result<(), StoreError> {
         self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
@@ -667,25 +673,31 @@ impl Shared {
     }
 }
 
-fn unopened(dir: &Path) -> impl FnOnce(StoreError) -> OpenError + '_ {
+fn to_open_error(dir: &Path) -> impl FnOnce(StoreError) -> OpenError + '_ {
     move |error| match error {
-        StoreError::Damaged(what) => OpenError::damaged(dir, FileCheck::explain(dir, what)),
+        StoreError::Damaged(what) => {
+            OpenError::damaged(dir, FileCheck::append_damaged_file(dir, what))
+        }
         other => OpenError::io(dir)(io::Error::other(other)),
     }
 }
 
 /// Creates the WAL of a new data directory, or recovers the existing one.
-fn open_wal(dir: &mut DataDir, tables: &Tables, boot: u128) -> Result<(Wal, Recovered), OpenError> {
-    let place = dir.wal();
+fn open_wal(
+    dir: &mut DataDir,
+    tables: &Tables,
+    boot: u128,
+) -> Result<(Wal, RecoveredWal), OpenError> {
+    let place = dir.wal_dir();
     let recovered = if dir.is_fresh() {
         dir.make_wal()?;
-        Recovered::none()
+        RecoveredWal::none()
     } else {
-        let marker = tables.marker().map_err(unopened(dir.path()))?;
+        let marker = tables.flush_position().map_err(to_open_error(dir.path()))?;
         wal::recover(&place, marker, boot)?
     };
     if recovered.has_lost_end {
-        dir.damage().note_lost_end();
+        dir.damage().note_lost_wal_tail();
     }
     if let Some(notice) = &recovered.notice {
         tracing::warn!("{}: {notice}", dir.path().display());
@@ -694,7 +706,7 @@ fn open_wal(dir: &mut DataDir, tables: &Tables, boot: u128) -> Result<(Wal, Reco
     dir.finish()?;
     if recovered.flushed {
         tables
-            .confirm()
+            .rewrite_manifests()
             .map_err(|e| OpenError::io(dir.path())(io::Error::other(e)))?;
     }
     recovered.clean_up().map_err(OpenError::io(&place))?;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::damage::{is_loss, mismatch};
+use super::damage::{checksum_error, is_data_loss};
 use super::format::{self, OpenError};
 use super::tables::manifest::{self, ListedTable};
 
@@ -43,7 +43,7 @@ impl BadFile {
 
     /// Returns whether the file's data is lost rather than temporarily inaccessible.
     pub fn is_damaged(&self) -> bool {
-        is_loss(&self.source)
+        is_data_loss(&self.source)
     }
 
     /// Converts the failed check into an error for opening the data directory `dir`.
@@ -86,14 +86,14 @@ impl FileCheck {
     }
 
     /// Appends the first damaged file in `dir` to an error message that lacks a file name.
-    pub(crate) fn explain(dir: &Path, what: impl Display) -> String {
+    pub(crate) fn append_damaged_file(dir: &Path, what: impl Display) -> String {
         let mut bad = FileCheck::of(dir).filter_map(Result::err);
         let first = bad.find(BadFile::is_damaged);
         first.map_or_else(|| what.to_string(), |bad| format!("{what} ({bad})"))
     }
 
     /// Reads and hashes the next chunk of a table. Returns 0 at the end of the file.
-    fn read_on(&mut self, table: &ListedTable) -> io::Result<usize> {
+    fn hash_next_chunk(&mut self, table: &ListedTable) -> io::Result<usize> {
         let (file, mut hasher) = match self.reading.take() {
             Some(reading) => reading,
             None => (File::open(table.path())?, Box::default()),
@@ -104,7 +104,7 @@ impl FileCheck {
             hasher.update(&part);
             self.reading = Some((file, hasher));
         } else if hasher.digest128() != table.checksum {
-            return Err(mismatch());
+            return Err(checksum_error());
         }
         Ok(part.len())
     }
@@ -118,7 +118,7 @@ impl Iterator for FileCheck {
             return Some(Err(bad));
         }
         let table = self.tables.pop()?;
-        Some(match self.read_on(&table) {
+        Some(match self.hash_next_chunk(&table) {
             Ok(0) => Ok(0),
             Ok(bytes) => {
                 self.tables.push(table);
@@ -134,11 +134,11 @@ impl Iterator for FileCheck {
 }
 
 /// Reads a small file into memory and validates it with `is_intact`.
-pub(super) fn check_small(
+pub(super) fn check_small_file(
     path: &Path,
     is_intact: impl FnOnce(Vec<u8>) -> bool,
 ) -> Result<(), BadFile> {
     fs::read(path)
-        .and_then(|raw| is_intact(raw).then_some(()).ok_or_else(mismatch))
+        .and_then(|raw| is_intact(raw).then_some(()).ok_or_else(checksum_error))
         .map_err(BadFile::at(path))
 }

@@ -32,8 +32,8 @@ use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::damage::is_loss;
-use super::file_check::{BadFile, check_small};
+use super::damage::is_data_loss;
+use super::file_check::{BadFile, check_small_file};
 use super::{Damage, Space, StoreError, aside};
 use crate::base::codec::Reader;
 
@@ -59,7 +59,7 @@ const PAGES_FORMAT: u32 = 4;
 pub(crate) const BACKUPS: &str = "backups";
 /// The store's file and directory names. If one exists without the `FORMAT` file, the data directory's creation was interrupted,
 /// or it is damaged or belongs to another program.
-const MADE_LATER: [&str; 4] = [ROWS, WAL, MARK, BLOBS];
+const CONTENT_FILES: [&str; 4] = [ROWS, WAL, MARK, BLOBS];
 /// The files and folders that make up a store.
 pub(super) const STORE_FILES: [&str; 5] = [FORMAT, MARK, ROWS, WAL, BLOBS];
 
@@ -172,11 +172,11 @@ impl DataDir {
     /// [`finish`](Self::finish) after creating its contents.
     pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
         fs::create_dir_all(path).map_err(OpenError::io(path))?;
-        if !aside::is_ordered(path) {
-            refuse_strangers(path)?;
+        if !aside::is_replacement_requested(path) {
+            check_no_foreign_files(path)?;
         }
         let lock = take_lock(path)?;
-        if aside::is_ordered(path) {
+        if aside::is_replacement_requested(path) {
             aside::move_store(path).map_err(OpenError::io(path))?;
         }
         // Check again under the lock: another process may have created the directory meanwhile.
@@ -195,7 +195,7 @@ impl DataDir {
             damage: Arc::default(),
         };
         if fresh {
-            dir.begin()?;
+            dir.begin_creation()?;
         }
         Ok(dir)
     }
@@ -211,25 +211,25 @@ impl DataDir {
     }
 
     /// Returns the directory of the sorted tables.
-    pub(crate) fn rows(&self) -> PathBuf {
+    pub(crate) fn tables_dir(&self) -> PathBuf {
         self.path.join(ROWS)
     }
 
     /// Returns the directory of the WAL segments.
-    pub(crate) fn wal(&self) -> PathBuf {
+    pub(crate) fn wal_dir(&self) -> PathBuf {
         self.path.join(WAL)
     }
 
     /// Creates an empty WAL directory, replacing any existing one.
     pub(crate) fn make_wal(&self) -> Result<(), OpenError> {
-        let wal = self.wal();
+        let wal = self.wal_dir();
         remove_dir(&wal)?;
         fs::create_dir(&wal).map_err(OpenError::io(&wal))?;
         sync_dir(&self.path).map_err(OpenError::io(&self.path))
     }
 
     /// Returns whether the keyspace must already exist, given the directory's format.
-    pub(crate) fn has_space(&self, space: Space) -> bool {
+    pub(crate) fn has_keyspace(&self, space: Space) -> bool {
         !self.fresh && (space != Space::Pages || self.version >= PAGES_FORMAT)
     }
 
@@ -271,13 +271,13 @@ impl DataDir {
     }
 
     /// Reads the `MARK` file, if it exists. Returns [`StoreError::Damaged`] on a checksum mismatch.
-    pub(crate) fn mark(&self) -> Result<Option<Bytes>, StoreError> {
+    pub(crate) fn read_mark_file(&self) -> Result<Option<Bytes>, StoreError> {
         match fs::read(self.path.join(MARK)) {
             Ok(raw) => decode_mark(raw).map(Some).ok_or_else(|| {
                 StoreError::Damaged("the MARK file of the data directory is corrupt".into())
             }),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(e) if is_loss(&e) => Err(StoreError::Damaged(
+            Err(e) if is_data_loss(&e) => Err(StoreError::Damaged(
                 format!("cannot read the MARK file of the data directory: {e}").into(),
             )),
             Err(e) => Err(StoreError::Unreachable(format!("{MARK}: {e}").into())),
@@ -294,9 +294,9 @@ impl DataDir {
         })
     }
 
-    fn begin(&self) -> Result<(), OpenError> {
-        remove_dir(&self.rows())?;
-        remove_dir(&self.wal())?;
+    fn begin_creation(&self) -> Result<(), OpenError> {
+        remove_dir(&self.tables_dir())?;
+        remove_dir(&self.wal_dir())?;
         remove_dir(&self.path.join(BLOBS))?;
         remove_dir(&self.path.join(LOAD_STATE))?;
         for name in [MARK, MARK_NEW] {
@@ -319,7 +319,7 @@ impl DataDir {
         // Sync the parent directory, so that the data directory's own entry survives a crash. Ignore permission errors, which
         // occur for example if the data directory is a mount point: this process did not create the entry then.
         if let Some(parent) = self.path.parent().filter(|p| !p.as_os_str().is_empty()) {
-            ignoring(io::ErrorKind::PermissionDenied, sync_dir(parent))
+            ignore_error_kind(io::ErrorKind::PermissionDenied, sync_dir(parent))
                 .map_err(OpenError::io(parent))?;
         }
         Ok(())
@@ -328,13 +328,13 @@ impl DataDir {
 
 /// Marks the data directory as not yet fully created, so that the next open discards the store and creates an empty one. Backups
 /// are kept.
-pub(crate) fn start_over(path: &Path) -> Result<(), OpenError> {
+pub(crate) fn mark_for_recreation(path: &Path) -> Result<(), OpenError> {
     let note = path.join(FORMAT_NEW);
     write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
     sync_dir(path).map_err(OpenError::io(path))?;
     // Remove the `FORMAT` file last. If a crash left `MARK` without `FORMAT`, the next start would mistake `MARK` for another
     // program's file.
-    for name in [aside::NODE, MARK, MARK_NEW, FORMAT] {
+    for name in [aside::NODE_FILE, MARK, MARK_NEW, FORMAT] {
         remove_file(&path.join(name))?;
     }
     sync_dir(path).map_err(OpenError::io(path))
@@ -361,8 +361,8 @@ fn rename_synced(dir: &Path, from: &str, to: &str) -> Result<(), OpenError> {
 }
 
 /// Refuses to initialize a directory if that would overwrite another program's files.
-fn refuse_strangers(path: &Path) -> Result<(), OpenError> {
-    for name in MADE_LATER {
+fn check_no_foreign_files(path: &Path) -> Result<(), OpenError> {
+    for name in CONTENT_FILES {
         let taken = exists(&path.join(name))?;
         // The entry may belong to another redynamo process that is creating this directory. `FORMAT` or `FORMAT.new` then exists;
         // do not report foreign files, since locking the directory will fail later.
@@ -436,8 +436,8 @@ fn check_format(dir: &Path) -> Result<u32, OpenError> {
 /// Verifies `FORMAT` and `MARK`, and returns those that fail.
 pub(super) fn bad_files(dir: &Path) -> Vec<BadFile> {
     let is_format = |_| !matches!(check_format(dir), Err(OpenError::Damaged { .. }));
-    let format = check_small(&dir.join(FORMAT), is_format).err();
-    let mark = check_small(&dir.join(MARK), |raw| decode_mark(raw).is_some()).err();
+    let format = check_small_file(&dir.join(FORMAT), is_format).err();
+    let mark = check_small_file(&dir.join(MARK), |raw| decode_mark(raw).is_some()).err();
     // A missing `MARK` file is not an error.
     let mark = mark.filter(|bad| bad.source.kind() != io::ErrorKind::NotFound);
     format.into_iter().chain(mark).collect()
@@ -499,15 +499,15 @@ pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Treats an error of this kind as success.
-fn ignoring(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
+fn ignore_error_kind(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == kind => Ok(()),
         other => other,
     }
 }
 
-pub(super) fn unless_absent(result: io::Result<()>) -> io::Result<()> {
-    ignoring(io::ErrorKind::NotFound, result)
+pub(super) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    ignore_error_kind(io::ErrorKind::NotFound, result)
 }
 
 fn exists(path: &Path) -> Result<bool, OpenError> {
@@ -515,11 +515,11 @@ fn exists(path: &Path) -> Result<bool, OpenError> {
 }
 
 fn remove_file(path: &Path) -> Result<(), OpenError> {
-    unless_absent(fs::remove_file(path)).map_err(OpenError::io(path))
+    ignore_not_found(fs::remove_file(path)).map_err(OpenError::io(path))
 }
 
 fn remove_dir(path: &Path) -> Result<(), OpenError> {
-    unless_absent(fs::remove_dir_all(path)).map_err(OpenError::io(path))
+    ignore_not_found(fs::remove_dir_all(path)).map_err(OpenError::io(path))
 }
 
 #[cfg(test)]
@@ -548,13 +548,13 @@ mod tests {
     fn partially_created_data_directory_is_recreated() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = DataDir::open(tmp.path()).unwrap();
-        fs::create_dir(dir.rows()).unwrap();
-        fs::write(dir.rows().join("half"), "x").unwrap();
+        fs::create_dir(dir.tables_dir()).unwrap();
+        fs::write(dir.tables_dir().join("half"), "x").unwrap();
         dir.make_wal().unwrap();
         drop(dir);
         let again = DataDir::open(tmp.path()).unwrap();
         assert!(again.is_fresh());
-        assert!(!again.rows().exists() && !again.wal().exists());
+        assert!(!again.tables_dir().exists() && !again.wal_dir().exists());
     }
 
     #[test]
@@ -565,9 +565,13 @@ mod tests {
         dir.make_wal().unwrap();
         fs::create_dir(tmp.path().join(BACKUPS)).unwrap();
         drop(dir);
-        start_over(tmp.path()).unwrap();
+        mark_for_recreation(tmp.path()).unwrap();
         let again = DataDir::open(tmp.path()).unwrap();
-        assert!(again.is_fresh() && !again.wal().exists() && again.mark().unwrap().is_none());
+        assert!(
+            again.is_fresh()
+                && !again.wal_dir().exists()
+                && again.read_mark_file().unwrap().is_none()
+        );
         assert!(tmp.path().join(BACKUPS).exists());
     }
 
@@ -690,14 +694,14 @@ mod tests {
     fn mark_file_can_be_replaced_and_survives_reopening() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = made(tmp.path());
-        assert_eq!(dir.mark(), Ok(None));
+        assert_eq!(dir.read_mark_file(), Ok(None));
         dir.set_mark(b"one").unwrap();
         dir.set_mark(b"").unwrap();
-        assert_eq!(dir.mark(), Ok(Some(Bytes::new())));
+        assert_eq!(dir.read_mark_file(), Ok(Some(Bytes::new())));
         dir.set_mark(b"three").unwrap();
         drop(dir);
         assert_eq!(
-            made(tmp.path()).mark(),
+            made(tmp.path()).read_mark_file(),
             Ok(Some(Bytes::from_static(b"three")))
         );
     }
@@ -713,16 +717,16 @@ mod tests {
             bad[at] ^= 1;
             fs::write(tmp.path().join(MARK), &bad).unwrap();
             assert_eq!(
-                dir.mark(),
+                dir.read_mark_file(),
                 Err(StoreError::Damaged(
                     "the MARK file of the data directory is corrupt".into()
                 ))
             );
             fs::write(tmp.path().join(MARK), &good[..at]).unwrap();
-            assert!(dir.mark().is_err(), "cut at {at}");
+            assert!(dir.read_mark_file().is_err(), "cut at {at}");
         }
         dir.set_mark(b"new").unwrap();
-        assert_eq!(dir.mark(), Ok(Some(Bytes::from_static(b"new"))));
+        assert_eq!(dir.read_mark_file(), Ok(Some(Bytes::from_static(b"new"))));
     }
 
     #[test]

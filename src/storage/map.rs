@@ -9,10 +9,10 @@ use ::fjall::{Database, Error, Keyspace, KeyspaceCreateOptions, PersistMode};
 use bytes::Bytes;
 
 /// The size of the block cache, and also of the write buffer, in bytes.
-const MEMORY: u64 = 8 << 20;
+const CACHE_AND_BUFFER_BYTES: u64 = 8 << 20;
 /// A bulk insert of at least this many rows is written directly as a table file. Fewer rows are inserted one by one, which avoids
 /// the cost of syncing a new file.
-const ROWS_OF_TABLE: usize = 4096;
+const MIN_INGEST_ROWS: usize = 4096;
 
 /// A persistent sorted map. A crash preserves a prefix of the changes, at least up to the last [`DiskMap::sync`]. Keys have
 /// between 1 and [`crate::base::limits::MAX_ROW_KEY_BYTES`] bytes.
@@ -25,35 +25,35 @@ impl DiskMap {
     /// Opens or creates the map in `dir`.
     pub(crate) fn open(dir: &Path) -> io::Result<DiskMap> {
         let builder = Database::builder(dir)
-            .cache_size(MEMORY)
+            .cache_size(CACHE_AND_BUFFER_BYTES)
             .worker_threads(1)
             .manual_journal_persist(true);
-        let db = builder.open().map_err(failed)?;
+        let db = builder.open().map_err(to_io_error)?;
         // Partition filters and indexes: those of a large table would not fit in the cache, and would be reread for every lookup.
         let options = || {
             KeyspaceCreateOptions::default()
                 .filter_block_partitioning_policy(PartitioningPolicy::all(true))
                 .index_block_partitioning_policy(PartitioningPolicy::all(true))
-                .max_memtable_size(MEMORY)
+                .max_memtable_size(CACHE_AND_BUFFER_BYTES)
                 .manual_journal_persist(true)
         };
         Ok(DiskMap {
-            rows: db.keyspace("map", options).map_err(failed)?,
+            rows: db.keyspace("map", options).map_err(to_io_error)?,
             db,
         })
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        Ok(self.rows.get(key).map_err(failed)?.map(Bytes::from))
+        Ok(self.rows.get(key).map_err(to_io_error)?.map(Bytes::from))
     }
 
     pub(crate) fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        self.rows.insert(key, value).map_err(failed)
+        self.rows.insert(key, value).map_err(to_io_error)
     }
 
     /// Sets many keys. Written as one sorted table, they avoid the write buffer, where each costs several cache misses.
     pub(crate) fn put_all(&self, mut rows: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<()> {
-        if rows.len() < ROWS_OF_TABLE {
+        if rows.len() < MIN_INGEST_ROWS {
             return rows
                 .iter()
                 .try_for_each(|(key, value)| self.put(key, value));
@@ -62,15 +62,15 @@ impl DiskMap {
         rows.reverse();
         rows.sort_by(|one, other| one.0.cmp(&other.0));
         rows.dedup_by(|next, first| next.0 == first.0);
-        let mut table = self.rows.start_ingestion().map_err(failed)?;
+        let mut table = self.rows.start_ingestion().map_err(to_io_error)?;
         rows.into_iter()
             .try_for_each(|(key, value)| table.write(key, value))
             .and_then(|()| table.finish())
-            .map_err(failed)
+            .map_err(to_io_error)
     }
 
     pub(crate) fn remove(&self, key: &[u8]) -> io::Result<()> {
-        self.rows.remove(key).map_err(failed)
+        self.rows.remove(key).map_err(to_io_error)
     }
 
     /// Returns the entries in `[from, to)` from a snapshot.
@@ -85,22 +85,22 @@ impl DiskMap {
         rows.map(|row| {
             row.into_inner()
                 .map(|(key, value)| (key.into(), value.into()))
-                .map_err(failed)
+                .map_err(to_io_error)
         })
     }
 
     /// Makes all changes survive a process crash.
     pub(crate) fn flush(&self) -> io::Result<()> {
-        self.db.persist(PersistMode::Buffer).map_err(failed)
+        self.db.persist(PersistMode::Buffer).map_err(to_io_error)
     }
 
     /// Makes all changes survive a crash of the machine.
     pub(crate) fn sync(&self) -> io::Result<()> {
-        self.db.persist(PersistMode::SyncData).map_err(failed)
+        self.db.persist(PersistMode::SyncData).map_err(to_io_error)
     }
 }
 
-fn failed(error: Error) -> io::Error {
+fn to_io_error(error: Error) -> io::Error {
     match error {
         Error::Io(error) | Error::Storage(::fjall::LsmError::Io(error)) => error,
         Error::Poisoned => io::Error::other("a write failed; is the disk full?"),
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn bulk_insert_overrides_earlier_writes_but_not_later_ones() {
-        for count in [3, 2 * ROWS_OF_TABLE] {
+        for count in [3, 2 * MIN_INGEST_ROWS] {
             let dir = tempfile::tempdir().unwrap();
             let map = DiskMap::open(dir.path()).unwrap();
             let key = |number: usize| number.to_string().into_bytes();

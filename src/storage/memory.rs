@@ -72,12 +72,12 @@ impl MemoryStore {
     }
 
     /// Returns the number of batches that a power cut could lose.
-    pub fn unsynced(&self) -> usize {
+    pub fn unsynced_batches(&self) -> usize {
         self.disk.lock().tail.len()
     }
 
     /// Returns the total numbers of batches written and of syncs.
-    pub fn counts(&self) -> (u64, u64) {
+    pub fn write_and_sync_counts(&self) -> (u64, u64) {
         let disk = self.disk.lock();
         (disk.batches, disk.syncs)
     }
@@ -122,7 +122,7 @@ impl MemoryStore {
 
     /// Simulates a disk replacement: clears all data and injected faults, and changes the fingerprint that identifies the disk.
     pub fn wipe(&self) {
-        self.put_back(DiskImage::default());
+        self.load_image(DiskImage::default());
         *self.faults.write() = Faults::default();
         let mut disk = self.disk.lock();
         disk.fingerprint = disk.fingerprint.wrapping_add(1);
@@ -146,7 +146,7 @@ impl MemoryStore {
         } else {
             self.disk.lock().mark.clone()
         };
-        self.put_back(DiskImage {
+        self.load_image(DiskImage {
             mark,
             ..snapshot.clone()
         });
@@ -163,7 +163,7 @@ impl MemoryStore {
         disk.boots = disk.boots.saturating_add(1);
     }
 
-    fn put_back(&self, snapshot: DiskImage) {
+    fn load_image(&self, snapshot: DiskImage) {
         let mut disk = self.disk.lock();
         disk.tail.clear();
         disk.synced = snapshot.rows.clone();
@@ -172,14 +172,14 @@ impl MemoryStore {
         *self.rows.write() = Arc::new(snapshot.rows);
     }
 
-    fn writable(&self) -> Result<(), StoreError> {
+    fn check_writable(&self) -> Result<(), StoreError> {
         match &self.faults.read().writes_fail {
             Some(reason) => Err(StoreError::Failed(reason.clone())),
             None => Ok(()),
         }
     }
 
-    fn unrot(&self, batch: &[Change]) {
+    fn clear_corruption(&self, batch: &[Change]) {
         let mut faults = self.faults.write();
         if !faults.rotten.is_empty() {
             faults
@@ -188,7 +188,7 @@ impl MemoryStore {
         }
     }
 
-    fn refuse_rotten(&self, space: Space, key: &[u8]) -> Result<(), StoreError> {
+    fn check_not_corrupt(&self, space: Space, key: &[u8]) -> Result<(), StoreError> {
         let faults = self.faults.read();
         if !faults.rotten.is_empty()
             && faults
@@ -208,15 +208,15 @@ impl MemoryStore {
         rows: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
     ) -> RangeResult {
         let rows = rows.map(|(key, value)| (key.clone(), value.clone()));
-        rows.map(|row| self.refuse_rotten(space, &row.0).map(|()| row))
+        rows.map(|row| self.check_not_corrupt(space, &row.0).map(|()| row))
             .collect()
     }
 }
 
 impl Store for MemoryStore {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.refuse_rotten(space, key)?;
-        Ok(of(&self.rows.read(), space).get(key).cloned())
+        self.check_not_corrupt(space, key)?;
+        Ok(keyspace_rows(&self.rows.read(), space).get(key).cloned())
     }
 
     fn visit(
@@ -227,8 +227,8 @@ impl Store for MemoryStore {
         visit: &mut Visitor<'_>,
     ) -> Result<(), StoreError> {
         let rows = self.rows.read().clone();
-        for (key, value) in between(&rows, space, from, to) {
-            self.refuse_rotten(space, key)?;
+        for (key, value) in rows_between(&rows, space, from, to) {
+            self.check_not_corrupt(space, key)?;
             if visit(key, value).is_break() {
                 break;
             }
@@ -239,19 +239,22 @@ impl Store for MemoryStore {
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         self.copy(
             space,
-            between(&self.rows.read(), space, from, to).take(limit),
+            rows_between(&self.rows.read(), space, from, to).take(limit),
         )
     }
 
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         let rows = self.rows.read();
-        self.copy(space, between(&rows, space, from, to).rev().take(limit))
+        self.copy(
+            space,
+            rows_between(&rows, space, from, to).rev().take(limit),
+        )
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
         batch.iter().try_for_each(Change::check)?;
-        self.writable()?;
-        self.unrot(&batch);
+        self.check_writable()?;
+        self.clear_corruption(&batch);
         let mut disk = self.disk.lock();
         disk.batches = disk.batches.saturating_add(1);
         apply(Arc::make_mut(&mut self.rows.write()), batch.clone());
@@ -267,7 +270,7 @@ impl Store for MemoryStore {
     }
 
     fn sync(&self) -> Result<(), StoreError> {
-        self.writable()?;
+        self.check_writable()?;
         self.disk.lock().sync();
         Ok(())
     }
@@ -282,7 +285,7 @@ impl Store for MemoryStore {
     }
 
     fn set_mark(&self, value: &[u8]) -> Result<(), StoreError> {
-        self.writable()?;
+        self.check_writable()?;
         self.faults.write().mark_rotten = false;
         self.disk.lock().mark = Some(Bytes::copy_from_slice(value));
         Ok(())
@@ -309,8 +312,8 @@ impl Store for MemoryStore {
         }
     }
 
-    fn tend(&self) -> Result<(), StoreError> {
-        self.writable()
+    fn run_maintenance(&self) -> Result<(), StoreError> {
+        self.check_writable()
     }
 }
 
@@ -358,12 +361,12 @@ impl Disk {
     }
 }
 
-fn of(rows: &Rows, space: Space) -> &BTreeMap<Bytes, Bytes> {
+fn keyspace_rows(rows: &Rows, space: Space) -> &BTreeMap<Bytes, Bytes> {
     &rows[space as usize]
 }
 
 /// Returns the rows in `[from, to)`. An empty `to` means no upper bound.
-fn between<'a>(
+fn rows_between<'a>(
     rows: &'a Rows,
     space: Space,
     from: &[u8],
@@ -373,7 +376,7 @@ fn between<'a>(
         b"" => Bound::Unbounded,
         to => Bound::Excluded(to.max(from)),
     };
-    of(rows, space).range::<[u8], _>((Bound::Included(from), end))
+    keyspace_rows(rows, space).range::<[u8], _>((Bound::Included(from), end))
 }
 
 fn apply(rows: &mut Rows, batch: Batch) {
@@ -413,11 +416,11 @@ mod tests {
             store.write(put("a", "1"), Durability::Synced).unwrap();
             store.write(put("b", "2"), Durability::Buffered).unwrap();
             store.write(put("c", "3"), Durability::Buffered).unwrap();
-            assert_eq!(store.unsynced(), 2);
+            assert_eq!(store.unsynced_batches(), 2);
             store.crash(keep);
             assert_eq!(keys(&store, Space::Data).len(), left);
             assert_eq!(keys(&store, Space::Clocks), keys(&store, Space::Data));
-            assert_eq!(store.unsynced(), 0);
+            assert_eq!(store.unsynced_batches(), 0);
         }
     }
 
@@ -431,7 +434,7 @@ mod tests {
             .unwrap();
         store.crash(0);
         assert_eq!(keys(&store, Space::Data), ["a", "b"]);
-        assert_eq!(store.counts(), (3, 1));
+        assert_eq!(store.write_and_sync_counts(), (3, 1));
     }
 
     #[test]
@@ -443,7 +446,7 @@ mod tests {
         assert_eq!(store.write(put("b", "2"), Durability::Buffered), failed);
         assert_eq!(store.sync(), failed);
         assert_eq!(store.set_mark(b"m"), failed);
-        assert_eq!(store.tend(), failed);
+        assert_eq!(store.run_maintenance(), failed);
         assert_eq!(keys(&store, Space::Data), ["a"]);
         store.heal();
         store.write(put("b", "2"), Durability::Buffered).unwrap();

@@ -27,8 +27,8 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::Space;
-use branch::{Begins, Branch};
-use guide::Neighbours;
+use branch::{Branch, HasFirstKey};
+use guide::SortedEntries;
 use leaf::Leaf;
 pub(super) use rows::{RowCursor, Rows};
 
@@ -36,7 +36,7 @@ pub(super) use rows::{RowCursor, Rows};
 const GROUP_LEAVES: usize = 128;
 
 /// The number of rows whose B+ tree leaves are prefetched together during a bulk insert.
-const AT_ONCE: usize = 16;
+const ROWS_PER_PREFETCH: usize = 16;
 
 /// A row or tombstone. The value directly follows the key, as in the WAL.
 #[derive(Debug, Clone)]
@@ -104,11 +104,12 @@ impl Memtable {
     pub(crate) fn put_all(&mut self, rows: impl IntoIterator<Item = (Space, Row)>) {
         let mut rows = rows.into_iter();
         loop {
-            let some: SmallVec<[(Space, Row); AT_ONCE]> = rows.by_ref().take(AT_ONCE).collect();
+            let some: SmallVec<[(Space, Row); ROWS_PER_PREFETCH]> =
+                rows.by_ref().take(ROWS_PER_PREFETCH).collect();
             if some.is_empty() {
                 return;
             }
-            if !self.lie_together(&some) {
+            if !self.are_in_same_leaf(&some) {
                 self.prefetch_rows(&some);
             }
             some.into_iter()
@@ -117,7 +118,7 @@ impl Memtable {
     }
 
     /// Returns whether the first and last row belong in the same leaf, in which case prefetching is unnecessary.
-    fn lie_together(&self, rows: &[(Space, Row)]) -> bool {
+    fn are_in_same_leaf(&self, rows: &[(Space, Row)]) -> bool {
         let leaf =
             |(space, row): &(Space, Row)| self.index(*space).leaf(row.key()).map(Arc::as_ptr);
         rows.len() < 2
@@ -128,18 +129,18 @@ impl Memtable {
     }
 
     fn prefetch_rows(&self, rows: &[(Space, Row)]) {
-        let leaves: SmallVec<[(&Arc<Leaf>, &Row); AT_ONCE]> = rows
+        let leaves: SmallVec<[(&Arc<Leaf>, &Row); ROWS_PER_PREFETCH]> = rows
             .iter()
             .filter_map(|(space, row)| Some((self.index(*space).leaf(row.key())?, row)))
             .collect();
         // Load each leaf into the CPU cache, along with its `Arc` reference count, which is on a separate cache line.
         black_box(leaves.iter().fold(0, |seen, (leaf, _)| {
-            seen ^ leaf.touch() ^ Arc::strong_count(leaf) as u64
+            seen ^ leaf.prefetch() ^ Arc::strong_count(leaf) as u64
         }));
         black_box(
             leaves
                 .iter()
-                .fold(0, |seen, (leaf, row)| seen ^ leaf.touch_row(row.key())),
+                .fold(0, |seen, (leaf, row)| seen ^ leaf.prefetch_row(row.key())),
         );
     }
 
@@ -161,7 +162,7 @@ impl Memtable {
     }
 
     /// Returns the number of entries in a keyspace.
-    pub(crate) fn rows(&self, space: Space) -> usize {
+    pub(crate) fn row_count(&self, space: Space) -> usize {
         self.index(space).rows
     }
 
@@ -173,7 +174,7 @@ impl Memtable {
 impl Index {
     fn put(&mut self, row: Row) {
         let at = self.groups.seek(row.key());
-        let Some(group) = self.groups.part_mut(at) else {
+        let Some(group) = self.groups.child_mut(at) else {
             self.groups.insert(0, Group::of(Leaf::of(row)));
             self.rows = 1;
             return;
@@ -184,7 +185,7 @@ impl Index {
         let upper = (group.len() > GROUP_LEAVES).then(|| group.split());
         self.rows += 1;
         if place == 0 {
-            self.groups.note_first(at);
+            self.groups.update_abbreviated_key(at);
         }
         if let Some(upper) = upper {
             self.groups.insert(at + 1, upper);
@@ -198,14 +199,14 @@ impl Index {
 
     /// Returns the leaf that contains, or would contain, `key`.
     fn leaf(&self, key: &[u8]) -> Option<&Arc<Leaf>> {
-        let group = self.groups.part(self.groups.seek(key))?;
-        group.part(group.seek(key))
+        let group = self.groups.child(self.groups.seek(key))?;
+        group.child(group.seek(key))
     }
 
     fn range(&self, from: &[u8], to: &[u8]) -> Rows {
-        let groups = self.groups.parts().iter().skip(self.groups.seek(from));
+        let groups = self.groups.children().iter().skip(self.groups.seek(from));
         let within =
-            |group: &&Arc<Group>| to.is_empty() || group.first().is_some_and(|key| key < to);
+            |group: &&Arc<Group>| to.is_empty() || group.first_key().is_some_and(|key| key < to);
         Rows::new(groups.take_while(within).cloned().collect(), from, to)
     }
 }
@@ -214,7 +215,7 @@ impl Index {
 /// group's first row, and a positive number otherwise.
 fn put_into(group: &mut Group, row: Row) -> Option<usize> {
     let at = group.seek(row.key());
-    let leaf = group.part_mut(at)?;
+    let leaf = group.child_mut(at)?;
     let place = match leaf.search(row.key()) {
         Ok(found) => {
             leaf.replace(found, row);
@@ -224,7 +225,7 @@ fn put_into(group: &mut Group, row: Row) -> Option<usize> {
     };
     let upper = leaf.put(place, row);
     if place == 0 {
-        group.note_first(at);
+        group.update_abbreviated_key(at);
     }
     if let Some(upper) = upper {
         group.insert(at + 1, upper);

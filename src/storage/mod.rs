@@ -15,7 +15,7 @@
 //!
 //! This module does not interpret rows (cells, clocks, Redis types) or decide when they may be deleted. Only the on-disk store
 //! spawns threads; callers supply those for [`Committer::run`] and [`Committer::run_sync`]. Only waiting for a commit is async. A
-//! network thread may do point reads, and buffered writes while the store [`is ready`](Store::is_ready), but no other operations.
+//! network thread may do point reads, and buffered writes while the store [`is ready`](Store::can_write_without_stall), but no other operations.
 
 pub mod aside;
 pub(crate) mod backup;
@@ -58,7 +58,7 @@ pub use format::Fingerprint;
 pub use format::{FORMAT_VERSION, OpenError};
 pub use memory::MemoryStore;
 pub use notes::replay_notes;
-pub(crate) use staged::Staged;
+pub(crate) use staged::StagedBatch;
 pub use tree::HashTree;
 
 use crate::base::limits::MAX_ROW_KEY_BYTES;
@@ -133,7 +133,7 @@ impl Change {
     }
 
     /// Returns the size of the key and value in bytes.
-    pub fn weight(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         self.key
             .len()
             .saturating_add(self.value.as_ref().map_or(0, Bytes::len))
@@ -266,7 +266,7 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Iterates over a snapshot of `[from, to)`. The iterator pins its data on disk until it is dropped.
-    fn scroll(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
+    fn iter_range(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
         match self.range(space, from, to, usize::MAX) {
             Ok(rows) => Box::new(rows.into_iter().map(Ok)),
             Err(error) => Box::new(std::iter::once(Err(error))),
@@ -274,7 +274,7 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Iterates over a snapshot of `[from, to)` in descending key order.
-    fn scroll_back(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
+    fn iter_range_back(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
         match self.range_back(space, from, to, usize::MAX) {
             Ok(rows) => Box::new(rows.into_iter().map(Ok)),
             Err(error) => Box::new(std::iter::once(Err(error))),
@@ -285,21 +285,21 @@ pub trait Store: Send + Sync + 'static {
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError>;
 
     /// Takes a snapshot of a keyspace for random access. The snapshot pins its data on disk until it is dropped.
-    fn freeze(&self, space: Space) -> Result<Arc<dyn Frozen>, StoreError> {
+    fn snapshot_keyspace(&self, space: Space) -> Result<Arc<dyn KeyspaceSnapshot>, StoreError> {
         let rows = self.range(space, b"", b"", usize::MAX)?;
         Ok(Arc::new(rows.into_iter().collect::<BTreeMap<_, _>>()))
     }
 
     /// Does the slow part of writing a large batch on the caller's thread, without blocking other writers.
-    fn stage(&self, batch: Batch) -> Result<Staged, StoreError> {
+    fn stage(&self, batch: Batch) -> Result<StagedBatch, StoreError> {
         batch.iter().try_for_each(Change::check)?;
-        Ok(Staged(staged::Stage::Plain(batch)))
+        Ok(StagedBatch(staged::Stage::Plain(batch)))
     }
 
     /// Atomically writes a batch prepared by this store's `stage`, followed by `batch`.
     fn write_staged(
         &self,
-        staged: Staged,
+        staged: StagedBatch,
         batch: Batch,
         durability: Durability,
     ) -> Result<(), StoreError> {
@@ -326,7 +326,7 @@ pub trait Store: Send + Sync + 'static {
     fn await_flushes(&self, _timeout: std::time::Duration) {}
 
     /// Returns whether a buffered write would proceed without waiting for a flush, and may thus run on a network thread.
-    fn is_ready(&self) -> bool {
+    fn can_write_without_stall(&self) -> bool {
         true
     }
 
@@ -352,18 +352,18 @@ pub trait Store: Send + Sync + 'static {
     fn usage(&self) -> StoreUsage;
 
     /// Performs periodic maintenance and reports background failures. Call it about once a second, even on an idle node.
-    fn tend(&self) -> Result<(), StoreError>;
+    fn run_maintenance(&self) -> Result<(), StoreError>;
 }
 
 /// A read-only snapshot of one keyspace.
-pub trait Frozen: Send + Sync {
+pub trait KeyspaceSnapshot: Send + Sync {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Returns the rows of `[from, to)` in key order.
     fn range(&self, from: &[u8], to: &[u8]) -> RangeResult;
 }
 
-impl Frozen for BTreeMap<Bytes, Bytes> {
+impl KeyspaceSnapshot for BTreeMap<Bytes, Bytes> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         Ok(BTreeMap::get(self, key).cloned())
     }
@@ -376,7 +376,7 @@ impl Frozen for BTreeMap<Bytes, Bytes> {
 }
 
 /// A lazy iterator over sorted rows.
-pub type Scroll = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>> + Send>;
+pub type RowIterator = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>> + Send>;
 
 /// The size at which a page of rows ends early. Unit tests use a small one, to check that all readers continue after a short page.
 pub(crate) const MAX_PAGE_BYTES: usize = if cfg!(test) { 2_000 } else { 1 << 20 };

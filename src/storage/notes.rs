@@ -32,9 +32,9 @@ pub fn replay_notes(store: &dyn Store, mut each: impl FnMut(u64, Bytes)) -> Resu
 }
 
 /// Returns the numbers of the oldest batch in the log and of the next batch to be written.
-pub(super) fn bounds(store: &dyn Store) -> Result<(u64, u64), StoreError> {
+pub(super) fn batch_bounds(store: &dyn Store) -> Result<(u64, u64), StoreError> {
     let first = match store.get(Space::Clocks, &[PREFIX])? {
-        Some(raw) => number(&raw).ok_or_else(|| {
+        Some(raw) => decode_u64(&raw).ok_or_else(|| {
             StoreError::Damaged("the start position of the metadata log is invalid".into())
         })?,
         None => 0,
@@ -66,9 +66,9 @@ fn key_of(batch: u64) -> [u8; 9] {
 }
 
 fn batch_of(key: &[u8]) -> Option<u64> {
-    number(key.strip_prefix(&[PREFIX])?)
+    decode_u64(key.strip_prefix(&[PREFIX])?)
 }
 
-fn number(raw: &[u8]) -> Option<u64> {
+fn decode_u64(raw: &[u8]) -> Option<u64> {
     raw.try_into().ok().map(u64::from_be_bytes)
 }

@@ -26,13 +26,13 @@ const FRAME_MAGIC: [u8; 4] = [0x9e, b'F', b'R', 0xd7];
 pub(super) const HEADER_BYTES: usize = 52;
 
 /// Bytes of a frame before its rows.
-pub(super) const FRAME_BYTES: usize = 36;
+pub(super) const FRAME_HEADER_BYTES: usize = 36;
 
 /// The size of a row's header.
-pub(super) const ROW_BYTES: usize = 7;
+pub(super) const ROW_HEADER_BYTES: usize = 7;
 
 const CHECKSUM_BYTES: usize = 8;
-const REMOVED: u8 = 0x80;
+const TOMBSTONE_FLAG: u8 = 0x80;
 
 /// The header of a WAL segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,8 +95,8 @@ impl Header {
 pub(super) fn frame_len(changes: &[Change]) -> usize {
     let rows = changes
         .iter()
-        .map(|change| ROW_BYTES.saturating_add(change.weight()));
-    rows.fold(FRAME_BYTES, usize::saturating_add)
+        .map(|change| ROW_HEADER_BYTES.saturating_add(change.size_bytes()));
+    rows.fold(FRAME_HEADER_BYTES, usize::saturating_add)
 }
 
 /// Encodes a frame into the empty buffer `out`. The caller has validated the key and value lengths.
@@ -109,11 +109,11 @@ pub(super) fn put_frame(
 ) {
     out.put_u64(0);
     out.put_slice(&FRAME_MAGIC);
-    out.put_u64(frame_len(changes).saturating_sub(FRAME_BYTES) as u64);
+    out.put_u64(frame_len(changes).saturating_sub(FRAME_HEADER_BYTES) as u64);
     out.put_u64(sequence);
     out.put_u64(synced);
     for Change { space, key, value } in changes {
-        let mut header = [*space as u8 | if value.is_none() { REMOVED } else { 0 }; 7];
+        let mut header = [*space as u8 | if value.is_none() { TOMBSTONE_FLAG } else { 0 }; 7];
         let value = value.as_deref().unwrap_or_default();
         header[1..3].copy_from_slice(&(key.len() as u16).to_be_bytes());
         header[3..].copy_from_slice(&(value.len() as u32).to_be_bytes());
@@ -129,7 +129,7 @@ pub(super) fn put_frame(
 
 /// Decodes the frame at offset `at`, if it is complete and its checksum matches.
 pub(super) fn frame_at(segment: &Bytes, at: usize, salt: u64) -> Option<Frame> {
-    let head = segment.get(at..at.checked_add(FRAME_BYTES)?)?;
+    let head = segment.get(at..at.checked_add(FRAME_HEADER_BYTES)?)?;
     let mut reader = Reader::new(segment.slice_ref(head));
     let sum = reader.u64().ok()?;
     if reader.take(FRAME_MAGIC.len()).ok()?[..] != FRAME_MAGIC {
@@ -137,12 +137,12 @@ pub(super) fn frame_at(segment: &Bytes, at: usize, salt: u64) -> Option<Frame> {
     }
     let rows = usize::try_from(reader.u64().ok()?).ok()?;
     let (sequence, synced) = (reader.u64().ok()?, reader.u64().ok()?);
-    let len = FRAME_BYTES.checked_add(rows)?;
+    let len = FRAME_HEADER_BYTES.checked_add(rows)?;
     let frame = segment.get(at..at.checked_add(len)?)?;
     if xxh3_64_with_seed(frame.get(CHECKSUM_BYTES..)?, salt) != sum {
         return None;
     }
-    let rows = segment.slice_ref(frame.get(FRAME_BYTES..)?);
+    let rows = segment.slice_ref(frame.get(FRAME_HEADER_BYTES..)?);
     Some(Frame {
         sequence,
         synced,
@@ -153,16 +153,16 @@ pub(super) fn frame_at(segment: &Bytes, at: usize, salt: u64) -> Option<Frame> {
 
 /// Returns whether the invalid data at offset `at` is a full-length but corrupt frame. An interrupted append leaves a shorter
 /// one.
-pub(super) fn is_spoiled_frame(segment: &Bytes, at: usize, salt: u64) -> bool {
+pub(super) fn is_corrupt_frame(segment: &Bytes, at: usize, salt: u64) -> bool {
     let mut tail = segment.get(at..).unwrap_or_default().to_vec();
-    let Some(rows) = tail.len().checked_sub(FRAME_BYTES) else {
+    let Some(rows) = tail.len().checked_sub(FRAME_HEADER_BYTES) else {
         return false;
     };
     let actual = (rows as u64).to_be_bytes();
     let stated = &mut tail[CHECKSUM_BYTES + FRAME_MAGIC.len()..][..actual.len()];
     if *stated <= actual[..] {
         // An all-zero header indicates an append lost to a power cut, not corruption.
-        return tail.iter().take(FRAME_BYTES).any(|byte| *byte != 0);
+        return tail.iter().take(FRAME_HEADER_BYTES).any(|byte| *byte != 0);
     }
     // The frame appears truncated, but its length field may be corrupt instead. Substitute the actual length: if the checksum
     // then matches, the frame is complete and the field was corrupt.
@@ -181,15 +181,16 @@ pub(super) fn find_frame(segment: &Bytes, from: usize, salt: u64) -> Option<(usi
 /// Calls `each` with the rows of a frame, in order. They share the frame's memory.
 pub(super) fn read_rows(rows: &Bytes, mut each: impl FnMut(Space, Row)) -> Decoded<()> {
     let mut at = 0;
-    while let Some([kind, k0, k1, v0, v1, v2, v3]) =
-        rows.get(at..).and_then(<[u8]>::first_chunk::<ROW_BYTES>)
+    while let Some([kind, k0, k1, v0, v1, v2, v3]) = rows
+        .get(at..)
+        .and_then(<[u8]>::first_chunk::<ROW_HEADER_BYTES>)
     {
         let space = Space::ALL
-            .get(usize::from(kind & !REMOVED))
+            .get(usize::from(kind & !TOMBSTONE_FLAG))
             .ok_or(DecodeError::Unknown("space"))?;
         let key_len = u16::from_be_bytes([*k0, *k1]);
         let value_len = u32::from_be_bytes([*v0, *v1, *v2, *v3]) as usize;
-        let begin = at + ROW_BYTES;
+        let begin = at + ROW_HEADER_BYTES;
         let end = begin
             .saturating_add(usize::from(key_len))
             .saturating_add(value_len);
@@ -198,7 +199,7 @@ pub(super) fn read_rows(rows: &Bytes, mut each: impl FnMut(Space, Row)) -> Decod
         }
         each(
             *space,
-            Row::new(rows.slice(begin..end), key_len, kind & REMOVED != 0),
+            Row::new(rows.slice(begin..end), key_len, kind & TOMBSTONE_FLAG != 0),
         );
         at = end;
     }

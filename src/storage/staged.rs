@@ -24,11 +24,11 @@ use super::{Batch, Change, RESERVED_KEY, Space, segment};
 
 const PREFIX: &str = "staged-";
 /// Bytes written between syncs, so that no single sync stalls the file system for long.
-const SYNCED_EVERY: usize = 8 << 20;
+const SYNC_INTERVAL_BYTES: usize = 8 << 20;
 
 /// A batch prepared by [`Store::stage`](super::Store::stage). It takes effect only when passed to `write_staged`.
 #[derive(Debug)]
-pub struct Staged(pub(super) Stage);
+pub struct StagedBatch(pub(super) Stage);
 
 #[derive(Debug)]
 pub(super) enum Stage {
@@ -54,7 +54,7 @@ impl StagedFile {
         drop(batch);
         let (frame, path) = (frame.freeze(), path_of(dir, number));
         let written = File::create_new(&path).and_then(|mut file| {
-            for part in frame.chunks(SYNCED_EVERY) {
+            for part in frame.chunks(SYNC_INTERVAL_BYTES) {
                 file.write_all(part)?;
                 file.sync_data()?;
             }
@@ -66,7 +66,7 @@ impl StagedFile {
             return Err(error);
         }
         let mut memtable = Memtable::default();
-        let rows = frame.slice(segment::FRAME_BYTES..);
+        let rows = frame.slice(segment::FRAME_HEADER_BYTES..);
         segment::read_rows(&rows, |space, row| memtable.put(space, row))
             .map_err(io::Error::other)?;
         Ok(StagedFile {
@@ -77,14 +77,14 @@ impl StagedFile {
     }
 
     /// Returns the WAL row that refers to this file and thereby commits it.
-    pub(crate) fn mention(&self) -> Change {
+    pub(crate) fn wal_reference(&self) -> Change {
         let key = Bytes::from_static(&RESERVED_KEY);
         Change::put(Space::Node, key, self.number.to_be_bytes().to_vec())
     }
 }
 
 /// If a WAL row is a reference to a staged batch, returns the number of that batch's file.
-pub(super) fn mentioned(space: Space, row: &Row) -> Option<u64> {
+pub(super) fn referenced_file(space: Space, row: &Row) -> Option<u64> {
     let value = (space == Space::Node && row.key() == RESERVED_KEY).then(|| row.value())??;
     Some(u64::from_be_bytes(value[..].try_into().ok()?))
 }
@@ -101,7 +101,7 @@ pub(super) fn replay(dir: &Path, number: u64, memtable: &mut Memtable) -> io::Re
 }
 
 /// Lists the staged files in `dir` that are not in `committed`.
-pub(super) fn others(dir: &Path, committed: &[u64]) -> io::Result<Vec<PathBuf>> {
+pub(super) fn uncommitted_files(dir: &Path, committed: &[u64]) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

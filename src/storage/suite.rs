@@ -336,9 +336,9 @@ fn store_fingerprint_survives_reopening(subject: &mut dyn Subject) {
 }
 
 fn periodic_maintenance_changes_no_rows(subject: &mut dyn Subject) {
-    subject.store().tend().unwrap();
+    subject.store().run_maintenance().unwrap();
     subject.reopen();
-    subject.store().tend().unwrap();
+    subject.store().run_maintenance().unwrap();
     assert!(
         Space::ALL
             .iter()
@@ -445,7 +445,7 @@ fn agrees_with_the_model(subject: &mut dyn Subject, steps: &[Step]) -> Result<()
                 );
             }
             Step::Sync => prop_assert_eq!(subject.store().sync(), Ok(())),
-            Step::Tend => prop_assert_eq!(subject.store().tend(), Ok(())),
+            Step::Tend => prop_assert_eq!(subject.store().run_maintenance(), Ok(())),
             Step::Reopen => subject.reopen(),
         }
     }

@@ -35,14 +35,14 @@ use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 
 use self::block_size::{TREES, block_bytes, detach};
-use self::moving::Cuts;
-use self::stale::Stale;
+use self::moving::TreeSplits;
+use self::stale::StaleEstimate;
 use super::capacity::DiskCapacity;
-use super::damage::is_loss;
+use super::damage::is_data_loss;
 use super::disk_options::DiskOptions;
 use super::format::{DataDir, OpenError};
 use super::memtable::{Memtable, Row};
-use super::wal::Marker;
+use super::wal::FlushPosition;
 use super::{
     Damage, DamagedPart, FileCheck, MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, StoreUsage,
 };
@@ -59,7 +59,7 @@ pub(super) struct Tables {
     others: [[OnceLock<Keyspace>; TREES - 1]; Space::ALL.len()],
     /// How each keyspace's keys are divided between its LSM trees. A lookup holds this lock throughout, so that compaction
     /// cannot move its row to the other tree meanwhile.
-    cuts: RwLock<Arc<Cuts>>,
+    cuts: RwLock<Arc<TreeSplits>>,
     /// Blocks flushes while compaction copies rows between LSM trees, so that the rows do not change meanwhile.
     writing: Mutex<()>,
     /// The error of a failed table update. The manifest on disk may then be newer than the one in memory, and another update
@@ -69,7 +69,7 @@ pub(super) struct Tables {
     stalled: [AtomicBool; Space::ALL.len()],
     /// Set while tables that were merged or dropped are kept for a reader.
     kept_for_readers: AtomicBool,
-    stale: [Mutex<Stale>; Space::ALL.len()],
+    stale: [Mutex<StaleEstimate>; Space::ALL.len()],
     /// The CPU time that reads have spent skipping tombstones since [`Space::Data`] was last rewritten.
     skipped_micros: Arc<AtomicU64>,
     /// The size of a WAL segment, and thus of a flush.
@@ -81,7 +81,7 @@ pub(super) struct Tables {
     /// For each keyspace: when the last copy into larger blocks began.
     enlarged_at: [Mutex<Option<Instant>>; Space::ALL.len()],
     compress: bool,
-    steps: Steps,
+    steps: CompactionCounters,
     damage: Arc<Damage>,
     /// Set while merging is suspended because of a corrupt table.
     has_met_damage: AtomicBool,
@@ -89,27 +89,27 @@ pub(super) struct Tables {
 
 /// Compaction counters, for metrics.
 #[derive(Default)]
-struct Steps {
+struct CompactionCounters {
     running: AtomicU64,
     done: AtomicU64,
     micros: AtomicU64,
 }
 
 /// A snapshot of all tables.
-pub(super) struct Moment {
+pub(super) struct TablesSnapshot {
     snapshot: Snapshot,
-    cuts: Arc<Cuts>,
+    cuts: Arc<TreeSplits>,
     damage: Arc<Damage>,
 }
 
 /// A snapshot of the tables of one keyspace.
 pub(super) struct FrozenTables {
-    moment: Moment,
+    moment: TablesSnapshot,
     trees: [Keyspace; TREES],
     space: Space,
 }
 
-impl Moment {
+impl TablesSnapshot {
     fn rows(
         &self,
         trees: [&Keyspace; TREES],
@@ -117,7 +117,7 @@ impl Moment {
         from: &[u8],
         to: &[u8],
     ) -> impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
-        let [before, behind] = self.cuts.parts(space, from, to).map(|part| {
+        let [before, behind] = self.cuts.ranges_by_tree(space, from, to).map(|part| {
             let (tree, from, to) = part?;
             let bounds = bounds(from, to)?;
             let rows = self.snapshot.range::<&[u8], _>(trees[tree], bounds);
@@ -132,7 +132,7 @@ impl Moment {
                 .map(|(key, value)| (detach(tree, key), detach(tree, value)))
         };
         let damage = self.damage.clone();
-        rows.map(move |row| pair(row).map_err(|error| unreadable(&damage, &error)))
+        rows.map(move |row| pair(row).map_err(|error| read_error(&damage, &error)))
             .filter(|row| match row {
                 Ok((key, _)) => *key != RESERVED_KEY[..],
                 Err(_) => true,
@@ -144,7 +144,7 @@ impl FrozenTables {
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let tree = self.moment.cuts.tree_of(self.space, key);
         let value = self.moment.snapshot.get(&self.trees[tree], key);
-        let value = value.map_err(|error| unreadable(&self.moment.damage, &error))?;
+        let value = value.map_err(|error| read_error(&self.moment.damage, &error))?;
         Ok(value.map(|value| detach(tree, value)))
     }
 
@@ -164,9 +164,9 @@ impl Tables {
     pub(crate) fn open(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenError> {
         if !dir.is_fresh() {
             check_files(dir)?;
-            manifest::prepare(dir)?;
+            manifest::verify_and_repair(dir)?;
         }
-        guarded(dir, || {
+        catch_open_panic(dir, || {
             let tables = open_database(dir, options)?;
             if !tables.all_trees().any(policies::is_outdated) {
                 return Ok(tables);
@@ -174,8 +174,8 @@ impl Tables {
             drop(tables);
             // Sync the manifests again, since opening the database may have left one unsynced: if compacting its metadata tree
             // fails, fjall logs the error without returning it, and the new manifest may already be in use.
-            manifest::prepare(dir)?;
-            policies::update(&dir.rows()).map_err(|e| open_error(dir.path(), e))?;
+            manifest::verify_and_repair(dir)?;
+            policies::update(&dir.tables_dir()).map_err(|e| open_error(dir.path(), e))?;
             open_database(dir, options)
         })
     }
@@ -186,12 +186,12 @@ impl Tables {
         self.tree(space, tree)
             .get(key)
             .map(|value| value.map(|value| detach(tree, value)))
-            .map_err(|error| unreadable(&self.damage, &error))
+            .map_err(|error| read_error(&self.damage, &error))
     }
 
-    pub(crate) fn snapshot(&self) -> Moment {
+    pub(crate) fn snapshot(&self) -> TablesSnapshot {
         let cuts = self.cuts.read();
-        Moment {
+        TablesSnapshot {
             snapshot: self.db.snapshot(),
             cuts: cuts.clone(),
             damage: self.damage.clone(),
@@ -201,7 +201,7 @@ impl Tables {
     /// Returns the rows of `[from, to)` in a snapshot, in key order. An empty `to` means no upper bound.
     pub(crate) fn rows(
         &self,
-        moment: &Moment,
+        moment: &TablesSnapshot,
         space: Space,
         from: &[u8],
         to: &[u8],
@@ -221,7 +221,7 @@ impl Tables {
     }
 
     /// Takes a snapshot of one keyspace.
-    pub(crate) fn freeze(&self, space: Space) -> FrozenTables {
+    pub(crate) fn snapshot_keyspace(&self, space: Space) -> FrozenTables {
         let moment = self.snapshot();
         let trees = std::array::from_fn(|tree| self.tree(space, tree).clone());
         FrozenTables {
@@ -232,12 +232,14 @@ impl Tables {
     }
 
     /// Durably flushes a memtable to the tables, writing the flush position `marker` last. Idempotent.
-    pub(crate) fn ingest(&self, memtable: &Memtable, marker: Marker) -> Result<(), String> {
+    pub(crate) fn ingest(&self, memtable: &Memtable, marker: FlushPosition) -> Result<(), String> {
         let _alone = self.writing.lock();
-        self.change(|| {
+        self.run_update(|| {
             for space in [Space::Pages, Space::Data, Space::Hints, Space::Node] {
-                if memtable.rows(space) > 0 {
-                    self.count_stale(space, memtable, || self.ingest_space(space, memtable, None))?;
+                if memtable.row_count(space) > 0 {
+                    self.ingest_and_count_stale(space, memtable, || {
+                        self.ingest_space(space, memtable, None)
+                    })?;
                 }
             }
             self.ingest_space(Space::Clocks, memtable, Some(marker))
@@ -245,27 +247,27 @@ impl Tables {
     }
 
     /// Runs a table update, unless an earlier one has failed. Converts fjall's errors and panics to messages.
-    fn change<T>(&self, step: impl FnOnce() -> ::fjall::Result<T>) -> Result<T, String> {
+    fn run_update<T>(&self, step: impl FnOnce() -> ::fjall::Result<T>) -> Result<T, String> {
         if let Some(failure) = self.failure.get() {
             return Err(failure.clone());
         }
         catch_unwind(AssertUnwindSafe(step))
             .unwrap_or_else(|_| Err(Error::Io(io::Error::other("the storage engine panicked"))))
             .map_err(|error| {
-                if is_garbled(&error) {
+                if is_corruption(&error) {
                     // Corrupt data is detected while reading, before the update writes a manifest. The tables are thus unchanged,
                     // so record the damage but allow later updates.
                     self.has_met_damage.store(true, Ordering::Relaxed);
-                    return unreadable(&self.damage, &error).to_string();
+                    return read_error(&self.damage, &error).to_string();
                 }
-                self.failure.get_or_init(|| reason(&error)).clone()
+                self.failure.get_or_init(|| describe_error(&error)).clone()
             })
     }
 
     /// Returns the WAL position up to which rows have been flushed.
-    pub(crate) fn marker(&self) -> Result<Marker, StoreError> {
+    pub(crate) fn flush_position(&self) -> Result<FlushPosition, StoreError> {
         match self.get(Space::Clocks, &RESERVED_KEY)? {
-            None => Ok(Marker::default()),
+            None => Ok(FlushPosition::default()),
             Some(raw) => decode_marker(raw).ok_or_else(|| {
                 StoreError::Damaged("the tables' checkpoint marker is invalid".into())
             }),
@@ -274,9 +276,9 @@ impl Tables {
 
     /// Rewrites the LSM trees' manifests to make them durable: after a failed sync, they may exist only in the page cache. Call
     /// it before deleting flushed WAL segments.
-    pub(crate) fn confirm(&self) -> Result<(), String> {
+    pub(crate) fn rewrite_manifests(&self) -> Result<(), String> {
         let nothing = (Bound::Included(&b""[..]), Bound::Included(&b""[..]));
-        self.change(|| {
+        self.run_update(|| {
             Ok(self
                 .all_trees()
                 .try_for_each(|tree| tree.tree.drop_range::<&[u8], _>(nothing))?)
@@ -293,7 +295,7 @@ impl Tables {
                 .all_trees()
                 .map(|tree| {
                     self.space_to_merge(tree, capacity)
-                        .max(moving::overlap(tree))
+                        .max(moving::copy_overhead_bytes(tree))
                 })
                 .max()
                 .unwrap_or_default(),
@@ -333,10 +335,10 @@ impl Tables {
         &self,
         space: Space,
         memtable: &Memtable,
-        marker: Option<Marker>,
+        marker: Option<FlushPosition>,
     ) -> Result<(), Error> {
         let (cuts, marker) = (self.cuts.read().clone(), marker.map(encode_marker));
-        for (tree, from, to) in cuts.parts(space, b"", b"").into_iter().flatten() {
+        for (tree, from, to) in cuts.ranges_by_tree(space, b"", b"").into_iter().flatten() {
             // Record the flushed WAL position only with the last key range, once all other rows are written.
             let marker = marker.clone().filter(|_| to.is_empty());
             ingest(
@@ -349,10 +351,10 @@ impl Tables {
     }
 }
 
-impl Steps {
+impl CompactionCounters {
     /// Runs one compaction step and adds its duration to the statistics. Counts a completed compaction only if `step` returns
     /// `Ok(true)`.
-    fn take<E>(&self, step: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
+    fn measure_step<E>(&self, step: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
         self.running.fetch_add(1, Ordering::Relaxed);
         let began = Instant::now();
         let done = step();
@@ -401,7 +403,7 @@ fn ingest(
 
 fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenError> {
     let failed = |e| open_error(dir.path(), e);
-    let db = Database::builder(dir.rows()).max_cached_files(Some(most_open_tables()));
+    let db = Database::builder(dir.tables_dir()).max_cached_files(Some(max_open_tables()));
     let db = db
         .cache_size(options.cache_bytes)
         .worker_threads_unchecked(0)
@@ -409,7 +411,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         .map_err(failed)?;
     if let Some(lost) = Space::ALL
         .iter()
-        .find(|s| dir.has_space(**s) && !db.keyspace_exists(s.name()))
+        .find(|s| dir.has_keyspace(**s) && !db.keyspace_exists(s.name()))
     {
         return Err(OpenError::damaged(
             dir.path(),
@@ -443,17 +445,17 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         skipped_micros: Arc::default(),
         segment_bytes: options.segment_bytes,
         table_bytes: options.table_bytes,
-        steps: Steps::default(),
+        steps: CompactionCounters::default(),
         damage: dir.damage().clone(),
         has_met_damage: AtomicBool::default(),
     };
-    manifest::sync_names(&tables.trees[0]).map_err(OpenError::io(dir.path()))?;
-    tables.take_up_moving().map_err(failed)?;
+    manifest::sync_parent_dir(&tables.trees[0]).map_err(OpenError::io(dir.path()))?;
+    tables.restore_compaction_state().map_err(failed)?;
     Ok(tables)
 }
 
 /// Returns the limit on open table files: a quarter of the process's descriptor limit, capped at fjall's default.
-fn most_open_tables() -> usize {
+fn max_open_tables() -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     usize::try_from(files / 4)
         .unwrap_or(usize::MAX)
@@ -470,13 +472,13 @@ fn keyspace_options(compress: bool, tree: usize) -> KeyspaceCreateOptions {
         .index_block_partitioning_policy(policies::partitioning())
 }
 
-fn encode_marker(Marker { segment, sequence }: Marker) -> Vec<u8> {
+fn encode_marker(FlushPosition { segment, sequence }: FlushPosition) -> Vec<u8> {
     [segment.to_be_bytes(), sequence.to_be_bytes()].concat()
 }
 
-fn decode_marker(raw: Bytes) -> Option<Marker> {
+fn decode_marker(raw: Bytes) -> Option<FlushPosition> {
     let mut reader = Reader::new(raw);
-    let marker = Marker {
+    let marker = FlushPosition {
         segment: reader.u64().ok()?,
         sequence: reader.u64().ok()?,
     };
@@ -485,7 +487,7 @@ fn decode_marker(raw: Bytes) -> Option<Marker> {
 
 /// Checks that fjall's version file and journal exist. If they are missing, fjall silently creates a new database or journal.
 fn check_files(dir: &DataDir) -> Result<(), OpenError> {
-    let rows = dir.rows();
+    let rows = dir.tables_dir();
     if !rows.join("version").is_file() {
         return Err(OpenError::damaged(dir.path(), "rows/version is missing"));
     }
@@ -497,11 +499,14 @@ fn check_files(dir: &DataDir) -> Result<(), OpenError> {
 }
 
 /// Converts a panic during opening into an error, since fjall panics on some corrupt files.
-fn guarded<T>(dir: &DataDir, open: impl FnOnce() -> Result<T, OpenError>) -> Result<T, OpenError> {
+fn catch_open_panic<T>(
+    dir: &DataDir,
+    open: impl FnOnce() -> Result<T, OpenError>,
+) -> Result<T, OpenError> {
     catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|_| {
         Err(OpenError::damaged(
             dir.path(),
-            FileCheck::explain(dir.path(), "the database cannot be opened"),
+            FileCheck::append_damaged_file(dir.path(), "the database cannot be opened"),
         ))
     })
 }
@@ -511,11 +516,12 @@ fn guarded<T>(dir: &DataDir, open: impl FnOnce() -> Result<T, OpenError>) -> Res
 fn open_error(path: &Path, error: Error) -> OpenError {
     match error {
         Error::Locked => OpenError::InUse(path.to_owned()),
-        _ if is_garbled(&error) => {
-            OpenError::damaged(path, FileCheck::explain(path, reason(&error)))
-        }
+        _ if is_corruption(&error) => OpenError::damaged(
+            path,
+            FileCheck::append_damaged_file(path, describe_error(&error)),
+        ),
         Error::Io(source) => OpenError::io(path)(source),
-        other => OpenError::io(path)(io::Error::other(reason(&other))),
+        other => OpenError::io(path)(io::Error::other(describe_error(&other))),
     }
 }
 
@@ -537,7 +543,7 @@ fn io_cause(error: &Error) -> Option<&io::Error> {
 }
 
 /// Returns whether a fjall error indicates corrupt data.
-fn is_garbled(error: &Error) -> bool {
+fn is_corruption(error: &Error) -> bool {
     match io_cause(error).map(io::Error::kind) {
         Some(kind) => matches!(
             kind,
@@ -548,18 +554,18 @@ fn is_garbled(error: &Error) -> bool {
 }
 
 /// Describes an error for operators, since fjall displays only its debug form.
-fn reason(error: &Error) -> String {
+fn describe_error(error: &Error) -> String {
     match io_cause(error) {
         Some(cause) => cause.to_string(),
-        None if is_garbled(error) => "bytes do not match their checksum".into(),
+        None if is_corruption(error) => "bytes do not match their checksum".into(),
         None => "compaction failed; is the disk full or broken?".into(),
     }
 }
 
 #[cold]
-fn unreadable(damage: &Damage, error: &Error) -> StoreError {
-    let what = format!("a table in rows/keyspaces: {}", reason(error));
-    if is_garbled(error) || io_cause(error).is_some_and(is_loss) {
+fn read_error(damage: &Damage, error: &Error) -> StoreError {
+    let what = format!("a table in rows/keyspaces: {}", describe_error(error));
+    if is_corruption(error) || io_cause(error).is_some_and(is_data_loss) {
         damage.note(DamagedPart::SomeTable, what)
     } else {
         StoreError::Unreachable(what.into())

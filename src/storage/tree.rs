@@ -55,7 +55,7 @@ impl HashTree {
     }
 
     /// Prefetches into the CPU cache the hashes that an update of `leaf` changes.
-    pub(crate) fn touch(&self, leaf: usize) -> u128 {
+    pub(crate) fn prefetch(&self, leaf: usize) -> u128 {
         let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;
         let leaf = leaf % LEAVES_PER_BRANCH;
         self.0.as_ref().map_or(0, |levels| {

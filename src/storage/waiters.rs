@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     reached: AtomicU64,
-    list: Mutex<BinaryHeap<Waiting>>,
+    list: Mutex<BinaryHeap<WaitEntry>>,
 }
 
 impl Waiters {
@@ -29,7 +29,7 @@ impl Waiters {
         if self.reached() >= number {
             return true;
         }
-        list.push(Waiting {
+        list.push(WaitEntry {
             number: Reverse(number),
             waker: waker.clone(),
         });
@@ -66,26 +66,26 @@ impl Waiters {
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct WaitEntry {
     number: Reverse<u64>,
     waker: Waker,
 }
 
-impl PartialEq for Waiting {
+impl PartialEq for WaitEntry {
     fn eq(&self, other: &Self) -> bool {
         self.number == other.number
     }
 }
 
-impl Eq for Waiting {}
+impl Eq for WaitEntry {}
 
-impl PartialOrd for Waiting {
+impl PartialOrd for WaitEntry {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Waiting {
+impl Ord for WaitEntry {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.number.cmp(&other.number)
     }

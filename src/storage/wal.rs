@@ -3,7 +3,7 @@
 //!
 //! Each batch is one frame and one `write(2)`, so it survives a process crash once [`Wal::append`] returns. [`Wal::sync`] makes
 //! it survive a power failure, without blocking appends. A segment and its directory entry are synced before its first frame is
-//! written, in advance if possible ([`Wal::prepare`]).
+//! written, in advance if possible ([`Wal::ensure_spare_segment`]).
 //!
 //! Recovery ([`recover`]) distinguishes three cases:
 //!
@@ -34,7 +34,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::Change;
-use super::damage::is_loss;
+use super::damage::is_data_loss;
 use super::file_check::BadFile;
 use super::format::{OpenError, sync_dir};
 use super::memtable::Memtable;
@@ -47,7 +47,7 @@ const BLOCK_BYTES: usize = 1024 * 1024;
 
 /// The WAL position up to which all rows have been flushed to tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Marker {
+pub(super) struct FlushPosition {
     /// The last segment whose rows are all in tables.
     pub(crate) segment: u64,
     /// The sequence number of the last frame in `segment`.
@@ -86,9 +86,9 @@ struct Segment {
 
 /// A full or recovered WAL segment that awaits flushing.
 #[derive(Debug)]
-pub(super) struct Sealed {
+pub(super) struct SealedSegment {
     /// The WAL position at the end of this segment.
-    pub(crate) marker: Marker,
+    pub(crate) marker: FlushPosition,
     pub(crate) memtable: Arc<Memtable>,
     /// The segment's size on disk.
     pub(crate) bytes: u64,
@@ -98,7 +98,7 @@ pub(super) struct Sealed {
 
 impl Wal {
     /// Opens the WAL in `dir` for writing, with a new segment after those that [`recover`] found.
-    pub(crate) fn begin(dir: &Path, boot: u128, found: &Recovered) -> io::Result<Wal> {
+    pub(crate) fn begin(dir: &Path, boot: u128, found: &RecoveredWal) -> io::Result<Wal> {
         let first = Segment::create(dir, found.next_number, boot)?;
         let writer = Writer {
             segment: first,
@@ -158,18 +158,18 @@ impl Wal {
         writer.sequence = sequence;
         writer.len = writer.len.saturating_add(len as u64);
         self.len.store(writer.len, Ordering::Relaxed);
-        Ok(frame.slice(segment::FRAME_BYTES.min(frame.len())..))
+        Ok(frame.slice(segment::FRAME_HEADER_BYTES.min(frame.len())..))
     }
 
     /// Switches to the spare segment or a new one. Returns the end position and size of the previous segment.
-    pub(crate) fn rotate(&self, writer: &mut Writer) -> io::Result<(Marker, u64)> {
+    pub(crate) fn rotate(&self, writer: &mut Writer) -> io::Result<(FlushPosition, u64)> {
         let next = match writer.spare.take() {
             Some(spare) => spare,
-            None => Segment::create(&self.dir, writer.take_number(), self.boot)?,
+            None => Segment::create(&self.dir, writer.next_segment_number(), self.boot)?,
         };
         let full = std::mem::replace(&mut writer.segment, next);
         let bytes = std::mem::replace(&mut writer.len, HEADER_BYTES as u64);
-        let marker = Marker {
+        let marker = FlushPosition {
             segment: full.number,
             sequence: writer.sequence,
         };
@@ -179,7 +179,7 @@ impl Wal {
     }
 
     /// Creates the next segment in advance, unless a spare one exists.
-    pub(crate) fn prepare(&self) -> io::Result<()> {
+    pub(crate) fn ensure_spare_segment(&self) -> io::Result<()> {
         self.reserve_spare()
             .map_or(Ok(()), |number| self.create_spare(number))
     }
@@ -188,7 +188,7 @@ impl Wal {
     /// segment already exists.
     fn reserve_spare(&self) -> Option<u64> {
         let mut writer = self.writer.lock();
-        writer.spare.is_none().then(|| writer.take_number())
+        writer.spare.is_none().then(|| writer.next_segment_number())
     }
 
     /// Creates the next segment's file without holding the append lock, so that appends continue.
@@ -219,7 +219,7 @@ impl Wal {
     }
 
     /// Syncs and closes the sealed segments up to `marker`.
-    pub(crate) fn sync_through(&self, marker: Marker) -> io::Result<()> {
+    pub(crate) fn sync_through(&self, marker: FlushPosition) -> io::Result<()> {
         let mut failed = self.sync_failed.lock();
         let mut writer = self.writer.lock();
         let covered = |full: &mut Segment| full.number <= marker.segment;
@@ -285,7 +285,7 @@ impl Writer {
         self.segment.file = Arc::new(file);
     }
 
-    fn take_number(&mut self) -> u64 {
+    fn next_segment_number(&mut self) -> u64 {
         self.next_number = self.next_number.saturating_add(1);
         self.next_number.saturating_sub(1)
     }
@@ -310,9 +310,9 @@ impl Segment {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Recovered {
+pub(super) struct RecoveredWal {
     /// The non-empty unflushed segments, oldest first.
-    pub(crate) sealed: Vec<Sealed>,
+    pub(crate) sealed: Vec<SealedSegment>,
     /// The sequence number of the last recovered frame.
     last: u64,
     next_number: u64,
@@ -327,12 +327,12 @@ pub(super) struct Recovered {
     pub(crate) notice: Option<String>,
 }
 
-impl Recovered {
+impl RecoveredWal {
     /// Returns the recovery result for a new write-ahead log, which has nothing to replay.
-    pub(crate) fn none() -> Recovered {
-        Recovered {
+    pub(crate) fn none() -> RecoveredWal {
+        RecoveredWal {
             next_number: 1,
-            ..Recovered::default()
+            ..RecoveredWal::default()
         }
     }
 
@@ -343,16 +343,16 @@ impl Recovered {
 }
 
 /// A segment file read during recovery.
-struct Found {
+struct FoundSegment {
     path: PathBuf,
     header: Header,
     raw: Bytes,
 }
 
-impl Found {
+impl FoundSegment {
     /// Makes the first `end` bytes durable even if an earlier sync failed. They are rewritten in place, which needs no disk space
     /// and is safe to interrupt.
-    fn write_again(&self, end: usize, boot: u128) -> io::Result<()> {
+    fn rewrite_durably(&self, end: usize, boot: u128) -> io::Result<()> {
         let file = File::options().write(true).open(&self.path)?;
         if self.header.boot == boot {
             file.write_all_at(self.raw.get(..end).unwrap_or(&self.raw), 0)?;
@@ -372,20 +372,24 @@ struct Gap {
 
 /// Replays the WAL in `dir`, truncates an incomplete tail and syncs the rest, as the module header describes. `marker` is the
 /// position already flushed to tables.
-pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovered, OpenError> {
-    let mut recovered = Recovered {
+pub(super) fn recover(
+    dir: &Path,
+    marker: FlushPosition,
+    boot: u128,
+) -> Result<RecoveredWal, OpenError> {
+    let mut recovered = RecoveredWal {
         last: marker.sequence,
         next_number: marker.segment,
-        ..Recovered::none()
+        ..RecoveredWal::none()
     };
     let segments = find_segments(dir, marker, &mut recovered)?;
     let mut gap = None;
     for (segment, found) in segments.iter().enumerate() {
         let (sealed, at) = replay(dir, found, &mut recovered.last).map_err(|error| {
-            if error.raw_os_error().is_some() && !is_loss(&error) {
+            if error.raw_os_error().is_some() && !is_data_loss(&error) {
                 return OpenError::io(dir)(error);
             }
-            damaged(
+            damage_error(
                 dir,
                 format!(
                     "rows in {} of the journal: {error}",
@@ -399,7 +403,7 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
             recovered.sealed.push(sealed);
         }
         if at < found.raw.len() {
-            recovered.has_lost_end = segment::is_spoiled_frame(&found.raw, at, found.header.salt);
+            recovered.has_lost_end = segment::is_corrupt_frame(&found.raw, at, found.header.salt);
             gap = Some(Gap {
                 segment,
                 at,
@@ -409,8 +413,8 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
         }
     }
     if let Some(gap) = gap {
-        recovered.notice = judge(dir, &segments, gap, boot)?;
-        cut(&segments, gap).map_err(OpenError::io(dir))?;
+        recovered.notice = check_truncatable(dir, &segments, gap, boot)?;
+        truncate_at_gap(&segments, gap).map_err(OpenError::io(dir))?;
     }
     let kept = segments
         .iter()
@@ -420,12 +424,12 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
             .filter(|gap| gap.segment == segment)
             .map_or(found.raw.len(), |gap| gap.at);
         found
-            .write_again(end, boot)
+            .rewrite_durably(end, boot)
             .map_err(OpenError::io(&found.path))?;
     }
     sync_dir(dir).map_err(OpenError::io(dir))?;
     let committed: Vec<u64> = recovered.sealed.iter().filter_map(|it| it.staged).collect();
-    let unnamed = staged::others(dir, &committed).map_err(OpenError::io(dir))?;
+    let unnamed = staged::uncommitted_files(dir, &committed).map_err(OpenError::io(dir))?;
     recovered.obsolete.extend(unnamed);
     Ok(recovered)
 }
@@ -433,24 +437,26 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
 /// Reads the unflushed segments, oldest first.
 fn find_segments(
     dir: &Path,
-    marker: Marker,
-    recovered: &mut Recovered,
-) -> Result<Vec<Found>, OpenError> {
+    marker: FlushPosition,
+    recovered: &mut RecoveredWal,
+) -> Result<Vec<FoundSegment>, OpenError> {
     let mut segments = Vec::new();
-    for (number, path) in segment_files(dir).map_err(unread(dir, dir))? {
+    for (number, path) in segment_files(dir).map_err(read_error(dir, dir))? {
         recovered.next_number = recovered.next_number.max(number);
         if number <= marker.segment {
             recovered.flushed = true;
             recovered.obsolete.push(path);
             continue;
         }
-        let raw = Bytes::from(fs::read(&path).map_err(unread(dir, &path))?);
+        let raw = Bytes::from(fs::read(&path).map_err(read_error(dir, &path))?);
         match Header::read(&raw) {
-            Ok(header) if header.number == number => segments.push(Found { path, header, raw }),
+            Ok(header) if header.number == number => {
+                segments.push(FoundSegment { path, header, raw })
+            }
             // The segment's creation was interrupted. It holds no frames, since the header is synced first.
             Err(_) if raw.len() <= HEADER_BYTES => recovered.obsolete.push(path),
             _ => {
-                return Err(damaged(
+                return Err(damage_error(
                     dir,
                     format!("{} of the journal has no valid header", name_of(number)),
                 ));
@@ -459,14 +465,14 @@ fn find_segments(
     }
     recovered.next_number = recovered.next_number.saturating_add(1);
     if segments.is_empty() {
-        Err(damaged(dir, "the journal is missing"))
+        Err(damage_error(dir, "the journal is missing"))
     } else {
         Ok(segments)
     }
 }
 
 /// Replays a segment's consecutive frames after sequence number `last`. Also returns the offset at which they end.
-fn replay(dir: &Path, found: &Found, last: &mut u64) -> io::Result<(Sealed, usize)> {
+fn replay(dir: &Path, found: &FoundSegment, last: &mut u64) -> io::Result<(SealedSegment, usize)> {
     let mut memtable = Memtable::default();
     let mut at = HEADER_BYTES;
     let (mut staged, mut staged_bytes) = (None, Ok(0));
@@ -475,7 +481,7 @@ fn replay(dir: &Path, found: &Found, last: &mut u64) -> io::Result<(Sealed, usiz
             break;
         }
         segment::read_rows(&frame.rows, |space, row| {
-            match staged::mentioned(space, &row) {
+            match staged::referenced_file(space, &row) {
                 Some(number) => {
                     staged = Some(number);
                     staged_bytes = staged::replay(dir, number, &mut memtable);
@@ -487,8 +493,8 @@ fn replay(dir: &Path, found: &Found, last: &mut u64) -> io::Result<(Sealed, usiz
         *last = frame.sequence;
         at = at.saturating_add(frame.len);
     }
-    let sealed = Sealed {
-        marker: Marker {
+    let sealed = SealedSegment {
+        marker: FlushPosition {
             segment: found.header.number,
             sequence: *last,
         },
@@ -501,9 +507,9 @@ fn replay(dir: &Path, found: &Found, last: &mut u64) -> io::Result<(Sealed, usiz
 
 /// Checks that recovery may truncate the WAL at `gap`, where its sequence of valid frames breaks off. Returns a warning if
 /// truncation discards valid frames after that point.
-fn judge(
+fn check_truncatable(
     dir: &Path,
-    segments: &[Found],
+    segments: &[FoundSegment],
     gap: Gap,
     boot: u128,
 ) -> Result<Option<String>, OpenError> {
@@ -521,7 +527,7 @@ fn judge(
     let name = name_of(found.header.number);
     let at = gap.at;
     if found.header.boot == boot || synced >= gap.missing {
-        return Err(damaged(
+        return Err(damage_error(
             dir,
             format!(
                 "{name} of the journal, byte {at}: a corrupt record is followed by valid records"
@@ -535,7 +541,7 @@ fn judge(
 
 /// Truncates the WAL at `gap`, where a frame is missing. Later segments are deleted first, newest to oldest, so that the next
 /// recovery finds the same gap if this one is interrupted.
-fn cut(segments: &[Found], gap: Gap) -> io::Result<()> {
+fn truncate_at_gap(segments: &[FoundSegment], gap: Gap) -> io::Result<()> {
     for found in segments.iter().skip(gap.segment + 1).rev() {
         fs::remove_file(&found.path)?;
     }
@@ -548,11 +554,11 @@ fn cut(segments: &[Found], gap: Gap) -> io::Result<()> {
     }
 }
 
-fn damaged(dir: &Path, what: impl Into<String>) -> OpenError {
+fn damage_error(dir: &Path, what: impl Into<String>) -> OpenError {
     OpenError::damaged(dir.parent().unwrap_or(dir), what)
 }
 
-fn unread<'a>(dir: &'a Path, path: &'a Path) -> impl FnOnce(io::Error) -> OpenError + 'a {
+fn read_error<'a>(dir: &'a Path, path: &'a Path) -> impl FnOnce(io::Error) -> OpenError + 'a {
     move |error| BadFile::at(path)(error).into_open_error(dir.parent().unwrap_or(dir))
 }
 

@@ -13,12 +13,11 @@ use std::time::Instant;
 use bytes::{BufMut, Bytes, BytesMut};
 use redynamo::base::codec::{Reader, put_bytes};
 use redynamo::base::id::{ClusterId, Db, NodeId};
-use redynamo::cluster::{Health, Member, MemberState, Membership, Outlook};
+use redynamo::cluster::{Health, Member, MemberState, Membership, PingReport};
 use redynamo::node::MEMBERSHIP_KEY;
 use redynamo::peer::frame::{Frame, put_frame, take_frame};
 use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
 use redynamo::peer::{ClusterRequest, DeltaRequest, PeerRefusal, Request, Response};
-use redynamo::resp::Reply;
 use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
 
 use super::cursors::{OF_COLLECTIONS, fill_collections, is_short, long_names};
@@ -125,7 +124,7 @@ impl Program {
         let mut own = Vec::new();
         let mut longer = Vec::new();
         let mut all = BytesMut::new();
-        member.put_with(seeks.as_bytes(), &mut own);
+        member.put_with_extension(seeks.as_bytes(), &mut own);
         let inner = Reader::new(own.clone().into()).bytes().unwrap();
         put_bytes(&mut longer, &[&inner[..], self.more].concat());
         let version = self.version;
@@ -213,10 +212,10 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
                     health: Health {
                         ready: false,
                         votes: true,
-                        ..Health::WELL
+                        ..Health::HEALTHY
                     },
                     now_ms: 0,
-                    outlook: Outlook::default(),
+                    outlook: PingReport::default(),
                     leased: None,
                     assessment: None,
                 },
@@ -251,7 +250,7 @@ fn joined_by(program: &Program, place: &Path) -> (Node, TcpListener, Membership)
 fn told_to(program: &Program) -> Bytes {
     let dir = tempfile::tempdir().unwrap();
     let (node, listener, membership) = joined_by(program, dir.path());
-    for member in membership.present() {
+    for member in membership.current_members() {
         let checked = V0_3_0.features;
         assert_eq!(member.features & checked, checked, "0.3.0 checks each bit");
     }

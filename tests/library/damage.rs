@@ -24,7 +24,7 @@ fn overwritten() -> tempfile::TempDir {
         store.write(vec![change], Durability::Synced).unwrap();
         store.begin_flush();
         while store.usage().flushes_pending > 0 {
-            store.tend().unwrap();
+            store.run_maintenance().unwrap();
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
     }
@@ -78,7 +78,7 @@ fn quarantining_a_damaged_store_resumes_after_any_interruption() {
         let dir = overwritten();
         let dir = dir.path();
         aside::write_node_rows(dir, &[Change::put(Space::Node, "id", "7")]).unwrap();
-        aside::order(dir, "a test").unwrap();
+        aside::request_replacement(dir, "a test").unwrap();
         for name in &names[..moved] {
             fs::rename(dir.join(name), dir.join("damaged.new").join(name)).unwrap();
         }
@@ -91,7 +91,7 @@ fn quarantining_a_damaged_store_resumes_after_any_interruption() {
         let kept = open(&dir.join("damaged/store-1")).unwrap();
         assert_eq!(kept.get(Space::Data, b"key"), Ok(Some("new".into())));
         drop(kept);
-        aside::free_room(dir).unwrap();
+        aside::free_disk_space(dir).unwrap();
         assert!(aside::exists(dir).unwrap() && !dir.join("damaged/store-1/rows").exists());
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use redynamo::base::rng::Rng;
 use redynamo::cluster::Member;
-use redynamo::node::Reception;
-use redynamo::peer::Objection;
+use redynamo::node::AdmitOutcome;
+use redynamo::peer::HandshakeRefusal;
 use redynamo::resp::Reply;
 use simulator::world::Crash;
 use simulator::{SimConfig, World};
@@ -28,7 +28,7 @@ async fn dialling(nodes: usize) -> Arc<World> {
     assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
     for at in 0..nodes {
         // Persist the membership, as a real process does at startup.
-        world.node(at).unwrap().0.members.keep_membership();
+        world.node(at).unwrap().0.members.store_current_membership();
     }
     world
 }
@@ -93,7 +93,7 @@ fn a_node_whose_clock_once_was_ahead_returns_from_an_old_disk_at_a_new_address()
         let own = world.node(1).unwrap().0;
         let mut ahead = own.membership();
         ahead.members.get_mut(&own.me).unwrap().incarnation = 500;
-        own.members.learn(&ahead);
+        own.members.merge_membership(&ahead);
         drop(own);
         sleep(Duration::from_secs(2)).await;
         world.crash(1, Crash::RollBack { with_mark: true });
@@ -102,7 +102,7 @@ fn a_node_whose_clock_once_was_ahead_returns_from_an_old_disk_at_a_new_address()
         sleep(Duration::from_secs(10)).await;
         let own = world.node(1).unwrap().0;
         assert_eq!(own.members.why_dismissed(), None);
-        assert_eq!(own.member().unwrap().incarnation, 502);
+        assert_eq!(own.own_member().unwrap().incarnation, 502);
         assert_heals(&world).await;
         world.end();
     });
@@ -117,23 +117,23 @@ fn a_moved_node_is_rejected_as_a_duplicate_only_if_its_old_address_responds() {
         let moved = Member {
             incarnation: 2,
             peer_port: 77,
-            ..world.node(1).unwrap().0.member().unwrap()
+            ..world.node(1).unwrap().0.own_member().unwrap()
         };
         let admit = || members.admit(moved.clone(), false);
-        assert!(matches!(admit().await, Ok(Reception::Dismissed(_))));
+        assert!(matches!(admit().await, Ok(AdmitOutcome::Dismissed(_))));
         let earlier = Member {
             incarnation: 0,
             ..moved.clone()
         };
         let reception = members.admit(earlier, false).await;
-        assert!(matches!(reception, Ok(Reception::Dismissed(_))));
+        assert!(matches!(reception, Ok(AdmitOutcome::Dismissed(_))));
         world.set_paused(1, true);
         assert!(matches!(
             admit().await,
-            Err(Objection::MayRunElsewhere { .. })
+            Err(HandshakeRefusal::MayRunElsewhere { .. })
         ));
         sleep(Duration::from_secs(3)).await;
-        assert_eq!(admit().await, Ok(Reception::Known(1)));
+        assert_eq!(admit().await, Ok(AdmitOutcome::Known(1)));
         world.end();
     });
 }

@@ -295,7 +295,7 @@ impl Client {
                     Invalidation::All => tally.by_all += std::mem::take(&mut *cache).len() as u64,
                 }
             });
-        self.coordinator.tracking().connect().await;
+        self.coordinator.tracking().await_first_polls().await;
         self.table.discard_held(self.id);
         self.table.hold_back(self.id, HoldBack::Nothing);
         let world = &self.run.world;
@@ -328,10 +328,10 @@ impl Client {
             self.read_by_script(key).await
         } else {
             let is_late = run.bug == Some(Bug::RememberedAfterRead);
-            table.remember(*id, (remembers && !is_late).then_some(&name));
+            table.track_keys(*id, (remembers && !is_late).then_some(&name));
             let reply = value_at(&self.coordinator, key).await;
             self.await_connection().await;
-            table.remember(*id, (remembers && is_late).then_some(&name));
+            table.track_keys(*id, (remembers && is_late).then_some(&name));
             reply
         };
         if !reply.is_error() {
@@ -343,7 +343,7 @@ impl Client {
     async fn read_by_script(&self, key: &'static str) -> Reply {
         let program = Arc::new(Program::new("return redis.call(unpack(ARGV))".into()).unwrap());
         let args = words(&read_of(key));
-        let mut task = script::task(
+        let mut task = script::eval_task(
             Db(0),
             Quorum::PLAIN,
             &program.into(),
@@ -352,20 +352,20 @@ impl Client {
             &key.into(),
             (&[], &args),
         );
-        script::list_reads(&mut task);
+        script::request_read_keys(&mut task);
         let started = self.coordinator.start_step(task, ClientMode::Standalone);
         let result = self
             .coordinator
             .finish(started)
             .await
-            .gathered()
+            .fetch_whole_reply()
             .await
             .reply;
         self.await_connection().await;
         if self.run.bug == Some(Bug::ScriptUnchecked) {
             self.table.hold_back(self.id, HoldBack::Everything);
         }
-        read_keys::detach(result, &self.table, self.id)
+        read_keys::track_and_strip_keys(result, &self.table, self.id)
     }
 
     /// Simulates the delay of a reply while its connection waits to be scheduled or finishes a pipeline.
@@ -409,7 +409,7 @@ impl Client {
         }
         let reply = if keys.is_empty() {
             coordinator
-                .sweep(ClusterCall::Flush(Some(Db(0))), task, None.into())
+                .run_cluster_call(ClusterCall::Flush(Some(Db(0))), task, None.into())
                 .await
                 .reply
         } else {

@@ -6,7 +6,7 @@ use redynamo::base::id::{Db, Partition, Region};
 use redynamo::causality::expiry::Deadline;
 use redynamo::model::{Delta, Fault, Ttl};
 use redynamo::node::LayoutRequest;
-use redynamo::replication::shared::throttle::Rules;
+use redynamo::replication::shared::throttle::ThrottleSettings;
 use redynamo::resp::Reply;
 use simulator::World;
 use simulator::net::Cut;
@@ -60,11 +60,11 @@ fn a_new_coordinator_catches_up_quickly_despite_the_repair_throttle() {
         let mut config = config(3, 3, 1024);
         config.options.sync_interval = Duration::from_secs(3600);
         let world = started(config, 1).await;
-        let slow = Rules {
+        let slow = ThrottleSettings {
             limit: Some(Duration::from_nanos(1)),
             floor: 1,
             throttle: true,
-            ..Rules::default()
+            ..ThrottleSettings::default()
         };
         (0..3).for_each(|at| {
             world
@@ -73,7 +73,7 @@ fn a_new_coordinator_catches_up_quickly_despite_the_repair_throttle() {
                 .0
                 .coordinator
                 .throttle()
-                .set_rules(slow)
+                .set_settings(slow)
         });
         [1, 2].iter().for_each(|at| put_everywhere(&world, *at));
         let before = [1, 2].map(|at| coordinated(&world, at));
@@ -110,7 +110,7 @@ fn a_new_coordinator_catches_up_quickly_despite_the_repair_throttle() {
                 .unwrap()
                 .0
                 .replica()
-                .tally(Region {
+                .key_counts(Region {
                     db: Db(0),
                     partition,
                 })
@@ -175,7 +175,7 @@ async fn starts_and_counts_only_when_it_hears_others(world: &World, at: usize) {
             .coordinator
             .view()
             .load()
-            .counts(world.id(at))
+            .counts_in_quorum(world.id(at))
     };
     sleep(Duration::from_secs(30)).await;
     assert!(!counts(), "it has heard nobody");
@@ -262,7 +262,14 @@ fn a_wiped_owner_whose_co_owner_was_removed_joins_quorums_only_after_asking_all_
         world.crash(cluster.order[emptied], Crash::Wipe);
         cluster.revive(emptied);
         let id = world.id(cluster.order[emptied]);
-        let counts = || cluster.node(emptied).coordinator.view().load().counts(id);
+        let counts = || {
+            cluster
+                .node(emptied)
+                .coordinator
+                .view()
+                .load()
+                .counts_in_quorum(id)
+        };
         sleep(Duration::from_secs(30)).await;
         assert!(!counts(), "it has not heard who has it");
         [emptied, witness]

@@ -44,7 +44,7 @@ fn a_large_write_stays_reported_as_in_progress_while_it_is_retried_after_a_confl
                     first
                         .coordinator
                         .terms()
-                        .with_slow_writes(&[partition])
+                        .partitions_with_slow_writes(&[partition])
                         .len(),
                 ),
             }

@@ -321,7 +321,10 @@ fn a_watch_survives_a_failover_to_an_owner_that_missed_writes_to_other_keys() {
         let cluster = Cluster::with_steps(config(3, 3, 1), 1).await;
         let (watcher, quorum) = (cluster.node(2).coordinator.clone(), Quorum::default());
         let keys = ["quiet", "written"].map(Bytes::from);
-        let watched = watcher.seen(Db(0), quorum, &keys).await.unwrap();
+        let watched = watcher
+            .fetch_fingerprints(Db(0), quorum, &keys)
+            .await
+            .unwrap();
         sleep(Duration::from_millis(100)).await;
         cluster.part(0, 1, Some(Cut::Refuse));
         for line in ["SET other v", "DEL other", "SET written v", "DEL written"] {
@@ -330,7 +333,7 @@ fn a_watch_survives_a_failover_to_an_owner_that_missed_writes_to_other_keys() {
         cluster.kill(0);
         cluster.follows(2, 1).await;
         for (key, is_aborted) in watched.chunks(1).zip([false, true]) {
-            let task = transaction::task(Db(0), quorum, key, std::iter::empty());
+            let task = transaction::exec_task(Db(0), quorum, key, std::iter::empty());
             let reply = watcher.run(task).await.reply;
             assert!(!reply.is_error(), "{reply:?}");
             assert_eq!(reply == Reply::NilArray, is_aborted, "{key:?}");

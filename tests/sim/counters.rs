@@ -82,7 +82,7 @@ fn deleting_a_large_hash_keeps_only_concurrent_increments() {
                         .node(at)
                         .replica()
                         .reclaimer()
-                        .ended(region)
+                        .keys_to_clean_up(region)
                         .is_empty(),
                     "seed {seed}, {at}"
                 )

@@ -137,7 +137,7 @@ fn expired_keys_are_not_deleted_until_enough_replicas_return() {
             let replica = world.node(at).unwrap().0.replica().clone();
             replica
                 .regions()
-                .map(|region| replica.tally(region).keys)
+                .map(|region| replica.key_counts(region).keys)
                 .sum::<u64>()
         };
         assert_eq!(held(0), 1);
@@ -358,7 +358,7 @@ fn rows_that_0_3_0_would_misread_are_not_written_while_it_is_a_member() {
             id: NodeId(77),
             name: "former".into(),
             features: FEATURES & ((1 << 27) - 1),
-            ..node.member().unwrap()
+            ..node.own_member().unwrap()
         };
         node.members.admit(former, true).await.unwrap();
         let ttl = run(&world, 0, key, "EXPIRE k 1;TTL k").await;

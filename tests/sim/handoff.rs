@@ -49,7 +49,7 @@ fn outside(world: &World) -> usize {
         let view = node.coordinator.view().load_full();
         node.replica()
             .reclaimer()
-            .regions_outside(|region| view.owns_region(region))
+            .unowned_regions(|region| view.owns_region(region))
             .len()
     };
     (0..world.len())
@@ -334,7 +334,10 @@ fn a_hint_addressed_to_the_local_node_is_removed() {
             db: Db(0),
             partition: Partition(0),
         });
-        keeper.replica().keep(keeper.me, &delta, 0, false).unwrap();
+        keeper
+            .replica()
+            .apply_with_hint(keeper.me, &delta, 0, false)
+            .unwrap();
         assert_eq!(hints(&cluster.world), 1);
         handed_off(&cluster.world).await;
         cluster.world.end();

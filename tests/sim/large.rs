@@ -110,7 +110,7 @@ fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() 
         let large = tokio::spawn(write_large(world.clone(), "GETSET", key.clone()));
         let node = world.node(1).unwrap().0;
         let region = node.coordinator.region_of(Db(0), key.as_bytes());
-        while node.replica().tally(region).keys == 0 {
+        while node.replica().key_counts(region).keys == 0 {
             sleep(Duration::from_millis(10)).await;
         }
         let wish = LayoutRequest::Join {
@@ -145,7 +145,7 @@ fn a_large_command_is_acknowledged_while_the_original_coordinator_rejoins() {
         });
         let node = world.node(0).unwrap().0;
         let region = node.coordinator.region_of(Db(0), key.as_bytes());
-        let has_it = |at| world.node(at).unwrap().0.replica().tally(region).keys > 0;
+        let has_it = |at| world.node(at).unwrap().0.replica().key_counts(region).keys > 0;
         while !has_it(0) && !has_it(2) {
             sleep(Duration::from_millis(10)).await;
         }
@@ -209,7 +209,7 @@ fn a_replica_catches_up_on_a_large_value_that_is_continuously_modified() {
         }
         let held = node
             .replica()
-            .view(region, 0, |view| view.text(key.as_bytes()));
+            .view(region, 0, |view| view.string_bytes(key.as_bytes()));
         assert!(held.unwrap().unwrap() == wanted);
         world.end();
     });
@@ -225,7 +225,7 @@ fn a_takeover_does_not_wait_for_a_large_write_of_a_deposed_coordinator() {
         let is_waited_for = || {
             !coordinator
                 .terms()
-                .with_slow_writes(&[partition])
+                .partitions_with_slow_writes(&[partition])
                 .is_empty()
         };
         let latest = |at: usize| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::base::rng::Rng;
-use redynamo::cluster::{Membership, Subject};
+use redynamo::cluster::{EditTarget, Membership};
 use redynamo::config::StrictDatabases;
 use redynamo::node::{LayoutRequest, Node};
 use redynamo::resp::Reply;
@@ -144,13 +144,13 @@ fn a_cluster_grows_from_one_node_to_five_and_shrinks_to_three_under_load() {
         let mut round = 1_000;
         for joining in [vec![1], vec![2], vec![3, 4]] {
             write(&world, round).await;
-            let before = node(&world, 0).membership().settled();
+            let before = node(&world, 0).membership().active_layout();
             for at in &joining {
                 world.join(*at).await;
             }
-            let after = serve_until_it_rests(&world, round).await.settled();
+            let after = serve_until_it_rests(&world, round).await.active_layout();
             let moved = before.moves(&after).len() as u64;
-            let least = after.least_moves(&before);
+            let least = after.min_moves(&before);
             println!(
                 "{} nodes: {moved} partitions moved, {least} at least",
                 world.members().len()
@@ -199,7 +199,7 @@ fn every_node_estimates_the_remaining_transfer_time_of_a_new_owner() {
             for at in 0..4 {
                 let gains = node(&world, at)
                     .membership()
-                    .gains()
+                    .transfer_counts()
                     .get(&world.id(3))
                     .copied()
                     .unwrap_or_default();
@@ -210,7 +210,7 @@ fn every_node_estimates_the_remaining_transfer_time_of_a_new_owner() {
         world.rests(LONG).await.unwrap();
         sleep(Duration::from_secs(2)).await;
         assert_eq!(
-            node(&world, 0).layout.pulling_for(),
+            node(&world, 0).layout.transfer_elapsed(),
             None,
             "nothing is on its way"
         );
@@ -238,17 +238,20 @@ fn one_of_two_concurrent_layout_changes_applies_and_the_other_stays_staged() {
             .layout
             .stage_edit(&wish(3, 5), true)
             .unwrap();
-        let layouts = || [0, 2].map(|at| node(&world, at).membership().latest().hash());
+        let layouts = || [0, 2].map(|at| node(&world, at).membership().latest_layout().hash());
         assert_ne!(layouts()[0], layouts()[1]);
         world.rests(LONG).await.unwrap();
         let settled = node(&world, 1).membership();
-        let weights = [1, 3].map(|at| settled.settled().member(world.id(at)).unwrap().weight);
+        let weights = [1, 3].map(|at| settled.active_layout().member(world.id(at)).unwrap().weight);
         assert!(weights == [3, 1] || weights == [1, 5], "{weights:?}");
         let refused = if weights[0] == 3 { 3 } else { 1 };
-        assert_eq!(settled.staged(), [Subject::Member(world.id(refused))]);
+        assert_eq!(
+            settled.staged_edits(),
+            [EditTarget::Member(world.id(refused))]
+        );
         node(&world, 3).layout.commit(&[]).unwrap();
         world.rests(LONG).await.unwrap();
-        let settled = node(&world, 0).membership().settled();
+        let settled = node(&world, 0).membership().active_layout();
         assert_eq!(
             [1, 3].map(|at| settled.member(world.id(at)).unwrap().weight),
             [3, 5]
@@ -266,7 +269,7 @@ fn replacing_a_dead_node_moves_exactly_its_partitions_to_the_replacement() {
         let world = started(config, 3).await;
         write(&world, 1).await;
         sleep(Duration::from_secs(2)).await;
-        let before = node(&world, 0).membership().settled();
+        let before = node(&world, 0).membership().active_layout();
         world.join(4).await;
         world.crash(2, Crash::Wipe);
         let (gone, by) = (world.id(2), world.id(4));
@@ -281,14 +284,23 @@ fn replacing_a_dead_node_moves_exactly_its_partitions_to_the_replacement() {
         );
         sleep(Duration::from_secs(5)).await;
         assert!(
-            node(&world, 0).membership().settled().member(by).is_none(),
+            node(&world, 0)
+                .membership()
+                .active_layout()
+                .member(by)
+                .is_none(),
             "it waits for somebody who says so"
         );
         node(&world, 0).layout.stage_edit(&replace, true).unwrap();
-        while node(&world, 1).membership().settled().member(by).is_none() {
+        while node(&world, 1)
+            .membership()
+            .active_layout()
+            .member(by)
+            .is_none()
+        {
             sleep(Duration::from_millis(50)).await;
         }
-        let after = node(&world, 0).membership().settled();
+        let after = node(&world, 0).membership().active_layout();
         let moves = before.moves(&after);
         assert!(
             moves
@@ -434,7 +446,10 @@ fn an_isolated_node_delays_a_layout_change_but_no_commands() {
         world.join(5).await;
         sleep(Duration::from_secs(10)).await;
         let members = node(&world, 0).membership();
-        assert!(members.layouts.change().is_some() && members.waits_for().contains(&world.id(4)));
+        assert!(
+            members.layouts.change().is_some()
+                && members.nodes_blocking_change().contains(&world.id(4))
+        );
         for key in 0..KEYS {
             assert_eq!(
                 send(&world, key % 4, &format!("GETSET key:{key} 2")).await,
@@ -462,7 +477,7 @@ fn the_replication_factor_of_a_database_changes_without_client_errors() {
                 .layout
                 .stage_edit(&LayoutRequest::ReplicasOf(Db(0), own), true)
                 .unwrap();
-            let settled = serve_until_it_rests(&world, round).await.settled();
+            let settled = serve_until_it_rests(&world, round).await.active_layout();
             let count = |db: u8| {
                 settled
                     .owners_of(Region {
@@ -594,7 +609,12 @@ fn a_layout_change_finishes_after_its_only_pending_owner_is_removed() {
         sleep(Duration::from_secs(2)).await;
         world.join(3).await;
         let gone = world.id(3);
-        while node(&world, 0).membership().latest().member(gone).is_none() {
+        while node(&world, 0)
+            .membership()
+            .latest_layout()
+            .member(gone)
+            .is_none()
+        {
             sleep(Duration::from_millis(1)).await;
         }
         world.crash(3, Crash::Wipe);
@@ -608,7 +628,7 @@ fn a_layout_change_finishes_after_its_only_pending_owner_is_removed() {
         while [0, 1, 2].iter().any(|at| {
             node(&world, *at)
                 .membership()
-                .latest()
+                .latest_layout()
                 .member(gone)
                 .is_some()
         }) {

@@ -29,7 +29,7 @@ async fn leased(config: SimConfig, plant: Option<Plant>, ms: u64) -> Cluster {
 }
 
 fn holds(cluster: &Cluster) -> bool {
-    cluster.node(0).coordinator.leases().hold(REGION)
+    cluster.node(0).coordinator.leases().has_enough(REGION)
 }
 
 async fn holds_after_reads(cluster: &Cluster, ms: u64) -> bool {
@@ -96,7 +96,7 @@ fn a_new_coordinator_acknowledges_no_write_before_the_old_lease_expires() {
                 cut_off_the_coordinator(&cluster);
                 // Report the coordinator as dead to its peers, so that they take over immediately.
                 let former = cluster.world.id(cluster.order[0]);
-                (1..3).for_each(|place| cluster.node(place).gossip.lost(former));
+                (1..3).for_each(|place| cluster.node(place).gossip.note_connect_failed(former));
                 assert_eq!(cluster.insist(1, STRICT, "SET k new").await, Reply::ok());
                 let read = cluster.ask(0, STRICT, "GET k").await;
                 cluster.world.end();

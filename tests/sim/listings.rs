@@ -17,7 +17,7 @@ use redynamo::commands::resolve;
 use redynamo::coordinator::scripts::script;
 use redynamo::env::Env;
 use redynamo::lua::Program;
-use redynamo::replication::{Started, Task};
+use redynamo::replication::Task;
 use redynamo::resp::{Arguments, Reply};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -53,7 +53,7 @@ async fn count_tokens(run: &Run, at: usize, moves: bool, is_step: bool) -> Optio
             Arc::new(Program::new([MOVE, RELOAD][run.world.below(2) as usize].into()).unwrap())
                 .into();
         let name = [format!("token:{}", run.world.below(1_000)).into()];
-        script::task(
+        script::eval_task(
             db,
             quorum,
             &program,
@@ -74,10 +74,10 @@ async fn count_tokens(run: &Run, at: usize, moves: bool, is_step: bool) -> Optio
                 .await
         } else {
             coordinator
-                .sweep(ClusterCall::Keys(pattern), task, None.into())
+                .run_cluster_call(ClusterCall::Keys(pattern), task, None.into())
                 .await
         };
-        let _ = tell.send(finished.gathered().await);
+        let _ = tell.send(finished.fetch_whole_reply().await);
     }));
     let finished = timeout(TIMEOUT, told).await.ok()?.ok()?;
     match (finished.outcome, finished.reply) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redynamo::base::id::{NodeId, Partition, Term};
 use redynamo::cluster::{Member, MemberState, Verdict};
-use redynamo::node::{LayoutRequest, Node, Reception};
+use redynamo::node::{AdmitOutcome, LayoutRequest, Node};
 use redynamo::peer::{PeerRefusal, Request, Response, TermRequest};
 use simulator::World;
 use simulator::config::Weather;
@@ -21,7 +21,7 @@ fn node(world: &World, at: usize) -> Arc<Node> {
 }
 
 fn verdict(world: &World, by: usize, about: usize) -> Verdict {
-    let opinions = node(world, by).liveness.opinions();
+    let opinions = node(world, by).liveness.peer_diagnoses();
     opinions
         .into_iter()
         .find(|(id, _)| *id == world.id(about))
@@ -143,12 +143,12 @@ fn the_failure_detector_distinguishes_a_broken_link_from_a_dead_node() {
             Verdict::Away,
             "nobody is left who could be asked"
         );
-        assert!(node(&world, 0).members.is_lonely());
+        assert!(node(&world, 0).members.has_lost_all_peers());
         world.calm();
         sleep(Duration::from_secs(5)).await;
         assert!(
             (1..5).all(|about| verdict(&world, 0, about) == Verdict::Live)
-                && !node(&world, 0).members.is_lonely()
+                && !node(&world, 0).members.has_lost_all_peers()
         );
         world.end();
     });
@@ -203,7 +203,7 @@ fn a_removed_member_is_notified_and_never_readmitted() {
         for joining in [false, true] {
             let throttle = node(&world, 1).members.admit(member.clone(), joining).await;
             assert!(
-                matches!(throttle, Ok(Reception::Dismissed(why)) if why.contains("was removed"))
+                matches!(throttle, Ok(AdmitOutcome::Dismissed(why)) if why.contains("was removed"))
             );
         }
         assert!(
@@ -218,7 +218,7 @@ fn a_removed_member_is_notified_and_never_readmitted() {
         assert!(
             node(&world, 3)
                 .members
-                .dismissed()
+                .wait_for_dismissal()
                 .await
                 .contains("was removed from its cluster")
         );
@@ -234,14 +234,17 @@ fn a_joining_node_is_admitted_even_if_gossip_announces_it_during_its_handshake()
         let newcomer = Member {
             id: NodeId(9),
             name: "new".into(),
-            ..here.member().unwrap()
+            ..here.own_member().unwrap()
         };
         let mut told = here.membership();
         told.members.insert(newcomer.id, newcomer.clone());
         let (throttle, ()) = tokio::join!(here.members.admit(newcomer, false), async {
-            here.members.learn(&told)
+            here.members.merge_membership(&told)
         });
-        assert!(matches!(throttle, Ok(Reception::Known(_))), "{throttle:?}");
+        assert!(
+            matches!(throttle, Ok(AdmitOutcome::Known(_))),
+            "{throttle:?}"
+        );
         world.end();
     });
 }
@@ -255,7 +258,7 @@ fn a_new_node_may_take_a_members_name_only_if_no_node_can_reach_that_member() {
         let newcomer = |name: &str| Member {
             id: NodeId(9),
             name: name.into(),
-            ..node(&world, 0).member().unwrap()
+            ..node(&world, 0).own_member().unwrap()
         };
         let taken = node(&world, 0)
             .members
@@ -288,7 +291,7 @@ fn a_new_node_may_take_a_members_name_only_if_no_node_can_reach_that_member() {
         );
         assert_eq!(
             node(&world, 0).members.admit(newcomer("n1"), true).await,
-            Ok(Reception::Known(1))
+            Ok(AdmitOutcome::Known(1))
         );
         assert!(
             !node(&world, 0)
@@ -309,17 +312,17 @@ fn a_node_overrides_its_stale_member_record_but_stops_if_another_takes_its_id() 
         let (own, other) = (node(&world, 1), node(&world, 0));
         let mut past = own.membership();
         past.members.get_mut(&own.me).unwrap().incarnation = 500;
-        own.members.learn(&past);
-        assert_eq!(own.member().unwrap().incarnation, 501);
+        own.members.merge_membership(&past);
+        assert_eq!(own.own_member().unwrap().incarnation, 501);
         sleep(Duration::from_secs(2)).await;
         assert_eq!(other.membership(), own.membership());
         let mut twin = own.membership();
         let member = twin.members.get_mut(&own.me).unwrap();
         (member.incarnation, member.peer_port) = (600, 77);
-        other.members.learn(&twin);
+        other.members.merge_membership(&twin);
         assert!(
             own.members
-                .dismissed()
+                .wait_for_dismissal()
                 .await
                 .contains("another node took the place of this one")
         );

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures_util::future::{FutureExt, join, join_all};
 use redynamo::base::id::{Db, NodeId};
 use redynamo::commands::core::session::{ClientMode, Quorum};
-use redynamo::coordinator::scripts::script;
 use redynamo::env::Env;
 use redynamo::peer::{ClientRequest, Request, StepRequest};
 use redynamo::replication::shared::transaction;
@@ -107,9 +106,9 @@ async fn count_and_publish(world: &World, at: usize, keys: &[String], text: Stri
     let (node, env) = world.node(at)?;
     let increment = |key: &String| Arguments::from_iter(["INCR".into(), key.clone().into()]);
     let mut commands = Vec::from_iter(keys.iter().map(increment));
-    commands.push(transaction::publishing(message(text)));
+    commands.push(transaction::publish_arguments(message(text)));
     let in_database = commands.iter().map(|args| (Db(0), args));
-    let task = transaction::task(Db(0), Quorum::PLAIN, &[], in_database);
+    let task = transaction::exec_task(Db(0), Quorum::PLAIN, &[], in_database);
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
         let started = coordinator.start_step(task, ClientMode::Standalone);

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redynamo::base::id::{Db, NodeId};
-use redynamo::cluster::{FEATURES, Member};
+use redynamo::base::id::Db;
 use redynamo::commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo::commands::core::session::Quorum;
 use redynamo::coordinator::scripts::script;
@@ -28,7 +27,7 @@ fn a_script_error_is_not_mistaken_for_a_coordinator_timeout() {
         let program = Arc::new(Program::new(text.into()).unwrap()).into();
         let quorum = Quorum::default();
         let given = (&keys[..], &[OWN.into()][..]);
-        let task = script::task(Db(0), quorum, &program, false, None, &keys[0], given);
+        let task = script::eval_task(Db(0), quorum, &program, false, None, &keys[0], given);
         let finished = world.node(0).unwrap().0.coordinator.run(task).await;
         assert_eq!(finished.reply, Reply::error(OWN));
         assert_eq!(finished.outcome, CommandOutcome::Done);

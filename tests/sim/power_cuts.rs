@@ -72,10 +72,10 @@ fn an_owner_holds_a_step_back_after_a_gap_and_applies_it_once_the_coordinator_ha
         let (region, dot) = written.wrote.unwrap();
         let replica = world.node(2).unwrap().0.replica().clone();
         sleep(Duration::from_millis(50)).await;
-        assert!(replica.intents().all().is_empty() && !replica.has(region, dot));
+        assert!(replica.intents().all().is_empty() && !replica.has_seen_dot(region, dot));
         // The outcome has arrived meanwhile. If it was ignored, the owner asks for it only after a timeout.
         sleep(Duration::from_millis(250)).await;
-        assert!(replica.has(region, dot));
+        assert!(replica.has_seen_dot(region, dot));
         world.end();
     });
 }

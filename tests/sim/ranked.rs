@@ -44,7 +44,7 @@ impl Cluster {
     pub async fn in_world(world: Arc<World>) -> Cluster {
         let nodes = world.config.nodes;
         let view = world.node(0).unwrap().0.coordinator.view().load_full();
-        let list = view.ring.preference(Partition(0)).to_vec();
+        let list = view.ring.preference_list(Partition(0)).to_vec();
         let order: Vec<usize> = list
             .iter()
             .map(|id| (0..nodes).find(|at| world.id(*at) == *id).unwrap())

@@ -127,8 +127,8 @@ pub async fn explained(world: &World, at: usize, words: &str) -> Vec<String> {
         .collect();
     let task = Task::new(resolve(&args).unwrap(), args, Db(0), Quorum::default());
     let trace = Trace::begin();
-    let (started, ()) = trace.around(|| (coordinator.start(task), ()));
-    let (_, steps) = coordinator.explained(&trace, started).await;
+    let (started, ()) = trace.start_traced(|| (coordinator.start(task), ()));
+    let (_, steps) = coordinator.finish_with_trace(&trace, started).await;
     steps.into_iter().map(|step| step.what).collect()
 }
 
@@ -209,7 +209,7 @@ fn a_trace_lists_unresponsive_and_repaired_replicas() {
             (3, Duration::from_secs(3_600));
         let world = started(config, 9).await;
         let key = coordinated_by(&world, 0).next().unwrap();
-        let third = world.node(2).unwrap().0.member().unwrap().name;
+        let third = world.node(2).unwrap().0.own_member().unwrap().name;
         let has = |steps: &[String], what: &str| {
             steps.iter().any(|step| *step == what.replace("{}", &third))
         };
@@ -324,7 +324,7 @@ fn a_key_that_expires_in_the_millisecond_of_an_expiry_check_is_deleted() {
         let (node, _) = world.node(0).unwrap();
         let left = |partition| {
             node.replica()
-                .tally(Region {
+                .key_counts(Region {
                     db: Db(0),
                     partition,
                 })

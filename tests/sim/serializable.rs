@@ -516,7 +516,7 @@ impl Connection for SimConnection {
 /// Returns a result as its client sees it. `None` if a streamed reply fails midway, which closes a real connection.
 pub async fn received(finished: Finished) -> Option<Result<Value, Outcome>> {
     let was_error = finished.reply.is_error();
-    let Finished { outcome, reply, .. } = finished.gathered().await;
+    let Finished { outcome, reply, .. } = finished.fetch_whole_reply().await;
     (was_error || !reply.is_error()).then(|| match (outcome, value_of(reply)) {
         (CommandOutcome::Done, reply) => Ok(reply),
         (CommandOutcome::NotDone(Obstacle::Rejected), it) => Err(Outcome::Malformed(it.text())),
@@ -541,7 +541,10 @@ async fn serve(
             return coordinator.finish(coordinator.start(task)).await;
         }
         Request::Watch { db, key } => {
-            match coordinator.seen(Db(db), quorum, &[key.into()]).await {
+            match coordinator
+                .fetch_fingerprints(Db(db), quorum, &[key.into()])
+                .await
+            {
                 Ok(seen) => watched.extend(seen),
                 Err(failed) => return failed,
             }
@@ -551,7 +554,7 @@ async fn serve(
             let commands = commands.into_iter().map(|it| (Db(it.db), bytes(it.words)));
             let commands: Vec<_> = commands.collect();
             let queued = commands.iter().map(|(db, args)| (*db, args));
-            transaction::task(commands[0].0, quorum, &std::mem::take(watched), queued)
+            transaction::exec_task(commands[0].0, quorum, &std::mem::take(watched), queued)
         }
         Request::Script { db, keys, args } => {
             let (keys, args) = (bytes(keys), bytes(args));
@@ -561,7 +564,7 @@ async fn serve(
                 // Route the script by the key of its first command.
                 Keys::OneSlot => args[3].clone(),
             };
-            script::task(
+            script::eval_task(
                 Db(db),
                 quorum,
                 &program,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all, join3};
 use redynamo::base::id::{NodeId, Term};
-use redynamo::cluster::{DEMOTIONS, DemotionPhase, Reason};
+use redynamo::cluster::{DEMOTIONS, DemotionPhase, DemotionReason};
 use redynamo::config::StrictDatabases;
 use redynamo::node::Failover;
 use redynamo::resp::Reply;
@@ -349,7 +349,10 @@ fn a_node_that_restarts_with_a_fast_clock_expires_nothing() {
             }
             assert_eq!(send(&world, 1, &exists).await, Reply::Int(40), "{shape:?}");
             let view = world.node(1).unwrap().0.coordinator.view().load_full();
-            assert_eq!(view.sickness(world.id(0)), Some(Reason::WrongClock));
+            assert_eq!(
+                view.active_fault(world.id(0)),
+                Some(DemotionReason::WrongClock)
+            );
             world.end();
         });
     }

@@ -12,7 +12,6 @@ use redynamo::base::id::Db;
 use redynamo::base::rng::Rng;
 use redynamo::commands::core::outcome::CommandOutcome;
 use redynamo::commands::core::session::{ClientMode, Quorum};
-use redynamo::coordinator::scripts::script;
 use redynamo::env::Env;
 use redynamo::node::NodeOptions;
 use redynamo::replication::shared::transaction;
@@ -76,7 +75,7 @@ pub async fn exec_with_reply(
             .collect()
     };
     let commands: Vec<Arguments> = lines.iter().map(words).collect();
-    let task = transaction::task(
+    let task = transaction::exec_task(
         Db(0),
         Quorum::PLAIN,
         &[],

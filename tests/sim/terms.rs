@@ -97,7 +97,7 @@ fn sees(cluster: &Cluster, by: usize, other: usize) -> bool {
         .coordinator
         .view()
         .load()
-        .counts(cluster.world.id(cluster.order[other]))
+        .counts_in_quorum(cluster.world.id(cluster.order[other]))
 }
 
 /// The returning owner may have coordinated briefly. Learning its term only during a write would make that write return UNKNOWN.

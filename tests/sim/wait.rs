@@ -35,7 +35,7 @@ async fn counts(node: &Node, writes: &ConnectionWrites) -> [Reply; 2] {
     let (local, replicas, timeout_ms) = (0, 1, 3_000);
     let ask = |call| {
         node.coordinator
-            .sweep(call, task(0, "WAIT 1 3000"), writes.clone())
+            .run_cluster_call(call, task(0, "WAIT 1 3000"), writes.clone())
     };
     let stored = ask(ClusterCall::Wait {
         replicas,
@@ -89,13 +89,13 @@ fn miss_writes(start: impl AsyncFn(SimConfig, u64) -> Cluster + Copy) {
                     let (other, call) = (cluster.node(1), ClusterCall::Flush(Some(Db(db))));
                     other
                         .coordinator
-                        .sweep(call, task(db, words), writes.clone())
+                        .run_cluster_call(call, task(db, words), writes.clone())
                         .await
                 } else {
                     node.coordinator.run(task(db, words)).await
                 };
                 assert!(!finished.reply.is_error(), "{finished:?}");
-                writes.note(&finished.wrote, false);
+                writes.record(&finished.wrote, false);
             };
             write(0, "SET k v").await;
             sleep(Duration::from_secs(3)).await;
@@ -134,7 +134,7 @@ fn counts_after_an_aborted_step(is_owner_down: bool) -> [Reply; 2] {
         let (node, mut writes) = (world.node(0).unwrap().0, ConnectionWrites::default());
         let mut write = async || {
             let finished = node.coordinator.run(task(0, &format!("INCR {a}"))).await;
-            writes.note(&finished.wrote, false);
+            writes.record(&finished.wrote, false);
             finished.wrote.last().unwrap().1.counter
         };
         let first = write().await;

@@ -69,7 +69,7 @@ fn thousands_of_expired_keys_and_fields_in_one_partition_are_deleted_promptly() 
             let expiring = || {
                 replica
                     .regions()
-                    .map(|it| replica.tally(it).expiring)
+                    .map(|it| replica.key_counts(it).expiring)
                     .sum::<u64>()
             };
             assert!(expiring() > 0);

@@ -162,7 +162,7 @@ fn a_script_and_a_client_both_succeed_in_writing_a_key_that_the_script_did_not_d
         );
         let text = "local key = ARGV[1] .. 1 for _ = 1, 3 do key = redis.call('GET', key) end return redis.call('SET', key, 'script')";
         let program = Arc::new(Program::new(text.into()).unwrap()).into();
-        let task = script::task(
+        let task = script::eval_task(
             Db(0),
             Quorum::PLAIN,
             &program,
@@ -351,14 +351,14 @@ fn a_coordinator_whose_disk_fails_during_a_write_loses_its_read_leases() {
                 send(world, 0, "GET k").await;
                 sleep(Duration::from_millis(20)).await;
             }
-            assert!(node.coordinator.leases().hold(region));
+            assert!(node.coordinator.leases().has_enough(region));
             let failing = async {
                 sleep(Duration::from_millis(after_ms)).await;
                 world.break_disk(0);
                 while !node.replica().committer().has_failed() {
                     sleep(Duration::from_millis(1)).await;
                 }
-                assert!(!node.coordinator.leases().hold(region));
+                assert!(!node.coordinator.leases().has_enough(region));
             };
             let counting = async {
                 for _ in 0..10 {

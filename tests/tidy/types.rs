@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::source::{Source, Token, assert_none, check, group_length, item_length, sources};
+use super::source::{Source, Token, assert_none, group_length, item_length, sources};
 
 /// The limit for all inherent `impl` blocks of a type together, without test code.
 const MAX_METHODS: usize = 80;

@@ -23,7 +23,7 @@ use super::target::TargetFacts;
 use crate::cli::survey::Entrance;
 use crate::rdb::RdbError;
 use crate::runtime::StartError;
-use crate::runtime::first_load::{FirstLoad, OwnNode};
+use crate::runtime::first_load::{FirstLoad, LocalConnector};
 
 enum LoadError {
     Import(ImportError),
@@ -41,7 +41,7 @@ impl<E: Into<ImportError>> From<E> for LoadError {
 }
 
 /// Imports a file into the empty node of this process. An error states the cause and how to fix it.
-pub fn load_at_start(load: &FirstLoad, node: OwnNode) -> Result<(), StartError> {
+pub fn load_at_start(load: &FirstLoad, node: LocalConnector) -> Result<(), StartError> {
     run(load, node).map_err(|error| StartError(explain(load, error)))
 }
 
@@ -79,7 +79,7 @@ fn explain(load: &FirstLoad, error: LoadError) -> String {
     )
 }
 
-fn run(load: &FirstLoad, node: OwnNode) -> Result<(), LoadError> {
+fn run(load: &FirstLoad, node: LocalConnector) -> Result<(), LoadError> {
     let began = Instant::now();
     let input = Input::open(&load.path, load.path.display().to_string())?;
     let entrance = Entrance {

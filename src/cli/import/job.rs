@@ -11,7 +11,7 @@ use super::error::{ImportError, Result};
 use super::options::{Import, Origin};
 use super::target::TargetFacts;
 use crate::cli::survey::Entrance;
-use crate::runtime::first_load::OwnNode;
+use crate::runtime::first_load::LocalConnector;
 
 /// The pause between two attempts.
 pub(crate) const PAUSE: Duration = Duration::from_millis(200);
@@ -21,7 +21,7 @@ pub struct Job {
     /// The target node given on the command line.
     pub(crate) entrance: Entrance,
     /// The connection to this process's own node, which is the target when a node imports at startup.
-    pub(crate) own_node: Option<OwnNode>,
+    pub(crate) own_node: Option<LocalConnector>,
     pub facts: TargetFacts,
     pub(crate) bar: ProgressBar,
     /// Set to apply the source's changes so far and then exit.

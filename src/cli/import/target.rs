@@ -15,7 +15,7 @@ use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::{Entrance, SurveyedNode};
 use crate::resp::Reply;
 use crate::ring::Partitions;
-use crate::runtime::first_load::OwnNode;
+use crate::runtime::first_load::LocalConnector;
 
 /// Connections per target node. A node serves each connection on a single thread.
 const LANES_PER_NODE: usize = 2;
@@ -42,7 +42,7 @@ impl Default for TargetFacts {
 }
 
 impl TargetFacts {
-    pub fn ask(entrance: &Entrance, own: Option<&OwnNode>) -> Result<TargetFacts> {
+    pub fn ask(entrance: &Entrance, own: Option<&LocalConnector>) -> Result<TargetFacts> {
         let mut node = open(entrance, own)?;
         let info = text(&checked(node.ask(&["INFO", "everything"]))?);
         let unfit = |what| {
@@ -118,7 +118,7 @@ fn checked(reply: io::Result<Reply>) -> Result<Reply, Failure> {
     }
 }
 
-fn open(entrance: &Entrance, own: Option<&OwnNode>) -> Result<Connection, Failure> {
+fn open(entrance: &Entrance, own: Option<&LocalConnector>) -> Result<Connection, Failure> {
     let opened = match own {
         Some(own) => own.connect().and_then(Connection::over),
         None => log_in(entrance),

@@ -229,7 +229,7 @@ pub(super) fn bitfield(call: &Call, draft: &mut Draft) -> Answer {
         let writes = changed
             .into_iter()
             .map(|(at, byte)| (at, vec![byte].into()));
-        draft.write_into(key, &writes.collect::<Vec<_>>())?;
+        draft.write_ranges(key, &writes.collect::<Vec<_>>())?;
     }
     Ok(replies)
 }

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::range::{Span, Unit};
-use super::core::across::KeyByKey;
 use super::core::call::{Call, Cursor, int, keyword};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use super::core::notify::Events;
@@ -22,7 +21,7 @@ use crate::base::num::parse_i64;
 use crate::causality::Text;
 use crate::causality::expiry::Deadline;
 use crate::causality::text::{TextError, TextSource};
-use crate::model::text::{load_open, parts_of};
+use crate::model::text::{load_unbudgeted, split_range};
 use crate::model::{Draft, ReadText, Ttl, View};
 use crate::resp::Reply;
 
@@ -132,7 +131,7 @@ fn setbit(call: &Call, draft: &mut Draft) -> Answer {
     if was != Some(set) {
         let byte = byte.unwrap_or(0);
         let byte = if set { byte | mask } else { byte & !mask };
-        draft.write_into(key, &[(at, vec![byte].into())])?;
+        draft.write_ranges(key, &[(at, vec![byte].into())])?;
     }
     Ok(Reply::Int(was.unwrap_or(false).into()))
 }
@@ -165,7 +164,7 @@ fn bitcount(call: &Call, view: &mut View) -> Answer {
         return Ok(Reply::Int(0));
     };
     let mut count = 0;
-    for part in parts_of(span.bytes(), view.source().text_sizes().part) {
+    for part in split_range(span.bytes(), view.source().text_sizes().part) {
         count += span.count(part.start, &view.read_part(&text, part)?);
     }
     Ok(Reply::Int(count as i64))
@@ -203,7 +202,7 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
     let Some(span) = Span::of(text.len(), start, end, unit) else {
         return Ok(Reply::Int(-1));
     };
-    for part in parts_of(span.bytes(), view.source().text_sizes().part) {
+    for part in split_range(span.bytes(), view.source().text_sizes().part) {
         if let Some(found) = span.find(part.start, &view.read_part(&text, part)?, set) {
             return Ok(Reply::Int(found as i64));
         }
@@ -314,7 +313,7 @@ fn bitop(call: &Call, draft: &mut Draft) -> Answer {
     let mut out = Text::open(Arc::new(Combined { operation, texts }));
     let (key, len) = (call.arg(2), out.len());
     if len < draft.source().text_sizes().blob {
-        out = load_open(&out)?.into();
+        out = load_unbudgeted(&out)?.into();
     }
     if out.is_empty() {
         draft.remove(key)?;

@@ -119,7 +119,7 @@ pub(super) fn read_block(row: &Element, now: u64, first: usize, bits: &mut [u8])
     let number = u32::from_be_bytes(*row.name.last_chunk()?) as usize;
     let bits = bits.get_mut(number.checked_sub(first)? * BLOCK_BYTES..)?;
     for (_, value) in Visible::of(row.cell.versions(), now)?.values() {
-        for (byte, more) in bits.iter_mut().zip(value.data.whole()) {
+        for (byte, more) in bits.iter_mut().zip(value.data.inline_bytes()) {
             *byte |= more;
         }
     }

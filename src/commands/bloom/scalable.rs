@@ -13,7 +13,7 @@ use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::CommandError;
 use crate::memory::{Growth, HEADROOM};
 use crate::model::key_reader::Span;
-use crate::model::{Draft, Fault, HeldKind, KeyReader, Ttl};
+use crate::model::{CollectionInfo, Draft, Fault, KeyReader, Ttl};
 use crate::rdb::bloom::{BloomHeader, BloomLayer};
 
 pub(super) const NOT_FOUND: &str = "ERR not found";
@@ -36,7 +36,7 @@ pub(super) enum Insertion {
 pub(super) struct Filter<'a, L> {
     reader: &'a mut L,
     key: &'a [u8],
-    held: Option<HeldKind>,
+    held: Option<CollectionInfo>,
     layers: Vec<Layer>,
     blocks: BTreeMap<BlockId, Block>,
     changed_blocks: BTreeSet<BlockId>,
@@ -61,10 +61,14 @@ fn bits_of(shape: BloomLayer, [first, step]: [u64; 2]) -> impl Iterator<Item = (
 
 impl<'a, L: KeyReader> Filter<'a, L> {
     pub(crate) fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Self, Fault> {
-        let (held, now, mut layers) = (reader.open(key, Kind::Bloom)?, reader.now(), Vec::new());
+        let (held, now, mut layers) = (
+            reader.open_collection(key, Kind::Bloom)?,
+            reader.now(),
+            Vec::new(),
+        );
         if let Some(held) = held {
             let span = Span::new(b"", Some(BLOCKS));
-            reader.each_in(key, held, span, |row| read_layer(&mut layers, &row, now))?;
+            reader.for_each_in_span(key, held, span, |row| read_layer(&mut layers, &row, now))?;
         }
         Ok(Filter {
             reader,
@@ -107,7 +111,7 @@ impl<'a, L: KeyReader> Filter<'a, L> {
             layer.block_name(end.div_ceil(BLOCK_BYTES)),
         );
         self.reader
-            .each_in(self.key, held, Span::new(&from, Some(&to)), |row| {
+            .for_each_in_span(self.key, held, Span::new(&from, Some(&to)), |row| {
                 read_block(&row, now, first, &mut bits);
                 Ok::<(), Fault>(())
             })?;
@@ -161,7 +165,7 @@ impl Filter<'_, Draft<'_>> {
         if header.total(|layer| layer.bytes) > MAX_BLOOM_BYTES {
             return Err("ERR Insufficient memory to create filter".into());
         }
-        self.held = self.reader.begin(self.key, Kind::Bloom)?;
+        self.held = self.reader.prepare_write(self.key, Kind::Bloom)?;
         for shape in &header.layers {
             let layer =
                 Layer::after(self.layers.last(), header.scaling, *shape).ok_or(BAD_CHUNK)?;

@@ -1,8 +1,6 @@
 //! Command families that are modules in Redis. They are built in, but listed as modules because clients check for them.
 
-use super::errors::CommandError;
 use super::spec::Group;
-use crate::model::{Draft, ReadText};
 
 /// The name of each module, and its commands.
 pub(crate) const MODULES: [(&str, Group); 2] = [("ReJSON", Group::Json), ("bf", Group::Bloom)];

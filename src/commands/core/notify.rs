@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use super::call::Call;
 use crate::base::kind::Kind;
 use crate::causality::Cell;
-use crate::model::Became;
+use crate::model::KeyTransition;
 
 /// Names of events, in order.
 pub type EventNames = SmallVec<[&'static str; 2]>;
@@ -31,9 +31,9 @@ pub enum Events {
     /// The event name of a command that changes collection elements. If the key is deleted as a result, `del` follows.
     Edits(&'static str),
     /// Computes the event names of a collection command from the call, the key's change and the current time.
-    Computed(fn(&Call, &Became, u64) -> EventNames),
+    Computed(fn(&Call, &KeyTransition, u64) -> EventNames),
     /// Computes event names with the affected hash fields, for subkey notifications. An event without fields is not sent.
-    Fields(fn(&Call, &Became, u64) -> FieldEvents),
+    Fields(fn(&Call, &KeyTransition, u64) -> FieldEvents),
     /// The command moves a key: (source event, target event).
     Moves(&'static str, &'static str),
     /// The command changes a key's expiry, and causes the event `expire` or `persist`.
@@ -49,10 +49,10 @@ pub enum Events {
 }
 
 /// Compares a collection's size after a change with its size before.
-pub(crate) fn growth(became: &Became, kind: Kind) -> Ordering {
+pub(crate) fn growth(became: &KeyTransition, kind: Kind) -> Ordering {
     let count = |cell: &Cell| {
         cell.summary()
-            .and_then(|summary| summary.part(kind))
+            .and_then(|summary| summary.kind_summary(kind))
             .map_or(0, |part| part.count)
     };
     count(&became.after).cmp(&count(&became.before))

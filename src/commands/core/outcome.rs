@@ -7,7 +7,6 @@ use std::fmt::Display;
 
 use crate::base::wording::Wording;
 use crate::memory::NO_MEMORY;
-use crate::resp::Reply;
 
 /// Whether a command took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,9 +12,9 @@ use crate::base::kind::Kind;
 use crate::base::num::format_f64;
 use crate::commands::patch::{CommandSink, Patch};
 use crate::commands::stream::stream_changes;
-use crate::model::dirty::{Dirty, FormerRows};
+use crate::model::dirty::{DirtyKey, FormerRows};
 use crate::model::name::member_of;
-use crate::model::{Fault, HeldKind, KeyReader, View, Visible, long_member};
+use crate::model::{CollectionInfo, Fault, KeyReader, View, Visible, long_member};
 use crate::rdb::write::RdbVersion;
 use crate::resp::encode_command;
 
@@ -37,7 +37,7 @@ impl Changes {
     }
 
     /// Adds the commands that bring a changed key up to date on the Redis replica.
-    pub fn add(&mut self, view: &mut View, key: &[u8], dirty: &Dirty) -> Result<(), Fault> {
+    pub fn add(&mut self, view: &mut View, key: &[u8], dirty: &DirtyKey) -> Result<(), Fault> {
         let start = self.commands.len();
         if self.patch(view, key, dirty)? == Patch::Impossible {
             self.commands.truncate(start);
@@ -58,8 +58,8 @@ impl Changes {
         out.extend_from_slice(&self.field_expiries);
     }
 
-    fn patch(&mut self, view: &mut View, key: &[u8], dirty: &Dirty) -> Result<Patch, Fault> {
-        let Dirty::Rows {
+    fn patch(&mut self, view: &mut View, key: &[u8], dirty: &DirtyKey) -> Result<Patch, Fault> {
+        let DirtyKey::Rows {
             kind,
             deadline,
             former,
@@ -67,7 +67,7 @@ impl Changes {
         else {
             return Ok(Patch::Impossible);
         };
-        let holds = view.holds(key)?;
+        let holds = view.contents(key)?;
         // An expired collection must be resent whole, because expiry hides its elements without changing their rows.
         let has_expired = (*deadline)
             .min(holds.ends)
@@ -99,7 +99,7 @@ impl Changes {
         &mut self,
         view: &mut View,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         former: &FormerRows,
     ) -> Result<Patch, Fault> {
         let now = view.now();
@@ -110,7 +110,7 @@ impl Changes {
             let member = member_of(&long_member::element_of(row, named.clone()).name);
             match (held.kind, Visible::of(cell.versions(), now)) {
                 (Kind::Hash, Some(field)) => {
-                    self.command(&[b"HSET", key, &member, field.text().whole()]);
+                    self.command(&[b"HSET", key, &member, field.text().inline_bytes()]);
                     self.expire_field(key, &member, expiry_of(&field, now));
                 }
                 (Kind::Hash, None) => self.command(&[b"HDEL", key, &member]),
@@ -148,10 +148,10 @@ impl Changes {
         // Send the hash field expiries that the `RESTORE` payload omits as `HPEXPIREAT` commands. Both Redis and Valkey accept
         // that command, whereas their payload formats for field expiries differ.
         if encoded.dropped_expiries > 0
-            && let Some(held) = view.open(key, Kind::Hash)?
+            && let Some(held) = view.open_collection(key, Kind::Hash)?
         {
             let now = view.now();
-            view.each(key, held, |field| {
+            view.for_each_element(key, held, |field| {
                 let expiry = Visible::of(field.cell.versions(), now)
                     .and_then(|field| expiry_of(&field, now));
                 self.expire_field(key, &member_of(&field.name), expiry);

@@ -6,15 +6,15 @@ use bytes::Bytes;
 
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::Cell;
-use crate::causality::expiry::{elements_hidden_until, of_whole};
+use crate::causality::expiry::{elements_hidden_until, key_level_deadline};
 use crate::commands::bloom::BloomEncoder;
 use crate::commands::elements::piece;
 use crate::commands::json::JsonRows;
 use crate::commands::stream::StreamEncoder;
 use crate::model::ReadText;
-use crate::model::key_reader::{PAGE, seen};
+use crate::model::key_reader::{PAGE_ROWS, unexpired_cell};
 use crate::model::name::member_of;
-use crate::model::{Element, Fault, HeldKind, KeyReader, RowKey, View, Visible, long_member};
+use crate::model::{CollectionInfo, Element, Fault, KeyReader, RowKey, View, Visible, long_member};
 use crate::rdb::write::{CollectionWriter, EncodedValue, RdbVersion};
 
 /// A key encoded for export to Redis.
@@ -63,7 +63,7 @@ impl KeyEncoder {
 
     /// Adds the next row. The caller must have loaded its values in full and removed the versions hidden by range tombstones.
     pub(crate) fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
-        let tag = RowKey::split(row)
+        let tag = RowKey::tag_and_element(row)
             .map(|(tag, _)| tag)
             .filter(|tag| tag.role() != RowRole::Index);
         let Some((tag, kind)) = tag.zip(tag.and_then(Tag::kind)) else {
@@ -75,9 +75,9 @@ impl KeyEncoder {
             return Ok(());
         }
         let hidden_until = elements_hidden_until(self.head.versions(), self.now);
-        let Some(cell) = seen(
+        let Some(cell) = unexpired_cell(
             cell,
-            HeldKind {
+            CollectionInfo {
                 kind,
                 count: 0,
                 hidden_until,
@@ -107,11 +107,11 @@ impl KeyEncoder {
         let ((value, dropped_expiries), deadline) = match self.collection {
             Some(collection) => (
                 collection.finish(self.now, self.version)?,
-                of_whole(self.head.versions()),
+                key_level_deadline(self.head.versions()),
             ),
             None => text.map(|text| {
                 (
-                    (EncodedValue::string(text.text().whole().clone()), 0),
+                    (EncodedValue::string(text.text().inline_bytes().clone()), 0),
                     text.deadline(),
                 )
             })?,
@@ -148,7 +148,7 @@ impl Collection {
             Kind::Bloom => return self.bloom.add(&element, now),
             _ => self.waiting.push(element),
         }
-        if self.waiting.len() as u64 > piece::MOST {
+        if self.waiting.len() as u64 > piece::MAX_ORDERED_ELEMENTS {
             self.write_waiting(now);
         }
         Ok(())
@@ -160,13 +160,13 @@ impl Collection {
                 continue;
             };
             match self.kind {
-                Kind::List => self.writer.element(visible.text().whole()),
+                Kind::List => self.writer.element(visible.text().inline_bytes()),
                 Kind::Zset => self
                     .writer
                     .scored(&member_of(&element.name), visible.score()),
                 Kind::Hash => self.writer.field(
                     &member_of(&element.name),
-                    visible.text().whole(),
+                    visible.text().inline_bytes(),
                     expiry_of(&visible, now),
                 ),
                 _ => self.writer.element(&member_of(&element.name)),
@@ -230,10 +230,10 @@ pub(crate) fn encode_key(
     // Scan each row type separately. A single scan could miss a stream's auxiliary rows, because a scan served from the element
     // cache stops after the collection's last element.
     for tag in tags {
-        let end = RowKey::after_tag(&head, *tag);
+        let end = RowKey::tag_upper_bound(&head, *tag);
         let mut from = Some(RowKey::element(&head, *tag, b""));
         while let Some(first) = from {
-            let (rows, next) = view.rows(&first, &end, PAGE)?;
+            let (rows, next) = view.rows(&first, &end, PAGE_ROWS)?;
             rows.into_iter()
                 .try_for_each(|(row, cell)| encoder.add(&row, cell))?;
             from = next;

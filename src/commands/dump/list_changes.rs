@@ -6,8 +6,8 @@ use super::changes::Changes;
 use crate::base::kind::Kind;
 use crate::commands::patch::{CommandSink, Patch};
 use crate::model::dirty::FormerRows;
-use crate::model::key_reader::PAGE;
-use crate::model::{Fault, HeldKind, KeyReader, RowKey, Span, View, Visible};
+use crate::model::key_reader::PAGE_ROWS;
+use crate::model::{CollectionInfo, Fault, KeyReader, RowKey, Span, View, Visible};
 
 /// A list position and its current element.
 type Placed = (Bytes, Bytes);
@@ -15,7 +15,7 @@ type Placed = (Bytes, Bytes);
 pub(super) fn list_changes(
     view: &mut View,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     former: &FormerRows,
     out: &mut Changes,
 ) -> Result<Patch, Fault> {
@@ -61,7 +61,11 @@ pub(super) fn list_changes(
         .for_each(|(_, element)| out.command(&[b"RPUSH", key, element]));
     if !removed.is_empty() {
         // Redis removes inner elements only by value, so first overwrite them with a unique marker.
-        let mark = format!("removed:{:016x}{:016x}", view.chance(), view.chance());
+        let mark = format!(
+            "removed:{:016x}{:016x}",
+            view.next_random(),
+            view.next_random()
+        );
         for (marked, position) in (0..).zip(&removed) {
             let index = view.rank(key, held, Kind::List.tag(), position)? + marked;
             out.command(&[b"LSET", key, index.to_string().as_bytes(), mark.as_bytes()]);
@@ -84,7 +88,7 @@ pub(super) fn list_changes(
 fn kept_ends(
     view: &mut View,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     added: &[Placed],
 ) -> Result<Option<(Bytes, Bytes)>, Fault> {
     let is_kept = |position: &Bytes| {
@@ -92,7 +96,7 @@ fn kept_ends(
             .binary_search_by(|(other, _)| other.cmp(position))
             .is_err()
     };
-    let limit = (added.len() + 1).min(PAGE);
+    let limit = (added.len() + 1).min(PAGE_ROWS);
     let mut outermost = |backwards: bool| {
         let mut resume: Option<Bytes> = None;
         loop {

@@ -170,7 +170,7 @@ fn restore_collection(
 ) -> Result<(), CommandError> {
     let mut items = items.peekable();
     items.peek().ok_or(BAD_FORMAT)?;
-    draft.begin(key, kind)?;
+    draft.prepare_write(key, kind)?;
     let mut list = Vec::new();
     for item in items {
         let (name, value, deadline) = match item? {

@@ -131,10 +131,10 @@ fn get(call: &Call, view: &mut View) -> Answer {
     if let Some(of) = Of::parse(&mut call.cursor(first(call) + 1))? {
         let of = of.settled(view, key)?;
         let cell = of.cell(view, key)?;
-        let context = view.seal_row(&of.row(view, key), &cell);
+        let context = view.seal_row_context(&of.row(view, key), &cell);
         return Ok(Reply::map(shown(context, &cell, view.now(), of.kind)));
     }
-    let (cell, parts) = (view.cell(key)?, view.holds(key)?.parts);
+    let (cell, parts) = (view.cell(key)?, view.contents(key)?.parts);
     let cell = view.load_cell(cell)?;
     let kinds = parts.iter().map(|held| {
         let count = ("count", int_reply(held.count));
@@ -142,7 +142,7 @@ fn get(call: &Call, view: &mut View) -> Answer {
     });
     let kinds = Some(("collections", Reply::array(kinds))).filter(|_| !parts.is_empty());
     Ok(Reply::map(
-        shown(view.seal(key, &cell), &cell, view.now(), Kind::Text)
+        shown(view.seal_context(key, &cell), &cell, view.now(), Kind::Text)
             .into_iter()
             .chain(kinds),
     ))
@@ -153,7 +153,7 @@ fn shown(context: String, cell: &Cell, now: u64, kind: Kind) -> [(&'static str, 
     let visible = Visible::of(cell.versions(), now);
     let (value, siblings, runs) = match visible {
         Some(visible) => (
-            value_of(kind, visible.text().whole().clone()),
+            value_of(kind, visible.text().inline_bytes().clone()),
             siblings(&visible, kind),
             runs(cell),
         ),
@@ -212,8 +212,9 @@ impl Of {
     /// Resolves the element that a client named, using the key's contents. A set member becomes a sorted set member if the key
     /// holds a sorted set. A list index becomes the row name of the element at that index.
     fn settled(self, reader: &mut impl KeyReader, key: &[u8]) -> Result<Of, CommandError> {
-        let held =
-            |reader: &mut _, kind| KeyReader::holds(reader, key).map(|holds| holds.part(kind));
+        let held = |reader: &mut _, kind| {
+            KeyReader::contents(reader, key).map(|holds| holds.collection(kind))
+        };
         match self.kind {
             Kind::Set if held(reader, Kind::Zset)?.is_some() => Ok(Of {
                 kind: Kind::Zset,
@@ -240,7 +241,7 @@ impl Of {
     }
 
     fn cell(&self, reader: &mut impl KeyReader, key: &[u8]) -> Result<Arc<Cell>, Fault> {
-        let Some(held) = reader.holds(key)?.part(self.kind) else {
+        let Some(held) = reader.contents(key)?.collection(self.kind) else {
             return Ok(Arc::default());
         };
         Ok(reader
@@ -263,7 +264,7 @@ fn siblings(visible: &Visible, kind: Kind) -> Reply {
 
 fn sibling(visible: &Visible, version: &Version, value: &Value, kind: Kind) -> Reply {
     let expires = visible.deadline_of(version, value).ms().map_or(-1, signed);
-    let data = [("value", value_of(kind, value.data.whole().clone()))];
+    let data = [("value", value_of(kind, value.data.inline_bytes().clone()))];
     let ends = [("expires", Reply::Int(expires))];
     Reply::map(data.into_iter().chain(named(version)).chain(ends))
 }
@@ -318,7 +319,7 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
         return Ok(Reply::ok());
     }
     draft.put_with_context(key, kept(value), deadline, &context)?;
-    if draft.siblings(key)? > MAX_SIBLINGS {
+    if draft.sibling_count(key)? > MAX_SIBLINGS {
         return Err(too_many());
     }
     Ok(Reply::ok())
@@ -341,7 +342,7 @@ fn put_element(
         }
     }
     let context = open(draft, &of.row(draft, key), text)?;
-    draft.begin(key, of.kind)?;
+    draft.prepare_write(key, of.kind)?;
     let ended = matches!(value.1, Deadline::At(at) if at <= draft.now());
     draft.resolve_element(
         key,
@@ -395,7 +396,7 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
     }
     let context = open(draft, key, call.arg(at + 1))?;
     draft.remove_with_context(key, &context)?;
-    if !draft.holds(key)?.parts.is_empty() {
+    if !draft.contents(key)?.parts.is_empty() {
         // The reply is the number of values that survive the deletion. A collection counts as one.
         return Ok(Reply::Int(1));
     }

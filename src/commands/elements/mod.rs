@@ -19,7 +19,7 @@ use crate::base::rng::Rng;
 use crate::base::scan_order::parse_cursor;
 use crate::causality::expiry::Deadline;
 use crate::memory::HEADROOM;
-use crate::model::key_reader::{HeldKind, PAGE, Span};
+use crate::model::key_reader::{CollectionInfo, PAGE_ROWS, Span};
 pub use crate::model::name::name_of;
 use crate::model::name::{self, ORDER, hash_of};
 use crate::model::{Draft, Element, Fault, KeyReader, ReadText, Ttl, View};
@@ -38,7 +38,7 @@ pub(crate) const READ_AT_ONCE: u64 = if cfg!(test) { 8 } else { 4_096 };
 pub fn all<const N: usize>(
     view: &mut View,
     key: &[u8],
-    held: Option<HeldKind>,
+    held: Option<CollectionInfo>,
     shape: ReplyShape,
     show: fn(&Element, u64) -> [Reply; N],
 ) -> Answer {
@@ -51,16 +51,16 @@ pub fn all<const N: usize>(
         Some(held) if held.count > READ_AT_ONCE && held.hidden_until.is_none() => {
             return scrolled(view, key, held, (b"", held.count), shape, show);
         }
-        Some(held) if held.count <= piece::MOST => {
+        Some(held) if held.count <= piece::MAX_ORDERED_ELEMENTS => {
             let mut elements = Vec::new();
-            view.each(key, held, |element| {
+            view.for_each_element(key, held, |element| {
                 elements.push(element);
                 Ok::<(), Fault>(())
             })?;
             piece::arrange(held.kind, &mut elements, now);
             items.extend(elements.iter().flat_map(|element| show(element, now)));
         }
-        Some(held) => view.each(key, held, |element| {
+        Some(held) => view.for_each_element(key, held, |element| {
             items.extend(show(&element, now));
             Ok::<(), Fault>(())
         })?,
@@ -73,7 +73,7 @@ pub fn all<const N: usize>(
 pub(crate) fn scrolled<const N: usize>(
     view: &mut View,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     (from, count): (&[u8], u64),
     shape: ReplyShape,
     show: fn(&Element, u64) -> [Reply; N],
@@ -108,10 +108,10 @@ pub(crate) enum Draw {
 pub(crate) fn draw(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     draw: Draw,
 ) -> Result<Vec<Element>, Fault> {
-    let mut rng = Rng::new(reader.chance());
+    let mut rng = Rng::new(reader.next_random());
     match draw {
         // The collection has at most `count` elements, so read it once and pick from memory instead of doing `count` lookups.
         Draw::Any(count) if (2..=count).contains(&held.count) => {
@@ -157,7 +157,7 @@ pub(crate) fn draw(
 fn draw_one(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     rng: &mut Rng,
 ) -> Result<Option<Element>, Fault> {
     /// A random pick chooses among this many consecutive elements, to reduce the bias from uneven gaps between hashes.
@@ -182,7 +182,7 @@ const MAX_PAGES: usize = 64;
 fn follow(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     from: &[u8],
     enough: usize,
     found: &mut Vec<Element>,
@@ -204,12 +204,12 @@ fn follow(
 fn sample(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     count: u64,
     rng: &mut Rng,
 ) -> Result<Vec<Element>, Fault> {
     let (mut kept, mut seen) = (Vec::new(), 0u64);
-    reader.each(key, held, |element| {
+    reader.for_each_element(key, held, |element| {
         seen += 1;
         if (kept.len() as u64) < count {
             kept.push(element);
@@ -237,7 +237,7 @@ pub(crate) fn scan(
     let page = |next: u64, found: Vec<Reply>| {
         Reply::array([Reply::bulk(next.to_string()), Reply::Array(found)])
     };
-    let Some(held) = reader.open(key, kind)? else {
+    let Some(held) = reader.open_collection(key, kind)? else {
         return Ok(page(0, Vec::new()));
     };
     let options = ScanOptions::parse(call.cursor(3), kind)?;
@@ -269,8 +269,8 @@ pub(crate) fn scan(
     let mut last = start;
     while let Some(first) = from {
         let limit = usize::try_from(count.saturating_sub(examined))
-            .unwrap_or(PAGE)
-            .clamp(1, PAGE);
+            .unwrap_or(PAGE_ROWS)
+            .clamp(1, PAGE_ROWS);
         let (elements, next) = reader.page(key, held, Span::new(&first, None), limit)?;
         from = next;
         for element in elements {
@@ -385,14 +385,14 @@ pub(super) fn put_persistent(
 
 /// Runs `HLEN`, `LLEN`, `SCARD` or `ZCARD`.
 pub(super) fn cardinality(call: &Call, view: &mut View, kind: Kind) -> Answer {
-    let held = view.open(call.arg(1), kind)?;
+    let held = view.open_collection(call.arg(1), kind)?;
     Ok(int_reply(held.map_or(0, |held| held.count)))
 }
 
 /// Runs `HDEL`, `SREM` or `ZREM`.
 pub(super) fn remove_named(call: &Call, draft: &mut Draft, kind: Kind) -> Answer {
     let (key, mut removed) = (call.arg(1), 0);
-    if draft.open(key, kind)?.is_some() {
+    if draft.open_collection(key, kind)?.is_some() {
         for member in call.cursor(2).rest() {
             removed += i64::from(draft.remove_element(key, kind, &name_of(member))?);
         }
@@ -417,7 +417,7 @@ pub(super) fn random_members(
     {
         return Err("ERR value is out of range".into());
     }
-    let found = match view.open(key, kind)? {
+    let found = match view.open_collection(key, kind)? {
         Some(held) => draw(view, key, held, count.unwrap_or(Draw::Different(1)))?,
         None => Vec::new(),
     };

@@ -10,15 +10,15 @@ use super::member_of;
 use super::scored::Scored;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
-use crate::model::key_reader::HeldKind;
-pub(crate) use crate::model::order::MOST;
+use crate::model::key_reader::CollectionInfo;
+pub(crate) use crate::model::order::MAX_ORDERED_ELEMENTS;
 use crate::model::{Element, Fault, KeyReader, order};
 
 /// Returns the `OBJECT ENCODING` that Redis would use and, for a compact encoding, the elements in order.
 pub(crate) fn encoding(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
 ) -> Result<(&'static str, Option<Vec<Element>>), Fault> {
     let limits = reader.compact_limits();
     let (listpack, intset, table) = match held.kind {
@@ -26,12 +26,12 @@ pub(crate) fn encoding(
         Kind::Set => (limits.set, limits.intset, "hashtable"),
         _ => (limits.hash, 0, "hashtable"),
     };
-    if held.count > listpack.entries.max(intset).min(MOST) {
+    if held.count > listpack.entries.max(intset).min(MAX_ORDERED_ELEMENTS) {
         return Ok((table, None));
     }
     let now = reader.now();
     let mut elements = Vec::new();
-    reader.each(key, held, |element| {
+    reader.for_each_element(key, held, |element| {
         elements.push(element);
         Ok::<(), Fault>(())
     })?;
@@ -55,7 +55,7 @@ pub(crate) fn arrange(kind: Kind, elements: &mut [Element], now: u64) {
     match kind {
         Kind::Zset => elements.sort_by(|a, b| Scored::of(a, now).order(&Scored::of(b, now))),
         Kind::Set if elements.iter().all(is_integer) => elements.sort_by_cached_key(integer),
-        _ => order::as_put(elements, |element| &element.cell),
+        _ => order::sort_by_insertion(elements, |element| &element.cell),
     }
 }
 

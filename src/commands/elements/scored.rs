@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use super::member_of;
-use crate::model::score::{SCORE_BYTES, place_of, score_at};
+use crate::model::score::{SCORE_BYTES, from_sort_key, to_sort_key};
 use crate::model::{Element, Visible};
 use crate::resp::Reply;
 
@@ -27,7 +27,7 @@ impl Scored {
     /// Decodes a row of the score index.
     pub(in crate::commands) fn indexed(element: &Element) -> Scored {
         let (place, name) = (element.name.first_chunk(), &element.name);
-        let score = score_at(place.map_or(0, |place| u64::from_be_bytes(*place)));
+        let score = from_sort_key(place.map_or(0, |place| u64::from_be_bytes(*place)));
         Scored {
             member: name.slice(SCORE_BYTES.min(name.len())..),
             score,
@@ -36,13 +36,13 @@ impl Scored {
 
     /// Returns the member's key in the score index, which sorts by score and then by member.
     pub fn place(&self) -> Bytes {
-        place_at(place_of(self.score), &self.member)
+        place_at(to_sort_key(self.score), &self.member)
     }
 
     /// The order of sorted sets: by score, then by member.
     pub fn order(&self, other: &Scored) -> Ordering {
-        place_of(self.score)
-            .cmp(&place_of(other.score))
+        to_sort_key(self.score)
+            .cmp(&to_sort_key(other.score))
             .then_with(|| self.member.cmp(&other.member))
     }
 

@@ -93,7 +93,7 @@ pub(super) fn check_database(
     in_cluster_mode: &'static str,
 ) -> Result<(), CommandError> {
     match draft.scope().selectable_databases() {
-        _ if draft.scope().reaches(db) => Ok(()),
+        _ if draft.scope().can_select(db) => Ok(()),
         None => Err(Obstacle::OtherRegion.into()),
         Some(0) => Err(in_cluster_mode.into()),
         Some(_) => Err(DB_OUT_OF_RANGE.into()),

@@ -15,7 +15,7 @@ pub(super) fn flushdb(call: &Call, draft: &mut Draft) -> Answer {
 
 pub(super) fn flushall(call: &Call, draft: &mut Draft) -> Answer {
     let all = (0..=u8::MAX).map(Db);
-    let dbs = Vec::from_iter(all.filter(|db| draft.scope().reaches(*db)));
+    let dbs = Vec::from_iter(all.filter(|db| draft.scope().can_select(*db)));
     flush(call, draft, dbs)
 }
 
@@ -32,7 +32,7 @@ fn flush(call: &Call, draft: &mut Draft, dbs: impl IntoIterator<Item = Db>) -> A
         })
     })?;
     // A flush sends no keyspace events, which are derived from the changes since the savepoint.
-    draft.editor().save();
+    draft.editor().set_savepoint();
     Ok(Reply::ok())
 }
 

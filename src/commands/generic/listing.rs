@@ -62,13 +62,13 @@ pub(super) fn scan(call: &Call, view: &mut View) -> Answer {
 pub(super) fn random_key(_: &Call, view: &mut View) -> Answer {
     let (filter, now) = (KeyFilter::of(view.db(), None), view.now());
     let source = view.source();
-    let from = source.chance() & Token::MAX.raw();
+    let from = source.next_random() & Token::MAX.raw();
     let (mut keys, _) = list_from(source, filter.clone(), (from, CANDIDATES), now)?;
     if keys.len() < CANDIDATES {
         let (first, _) = list_from(source, filter, (0, CANDIDATES - keys.len()), now)?;
         keys.extend(first.into_iter().filter(|(token, _)| *token < from));
     }
-    let at = source.chance() as usize % keys.len().max(1);
+    let at = source.next_random() as usize % keys.len().max(1);
     Ok(Reply::bulk_or_nil(keys.into_iter().nth(at).map(|it| it.1)))
 }
 

@@ -22,7 +22,7 @@ pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(2);
     match view.kind(key)? {
         Some(kind @ (Kind::Set | Kind::Hash | Kind::Zset)) => {
-            let held = view.open(key, kind)?;
+            let held = view.open_collection(key, kind)?;
             let encoding = held
                 .map(|held| piece::encoding(view, key, held))
                 .transpose()?;
@@ -39,7 +39,7 @@ pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
 
 fn encoding_of_text(call: &Call, view: &mut View) -> Answer {
     of_text(call, view, |text| {
-        Reply::bulk_static(match parse_i64(text.whole()) {
+        Reply::bulk_static(match parse_i64(text.inline_bytes()) {
             Some(_) => "int",
             None if text.len() <= EMBEDDED => "embstr",
             None => "raw",
@@ -51,7 +51,7 @@ pub(in crate::commands) fn refcount(call: &Call, view: &mut View) -> Answer {
     if !matches!(view.kind(call.arg(2))?, None | Some(Kind::Text)) {
         return Ok(Reply::Int(1));
     }
-    of_text(call, view, |text| match parse_i64(text.whole()) {
+    of_text(call, view, |text| match parse_i64(text.inline_bytes()) {
         Some(0..SHARED_INTEGERS) => Reply::Int(i32::MAX.into()),
         _ => Reply::Int(1),
     })
@@ -81,7 +81,7 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
                     between policies at runtime LRU and LFU data will take some time to adjust."
             .into());
     }
-    let mut used = usage.used_ms(written_ms(&cell).unwrap_or(now));
+    let mut used = usage.last_access_ms(written_ms(&cell).unwrap_or(now));
     if !usage.backdated {
         used = used.max(usage.unknown_until_ms);
     }

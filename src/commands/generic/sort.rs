@@ -253,12 +253,12 @@ fn elements_of(
     reader: &mut impl KeyReader,
     key: &[u8],
 ) -> Result<(Option<Kind>, Vec<Bytes>), CommandError> {
-    let (holds, now) = (reader.holds(key)?, reader.now());
+    let (holds, now) = (reader.contents(key)?, reader.now());
     let Some(kind) = holds.kind() else {
         return Ok((None, Vec::new()));
     };
     let Some(held) = holds
-        .part(kind)
+        .collection(kind)
         .filter(|_| matches!(kind, Kind::List | Kind::Set | Kind::Zset))
     else {
         return Err(WRONG_TYPE.into());
@@ -271,7 +271,7 @@ fn elements_of(
         ));
     }
     let mut elements = Vec::new();
-    reader.each(key, held, |element| {
+    reader.for_each_element(key, held, |element| {
         elements.push(if kind == Kind::List {
             element.text(now)
         } else {
@@ -311,9 +311,9 @@ fn look_up(view: &mut View, pattern: &Pattern, element: &[u8]) -> Result<Option<
     let Some((key, field)) = named.filter(|(key, _)| key.len() <= MAX_KEY_BYTES) else {
         return Ok(None);
     };
-    let (holds, now) = (view.holds(&key)?, view.now());
-    match (holds.kind(), holds.part(Kind::Hash), field) {
-        (Some(Kind::Text), _, None) => view.text(&key),
+    let (holds, now) = (view.contents(&key)?, view.now());
+    match (holds.kind(), holds.collection(Kind::Hash), field) {
+        (Some(Kind::Text), _, None) => view.string_bytes(&key),
         (Some(Kind::Hash), Some(held), Some(field)) => {
             let found = view.element(&key, held, &name_of(&field))?;
             Ok(found.map(|found| found.text(now)))

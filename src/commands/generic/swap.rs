@@ -16,7 +16,6 @@ use crate::base::limits::{MAX_SWAPPED_BYTES, MAX_SWAPPED_ROWS};
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE};
-use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::ClusterCall;
 use crate::model::key_list::KeyFilter;
@@ -121,7 +120,7 @@ impl TakenKey {
         key: &[u8],
         moved: &mut SwapVolume,
     ) -> Result<TakenKey, CommandError> {
-        let (holds, image, mut elements) = (draft.holds(key)?, draft.image(key)?, Vec::new());
+        let (holds, image, mut elements) = (draft.contents(key)?, draft.image(key)?, Vec::new());
         if holds.kind().is_some() {
             moved.add(key.len(), image.as_ref())?;
         }
@@ -147,11 +146,11 @@ impl TakenKey {
             return Ok(());
         }
         // Remove any leftover rows of an expired key.
-        draft.begin(key, Kind::Text)?;
+        draft.prepare_write(key, Kind::Text)?;
         if let Some(image) = &self.image {
             draft.put_image(key, image)?;
         }
-        draft.end_at(key, self.holds.text, self.holds.ends)?;
+        draft.set_copy_deadline(key, self.holds.text, self.holds.ends)?;
         draft.editor().put_exported_elements(key, self.elements)
     }
 }

@@ -7,7 +7,6 @@ mod search;
 use bytes::Bytes;
 
 use self::hash::Point;
-use super::core::across::KeyByKey;
 use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::handling::Mark;
@@ -158,7 +157,7 @@ fn geohash(call: &Call, view: &mut View) -> Answer {
 
 /// Replies with `show` applied to each requested member, or `none` for a missing member.
 fn each(call: &Call, view: &mut View, none: Reply, show: impl Fn(Point) -> Reply) -> Answer {
-    let held = view.open(call.arg(1), Kind::Zset)?;
+    let held = view.open_collection(call.arg(1), Kind::Zset)?;
     let mut shown = Vec::new();
     for member in call.args.get(2..).unwrap_or_default() {
         let score = score(view, call.arg(1), held, member)?;
@@ -170,7 +169,7 @@ fn each(call: &Call, view: &mut View, none: Reply, show: impl Fn(Point) -> Reply
 fn geodist(call: &Call, view: &mut View) -> Answer {
     call.cursor(5).finish()?;
     let metres = call.args.get(4).map_or(Ok(1.0), unit)?;
-    let held = view.open(call.arg(1), Kind::Zset)?;
+    let held = view.open_collection(call.arg(1), Kind::Zset)?;
     let one = score(view, call.arg(1), held, call.arg(2))?;
     let other = score(view, call.arg(1), held, call.arg(3))?;
     let far = one

@@ -10,8 +10,8 @@ use crate::base::num::parse_f64;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::zset::{RankWindow, Scored, place_at, replace, score};
-use crate::model::key_reader::{HeldKind, PAGE};
-use crate::model::score::place_of;
+use crate::model::key_reader::{CollectionInfo, PAGE_ROWS};
+use crate::model::score::to_sort_key;
 use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
@@ -75,7 +75,7 @@ enum Form {
 /// The sorted set being searched.
 struct Source<'a> {
     key: &'a Bytes,
-    held: Option<HeldKind>,
+    held: Option<CollectionInfo>,
 }
 
 impl Source<'_> {
@@ -99,7 +99,7 @@ impl Asked {
     fn parse(
         call: &Call,
         reader: &mut impl KeyReader,
-    ) -> Result<(Asked, Option<HeldKind>), CommandError> {
+    ) -> Result<(Asked, Option<CollectionInfo>), CommandError> {
         let (form, stores) = match call.spec.name {
             "GEOSEARCH" => (Form::Search, false),
             "GEOSEARCHSTORE" => (Form::Search, true),
@@ -110,7 +110,7 @@ impl Asked {
         let key = call.arg(at);
         let source = Source {
             key,
-            held: reader.open(key, Kind::Zset)?,
+            held: reader.open_collection(key, Kind::Zset)?,
         };
         let mut asked = Asked {
             metres: 1.0,
@@ -303,7 +303,7 @@ impl Asked {
         &self,
         reader: &mut impl KeyReader,
         key: &[u8],
-        held: Option<HeldKind>,
+        held: Option<CollectionInfo>,
     ) -> Result<Vec<Found>, Fault> {
         let (Some(held), Some(middle), Some(shape)) = (held, self.middle, self.shape) else {
             return Ok(Vec::new());
@@ -382,20 +382,20 @@ impl Asked {
 fn find_in(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     tile: Tile,
     found: &mut Vec<Found>,
     most: usize,
     distance: impl Fn(Point) -> Option<f64>,
 ) -> Result<(), Fault> {
     let (from, to) = tile.scores();
-    let to = place_at(place_of(to), b"");
-    let mut from = place_at(place_of(from), b"");
+    let to = place_at(to_sort_key(to), b"");
+    let mut from = place_at(to_sort_key(from), b"");
     loop {
         let window = RankWindow {
             from: from.clone(),
             to: Some(to.clone()),
-            ..RankWindow::end(false, PAGE as u64)
+            ..RankWindow::end(false, PAGE_ROWS as u64)
         };
         let page = window.read(reader, key, held)?;
         let Some(last) = page.last() else {

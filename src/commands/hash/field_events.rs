@@ -8,7 +8,7 @@ use smallvec::smallvec;
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::notify::{Events, FieldEvents};
-use crate::model::Became;
+use crate::model::KeyTransition;
 
 pub(super) const SET: Events = Events::Fields(|call, _, _| named("hset", call));
 pub(super) const INCREMENT: Events = Events::Fields(|call, _, _| named("hincrby", call));
@@ -28,7 +28,7 @@ fn named(event: &'static str, call: &Call) -> FieldEvents {
 
 /// Returns the keyspace event of `HGETEX` or the `HEXPIRE` family, with the affected fields. A field that the command names twice
 /// is listed twice, unless the second mention has no effect.
-pub(super) fn of_expiry(call: &Call, became: &Became, now: u64) -> FieldEvents {
+pub(super) fn of_expiry(call: &Call, became: &KeyTransition, now: u64) -> FieldEvents {
     let is = |arg: &Bytes, word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
     let mut rest = call.args.iter().skip(2);
     let mut options: Vec<&Bytes> = rest.by_ref().take_while(|arg| !is(arg, "FIELDS")).collect();
@@ -39,7 +39,7 @@ pub(super) fn of_expiry(call: &Call, became: &Became, now: u64) -> FieldEvents {
     let changed = became.changed_fields(now);
     smallvec![if has("PERSIST") {
         ("hpersist", changed)
-    } else if became.count(now, false, |_, _| true) > 0 {
+    } else if became.count_added_or_removed(now, false, |_, _| true) > 0 {
         ("hdel", changed)
     } else if has("NX") || has("GT") || has("LT") {
         ("hexpire", changed)

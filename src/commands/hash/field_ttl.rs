@@ -16,8 +16,8 @@ use crate::commands::core::spec::{Flags, ReadFn, Spec, WriteFn};
 use crate::commands::core::when::When;
 use crate::commands::elements::name_of;
 use crate::commands::string::kept;
-use crate::model::key_reader::HeldKind;
-use crate::model::{Became, Draft, Fault, KeyReader, Ttl, View, Visible};
+use crate::model::key_reader::CollectionInfo;
+use crate::model::{Draft, Fault, KeyReader, KeyTransition, Ttl, View, Visible};
 use crate::resp::Reply;
 
 /// Hash commands introduced after Redis 7.2.
@@ -199,7 +199,7 @@ fn each_field(
 fn end_of(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: Option<HeldKind>,
+    held: Option<CollectionInfo>,
     field: &[u8],
 ) -> Result<Option<Deadline>, Fault> {
     let Some(held) = held else { return Ok(None) };
@@ -212,7 +212,7 @@ fn end_of(
 
 fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
     let key = call.arg(1);
-    let held = draft.open(key, Kind::Hash)?;
+    let held = draft.open_collection(key, Kind::Hash)?;
     let at = moment(call, when, call.arg(2), draft.now())?;
     let (word, fields) = condition_and_fields(call.cursor(3))?;
     each_field(fields, |field| {
@@ -245,7 +245,7 @@ fn end_at(draft: &mut Draft, key: &[u8], field: &[u8], end: Deadline) -> Result<
 
 fn persist(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    let held = draft.open(key, Kind::Hash)?;
+    let held = draft.open_collection(key, Kind::Hash)?;
     let fields = fields(call, &mut call.cursor(2))?;
     each_field(fields, |field| match end_of(draft, key, held, field)? {
         None => Ok(NO_FIELD),
@@ -259,7 +259,7 @@ fn persist(call: &Call, draft: &mut Draft) -> Answer {
 
 fn report_deadline(call: &Call, view: &mut View, of: impl Fn(u64, u64) -> u64) -> Answer {
     let (key, now) = (call.arg(1), view.now());
-    let held = view.open(key, Kind::Hash)?;
+    let held = view.open_collection(key, Kind::Hash)?;
     let fields = fields(call, &mut call.cursor(2))?;
     each_field(fields, |field| {
         Ok(match end_of(view, key, held, field)? {
@@ -272,7 +272,7 @@ fn report_deadline(call: &Call, view: &mut View, of: impl Fn(u64, u64) -> u64) -
 
 fn getdel(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    let held = draft.open(key, Kind::Hash)?;
+    let held = draft.open_collection(key, Kind::Hash)?;
     let fields = fields(call, &mut call.cursor(2))?;
     let mut values = Vec::with_capacity(fields.len());
     for field in fields {
@@ -287,7 +287,7 @@ fn getdel(call: &Call, draft: &mut Draft) -> Answer {
 
 fn getex(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    let held = draft.open(key, Kind::Hash)?;
+    let held = draft.open_collection(key, Kind::Hash)?;
     let FieldOptions { ttl, fields, .. } = FieldOptions::parse(call, draft.now())?;
     let mut values = Vec::with_capacity(fields.len());
     for field in fields {
@@ -367,7 +367,7 @@ fn setex(call: &Call, draft: &mut Draft) -> Answer {
         ttl,
         fields: pairs,
     } = FieldOptions::parse(call, now)?;
-    let held = draft.begin(key, Kind::Hash)?;
+    let held = draft.prepare_write(key, Kind::Hash)?;
     for pair in pairs.chunks_exact(2) {
         let is_there = text(draft, key, held, &pair[0])?.is_some();
         if there.is_some_and(|there| there != is_there) {
@@ -388,7 +388,7 @@ fn setex(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(1))
 }
 
-fn setex_events(call: &Call, _: &Became, now: u64) -> FieldEvents {
+fn setex_events(call: &Call, _: &KeyTransition, now: u64) -> FieldEvents {
     let Ok(FieldOptions {
         ttl, fields: pairs, ..
     }) = FieldOptions::parse(call, now)

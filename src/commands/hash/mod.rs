@@ -19,7 +19,7 @@ use super::string::kept;
 use crate::base::kind::Kind;
 use crate::base::num::{add_decimal, parse_long_double};
 use crate::commands::core::call::int_reply;
-use crate::model::key_reader::HeldKind;
+use crate::model::key_reader::CollectionInfo;
 use crate::model::{Draft, Element, Fault, IncrError, KeyReader, View};
 use crate::resp::{Reply, ReplyShape};
 
@@ -168,7 +168,7 @@ fn set_all(call: &Call, draft: &mut Draft) -> Result<i64, CommandError> {
     if !pairs.len().is_multiple_of(2) {
         return Err(wrong_arity(&call.spec.full_name()));
     }
-    draft.begin(key, Kind::Hash)?;
+    draft.prepare_write(key, Kind::Hash)?;
     let mut new = 0;
     for pair in pairs.chunks_exact(2) {
         new += i64::from(set(draft, key, &pair[0], &pair[1])?);
@@ -183,7 +183,7 @@ fn set(draft: &mut Draft, key: &[u8], field: &[u8], value: &Bytes) -> Result<boo
 
 fn hsetnx(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    let held = draft.begin(key, Kind::Hash)?;
+    let held = draft.prepare_write(key, Kind::Hash)?;
     if text(draft, key, held, call.arg(2))?.is_some() {
         return Ok(Reply::Int(0));
     }
@@ -193,7 +193,7 @@ fn hsetnx(call: &Call, draft: &mut Draft) -> Answer {
 
 fn hincrby(call: &Call, draft: &mut Draft) -> Answer {
     let (key, by) = (call.arg(1), call.int(3)?);
-    draft.begin(key, Kind::Hash)?;
+    draft.prepare_write(key, Kind::Hash)?;
     match draft.increment_element(key, Kind::Hash, &name_of(call.arg(2)), by) {
         Err(IncrError::NotAnInteger) => Err("ERR hash value is not an integer".into()),
         sum => Ok(Reply::Int(sum?)),
@@ -206,14 +206,14 @@ fn hincrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     if !parse_long_double(by).ok_or(NOT_A_FLOAT)?.is_finite() {
         return Err("ERR value is NaN or Infinity".into());
     }
-    let held = draft.begin(key, Kind::Hash)?;
+    let held = draft.prepare_write(key, Kind::Hash)?;
     let current = text(draft, key, held, field)?.unwrap_or(Bytes::from_static(b"0"));
     if parse_long_double(&current).is_none() {
         return Err("ERR hash value is not a float".into());
     }
     let sum = add_decimal(&current, by).map_err(|error| CommandError::from(error.to_string()))?;
     let sum = Bytes::from(sum);
-    draft.amend_element(key, Kind::Hash, &name_of(field), sum.clone())?;
+    draft.replace_element_winner(key, Kind::Hash, &name_of(field), sum.clone())?;
     Ok(Reply::Bulk(sum))
 }
 
@@ -221,7 +221,7 @@ fn hincrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
 fn text(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: Option<HeldKind>,
+    held: Option<CollectionInfo>,
     field: &[u8],
 ) -> Result<Option<Bytes>, Fault> {
     let Some(held) = held else { return Ok(None) };
@@ -233,7 +233,7 @@ fn text(
 
 /// Returns the value of the hash field that a call's first two arguments (`key field`) name.
 fn named_field(call: &Call, view: &mut View) -> Result<Option<Bytes>, Fault> {
-    let held = view.open(call.arg(1), Kind::Hash)?;
+    let held = view.open_collection(call.arg(1), Kind::Hash)?;
     text(view, call.arg(1), held, call.arg(2))
 }
 
@@ -242,7 +242,7 @@ fn hget(call: &Call, view: &mut View) -> Answer {
 }
 
 fn hmget(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Hash)?;
+    let held = view.open_collection(call.arg(1), Kind::Hash)?;
     let fields = call.args.get(2..).unwrap_or_default();
     let values = fields
         .iter()
@@ -259,21 +259,21 @@ fn hstrlen(call: &Call, view: &mut View) -> Answer {
 }
 
 fn hgetall(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Hash)?;
+    let held = view.open_collection(call.arg(1), Kind::Hash)?;
     let pair =
         |element: &Element, now| [Reply::Bulk(member_of(element)), value_reply(element, now)];
     all(view, call.arg(1), held, ReplyShape::Map, pair)
 }
 
 fn hkeys(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Hash)?;
+    let held = view.open_collection(call.arg(1), Kind::Hash)?;
     all(view, call.arg(1), held, ReplyShape::Array, |element, _| {
         [Reply::Bulk(member_of(element))]
     })
 }
 
 fn hvals(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Hash)?;
+    let held = view.open_collection(call.arg(1), Kind::Hash)?;
     all(
         view,
         call.arg(1),

@@ -8,7 +8,6 @@ mod registers;
 use bytes::Bytes;
 
 use self::registers::{Encoding, Invalid, Registers};
-use super::core::across::KeyByKey;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
 use super::core::handling::Mark;
@@ -87,9 +86,9 @@ fn noted(cell: &Cell, now: u64) -> Result<Option<Registers>, CommandError> {
     let Some(visible) = Visible::of(cell.versions(), now) else {
         return Ok(None);
     };
-    let mut registers = Registers::decode(visible.text().whole())?;
+    let mut registers = Registers::decode(visible.text().inline_bytes())?;
     for (_, value) in visible.values() {
-        if let Ok(other) = Registers::decode(value.data.whole()) {
+        if let Ok(other) = Registers::decode(value.data.inline_bytes()) {
             registers.merge(&other);
         }
     }
@@ -134,7 +133,7 @@ fn noted_in_all<'a>(
     let mut all = Registers::default();
     for key in keys {
         let now = view.now();
-        view.text(key)?;
+        view.string_bytes(key)?;
         let cell = view.cell(key)?;
         if let Some(registers) = noted(&*view.load_cell(cell)?, now)? {
             all.merge(&registers);

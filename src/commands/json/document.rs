@@ -9,8 +9,8 @@ use crate::base::kind::Kind;
 use crate::base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
 use crate::commands::core::errors::CommandError;
 use crate::memory::{Growth, HEADROOM};
-use crate::model::key_reader::{NEAR, Span};
-use crate::model::{Element, Fault, HeldKind, KeyReader};
+use crate::model::key_reader::{MAX_ROWS_SCANNED_FROM_END, Span};
+use crate::model::{CollectionInfo, Element, Fault, KeyReader};
 
 pub(super) type Result<T> = std::result::Result<T, CommandError>;
 
@@ -77,19 +77,19 @@ pub(super) struct Document<'a, L> {
     pub(crate) reader: &'a mut L,
     pub(crate) key: &'a [u8],
     pub(crate) effort: Effort,
-    held: HeldKind,
+    held: CollectionInfo,
 }
 
 impl<'a, L: KeyReader> Document<'a, L> {
     /// Opens the JSON document at `key`. Returns `None` if the key does not exist.
     pub(crate) fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Option<Self>> {
-        match reader.open(key, Kind::Json) {
+        match reader.open_collection(key, Kind::Json) {
             Err(Fault::WrongKind) => Err("Existing key has wrong Redis type".into()),
             held => Ok(held?.map(|held| Document::new(reader, key, held))),
         }
     }
 
-    pub(crate) fn new(reader: &'a mut L, key: &'a [u8], held: HeldKind) -> Self {
+    pub(crate) fn new(reader: &'a mut L, key: &'a [u8], held: CollectionInfo) -> Self {
         let effort = Effort {
             left: held.count.saturating_mul(64).saturating_add(1 << 21),
             growth: HEADROOM.growth(),
@@ -165,7 +165,10 @@ impl<'a, L: KeyReader> Document<'a, L> {
                 .collect::<Result<_>>()?
         } else {
             // Reopen the key for a current row count, because this command may have added or removed rows.
-            let held = self.reader.open(self.key, Kind::Json)?.unwrap_or(self.held);
+            let held = self
+                .reader
+                .open_collection(self.key, Kind::Json)?
+                .unwrap_or(self.held);
             let first = self
                 .reader
                 .rank(self.key, held, Kind::Json.tag(), &range.start.0)?;
@@ -252,7 +255,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         let (mut rows, now) = (Vec::new(), self.reader.now());
         if !range.is_empty() {
             self.reader
-                .each_in(self.key, self.held, span(range), |row| {
+                .for_each_in_span(self.key, self.held, span(range), |row| {
                     self.effort.read(row, now).map(|row| rows.push(row))
                 })?;
         }
@@ -262,9 +265,12 @@ impl<'a, L: KeyReader> Document<'a, L> {
     /// Returns all rows in `range`, or `None` if there are so many that a lookup by rank is cheaper than reading them.
     fn few(&mut self, range: &Range<Address>) -> Result<Option<Vec<Element>>> {
         self.effort.spend(range.start.0.len())?;
-        let (rows, next) = self
-            .reader
-            .page(self.key, self.held, span(range), NEAR as usize)?;
+        let (rows, next) = self.reader.page(
+            self.key,
+            self.held,
+            span(range),
+            MAX_ROWS_SCANNED_FROM_END as usize,
+        )?;
         Ok(next.is_none().then_some(rows))
     }
 }

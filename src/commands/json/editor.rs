@@ -14,7 +14,7 @@ use crate::base::kind::Kind;
 use crate::base::limits::{MAX_JSON_DEPTH, MAX_JSON_VALUES, MAX_STRING_BYTES};
 use crate::causality::expiry::Deadline;
 use crate::causality::position::Position;
-use crate::model::{Draft, Fault, HeldKind, Ttl};
+use crate::model::{CollectionInfo, Draft, Fault, Ttl};
 
 pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
 
@@ -41,8 +41,8 @@ impl<'a, 'd> Editor<'a, 'd> {
 
     /// Writes a document to an absent key.
     pub(crate) fn create(draft: &'a mut Draft<'d>, key: &'a [u8], value: &Json) -> Result<()> {
-        draft.begin(key, Kind::Json)?;
-        let held = HeldKind {
+        draft.prepare_write(key, Kind::Json)?;
+        let held = CollectionInfo {
             kind: Kind::Json,
             count: 0,
             hidden_until: None,

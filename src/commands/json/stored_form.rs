@@ -157,7 +157,7 @@ impl Record {
             for sibling in row.cell.texts() {
                 record.next_ordinal = record
                     .next_ordinal
-                    .max(decode(sibling.whole().clone())?.next_ordinal);
+                    .max(decode(sibling.inline_bytes().clone())?.next_ordinal);
             }
         }
         Ok(record)

@@ -3,7 +3,6 @@
 use super::push_pop::{Counted, counted_keys_at, ends_moved, move_element, pop_first};
 use super::{End, MOVES, PER_RETURNED, TAKES, TWO, write};
 use crate::base::kind::Kind;
-use crate::commands::core::across::KeyByKey;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::core::notify::Events;

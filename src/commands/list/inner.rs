@@ -13,7 +13,7 @@ use crate::commands::core::call::{Call, int, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use crate::commands::elements::{READ_AT_ONCE, break_if, put_persistent, scrolled, within_signs};
 use crate::commands::string::kept;
-use crate::model::key_reader::HeldKind;
+use crate::model::key_reader::CollectionInfo;
 use crate::model::{Draft, Element, Fault, KeyReader, View};
 use crate::resp::{Reply, ReplyShape};
 
@@ -38,7 +38,7 @@ fn between(start: i64, stop: i64, count: u64) -> (u64, u64) {
 
 pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
     let (key, start, stop) = (call.arg(1), call.int(2)?, call.int(3)?);
-    let Some(held) = view.open(key, Kind::List)? else {
+    let Some(held) = view.open_collection(key, Kind::List)? else {
         return Ok(Reply::Array(Vec::new()));
     };
     let (first, len) = between(start, stop, held.count);
@@ -60,7 +60,7 @@ pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
 pub(crate) fn at_index(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     index: i64,
 ) -> Result<Option<Element>, Fault> {
     let (first, 1) = between(index, index, held.count) else {
@@ -71,7 +71,7 @@ pub(crate) fn at_index(
 
 pub(super) fn lindex(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
-    let Some(held) = view.open(key, Kind::List)? else {
+    let Some(held) = view.open_collection(key, Kind::List)? else {
         return Ok(Reply::Nil);
     };
     let element = at_index(view, key, held, call.int(2)?)?;
@@ -82,7 +82,7 @@ pub(super) fn lindex(call: &Call, view: &mut View) -> Answer {
 
 pub(super) fn lset(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    let held = draft.open(key, Kind::List)?.ok_or(NO_SUCH_KEY)?;
+    let held = draft.open_collection(key, Kind::List)?.ok_or(NO_SUCH_KEY)?;
     let element = at_index(draft, key, held, call.int(2)?)?.ok_or("ERR index out of range")?;
     put_persistent(draft, key, Kind::List, &element.name, kept(call.arg(3)))?;
     Ok(Reply::ok())
@@ -91,7 +91,7 @@ pub(super) fn lset(call: &Call, draft: &mut Draft) -> Answer {
 /// Scans up to `most` elements from one end. Calls `found` with each element equal to `wanted` and its distance from that end.
 fn seek(
     reader: &mut impl KeyReader,
-    (key, held): (&[u8], HeldKind),
+    (key, held): (&[u8], CollectionInfo),
     from: End,
     wanted: &[u8],
     most: u64,
@@ -114,7 +114,7 @@ fn seek(
 pub(super) fn linsert(call: &Call, draft: &mut Draft) -> Answer {
     let (key, pivot) = (call.arg(1), call.arg(3));
     let before = keyword(call.arg(2), &[("BEFORE", true), ("AFTER", false)]).ok_or(SYNTAX)?;
-    let Some(held) = draft.open(key, Kind::List)? else {
+    let Some(held) = draft.open_collection(key, Kind::List)? else {
         return Ok(Reply::Int(0));
     };
     let Some((left, right)) = neighbours(draft, key, held, pivot, before)? else {
@@ -137,7 +137,7 @@ type Neighbours = (Option<Position>, Option<Position>);
 fn neighbours(
     draft: &mut Draft,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     pivot: &[u8],
     before: bool,
 ) -> Result<Option<Neighbours>, Fault> {
@@ -169,7 +169,7 @@ fn neighbours(
 
 pub(super) fn lrem(call: &Call, draft: &mut Draft) -> Answer {
     let (key, count, wanted) = (call.arg(1), within_signs(call.arg(2))?, call.arg(3));
-    let Some(held) = draft.open(key, Kind::List)? else {
+    let Some(held) = draft.open_collection(key, Kind::List)? else {
         return Ok(Reply::Int(0));
     };
     let from = if count < 0 { End::Right } else { End::Left };
@@ -185,7 +185,7 @@ pub(super) fn lrem(call: &Call, draft: &mut Draft) -> Answer {
 
 pub(super) fn ltrim(call: &Call, draft: &mut Draft) -> Answer {
     let (key, start, stop) = (call.arg(1), call.int(2)?, call.int(3)?);
-    let Some(held) = draft.open(key, Kind::List)? else {
+    let Some(held) = draft.open_collection(key, Kind::List)? else {
         return Ok(Reply::ok());
     };
     let (first, len) = between(start, stop, held.count);
@@ -251,7 +251,7 @@ pub(super) fn lpos(call: &Call, view: &mut View) -> Answer {
     let mut skipped = search.rank.unsigned_abs() - 1;
     let mut indexes = Vec::new();
     let most = search.count.unwrap_or(1);
-    if let Some(held) = view.open(key, Kind::List)? {
+    if let Some(held) = view.open_collection(key, Kind::List)? {
         let from = if search.rank < 0 {
             End::Right
         } else {
@@ -290,6 +290,6 @@ pub(crate) fn replace(draft: &mut Draft, key: &[u8], elements: &[Bytes]) -> Resu
     if elements.is_empty() {
         return Ok(());
     }
-    draft.begin(key, Kind::List)?;
+    draft.prepare_write(key, Kind::List)?;
     push(draft, key, End::Right, elements)
 }

@@ -16,14 +16,13 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-use super::core::across::KeyByKey;
 use super::core::call::{Call, keyword};
 use super::core::errors::{CommandError, SYNTAX};
 use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::elements::cardinality;
 use crate::base::kind::Kind;
-use crate::model::Became;
+use crate::model::KeyTransition;
 
 pub(crate) use inner::{at_index, replace};
 pub(crate) use push_pop::{End, ends_moved, push};
@@ -217,7 +216,7 @@ fn pop_event(end: End) -> &'static str {
     if end == End::Left { "lpop" } else { "rpop" }
 }
 
-fn mpop_events(call: &Call, _: &Became, _: u64) -> EventNames {
+fn mpop_events(call: &Call, _: &KeyTransition, _: u64) -> EventNames {
     let keys = call.spec.keys.positions(call.args);
     let behind_keys = keys.last().map_or(0, |last| last + 1);
     let end = end_of(call.arg(behind_keys)).unwrap_or(End::Left);
@@ -226,7 +225,7 @@ fn mpop_events(call: &Call, _: &Became, _: u64) -> EventNames {
 
 /// Derives a move's events from the list's change in length: the target grows, the source shrinks, and a rotated list keeps its
 /// length.
-fn move_events(call: &Call, became: &Became, _: u64) -> EventNames {
+fn move_events(call: &Call, became: &KeyTransition, _: u64) -> EventNames {
     let Ok((from, to)) = ends_moved(call) else {
         return EventNames::new();
     };

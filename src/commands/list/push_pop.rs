@@ -11,7 +11,7 @@ use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
 use crate::commands::core::spec::Keys;
 use crate::commands::elements::{parse_mpop, positive, put_persistent};
 use crate::commands::string::kept;
-use crate::model::key_reader::HeldKind;
+use crate::model::key_reader::CollectionInfo;
 use crate::model::{Draft, Element, Fault, KeyReader};
 use crate::resp::Reply;
 
@@ -27,14 +27,16 @@ pub(super) fn position_of(name: &[u8]) -> Result<Position, Fault> {
         .ok_or_else(|| Fault::Store("an element of a list has no position".into()))
 }
 
-/// Pushes elements in order onto one end of a list. The caller must have called `Draft::begin`.
+/// Pushes elements in order onto one end of a list. The caller must have called `Draft::prepare_write`.
 pub(crate) fn push(
     draft: &mut Draft,
     key: &[u8],
     end: End,
     elements: &[Bytes],
 ) -> Result<(), Fault> {
-    let bounds = draft.part(key, Kind::List)?.and_then(|part| part.bounds);
+    let bounds = draft
+        .kind_summary(key, Kind::List)?
+        .and_then(|part| part.bounds);
     let outermost = bounds.map(|bounds| {
         if end == End::Left {
             bounds.first.clone()
@@ -59,7 +61,7 @@ pub(crate) fn push(
 pub(super) fn pop(
     draft: &mut Draft,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     end: End,
     count: u64,
 ) -> Result<Vec<Element>, Fault> {
@@ -73,7 +75,7 @@ pub(super) fn pop(
 pub(super) fn remove(
     draft: &mut Draft,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     elements: &[Element],
 ) -> Result<(), Fault> {
     const MANY: usize = 100;
@@ -82,12 +84,12 @@ pub(super) fn remove(
     }
     elements
         .iter()
-        .try_for_each(|element| draft.remove_found(key, held, element).map(drop))
+        .try_for_each(|element| draft.remove_scanned_element(key, held, element).map(drop))
 }
 
 /// Deletes the whole list. Does nothing and returns false if the key also holds a concurrent value of another type.
 pub(super) fn remove_all(draft: &mut Draft, key: &[u8]) -> Result<bool, Fault> {
-    let holds = draft.holds(key)?;
+    let holds = draft.contents(key)?;
     if holds.text || holds.parts.len() > 1 {
         return Ok(false);
     }
@@ -102,7 +104,7 @@ pub(crate) fn pop_first<'k>(
     count: u64,
 ) -> Result<Option<(&'k Bytes, Vec<Bytes>)>, Fault> {
     for key in keys {
-        if let Some(held) = draft.open(key, Kind::List)? {
+        if let Some(held) = draft.open_collection(key, Kind::List)? {
             let (popped, now) = (pop(draft, key, held, end, count)?, draft.now());
             return Ok(Some((
                 key,
@@ -132,9 +134,9 @@ pub(super) fn rpushx(call: &Call, draft: &mut Draft) -> Answer {
 fn push_all(call: &Call, draft: &mut Draft, end: End, only_there: bool) -> Answer {
     let (key, elements) = (call.arg(1), call.args.get(2..).unwrap_or_default());
     let held = if only_there {
-        draft.open(key, Kind::List)?
+        draft.open_collection(key, Kind::List)?
     } else {
-        draft.begin(key, Kind::List)?
+        draft.prepare_write(key, Kind::List)?
     };
     if only_there && held.is_none() {
         return Ok(Reply::Int(0));
@@ -160,7 +162,7 @@ fn pop_some(call: &Call, draft: &mut Draft, end: End) -> Answer {
         return Err(wrong_arity(&call.spec.full_name()));
     }
     let count = call.args.get(2).map(|arg| positive(arg)).transpose()?;
-    let Some(held) = draft.open(key, Kind::List)? else {
+    let Some(held) = draft.open_collection(key, Kind::List)? else {
         return Ok(count.map_or(Reply::Nil, |_| Reply::NilArray));
     };
     let (popped, now) = (pop(draft, key, held, end, count.unwrap_or(1))?, draft.now());
@@ -220,10 +222,10 @@ pub(super) fn lmove(call: &Call, draft: &mut Draft) -> Answer {
 /// Moves an element between the two keys of a call.
 pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -> Answer {
     let (source, target) = (call.arg(1), call.arg(2));
-    let Some(held) = draft.open(source, Kind::List)? else {
+    let Some(held) = draft.open_collection(source, Kind::List)? else {
         return Ok(Reply::Nil);
     };
-    draft.open(target, Kind::List)?;
+    draft.open_collection(target, Kind::List)?;
     let Some(element) = from_end(draft, source, held, from, 1)?.pop() else {
         return Ok(Reply::Nil);
     };
@@ -234,9 +236,9 @@ pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -
         put_persistent(draft, source, Kind::List, name, text.clone())?;
         return Ok(Reply::Bulk(text));
     }
-    draft.begin(target, Kind::List)?;
+    draft.prepare_write(target, Kind::List)?;
     push(draft, target, to, std::slice::from_ref(&text))?;
-    draft.remove_found(source, held, &element)?;
+    draft.remove_scanned_element(source, held, &element)?;
     Ok(Reply::Bulk(text))
 }
 

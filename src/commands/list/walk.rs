@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::End;
 use crate::commands::elements::break_if;
-use crate::model::key_reader::{HeldKind, PAGE, Span};
+use crate::model::key_reader::{CollectionInfo, PAGE_ROWS, Span};
 use crate::model::{Element, Fault, KeyReader};
 
 /// The size of a list scan's first batch. It is small, because most commands need only a few elements at one end.
@@ -16,7 +16,7 @@ const FIRST_PAGE: usize = 8;
 pub(crate) fn walk(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     from: End,
     each: impl FnMut(Element) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
@@ -26,12 +26,12 @@ pub(crate) fn walk(
 fn walk_in_pages(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     from: End,
     first_page: usize,
     mut each: impl FnMut(Element) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
-    let (mut limit, mut at) = (first_page.clamp(1, PAGE), None::<Bytes>);
+    let (mut limit, mut at) = (first_page.clamp(1, PAGE_ROWS), None::<Bytes>);
     loop {
         let place = at.as_deref();
         let (elements, next) = match from {
@@ -43,7 +43,7 @@ fn walk_in_pages(
         if elements.into_iter().try_for_each(&mut each).is_break() || next.is_none() {
             return Ok(());
         }
-        (limit, at) = (PAGE, next);
+        (limit, at) = (PAGE_ROWS, next);
     }
 }
 
@@ -51,7 +51,7 @@ fn walk_in_pages(
 pub(crate) fn from_end(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     end: End,
     len: u64,
 ) -> Result<Vec<Element>, Fault> {
@@ -60,7 +60,7 @@ pub(crate) fn from_end(
         return Ok(taken);
     }
     if len == 1
-        && let Some(element) = reader.outermost(key, held, end == End::Right)?
+        && let Some(element) = reader.cached_end_element(key, held, end == End::Right)?
     {
         taken.push(element);
         return Ok(taken);
@@ -70,7 +70,7 @@ pub(crate) fn from_end(
         key,
         held,
         end,
-        usize::try_from(len).unwrap_or(PAGE),
+        usize::try_from(len).unwrap_or(PAGE_ROWS),
         |element| {
             taken.push(element);
             break_if(taken.len() as u64 == len)
@@ -83,7 +83,7 @@ pub(crate) fn from_end(
 pub(crate) fn slice(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: HeldKind,
+    held: CollectionInfo,
     first: u64,
     len: u64,
 ) -> Result<Vec<Element>, Fault> {
@@ -95,7 +95,7 @@ pub(crate) fn slice(
     while let Some(place) = from
         && let left @ 1.. = len.saturating_sub(taken.len() as u64)
     {
-        let limit = usize::try_from(left).unwrap_or(PAGE).min(PAGE);
+        let limit = usize::try_from(left).unwrap_or(PAGE_ROWS).min(PAGE_ROWS);
         let (page, next) = reader.page(key, held, Span::new(&place, None), limit)?;
         taken.extend(page);
         from = next;

@@ -11,7 +11,7 @@ use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::help;
-use crate::model::key_reader::PAGE;
+use crate::model::key_reader::PAGE_ROWS;
 use crate::model::{KeyReader, ReadText, RowKey, View};
 use crate::resp::Reply;
 
@@ -74,13 +74,13 @@ fn usage(call: &Call, view: &mut View) -> Answer {
 pub(super) fn stored_bytes(key: &Bytes, view: &mut View) -> Result<usize, CommandError> {
     let head = view.head_row(key);
     let mut bytes = row_bytes(&head, &*view.cell(key)?);
-    for held in view.holds(key)?.parts {
+    for held in view.contents(key)?.parts {
         let tag = held.kind.tag();
         let (from, to) = (
             RowKey::element(&head, tag, b""),
-            RowKey::after_tag(&head, tag),
+            RowKey::tag_upper_bound(&head, tag),
         );
-        let (rows, _) = view.source().range(&from, &to, PAGE)?;
+        let (rows, _) = view.source().range(&from, &to, PAGE_ROWS)?;
         let sampled: usize = rows.iter().map(|(row, cell)| row_bytes(row, cell)).sum();
         bytes =
             bytes.saturating_add(sampled.saturating_mul(held.count as usize) / rows.len().max(1));
@@ -204,7 +204,7 @@ mod tests {
     struct OneKey(Arc<Cell>);
 
     impl RowSource for OneKey {
-        fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
             let there = RowKey::decode(row.clone()).is_ok_and(|row| row.key == "k");
             Ok(if there {
                 self.0.clone()

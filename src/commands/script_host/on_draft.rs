@@ -11,7 +11,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::base::id::Db;
-use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
 use crate::commands::core::errors::{DATA_FULL, check_key_length};
 use crate::commands::core::handling::InScript;
@@ -209,7 +208,7 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
         let answer = match spec.in_step() {
             Handler::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),
             Handler::Write(write) if self.covers(&call) => {
-                self.draft.editor().save();
+                self.draft.editor().set_savepoint();
                 write(&call, self.draft)
             }
             _ => match self.plain(&call) {
@@ -219,7 +218,7 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
                 }
                 None => match self.around.questions {
                     Some(questions) => {
-                        self.draft.editor().save();
+                        self.draft.editor().set_savepoint();
                         questions.answer(&call, self.draft)
                     }
                     None => return self.ended(End::Elsewhere),
@@ -251,7 +250,7 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
             }
             Err(refused) => {
                 if let Handler::Write(_) = spec.in_step() {
-                    self.draft.editor().go_back();
+                    self.draft.editor().roll_back();
                 }
                 refused.into_reply()
             }

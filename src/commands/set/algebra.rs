@@ -9,7 +9,7 @@ pub(crate) use crate::commands::core::across::Operation;
 use crate::commands::core::call::{Call, above_zero};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{member_of, piece, put_persistent};
-use crate::model::key_reader::{HeldKind, PAGE, Span};
+use crate::model::key_reader::{CollectionInfo, PAGE_ROWS, Span};
 use crate::model::{Draft, Element, Fault, KeyReader, View};
 use crate::resp::Reply;
 
@@ -28,7 +28,7 @@ pub(super) fn sdiff(call: &Call, view: &mut View) -> Answer {
 fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
     let keys = call.args.get(1..).unwrap_or_default();
     let mut elements = combine(view, keys, operation, u64::MAX)?;
-    if elements.len() as u64 <= piece::MOST {
+    if elements.len() as u64 <= piece::MAX_ORDERED_ELEMENTS {
         piece::arrange(Kind::Set, &mut elements, view.now());
     }
     Ok(Reply::Set(
@@ -67,7 +67,7 @@ pub(crate) fn replace(
     let mut count = 0;
     for name in names {
         if count == 0 {
-            draft.begin(key, Kind::Set)?;
+            draft.prepare_write(key, Kind::Set)?;
         }
         put_persistent(draft, key, Kind::Set, &name, Bytes::new())?;
         count += 1;
@@ -107,7 +107,7 @@ pub(crate) fn combine(
 ) -> Result<Vec<Element>, CommandError> {
     let mut sets = Vec::with_capacity(keys.len());
     for key in keys {
-        sets.push((key, reader.open(key, Kind::Set)?));
+        sets.push((key, reader.open_collection(key, Kind::Set)?));
     }
     match operation {
         Operation::Union => union(reader, &sets),
@@ -120,7 +120,7 @@ pub(crate) fn combine(
     }
 }
 
-type Sets<'a> = [(&'a Bytes, Option<HeldKind>)];
+type Sets<'a> = [(&'a Bytes, Option<CollectionInfo>)];
 
 /// Returns up to `most` members of the sets' intersection if `wanted` is true, and otherwise of their difference.
 fn among(
@@ -135,7 +135,7 @@ fn among(
     };
     let mut from = Some(Bytes::new());
     while let Some(at) = from {
-        let (elements, next) = reader.page(first, *held, Span::new(&at, None), PAGE)?;
+        let (elements, next) = reader.page(first, *held, Span::new(&at, None), PAGE_ROWS)?;
         from = next;
         for element in elements {
             if found.len() as u64 >= most {
@@ -162,7 +162,7 @@ fn union(reader: &mut impl KeyReader, sets: &Sets) -> Result<Vec<Element>, Comma
     let mut found = Vec::new();
     for (key, held) in sets {
         let Some(held) = held else { continue };
-        reader.each(key, *held, |element| {
+        reader.for_each_element(key, *held, |element| {
             if names.insert(element.name.clone()) {
                 found.push(element);
             }

@@ -20,8 +20,8 @@ use super::elements::{
     remove_named, scan,
 };
 use crate::base::kind::Kind;
-use crate::model::key_reader::HeldKind;
-use crate::model::{Became, Draft, Element, Fault, KeyReader, View};
+use crate::model::key_reader::CollectionInfo;
+use crate::model::{Draft, Element, Fault, KeyReader, KeyTransition, View};
 use crate::resp::{Reply, ReplyShape};
 
 pub(crate) use algebra::{Operation, combine};
@@ -200,7 +200,7 @@ pub(crate) fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, 
 
 fn sadd(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    draft.begin(key, Kind::Set)?;
+    draft.prepare_write(key, Kind::Set)?;
     let mut added = 0;
     for member in call.cursor(2).rest() {
         added += i64::from(add(draft, key, member)?);
@@ -210,16 +210,16 @@ fn sadd(call: &Call, draft: &mut Draft) -> Answer {
 
 fn smove(call: &Call, draft: &mut Draft) -> Answer {
     let (source, destination, member) = (call.arg(1), call.arg(2), call.arg(3));
-    let Some(held) = draft.open(source, Kind::Set)? else {
+    let Some(held) = draft.open_collection(source, Kind::Set)? else {
         return Ok(Reply::Int(0));
     };
-    draft.open(destination, Kind::Set)?;
+    draft.open_collection(destination, Kind::Set)?;
     if draft.element(source, held, &name_of(member))?.is_none() {
         return Ok(Reply::Int(0));
     }
     if source != destination {
         draft.remove_element(source, Kind::Set, &name_of(member))?;
-        draft.begin(destination, Kind::Set)?;
+        draft.prepare_write(destination, Kind::Set)?;
         add(draft, destination, member)?;
     }
     Ok(Reply::Int(1))
@@ -229,13 +229,13 @@ fn spop(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     call.cursor(3).finish()?;
     let count = call.args.get(2).map(|arg| positive(arg)).transpose()?;
-    let held = draft.open(key, Kind::Set)?;
+    let held = draft.open_collection(key, Kind::Set)?;
     let Some(held) = held else {
         return Ok(count.map_or(Reply::Nil, |_| Reply::Set(Vec::new())));
     };
     let popped = draw(draft, key, held, Draw::Different(count.unwrap_or(1)))?;
     for element in &popped {
-        draft.remove_found(key, held, element)?;
+        draft.remove_scanned_element(key, held, element)?;
     }
     let mut members = popped.iter().map(|element| Reply::Bulk(member_of(element)));
     Ok(match count {
@@ -245,13 +245,13 @@ fn spop(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn sismember(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Set)?;
+    let held = view.open_collection(call.arg(1), Kind::Set)?;
     has(view, call.arg(1), held, call.arg(2))
 }
 
 fn smismember(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
-    let held = view.open(key, Kind::Set)?;
+    let held = view.open_collection(key, Kind::Set)?;
     let members = call.args.get(2..).unwrap_or_default();
     Ok(Reply::Array(
         members
@@ -261,7 +261,7 @@ fn smismember(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-fn has(view: &mut View, key: &[u8], held: Option<HeldKind>, member: &[u8]) -> Answer {
+fn has(view: &mut View, key: &[u8], held: Option<CollectionInfo>, member: &[u8]) -> Answer {
     let Some(held) = held else {
         return Ok(Reply::Int(0));
     };
@@ -271,7 +271,7 @@ fn has(view: &mut View, key: &[u8], held: Option<HeldKind>, member: &[u8]) -> An
 }
 
 fn smembers(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Set)?;
+    let held = view.open_collection(call.arg(1), Kind::Set)?;
     all(view, call.arg(1), held, ReplyShape::Set, |element, _| {
         [Reply::Bulk(member_of(element))]
     })
@@ -288,7 +288,7 @@ fn sscan(call: &Call, view: &mut View) -> Answer {
     })
 }
 
-fn move_events(_: &Call, became: &Became, _: u64) -> EventNames {
+fn move_events(_: &Call, became: &KeyTransition, _: u64) -> EventNames {
     if growth(became, Kind::Set).is_gt() {
         smallvec!["sadd"]
     } else {

@@ -14,7 +14,7 @@ use super::producers::{Producers, automatic_name};
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use crate::commands::elements::break_if;
-use crate::model::key_reader::PAGE;
+use crate::model::key_reader::PAGE_ROWS;
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
 
@@ -361,7 +361,7 @@ fn trim_singly(
     };
     let (mut removed, mut next) = (0, Some(Id::MIN));
     while let Some(from) = next.filter(|_| removed < most) {
-        let (mut page, wanted) = (Vec::new(), (most - removed).min(PAGE as u64));
+        let (mut page, wanted) = (Vec::new(), (most - removed).min(PAGE_ROWS as u64));
         stream.walk(draft, (from, until), Way::Up, wanted, |id, _| {
             page.push(id);
             break_if(page.len() as u64 == wanted)

@@ -20,7 +20,6 @@ mod read;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-use super::core::across::KeyByKey;
 use super::core::call::{Call, int};
 use super::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use super::core::handling::{InScript, Mark};
@@ -31,7 +30,7 @@ use super::core::syntax::ArgumentKind;
 use super::elements::{READ_AT_ONCE, break_if};
 use super::help::spec as help;
 use crate::base::kind::{Kind, Tag};
-use crate::model::{Became, Draft, Fault, RowKey, View};
+use crate::model::{Draft, Fault, KeyTransition, RowKey, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 pub(super) use changes::stream_changes;
@@ -271,24 +270,24 @@ const fn container(name: &'static str, children: &'static [Spec]) -> Spec {
 }
 
 /// Whether a change has added or removed entries.
-pub(super) fn has_changed_entries(became: &Became) -> bool {
+pub(super) fn has_changed_entries(became: &KeyTransition) -> bool {
     let mut rows = became
         .rows
         .iter()
-        .filter_map(|(row, ..)| RowKey::split(row));
+        .filter_map(|(row, ..)| RowKey::tag_and_element(row));
     rows.any(|(tag, _)| tag == Kind::Stream.tag())
 }
 
 /// Whether a change has removed entries.
-fn has_lost_entries(became: &Became, now: u64) -> bool {
-    became.count(now, false, |tag, _| tag == Kind::Stream.tag()) > 0
+fn has_lost_entries(became: &KeyTransition, now: u64) -> bool {
+    became.count_added_or_removed(now, false, |tag, _| tag == Kind::Stream.tag()) > 0
 }
 
-fn delete_events(_: &Call, became: &Became, now: u64) -> EventNames {
+fn delete_events(_: &Call, became: &KeyTransition, now: u64) -> EventNames {
     EventNames::from_elem("xdel", has_lost_entries(became, now).into())
 }
 
-fn add_events(_: &Call, became: &Became, now: u64) -> EventNames {
+fn add_events(_: &Call, became: &KeyTransition, now: u64) -> EventNames {
     if has_lost_entries(became, now) {
         smallvec!["xadd", "xtrim"]
     } else {
@@ -298,14 +297,14 @@ fn add_events(_: &Call, became: &Became, now: u64) -> EventNames {
 
 /// Returns one `xgroup-createconsumer` event for each consumer that the command created. Delivering entries to a consumer causes
 /// no event.
-fn consumer_events(_: &Call, became: &Became, now: u64) -> EventNames {
-    let consumers = became.count(now, true, |tag, name| {
+fn consumer_events(_: &Call, became: &KeyTransition, now: u64) -> EventNames {
+    let consumers = became.count_added_or_removed(now, true, |tag, name| {
         tag == Tag::STREAM_SIDE && group::is_consumer(name)
     });
     EventNames::from_elem("xgroup-createconsumer", consumers)
 }
 
-fn no_events(_: &Call, _: &Became, _: u64) -> EventNames {
+fn no_events(_: &Call, _: &KeyTransition, _: u64) -> EventNames {
     EventNames::new()
 }
 

@@ -17,7 +17,7 @@ use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ActorId;
 use crate::base::kind::{Kind, Tag};
 use crate::base::type_settings::IdempotencyWindow;
-use crate::model::key_reader::{HeldKind, PAGE, Span};
+use crate::model::key_reader::{CollectionInfo, PAGE_ROWS, Span};
 use crate::model::{Draft, Element, Fault, KeyReader, View, Visible};
 use crate::resp::Reply;
 
@@ -25,7 +25,7 @@ use crate::resp::Reply;
 #[derive(Debug, Clone)]
 pub(crate) struct Opened<'k> {
     pub(super) key: &'k [u8],
-    pub(super) held: HeldKind,
+    pub(super) held: CollectionInfo,
     /// The stream's metadata.
     pub(crate) log: Log,
     /// The number of entries.
@@ -53,7 +53,7 @@ pub(crate) type Entries = Box<dyn Iterator<Item = Result<Element, Fault>> + Send
 type Sides<T> = SmallVec<[(ActorId, T); 1]>;
 
 impl<'k> Opened<'k> {
-    fn new(key: &'k [u8], held: HeldKind) -> Self {
+    fn new(key: &'k [u8], held: CollectionInfo) -> Self {
         Opened {
             key,
             held,
@@ -70,7 +70,7 @@ impl<'k> Opened<'k> {
     /// # Errors
     /// Returns [`Fault::WrongKind`] if the key is not a stream.
     pub(crate) fn read(reader: &mut impl KeyReader, key: &'k [u8]) -> Result<Option<Self>, Fault> {
-        let Some(held) = reader.open(key, Kind::Stream)? else {
+        let Some(held) = reader.open_collection(key, Kind::Stream)? else {
             return Ok(None);
         };
         let mut stream = Opened::new(key, held);
@@ -81,7 +81,7 @@ impl<'k> Opened<'k> {
     /// Opens a stream for writing. If replicas wrote it concurrently, rewinds its consumer groups to the id at which they
     /// diverged, so that no group misses an entry.
     pub(crate) fn change(draft: &mut Draft, key: &'k [u8]) -> Result<Option<Self>, Fault> {
-        let Some(held) = draft.open(key, Kind::Stream)? else {
+        let Some(held) = draft.open_collection(key, Kind::Stream)? else {
             return Ok(None);
         };
         let mut stream = Opened::new(key, held);
@@ -99,8 +99,8 @@ impl<'k> Opened<'k> {
         if let Some(stream) = Self::change(draft, key)? {
             return Ok(stream);
         }
-        draft.begin(key, Kind::Stream)?;
-        let held = HeldKind {
+        draft.prepare_write(key, Kind::Stream)?;
+        let held = CollectionInfo {
             kind: Kind::Stream,
             count: 0,
             hidden_until: None,
@@ -136,11 +136,11 @@ impl<'k> Opened<'k> {
         row: &[u8],
         data: Vec<u8>,
     ) -> Result<(), Fault> {
-        draft.put_beside(self.key, Tag::STREAM_SIDE, row, data.into())
+        draft.put_metadata_row(self.key, Tag::STREAM_SIDE, row, data.into())
     }
 
     pub(super) fn remove_side(&self, draft: &mut Draft, row: &[u8]) -> Result<(), Fault> {
-        draft.remove_beside(self.key, Tag::STREAM_SIDE, row)
+        draft.remove_metadata_row(self.key, Tag::STREAM_SIDE, row)
     }
 
     /// Calls `each` for the stream's auxiliary (non-entry) rows whose names start with `prefix`, passing the rest of the name.
@@ -204,7 +204,7 @@ impl<'k> Opened<'k> {
         // Register this node as a writer before updating the last id. `written_by` saves that id as the point where this node's
         // entries begin, which a merge uses to find where concurrent versions diverged.
         self.log.written_by(self.writer);
-        draft.put_beside(self.key, Kind::Stream.tag(), &id.name(), data.into())?;
+        draft.put_metadata_row(self.key, Kind::Stream.tag(), &id.name(), data.into())?;
         self.mark(draft, id)?;
         if self.len == 0 {
             self.log.first = id;
@@ -218,7 +218,7 @@ impl<'k> Opened<'k> {
     pub(crate) fn remove(&mut self, draft: &mut Draft, id: Id) -> Result<(), Fault> {
         self.len = self.len.saturating_sub(1);
         self.unmark(draft, id)?;
-        draft.remove_beside(self.key, Kind::Stream.tag(), &id.name())
+        draft.remove_metadata_row(self.key, Kind::Stream.tag(), &id.name())
     }
 
     /// Recomputes the first entry's id. No entry may exist before `from`.
@@ -270,7 +270,8 @@ impl<'k> Opened<'k> {
             Bytes::copy_from_slice(&from.max(self.log.first).name()),
             until.next().map(Id::name).map(Vec::from),
         );
-        let limit = usize::try_from(expected).map_or(PAGE, |expected| expected.clamp(1, PAGE));
+        let limit =
+            usize::try_from(expected).map_or(PAGE_ROWS, |expected| expected.clamp(1, PAGE_ROWS));
         loop {
             let span = Span::new(&from, to.as_deref());
             if to.as_deref().is_some_and(|to| *from >= *to) {
@@ -341,8 +342,13 @@ impl<'k> Opened<'k> {
         };
         let (mut from, to) = (Some(Bytes::from(first)), behind(begin));
         while let Some(first) = from {
-            let (page, next) =
-                reader.page_of(self.key, self.held, tag, Span::new(&first, Some(&to)), PAGE)?;
+            let (page, next) = reader.tagged_page(
+                self.key,
+                self.held,
+                tag,
+                Span::new(&first, Some(&to)),
+                PAGE_ROWS,
+            )?;
             for row in &page {
                 if each(row.name.slice(begin.len()..), row)?.is_break() {
                     return Ok(());
@@ -359,7 +365,7 @@ impl<'k> Opened<'k> {
         name: &[u8],
         read: impl Fn(&mut Reader) -> Decoded<T>,
     ) -> Result<Sides<T>, Fault> {
-        let row = reader.beside(self.key, self.held, Tag::STREAM_SIDE, name)?;
+        let row = reader.tagged_element(self.key, self.held, Tag::STREAM_SIDE, name)?;
         row.map_or(Ok(Sides::new()), |row| sides_of(&row, reader.now(), read))
     }
 }
@@ -374,7 +380,7 @@ pub(super) fn sides_of<T>(
         return Ok(Sides::new());
     };
     let sides = visible.values().map(|(version, value)| {
-        let decoded = read(&mut Reader::new(value.data.whole().clone()));
+        let decoded = read(&mut Reader::new(value.data.inline_bytes().clone()));
         decoded
             .map(|decoded| (version.dot.actor, decoded))
             .map_err(|error| Fault::Store(format!("invalid stored row of a stream: {error}")))
@@ -427,7 +433,9 @@ pub(crate) fn shown_by(
         .flat_map(Visible::values)
         .filter(|(version, _)| by(version.dot.actor));
     let entries: SmallVec<[Reply; 1]> = values
-        .map(|(_, value)| Reply::array([id.reply(), Reply::Array(fields(value.data.whole()))]))
+        .map(|(_, value)| {
+            Reply::array([id.reply(), Reply::Array(fields(value.data.inline_bytes()))])
+        })
         .collect();
     entries.into_iter()
 }

@@ -186,7 +186,7 @@ impl<'s> Producers<'s> {
     fn sweep(&mut self, draft: &mut Draft) -> Result<(), Fault> {
         let from = queue_row(&self.totals.sweep_from);
         let span = Span::new(&from, Some(&[QUEUE_ROW + 1]));
-        let (rows, next) = draft.page_of(
+        let (rows, next) = draft.tagged_page(
             self.stream.key,
             self.stream.held,
             Tag::STREAM_SIDE,
@@ -238,7 +238,7 @@ fn read_row<T>(
     name: &[u8],
     decode: fn(&Element, u64) -> Result<T, Fault>,
 ) -> Result<Option<T>, Fault> {
-    let row = reader.beside(stream.key, stream.held, Tag::STREAM_SIDE, name)?;
+    let row = reader.tagged_element(stream.key, stream.held, Tag::STREAM_SIDE, name)?;
     row.map(|row| decode(&row, reader.now())).transpose()
 }
 

@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::causality::Text;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
-use crate::model::text::parts_of;
+use crate::model::text::split_range;
 use crate::model::{Draft, Fault, ReadText, View};
 use crate::resp::Reply;
 
@@ -61,7 +61,7 @@ fn equals(rows: &mut impl ReadText, text: &Text, operand: &[u8]) -> Result<bool,
     if text.len() != operand.len() {
         return Ok(false);
     }
-    for part in parts_of(0..text.len(), rows.source().text_sizes().part) {
+    for part in split_range(0..text.len(), rows.source().text_sizes().part) {
         if operand.get(part.clone()) != Some(&rows.read_part(text, part)?[..]) {
             return Ok(false);
         }
@@ -71,7 +71,7 @@ fn equals(rows: &mut impl ReadText, text: &Text, operand: &[u8]) -> Result<bool,
 
 fn digest_of(rows: &mut impl ReadText, text: &Text) -> Result<String, Fault> {
     let mut hash = Xxh3::new();
-    for part in parts_of(0..text.len(), rows.source().text_sizes().part) {
+    for part in split_range(0..text.len(), rows.source().text_sizes().part) {
         hash.update(&rows.read_part(text, part)?);
     }
     Ok(format!("{:0DIGEST_DIGITS$x}", hash.digest()))

@@ -46,7 +46,7 @@ pub(super) fn append(call: &Call, draft: &mut Draft) -> Answer {
     let (key, added) = (call.arg(1), call.arg(2));
     let old = draft.string(key)?.map_or(0, |text| text.len());
     allowed_length(old, added.len())?;
-    Ok(int_reply(draft.write_into(key, &[(old, kept(added))])?))
+    Ok(int_reply(draft.write_ranges(key, &[(old, kept(added))])?))
 }
 
 pub(super) fn setrange(call: &Call, draft: &mut Draft) -> Answer {
@@ -58,7 +58,9 @@ pub(super) fn setrange(call: &Call, draft: &mut Draft) -> Answer {
         return Ok(int_reply(old.len()));
     }
     allowed_length(offset, value.len())?;
-    Ok(int_reply(draft.write_into(key, &[(offset, kept(value))])?))
+    Ok(int_reply(
+        draft.write_ranges(key, &[(offset, kept(value))])?,
+    ))
 }
 
 fn allowed_length(have: usize, more: usize) -> Result<usize, CommandError> {

@@ -110,7 +110,7 @@ fn add_integer(call: &Call, draft: &mut Draft, options: &Options, by: i64) -> An
         return Err(BOUNDS_CROSS.into());
     }
     let (key, deadline) = (call.arg(1), options.new_deadline(call, draft)?);
-    let old = draft.text(key)?.map_or(Ok(0), |text| int(&text))?;
+    let old = draft.string_bytes(key)?.map_or(Ok(0), |text| int(&text))?;
     let new = old.saturating_add(by).clamp(lower, upper);
     if old.checked_add(by) != Some(new) && !options.saturates {
         return Ok(Reply::array([old, 0].map(Reply::Int)));
@@ -135,7 +135,7 @@ fn add_float(call: &Call, draft: &mut Draft, options: &Options, by: Extended) ->
     }
     let (key, deadline) = (call.arg(1), options.new_deadline(call, draft)?);
     let old = draft
-        .text(key)?
+        .string_bytes(key)?
         .map_or(Some(Extended::ZERO), |text| parse_long_double(&text));
     let old = old.ok_or(NOT_A_FLOAT)?;
     let sum = old
@@ -153,7 +153,7 @@ fn add_float(call: &Call, draft: &mut Draft, options: &Options, by: Extended) ->
     };
     let applied = new.add(-old).filter(|it| it.is_finite());
     let applied = applied.ok_or("ERR applied increment would be Infinity")?;
-    draft.amend(key, format_long_double(new).into())?;
+    draft.replace_winner(key, format_long_double(new).into())?;
     set_deadline(draft, key, deadline)?;
     Ok(reply([new, applied]))
 }

@@ -9,7 +9,7 @@ use crate::model::{Fault, View};
 use crate::resp::Reply;
 
 pub(super) fn lcs(call: &Call, view: &mut View) -> Answer {
-    let text = |view: &mut View, key| match view.text(key) {
+    let text = |view: &mut View, key| match view.string_bytes(key) {
         Err(Fault::WrongKind) => Err("ERR The specified keys must contain string values".into()),
         found => found
             .map(Option::unwrap_or_default)

@@ -13,8 +13,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-pub(crate) use self::set::SetAll;
-use super::core::across::KeyByKey;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
 use super::core::notify::Events;
@@ -24,7 +22,7 @@ use crate::base::num::add_decimal;
 use crate::causality::Text;
 use crate::causality::expiry::Deadline;
 use crate::model::ReadText;
-use crate::model::text::parts_of;
+use crate::model::text::split_range;
 use crate::model::{Draft, Fault, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
@@ -213,14 +211,14 @@ fn reply_with(view: &mut View, text: &Text, range: Range<usize>) -> Answer {
         return Ok(Reply::Bulk(view.read_text(text, range)?));
     }
     let (len, open) = (range.len() as u64, view.open_text(text)?);
-    let pieces = parts_of(range, sizes.part)
+    let pieces = split_range(range, sizes.part)
         .map(move |part| open.read(part))
         .map(|read| read.map_or_else(|why| Reply::error(why.to_string()), Reply::Bulk));
     Ok(Reply::Long(Long::new(ReplyShape::Bulk, len, pieces)))
 }
 
 fn mget(call: &Call, view: &mut View) -> Answer {
-    let texts = call.keys().map(|key| match view.text(key) {
+    let texts = call.keys().map(|key| match view.string_bytes(key) {
         Err(Fault::WrongKind) => Ok(Reply::Nil),
         found => found.map(Reply::bulk_or_nil),
     });
@@ -268,11 +266,11 @@ fn add(call: &Call, draft: &mut Draft, by: i64) -> Answer {
 
 fn incrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    let current = draft.text(key)?.unwrap_or(Bytes::from_static(b"0"));
+    let current = draft.string_bytes(key)?.unwrap_or(Bytes::from_static(b"0"));
     let sum = add_decimal(&current, call.arg(2))
         .map_err(|error| CommandError::from(error.to_string()))?;
     let sum = Bytes::from(sum);
-    draft.amend(key, sum.clone())?;
+    draft.replace_winner(key, sum.clone())?;
     Ok(Reply::Bulk(sum))
 }
 

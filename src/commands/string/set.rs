@@ -22,7 +22,11 @@ pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
     let options = SetOptions::parse(call.cursor(3))?;
     let deadline = options.end.deadline(call, draft.now())?;
     // Read the old value only if an option needs it.
-    let old = if options.get { draft.text(key)? } else { None };
+    let old = if options.get {
+        draft.string_bytes(key)?
+    } else {
+        None
+    };
     let there =
         old.is_some() || (!options.get && options.condition.is_some() && draft.exists(key)?);
     let mut allowed = options
@@ -131,13 +135,13 @@ fn set_for(call: &Call, draft: &mut Draft, when: When) -> Answer {
 }
 
 pub(super) fn getset(call: &Call, draft: &mut Draft) -> Answer {
-    let old = draft.text(call.arg(1))?;
+    let old = draft.string_bytes(call.arg(1))?;
     set_until(draft, call.arg(1), call.arg(2), None)?;
     Ok(Reply::bulk_or_nil(old))
 }
 
 pub(super) fn getdel(call: &Call, draft: &mut Draft) -> Answer {
-    let old = draft.text(call.arg(1))?;
+    let old = draft.string_bytes(call.arg(1))?;
     draft.remove(call.arg(1))?;
     Ok(Reply::bulk_or_nil(old))
 }
@@ -145,7 +149,7 @@ pub(super) fn getdel(call: &Call, draft: &mut Draft) -> Answer {
 pub(super) fn getex(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let end = End::parse_alone(call.cursor(2))?;
-    let Some(text) = draft.text(key)? else {
+    let Some(text) = draft.string_bytes(key)? else {
         return Ok(Reply::Nil);
     };
     match (&end, end.deadline(call, draft.now())?) {

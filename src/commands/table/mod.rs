@@ -10,7 +10,7 @@ pub(crate) use self::index::place;
 pub use self::prefix::Prefixed;
 pub(crate) use self::prefix::inner_at;
 use super::core::errors::{CommandError, miscounted, unknown_command, unknown_subcommand};
-use super::core::spec::{Handler, Keys, Spec};
+use super::core::spec::{Handler, Spec};
 use super::{
     bitmap, bloom, generic, geo, hash, hyperloglog, json, list, node, scripting, set, stream,
     string, transactions, zset,

@@ -114,12 +114,12 @@ pub(crate) fn add(
     scored: &[(f64, &Bytes)],
     asked: Conditions,
 ) -> Answer {
-    draft.begin(key, Kind::Zset)?;
+    draft.prepare_write(key, Kind::Zset)?;
     let mut added = 0;
     let mut changed = 0;
     for (score, member) in scored {
         // Rewrite even an unchanged score, so that the member survives a concurrent removal.
-        let before = draft.score_element(key, &name_of(member), |now| {
+        let before = draft.update_score(key, &name_of(member), |now| {
             asked.allow(now, *score).then_some(*score)
         })?;
         match before {
@@ -153,7 +153,7 @@ pub(crate) fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn raise(draft: &mut Draft, key: &[u8], member: &[u8], by: f64, asked: Conditions) -> Answer {
-    let (held, name) = (draft.begin(key, Kind::Zset)?, name_of(member));
+    let (held, name) = (draft.prepare_write(key, Kind::Zset)?, name_of(member));
     let now = super::members::score(draft, key, held, member)?;
     let sum = now.map_or(by, |now| now + by);
     // Redis checks for NaN after `NX`, but before `GT` and `LT`.
@@ -164,6 +164,6 @@ fn raise(draft: &mut Draft, key: &[u8], member: &[u8], by: f64, asked: Condition
         return Ok(Reply::Nil);
     }
     Ok(Reply::Double(
-        draft.raise_element(key, &name, by)?.ok_or(NO_NUMBER)?,
+        draft.increment_score(key, &name, by)?.ok_or(NO_NUMBER)?,
     ))
 }

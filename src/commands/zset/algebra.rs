@@ -11,7 +11,7 @@ use crate::causality::score::add;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::set::Operation;
-use crate::model::key_reader::{HeldKind, PAGE, Span};
+use crate::model::key_reader::{CollectionInfo, PAGE_ROWS, Span};
 use crate::model::{Draft, Element, Fault, KeyReader, View, name};
 use crate::resp::Reply;
 
@@ -40,7 +40,7 @@ impl Aggregate {
 /// One source key of a union, intersection or difference.
 struct Input<'a> {
     key: &'a Bytes,
-    held: Option<HeldKind>,
+    held: Option<CollectionInfo>,
     weight: f64,
     ignores_scores: bool,
 }
@@ -78,7 +78,7 @@ impl Input<'_> {
         let (Some(held), now) = (self.held, reader.now()) else {
             return Ok(());
         };
-        reader.each(self.key, held, |element| {
+        reader.for_each_element(self.key, held, |element| {
             each(&element, self.score_of(&element, now));
             Ok(())
         })
@@ -220,7 +220,7 @@ impl<'a> Asked<'a> {
         // Read page by page, so that `LIMIT` can stop the scan early.
         while let Some(at) = from {
             let span = Span::new(&at, None);
-            let (elements, next) = reader.page(first.key, held, span, PAGE)?;
+            let (elements, next) = reader.page(first.key, held, span, PAGE_ROWS)?;
             from = next;
             'members: for element in elements {
                 let mut score = number(first.weight * first.score_of(&element, reader.now()));
@@ -286,11 +286,11 @@ fn aggregate(rest: &mut Cursor) -> Result<Aggregate, CommandError> {
 }
 
 /// Opens a set or sorted set. Fails for other types.
-fn open(reader: &mut impl KeyReader, key: &[u8]) -> Result<Option<HeldKind>, Fault> {
-    let holds = reader.holds(key)?;
+fn open(reader: &mut impl KeyReader, key: &[u8]) -> Result<Option<CollectionInfo>, Fault> {
+    let holds = reader.contents(key)?;
     match holds.kind() {
         None => Ok(None),
-        Some(kind @ (Kind::Set | Kind::Zset)) => Ok(holds.part(kind)),
+        Some(kind @ (Kind::Set | Kind::Zset)) => Ok(holds.collection(kind)),
         Some(_) => Err(Fault::WrongKind),
     }
 }

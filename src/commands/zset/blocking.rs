@@ -4,7 +4,6 @@ use super::members::Scored;
 use super::pop::{Popping, pop};
 use super::table::{FOR_EACH, POPS, write};
 use crate::base::kind::Kind;
-use crate::commands::core::across::KeyByKey;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::core::notify::Events;

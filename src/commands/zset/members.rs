@@ -9,7 +9,7 @@ pub(crate) use crate::commands::elements::scored::Scored;
 pub use crate::commands::elements::scored::place_at;
 pub use crate::commands::elements::scored::score_of;
 use crate::commands::elements::{READ_AT_ONCE, name_of};
-use crate::model::key_reader::{HeldKind, NEAR, PAGE, Span};
+use crate::model::key_reader::{CollectionInfo, MAX_ROWS_SCANNED_FROM_END, PAGE_ROWS, Span};
 use crate::model::score::to_value;
 use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
@@ -18,7 +18,7 @@ use crate::resp::{Long, Reply, ReplyShape};
 pub fn score(
     reader: &mut impl KeyReader,
     key: &[u8],
-    held: Option<HeldKind>,
+    held: Option<CollectionInfo>,
     member: &[u8],
 ) -> Result<Option<f64>, Fault> {
     let Some(held) = held else { return Ok(None) };
@@ -62,7 +62,7 @@ impl RankWindow {
         mut self,
         reader: &mut impl KeyReader,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
     ) -> Result<Vec<Scored>, Fault> {
         let mut found = Vec::new();
         let is_empty = self.take == 0 || self.to.as_ref().is_some_and(|to| *to <= self.from);
@@ -71,12 +71,14 @@ impl RankWindow {
         }
         loop {
             let wanted = self.skip.saturating_add(self.take - found.len() as u64);
-            let limit = usize::try_from(wanted).unwrap_or(PAGE).clamp(1, PAGE);
+            let limit = usize::try_from(wanted)
+                .unwrap_or(PAGE_ROWS)
+                .clamp(1, PAGE_ROWS);
             let span = Span::new(&self.from, self.to.as_deref());
             let (page, next) = if self.back {
-                reader.page_back_of(key, held, Tag::ZSET_INDEX, span, limit)?
+                reader.tagged_page_back(key, held, Tag::ZSET_INDEX, span, limit)?
             } else {
-                reader.page_of(key, held, Tag::ZSET_INDEX, span, limit)?
+                reader.tagged_page(key, held, Tag::ZSET_INDEX, span, limit)?
             };
             let skipped = self.skip.min(page.len() as u64);
             self.skip -= skipped;
@@ -102,7 +104,7 @@ impl RankWindow {
         self,
         view: &mut View,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         with_scores: bool,
     ) -> Answer {
         let few = RankWindow {
@@ -119,7 +121,13 @@ impl RankWindow {
         self.long(view, key, held, with_scores)
     }
 
-    fn long(mut self, view: &mut View, key: &[u8], held: HeldKind, with_scores: bool) -> Answer {
+    fn long(
+        mut self,
+        view: &mut View,
+        key: &[u8],
+        held: CollectionInfo,
+        with_scores: bool,
+    ) -> Answer {
         let is_whole = self.from.is_empty() && self.to.is_none();
         let known = held.count.saturating_sub(self.skip).min(self.take);
         self.jump(view, key, held)?;
@@ -152,7 +160,7 @@ impl RankWindow {
     }
 
     /// Returns a snapshot iterator over the members' index rows.
-    fn scroll(&self, view: &mut View, key: &[u8], held: HeldKind) -> Result<Elements, Fault> {
+    fn scroll(&self, view: &mut View, key: &[u8], held: CollectionInfo) -> Result<Elements, Fault> {
         let span = Span::new(&self.from, self.to.as_deref());
         let rows: Elements = if self.back {
             Box::new(view.scroll_back(key, held, Tag::ZSET_INDEX, span)?)
@@ -173,9 +181,9 @@ impl RankWindow {
         &mut self,
         reader: &mut impl KeyReader,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
     ) -> Result<bool, Fault> {
-        if self.skip <= NEAR {
+        if self.skip <= MAX_ROWS_SCANNED_FROM_END {
             return Ok(true);
         }
         let rank = match (&self.to, self.back) {
@@ -209,7 +217,7 @@ impl RankWindow {
 pub(crate) fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Result<Reply, Fault> {
     draft.remove(key)?;
     if !members.is_empty() {
-        draft.begin(key, Kind::Zset)?;
+        draft.prepare_write(key, Kind::Zset)?;
     }
     for Scored { member, score } in members {
         let ttl = Ttl::Set(Deadline::Never);

@@ -16,13 +16,13 @@ use bytes::Bytes;
 use smallvec::smallvec;
 
 use super::core::call::Call;
-use super::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
+use super::core::errors::{Answer, SYNTAX, wrong_arity};
 use super::core::notify::EventNames;
 use super::elements::scan;
 use crate::base::kind::{Kind, Tag};
 use crate::base::num::{format_17, format_f64};
 use crate::commands::core::call::int_reply;
-use crate::model::{Became, Element, Fault, KeyReader, View};
+use crate::model::{Element, Fault, KeyReader, KeyTransition, View};
 use crate::resp::Reply;
 
 pub(crate) use add::{Conditions, add};
@@ -33,12 +33,12 @@ pub(crate) use members::{RankWindow, Scored, replace};
 pub use table::TABLE;
 
 fn zscore(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Zset)?;
+    let held = view.open_collection(call.arg(1), Kind::Zset)?;
     Ok(score(view, call.arg(1), held, call.arg(2))?.map_or(Reply::Nil, Reply::Double))
 }
 
 fn zmscore(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Zset)?;
+    let held = view.open_collection(call.arg(1), Kind::Zset)?;
     let members = call.args.get(2..).unwrap_or_default().iter();
     let scores = members.map(|member| {
         Ok(score(view, call.arg(1), held, member)?.map_or(Reply::Nil, Reply::Double))
@@ -62,7 +62,7 @@ fn rank(call: &Call, view: &mut View, back: bool) -> Answer {
         [_] => return Err(SYNTAX.into()),
         _ => return Err(wrong_arity(&call.spec.full_name())),
     };
-    let held = view.open(key, Kind::Zset)?;
+    let held = view.open_collection(key, Kind::Zset)?;
     let Some((held, score)) = held.zip(score(view, key, held, member)?) else {
         return Ok(if with_score {
             Reply::NilArray
@@ -108,10 +108,10 @@ fn zscan(call: &Call, view: &mut View) -> Answer {
     )
 }
 
-fn add_events(call: &Call, _: &Became, _: u64) -> EventNames {
+fn add_events(call: &Call, _: &KeyTransition, _: u64) -> EventNames {
     smallvec![add::added(call)]
 }
 
-fn mpop_events(call: &Call, _: &Became, _: u64) -> EventNames {
+fn mpop_events(call: &Call, _: &KeyTransition, _: u64) -> EventNames {
     smallvec![pop::popped(call)]
 }

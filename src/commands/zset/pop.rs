@@ -33,7 +33,7 @@ pub(crate) fn pop(
     max: bool,
     count: u64,
 ) -> Result<Option<Vec<Scored>>, Fault> {
-    let Some(held) = draft.open(key, Kind::Zset)? else {
+    let Some(held) = draft.open_collection(key, Kind::Zset)? else {
         return Ok(None);
     };
     let popped = RankWindow::end(max, count).read(draft, key, held)?;

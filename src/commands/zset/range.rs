@@ -8,8 +8,8 @@ use crate::base::num::parse_loose_f64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{READ_AT_ONCE, name_of};
-use crate::model::key_reader::{HeldKind, Span};
-use crate::model::score::place_of;
+use crate::model::key_reader::{CollectionInfo, Span};
+use crate::model::score::to_sort_key;
 use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
@@ -101,8 +101,8 @@ impl Range {
                     .zip(score_edge(high))
                     .ok_or("ERR min or max is not a float")?;
                 Ok(Range::Score(
-                    place_of(low.0) + u64::from(low.1),
-                    place_of(high.0) + u64::from(!high.1),
+                    to_sort_key(low.0) + u64::from(low.1),
+                    to_sort_key(high.0) + u64::from(!high.1),
                 ))
             }
             By::Member => {
@@ -118,7 +118,7 @@ impl Range {
         &self,
         reader: &mut impl KeyReader,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         back: bool,
         limit: (i64, i64),
     ) -> Result<Vec<Scored>, Fault> {
@@ -138,7 +138,7 @@ impl Range {
         &self,
         reader: &mut impl KeyReader,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         back: bool,
         limit: (i64, i64),
     ) -> Result<Option<RankWindow>, Fault> {
@@ -169,7 +169,7 @@ impl Range {
         &self,
         reader: &mut impl KeyReader,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
     ) -> Result<u64, Fault> {
         match self.places(reader, key, held)? {
             Some((from, to)) if from >= to => Ok(0),
@@ -187,7 +187,7 @@ impl Range {
         &self,
         reader: &mut impl KeyReader,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
     ) -> Result<Option<(Bytes, Bytes)>, Fault> {
         let (low, high) = match self {
             Range::Member(low, high) => (low, high),
@@ -199,7 +199,7 @@ impl Range {
                 RankWindow::end(back, 1)
                     .read(reader, key, held)?
                     .pop()
-                    .map(|scored| place_of(scored.score)),
+                    .map(|scored| to_sort_key(scored.score)),
             )
         };
         let (first, last) = (end(false)?, end(true)?);
@@ -215,7 +215,7 @@ impl Range {
         &self,
         reader: &mut impl KeyReader,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         back: bool,
     ) -> Result<Vec<Scored>, Fault> {
         let Range::Member(low, high) = self else {
@@ -330,7 +330,7 @@ impl Asked {
     }
 
     fn read(&self, reader: &mut impl KeyReader, key: &[u8]) -> Result<Vec<Scored>, CommandError> {
-        let Some(held) = reader.open(key, Kind::Zset)? else {
+        let Some(held) = reader.open_collection(key, Kind::Zset)? else {
             return Ok(Vec::new());
         };
         Ok(self.range.read(reader, key, held, self.back, self.limit)?)
@@ -341,7 +341,7 @@ pub(super) fn show(call: &Call, view: &mut View, own: Option<(By, bool)>) -> Ans
     let (asked, key) = (Asked::parse(call, 1, own, false)?, call.arg(1));
 
     if let Some(held) = view
-        .open(key, Kind::Zset)?
+        .open_collection(key, Kind::Zset)?
         .filter(|held| held.count > READ_AT_ONCE)
         && let Some(window) = asked
             .range
@@ -367,7 +367,7 @@ pub(crate) fn zrangestore(call: &Call, draft: &mut Draft) -> Answer {
 
 pub(super) fn count(call: &Call, view: &mut View, by: By) -> Answer {
     let range = Range::parse(by, call.arg(2), call.arg(3))?;
-    let held = view.open(call.arg(1), Kind::Zset)?;
+    let held = view.open_collection(call.arg(1), Kind::Zset)?;
     let count = held
         .map(|held| range.count(view, call.arg(1), held))
         .transpose()?;
@@ -376,7 +376,7 @@ pub(super) fn count(call: &Call, view: &mut View, by: By) -> Answer {
 
 pub(super) fn remove(call: &Call, draft: &mut Draft, by: By) -> Answer {
     let (key, range) = (call.arg(1), Range::parse(by, call.arg(2), call.arg(3))?);
-    let Some(held) = draft.open(key, Kind::Zset)? else {
+    let Some(held) = draft.open_collection(key, Kind::Zset)? else {
         return Ok(Reply::Int(0));
     };
     let going = range.read(draft, key, held, false, (0, -1))?;
@@ -416,11 +416,14 @@ mod tests {
         };
         assert_eq!(
             range("1", "1"),
-            Ok(Range::Score(place_of(1.0), place_of(1.0) + 1))
+            Ok(Range::Score(to_sort_key(1.0), to_sort_key(1.0) + 1))
         );
         assert_eq!(
             range("(1", "(+inf"),
-            Ok(Range::Score(place_of(1.0) + 1, place_of(f64::INFINITY)))
+            Ok(Range::Score(
+                to_sort_key(1.0) + 1,
+                to_sort_key(f64::INFINITY)
+            ))
         );
         assert!(range("1", "nan").is_err() && range("1x", "2").is_err());
     }

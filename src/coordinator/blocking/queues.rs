@@ -14,17 +14,17 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::base::id::{Db, NodeId};
 use crate::base::kind::Kind;
-use crate::peer::Awaited;
+use crate::peer::AwaitedKeys;
 
 /// Identifies a blocked client: the node to which it is connected, and an id assigned by that node.
 pub(crate) type WaiterId = (NodeId, u64);
 
 /// The database and key on which a client blocks, and the type that the key must hold to wake it. With `None` as the type, any
 /// change wakes it.
-pub(crate) type Wanted = (Db, Bytes, Option<Kind>);
+pub(crate) type WaitQueueKey = (Db, Bytes, Option<Kind>);
 
 /// A special key index in a wake-up, which makes the blocked client retry all its keys.
-pub(crate) const ALL: u64 = u64::MAX;
+pub(crate) const ALL_KEYS_INDEX: u64 = u64::MAX;
 
 #[derive(Default)]
 pub(crate) struct Queues {
@@ -37,7 +37,7 @@ pub(crate) struct Queues {
 
 #[derive(Default)]
 struct State {
-    queues: BTreeMap<Wanted, Queue>,
+    queues: BTreeMap<WaitQueueKey, Queue>,
     waiters: BTreeMap<WaiterId, Arc<Waiter>>,
     /// The last queue position that was assigned.
     last: u64,
@@ -63,12 +63,12 @@ pub(crate) struct Waiter {
     keys: Vec<Bytes>,
     kind: Option<Kind>,
     question: Option<u128>,
-    turn: Mutex<Turn>,
+    turn: Mutex<WakeState>,
     /// Notified when the woken client has retried its command.
     back: Notify,
 }
 
-enum Turn {
+enum WakeState {
     /// The client waits to be woken.
     Awaited(oneshot::Sender<u64>),
     /// The client was woken, and is retrying its command.
@@ -80,14 +80,14 @@ enum Turn {
 impl Queues {
     /// Queues a client for its keys, keeping its position if it has one. The receiver yields the index of the key to retry, or
     /// closes if the client is removed from the queue.
-    pub(crate) fn enter(&self, who: WaiterId, awaited: Awaited) -> oneshot::Receiver<u64> {
+    pub(crate) fn enter(&self, who: WaiterId, awaited: AwaitedKeys) -> oneshot::Receiver<u64> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         if let Some(waiter) = state.waiters.get(&who) {
-            waiter.wait_on(sender);
+            waiter.register_wake_up(sender);
             return receiver;
         }
-        let Awaited {
+        let AwaitedKeys {
             db,
             keys,
             kind,
@@ -98,9 +98,9 @@ impl Queues {
         state.last += 1;
         // A client that lost its queue position may have missed a wake-up, so it retries immediately.
         let turn = if again {
-            wake(sender, ALL)
+            wake(sender, ALL_KEYS_INDEX)
         } else {
-            Turn::Awaited(sender)
+            WakeState::Awaited(sender)
         };
         let place = state.last;
         let turn = Mutex::new(turn);
@@ -152,16 +152,16 @@ impl Queues {
     }
 
     /// Notifies blocked clients that keys may have changed coordinator.
-    pub(crate) fn note_move(&self) {
+    pub(crate) fn notify_coordinator_change(&self) {
         self.moved.notify_waiters();
     }
 
-    pub(crate) fn any(&self) -> bool {
+    pub(crate) fn has_waiters(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
 
     /// Returns the ids of a key's queues of blocked clients: one per data type that clients wait for.
-    pub(crate) fn of_key(&self, db: Db, key: &Bytes) -> Vec<Wanted> {
+    pub(crate) fn queues_of_key(&self, db: Db, key: &Bytes) -> Vec<WaitQueueKey> {
         let state = self.state.lock();
         let first = (db, key.clone(), None);
         let queues = state
@@ -172,7 +172,7 @@ impl Queues {
     }
 
     /// Returns the id of each queue of blocked clients, with a fingerprint of its key's contents at the last wake-up.
-    pub(crate) fn all(&self) -> Vec<(Wanted, Option<Bytes>)> {
+    pub(crate) fn all_with_fingerprints(&self) -> Vec<(WaitQueueKey, Option<Bytes>)> {
         self.state
             .lock()
             .queues
@@ -200,7 +200,10 @@ impl Queues {
     }
 
     /// Marks a key as changed. Returns the lock to hold while waking its clients.
-    pub(super) fn stir(&self, wanted: &Wanted) -> Option<Arc<tokio::sync::Mutex<()>>> {
+    pub(super) fn mark_changed(
+        &self,
+        wanted: &WaitQueueKey,
+    ) -> Option<Arc<tokio::sync::Mutex<()>>> {
         let mut state = self.state.lock();
         let queue = state.queues.get_mut(wanted)?;
         queue.stirred = true;
@@ -209,7 +212,7 @@ impl Queues {
 
     /// Returns whether a key has changed since its blocked clients were last woken, and resets that flag. Also stores `seen`, the
     /// fingerprint of the key's current contents.
-    pub(super) fn take_stirred(&self, wanted: &Wanted, seen: Bytes) -> bool {
+    pub(super) fn take_changed(&self, wanted: &WaitQueueKey, seen: Bytes) -> bool {
         let mut state = self.state.lock();
         state.queues.get_mut(wanted).is_some_and(|queue| {
             queue.seen = Some(seen);
@@ -218,7 +221,7 @@ impl Queues {
     }
 
     /// Returns whether the key was marked as changed since its blocked clients were last woken.
-    pub(super) fn is_stirred(&self, wanted: &Wanted) -> bool {
+    pub(super) fn is_changed(&self, wanted: &WaitQueueKey) -> bool {
         self.state
             .lock()
             .queues
@@ -228,9 +231,9 @@ impl Queues {
 
     /// Returns the next blocked client after queue position `behind`. Skips clients whose command has just found no data for
     /// another client; `in_vain` holds the hashes of those commands.
-    pub(in crate::coordinator) fn next(
+    pub(in crate::coordinator) fn next_waiter(
         &self,
-        wanted: &Wanted,
+        wanted: &WaitQueueKey,
         behind: u64,
         in_vain: &BTreeSet<u128>,
     ) -> Option<Arc<Waiter>> {
@@ -251,51 +254,51 @@ impl Queues {
 
 impl Waiter {
     /// Returns the queue position; later clients have greater numbers.
-    pub(super) fn place(&self) -> u64 {
+    pub(super) fn position(&self) -> u64 {
         self.place
     }
 
-    pub(super) fn who(&self) -> WaiterId {
+    pub(super) fn id(&self) -> WaiterId {
         self.who
     }
 
     /// Wakes the client to retry its command on `key`.
-    pub(in crate::coordinator) fn call(&self, key: &Bytes) {
+    pub(in crate::coordinator) fn wake_for_key(&self, key: &Bytes) {
         let at = self.keys.iter().position(|known| known == key).unwrap_or(0) as u64;
         let mut turn = self.turn.lock();
-        *turn = match std::mem::replace(&mut *turn, Turn::Taken) {
-            Turn::Awaited(sender) => wake(sender, at),
-            Turn::Owed(other) if other != at => Turn::Owed(ALL),
-            Turn::Taken | Turn::Owed(_) => Turn::Owed(at),
+        *turn = match std::mem::replace(&mut *turn, WakeState::Taken) {
+            WakeState::Awaited(sender) => wake(sender, at),
+            WakeState::Owed(other) if other != at => WakeState::Owed(ALL_KEYS_INDEX),
+            WakeState::Taken | WakeState::Owed(_) => WakeState::Owed(at),
         };
     }
 
     /// Returns the hash of the client's wait condition if its retry found no data and it is blocked again. Other clients with the
     /// same hash would find none either, and need not be woken.
-    pub(super) fn asked_in_vain(&self) -> Option<u128> {
+    pub(super) fn unmet_condition_hash(&self) -> Option<u128> {
         self.question
-            .filter(|_| matches!(*self.turn.lock(), Turn::Awaited(_)))
+            .filter(|_| matches!(*self.turn.lock(), WakeState::Awaited(_)))
     }
 
     /// Waits until the woken client has retried its command.
-    pub(super) async fn back(&self) {
+    pub(super) async fn await_retry(&self) {
         self.back.notified().await;
     }
 
-    fn wait_on(&self, sender: oneshot::Sender<u64>) {
+    fn register_wake_up(&self, sender: oneshot::Sender<u64>) {
         let mut turn = self.turn.lock();
         *turn = match *turn {
-            Turn::Owed(at) => wake(sender, at),
-            _ => Turn::Awaited(sender),
+            WakeState::Owed(at) => wake(sender, at),
+            _ => WakeState::Awaited(sender),
         };
         self.back.notify_one();
     }
 }
 
-fn wake(sender: oneshot::Sender<u64>, key: u64) -> Turn {
+fn wake(sender: oneshot::Sender<u64>, key: u64) -> WakeState {
     // Sending fails if the client has stopped waiting. It then never retries its command, and is dequeued after a timeout.
     let _ = sender.send(key);
-    Turn::Taken
+    WakeState::Taken
 }
 
 #[cfg(test)]
@@ -304,12 +307,12 @@ mod tests {
 
     const NODE: NodeId = NodeId(1);
 
-    fn awaited(keys: &[&'static str], again: bool) -> Awaited {
+    fn awaited(keys: &[&'static str], again: bool) -> AwaitedKeys {
         let keys = keys
             .iter()
             .map(|key| Bytes::from_static(key.as_bytes()))
             .collect();
-        Awaited {
+        AwaitedKeys {
             waiter: 0,
             db: Db(0),
             keys,
@@ -319,7 +322,7 @@ mod tests {
         }
     }
 
-    fn wanted(key: &'static str) -> Wanted {
+    fn wanted(key: &'static str) -> WaitQueueKey {
         (Db(0), key.into(), Some(Kind::List))
     }
 
@@ -330,40 +333,46 @@ mod tests {
         let _second = queues.enter((NODE, 3), awaited(&["b"], false));
         let _third = queues.enter(
             (NODE, 4),
-            Awaited {
+            AwaitedKeys {
                 kind: None,
                 ..awaited(&["b"], false)
             },
         );
         assert_eq!(queues.key_counts(), (2, 1));
         queues.leave((NODE, 4));
-        let next = queues.next(&wanted("b"), 0, &BTreeSet::new()).unwrap();
-        assert_eq!(next.who(), (NODE, 7));
-        next.call(&"b".into());
+        let next = queues
+            .next_waiter(&wanted("b"), 0, &BTreeSet::new())
+            .unwrap();
+        assert_eq!(next.id(), (NODE, 7));
+        next.wake_for_key(&"b".into());
         assert_eq!(first.try_recv(), Ok(1), "the turn of its second key");
         assert_eq!(
             queues
-                .next(&wanted("b"), next.place(), &BTreeSet::new())
+                .next_waiter(&wanted("b"), next.position(), &BTreeSet::new())
                 .unwrap()
-                .who(),
+                .id(),
             (NODE, 3)
         );
         queues.leave((NODE, 7));
         assert!(
-            queues.next(&wanted("a"), 0, &BTreeSet::new()).is_none()
-                && queues.of_key(Db(0), &"a".into()).is_empty()
+            queues
+                .next_waiter(&wanted("a"), 0, &BTreeSet::new())
+                .is_none()
+                && queues.queues_of_key(Db(0), &"a".into()).is_empty()
         );
         queues.leave((NODE, 3));
-        assert!(!queues.any() && queues.all().is_empty());
+        assert!(!queues.has_waiters() && queues.all_with_fingerprints().is_empty());
     }
 
     #[test]
     fn a_wake_up_during_a_retry_is_not_lost() {
         let queues = Queues::default();
         let mut turn = queues.enter((NODE, 1), awaited(&["a"], false));
-        let waiter = queues.next(&wanted("a"), 0, &BTreeSet::new()).unwrap();
-        waiter.call(&"a".into());
-        waiter.call(&"a".into());
+        let waiter = queues
+            .next_waiter(&wanted("a"), 0, &BTreeSet::new())
+            .unwrap();
+        waiter.wake_for_key(&"a".into());
+        waiter.wake_for_key(&"a".into());
         assert_eq!(turn.try_recv(), Ok(0));
         let mut turn = queues.enter((NODE, 1), awaited(&["a"], true));
         assert_eq!(turn.try_recv(), Ok(0), "the second turn");
@@ -371,10 +380,10 @@ mod tests {
         assert!(turn.try_recv().is_err(), "and no third");
         assert_eq!(
             queues
-                .next(&wanted("a"), 0, &BTreeSet::new())
+                .next_waiter(&wanted("a"), 0, &BTreeSet::new())
                 .unwrap()
-                .place(),
-            waiter.place(),
+                .position(),
+            waiter.position(),
             "it has kept its place"
         );
     }
@@ -384,7 +393,7 @@ mod tests {
         let queues = Queues::default();
         assert_eq!(
             queues.enter((NODE, 1), awaited(&["a"], true)).try_recv(),
-            Ok(ALL)
+            Ok(ALL_KEYS_INDEX)
         );
         assert!(
             queues

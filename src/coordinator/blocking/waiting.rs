@@ -31,7 +31,7 @@ use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::queues::{ALL, Queues, WaiterId, Wanted};
+use super::queues::{ALL_KEYS_INDEX, Queues, WaitQueueKey, WaiterId};
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::timeouts::replication::{BLOCKED_TURN, REQUEUE_BACKOFF};
 use crate::causality::Cell;
@@ -40,14 +40,12 @@ use crate::commands::Call;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::waiting::Waits;
 use crate::coordinator::Coordinator;
-use crate::coordinator::scripts::script;
 use crate::env::Env;
 use crate::model::RowKey;
 use crate::model::key_reader::kind_of_head;
-use crate::peer::{Awaited, CommandRequest, Request, Response};
+use crate::peer::{AwaitedKeys, CommandRequest, Request, Response};
 use crate::replica::fingerprint;
-use crate::replication::shared::hooks::{BlockedClients, FedKeys};
-use crate::replication::shared::transaction;
+use crate::replication::shared::hooks::{BlockedClients, ReadyKeys};
 use crate::replication::{CoordinatorCore, Finished, Started, Task};
 use crate::resp::Reply;
 
@@ -66,11 +64,11 @@ impl Waiters {
         })
     }
 
-    fn wanted_of(&self, heads: Vec<Bytes>) -> Vec<Wanted> {
+    fn queues_of_heads(&self, heads: Vec<Bytes>) -> Vec<WaitQueueKey> {
         let keys = heads
             .into_iter()
             .filter_map(|head| RowKey::decode(head).ok());
-        keys.flat_map(|row| self.queues.of_key(row.db, &row.key))
+        keys.flat_map(|row| self.queues.queues_of_key(row.db, &row.key))
             .collect()
     }
 
@@ -79,7 +77,7 @@ impl Waiters {
     /// `patient` is set.
     fn serve(
         self: &Arc<Self>,
-        wanted: Vec<Wanted>,
+        wanted: Vec<WaitQueueKey>,
         patient: bool,
     ) -> impl Future<Output = ()> + Send + use<> {
         let (done, served) = oneshot::channel::<()>();
@@ -93,8 +91,8 @@ impl Waiters {
         async move { drop(timeout(BLOCKED_TURN, served).await) }
     }
 
-    async fn serve_queue(&self, wanted: &Wanted, patient: bool) {
-        let Some(serving) = self.queues.stir(wanted) else {
+    async fn serve_queue(&self, wanted: &WaitQueueKey, patient: bool) {
+        let Some(serving) = self.queues.mark_changed(wanted) else {
             return;
         };
         loop {
@@ -106,13 +104,16 @@ impl Waiters {
                     Err(_) => return,
                 }
             };
-            while self.queues.take_stirred(wanted, self.seen_of(wanted)) {
-                self.give_turns(wanted).await;
+            while self
+                .queues
+                .take_changed(wanted, self.fingerprint_of(wanted))
+            {
+                self.wake_in_order(wanted).await;
             }
             drop(held);
             // Check again after unlocking. Another task may have changed the key, found the lock taken, and left it to this task
             // to wake the clients.
-            if !self.queues.is_stirred(wanted) {
+            if !self.queues.is_changed(wanted) {
                 return;
             }
         }
@@ -120,21 +121,21 @@ impl Waiters {
 
     /// Wakes the clients blocked on a key one at a time, in queue order, so that each can retry its command. Stops when the key
     /// no longer holds the type that they wait for.
-    async fn give_turns(&self, wanted: &Wanted) {
+    async fn wake_in_order(&self, wanted: &WaitQueueKey) {
         let (db, key, kind) = wanted;
         let (mut behind, mut in_vain) = (0, BTreeSet::new());
         while kind.is_none()
             || kind_of_head(&self.head_of(*db, key), self.core.env().now_ms()) == *kind
         {
-            let Some(waiter) = self.queues.next(wanted, behind, &in_vain) else {
+            let Some(waiter) = self.queues.next_waiter(wanted, behind, &in_vain) else {
                 return;
             };
-            behind = waiter.place();
-            waiter.call(key);
-            if timeout(BLOCKED_TURN, waiter.back()).await.is_err() {
-                self.queues.leave(waiter.who());
+            behind = waiter.position();
+            waiter.wake_for_key(key);
+            if timeout(BLOCKED_TURN, waiter.await_retry()).await.is_err() {
+                self.queues.leave(waiter.id());
             }
-            in_vain.extend(waiter.asked_in_vain());
+            in_vain.extend(waiter.unmet_condition_hash());
         }
     }
 
@@ -146,14 +147,14 @@ impl Waiters {
             .unwrap_or_default()
     }
 
-    fn seen_of(&self, (db, key, _): &Wanted) -> Bytes {
+    fn fingerprint_of(&self, (db, key, _): &WaitQueueKey) -> Bytes {
         fingerprint(&self.head_of(*db, key), self.core.env().now_ms(), 0)
     }
 
     /// Wakes clients whose keys changed without a wake-up, and removes the clients of nodes that are down. Call about twice a
     /// second.
     pub(crate) async fn repair_queues(self: &Arc<Self>) {
-        if !self.queues.any() {
+        if !self.queues.has_waiters() {
             return;
         }
         let view = self.core.view().load_full();
@@ -165,31 +166,31 @@ impl Waiters {
         lost.for_each(|who| self.queues.leave(who));
         let changed = self
             .queues
-            .all()
+            .all_with_fingerprints()
             .into_iter()
-            .filter(|(wanted, seen)| *seen != Some(self.seen_of(wanted)));
-        let changed: Vec<Wanted> = changed.map(|(wanted, _)| wanted).collect();
+            .filter(|(wanted, seen)| *seen != Some(self.fingerprint_of(wanted)));
+        let changed: Vec<WaitQueueKey> = changed.map(|(wanted, _)| wanted).collect();
         if !changed.is_empty() {
             self.serve(changed, true).await;
         }
     }
 
     /// Queues the client for all keys that its command waits for.
-    fn take_places(&self, task: &Task, waits: &Waits) -> Places {
+    fn enqueue_client(&self, task: &Task, waits: &Waits) -> WaitRegistrations {
         let call = task.call();
         let view = self.core.view().load();
-        let mut places = Vec::<Place>::new();
+        let mut places = Vec::<WaitRegistration>::new();
         let waiter = self.core.env().random();
         let question = waits.question.map(|of| of(&call));
         for at in (waits.keys)(&call) {
             let key = call.arg(at);
-            let node = self.queue_of(&view, self.core.region_of(task.db, key));
+            let node = self.queue_node_of(&view, self.core.region_of(task.db, key));
             let known = places
                 .iter()
                 .position(|place| place.node == node)
                 .unwrap_or_else(|| {
                     let here = (node == view.me).then(|| self.queues.clone());
-                    let awaited = Awaited {
+                    let awaited = AwaitedKeys {
                         waiter,
                         db: task.db,
                         keys: Vec::new(),
@@ -197,7 +198,7 @@ impl Waiters {
                         again: false,
                         question,
                     };
-                    places.push(Place {
+                    places.push(WaitRegistration {
                         node,
                         me: view.me,
                         here,
@@ -211,25 +212,27 @@ impl Waiters {
             places[known].awaited.keys.push(key.clone());
             places[known].positions.push(at);
         }
-        places.iter_mut().for_each(Place::wait);
-        Places(places)
+        places
+            .iter_mut()
+            .for_each(WaitRegistration::register_wake_up);
+        WaitRegistrations(places)
     }
 
     /// Returns whether the client is still queued at the current coordinators of its keys.
-    fn are_right(&self, places: &Places) -> bool {
+    fn is_queued_at_coordinators(&self, places: &WaitRegistrations) -> bool {
         let view = self.core.view().load();
         places.0.iter().all(|place| {
-            let Awaited { db, keys, .. } = &place.awaited;
+            let AwaitedKeys { db, keys, .. } = &place.awaited;
             let mut regions = keys.iter().map(|key| self.core.region_of(*db, key));
-            regions.all(|region| self.queue_of(&view, region) == place.node)
+            regions.all(|region| self.queue_node_of(&view, region) == place.node)
         })
     }
 
     /// Returns the node that queues clients for a region: its coordinator or, if that is unreachable from here, a node that sees
     /// the region's changes.
-    fn queue_of(&self, view: &ClusterView, region: Region) -> NodeId {
+    fn queue_node_of(&self, view: &ClusterView, region: Region) -> NodeId {
         view.coordinator(region.partition)
-            .map_or(view.me, |node| view.way_to(node))
+            .map_or(view.me, |node| view.next_hop(node))
     }
 
     /// Returns the queues of the keys that this node coordinates.
@@ -245,15 +248,15 @@ impl Drop for Waiters {
 }
 
 /// A blocked client's queue entries, one per coordinator of its keys.
-struct Places(Vec<Place>);
+struct WaitRegistrations(Vec<WaitRegistration>);
 
-struct Place {
+struct WaitRegistration {
     node: NodeId,
     me: NodeId,
     /// This node's queues of blocked clients; `None` if the client is queued at another node.
     here: Option<Arc<Queues>>,
     env: Arc<dyn Env>,
-    awaited: Awaited,
+    awaited: AwaitedKeys,
     /// The index of each key in the command's arguments.
     positions: Vec<usize>,
     /// Resolves when the blocked client is woken, with the index of the key to retry. Yields `None` if the coordinator has
@@ -261,16 +264,16 @@ struct Place {
     turn: BoxFuture<'static, Option<u64>>,
 }
 
-impl Place {
-    fn who(&self) -> WaiterId {
+impl WaitRegistration {
+    fn waiter_id(&self) -> WaiterId {
         (self.me, self.awaited.waiter)
     }
 
     /// Registers for the next wake-up.
-    fn wait(&mut self) {
+    fn register_wake_up(&mut self) {
         self.turn = match &self.here {
             Some(queues) => queues
-                .enter(self.who(), self.awaited.clone())
+                .enter(self.waiter_id(), self.awaited.clone())
                 .map(Result::ok)
                 .boxed(),
             None => {
@@ -289,10 +292,10 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for WaitRegistration {
     fn drop(&mut self) {
         match &self.here {
-            Some(queues) => queues.leave(self.who()),
+            Some(queues) => queues.leave(self.waiter_id()),
             None => drop(self.env.call(
                 self.node,
                 &Request::Command(CommandRequest::Leave(self.awaited.waiter)),
@@ -301,11 +304,11 @@ impl Drop for Place {
     }
 }
 
-impl Places {
-    /// Waits until a coordinator wakes the blocked client. Returns the index of that coordinator's `Place` and, if only one key
+impl WaitRegistrations {
+    /// Waits until a coordinator wakes the blocked client. Returns the index of that coordinator's `WaitRegistration` and, if only one key
     /// is to be retried, that key's argument index. Returns `None` if a coordinator has dropped the client from its queue or
     /// cannot be reached.
-    async fn turn(&mut self) -> Option<(usize, Option<usize>)> {
+    async fn await_wake_up(&mut self) -> Option<(usize, Option<usize>)> {
         let turn = poll_fn(|context| {
             for (at, place) in self.0.iter_mut().enumerate() {
                 if let Poll::Ready(turn) = place.turn.poll_unpin(context) {
@@ -315,7 +318,9 @@ impl Places {
             Poll::Pending
         });
         let (at, turn) = turn.await;
-        let key = usize::try_from(turn?).ok().filter(|_| turn != Some(ALL));
+        let key = usize::try_from(turn?)
+            .ok()
+            .filter(|_| turn != Some(ALL_KEYS_INDEX));
         Some((
             at,
             key.and_then(|key| self.0[at].positions.get(key).copied()),
@@ -324,7 +329,7 @@ impl Places {
 }
 
 /// The result of one attempt at a blocking command.
-enum Tried {
+enum BlockingTryResult {
     /// The command has a reply for the client.
     Found(Finished),
     /// The keys had no data.
@@ -333,25 +338,25 @@ enum Tried {
     Unreached,
 }
 
-async fn try_command(coordinator: Arc<Coordinator>, task: Task) -> Tried {
+async fn try_command(coordinator: Arc<Coordinator>, task: Task) -> BlockingTryResult {
     let finished = coordinator.run(task).await;
     match finished.outcome {
-        _ if is_nothing(&finished.reply) => Tried::Nothing,
+        _ if found_no_data(&finished.reply) => BlockingTryResult::Nothing,
         CommandOutcome::NotDone(
             Obstacle::NoReplicas | Obstacle::Unavailable | Obstacle::TooLate,
-        ) => Tried::Unreached,
-        _ => Tried::Found(finished),
+        ) => BlockingTryResult::Unreached,
+        _ => BlockingTryResult::Found(finished),
     }
 }
 
 /// Returns whether a blocking command's reply means that it found no data.
-pub fn is_nothing(reply: &Reply) -> bool {
+pub fn found_no_data(reply: &Reply) -> bool {
     matches!(reply, Reply::Nil | Reply::NilArray | Reply::NotYet(_))
 }
 
 /// Returns the task with which to retry a blocking command that found no data. Arguments such as `$` in `XREAD` are replaced by
 /// their values at the first attempt, so that a retry sees the data added since.
-pub fn from_then_on(task: Task, reply: Reply) -> Task {
+pub fn task_for_retry(task: Task, reply: Reply) -> Task {
     match reply {
         Reply::NotYet(args) => Task {
             args: args.into_iter().collect(),
@@ -380,19 +385,19 @@ pub async fn wait<E>(
     loop {
         let coordinator = current();
         let queues = coordinator.waiters.queues.clone();
-        let mut places = coordinator.waiters.take_places(&task, waits);
+        let mut places = coordinator.waiters.enqueue_client(&task, waits);
         // Try the command again: data that arrived just before the client was queued would not wake it.
         let mut tried = try_command(coordinator, task.clone()).await;
         loop {
             match tried {
-                Tried::Found(finished) => return Ok(finished),
-                Tried::Unreached => break,
-                Tried::Nothing => {}
+                BlockingTryResult::Found(finished) => return Ok(finished),
+                BlockingTryResult::Unreached => break,
+                BlockingTryResult::Nothing => {}
             }
             let turn = tokio::select! {
                 biased;
                 end = &mut ended => return Err(end),
-                turn = next_turn(&current, &queues, &mut places) => turn,
+                turn = next_wake_up(&current, &queues, &mut places) => turn,
                 Some(()) = &mut retry => {
                     tried = try_command(current(), task.clone()).await;
                     retry.set(next_retry());
@@ -405,8 +410,8 @@ pub async fn wait<E>(
                 woken.args = (waits.alone)(&task.call(), key);
             }
             tried = try_command(current(), woken).await;
-            if matches!(tried, Tried::Nothing) {
-                places.0[place].wait();
+            if matches!(tried, BlockingTryResult::Nothing) {
+                places.0[place].register_wake_up();
                 pause = REQUEUE_BACKOFF.0;
             }
         }
@@ -420,20 +425,20 @@ pub async fn wait<E>(
 }
 
 /// Waits until the blocked client is woken. Returns `None` if it loses its queue position or a key changes coordinator.
-async fn next_turn(
+async fn next_wake_up(
     current: &impl Fn() -> Arc<Coordinator>,
     queues: &Queues,
-    places: &mut Places,
+    places: &mut WaitRegistrations,
 ) -> Option<(usize, Option<usize>)> {
     loop {
         let mut moved = pin!(queues.moved.notified());
         moved.as_mut().enable();
-        if !current().waiters.are_right(places) {
+        if !current().waiters.is_queued_at_coordinators(places) {
             return None;
         }
         tokio::select! {
             biased;
-            turn = places.turn() => return turn,
+            turn = places.await_wake_up() => return turn,
             () = moved => {}
         }
     }
@@ -441,21 +446,30 @@ async fn next_turn(
 
 impl BlockedClients for Waiters {
     fn any(&self) -> bool {
-        self.queues.any()
+        self.queues.has_waiters()
     }
 
     fn is_awaited(&self, db: Db, call: &Call) -> bool {
-        self.queues.any()
+        self.queues.has_waiters()
             && call
                 .keys()
-                .any(|key| !self.queues.of_key(db, key).is_empty())
+                .any(|key| !self.queues.queues_of_key(db, key).is_empty())
     }
 
-    fn serve_before_reply(self: Arc<Self>, fed: FedKeys, waits: bool, started: Started) -> Started {
+    fn serve_before_reply(
+        self: Arc<Self>,
+        fed: ReadyKeys,
+        waits: bool,
+        started: Started,
+    ) -> Started {
         let wanted = match fed {
-            FedKeys::Heads(heads) => self.wanted_of(heads),
-            FedKeys::AllIn(region) => {
-                let all = self.queues.all().into_iter().map(|(wanted, _)| wanted);
+            ReadyKeys::Heads(heads) => self.queues_of_heads(heads),
+            ReadyKeys::AllIn(region) => {
+                let all = self
+                    .queues
+                    .all_with_fingerprints()
+                    .into_iter()
+                    .map(|(wanted, _)| wanted);
                 all.filter(|(db, key, _)| self.core.region_of(*db, key) == region)
                     .collect()
             }
@@ -470,7 +484,7 @@ impl BlockedClients for Waiters {
                 let served = self.serve(wanted, !waits);
                 Box::pin(async move {
                     served.await;
-                    this.core.committed(finished, ticket).await
+                    this.core.await_commit(finished, ticket).await
                 })
             }
             Started::Later(later) => Box::pin(async move {

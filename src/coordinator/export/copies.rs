@@ -11,10 +11,10 @@ use crate::base::timeouts;
 use crate::causality::Clock;
 use crate::coordinator::Coordinator;
 use crate::env::blocking;
-use crate::replica::Copied;
+use crate::replica::RegionCopy;
 
 /// How often a replica checks whether it has applied the last steps before a cut.
-const POLL: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Point-in-time copies of all regions of this node. The store retains their data until they are dropped.
 pub(crate) struct ReplicaCopy {
@@ -22,7 +22,7 @@ pub(crate) struct ReplicaCopy {
     /// the same order.
     pub(crate) serial: u64,
     /// The regions that have any history, in ascending order.
-    pub(crate) regions: Vec<(Region, Copied)>,
+    pub(crate) regions: Vec<(Region, RegionCopy)>,
 }
 
 impl ReplicaCopy {
@@ -48,12 +48,12 @@ impl ReplicaCopy {
     }
 
     /// Removes and returns the copy that this node took for the cut with this id.
-    pub(crate) fn of_cut(coordinator: &Coordinator, number: u64) -> Option<ReplicaCopy> {
+    pub(crate) fn take_from_cut(coordinator: &Coordinator, number: u64) -> Option<ReplicaCopy> {
         coordinator.feeds.take_copy(number)
     }
 
     /// Returns the regions whose copy has every step of the region's clock in `clocks`.
-    pub(super) fn covering(&self, clocks: &[(Region, Clock)]) -> Vec<Region> {
+    pub(super) fn up_to_date_regions(&self, clocks: &[(Region, Clock)]) -> Vec<Region> {
         let is_covered = |(region, clock): &&(Region, Clock)| {
             let found = self.regions.binary_search_by_key(region, |it| it.0);
             found.is_ok_and(|at| self.regions[at].1.known.clock.covers(clock))
@@ -82,12 +82,13 @@ pub(super) async fn await_clocks(coordinator: &Arc<Coordinator>, clocks: &[(Regi
     let deadline = Instant::now() + timeouts::node::replica_lag(coordinator.timeout());
     let mut behind = clocks.to_vec();
     behind.retain(|(region, _)| {
-        coordinator.replica().knows(*region) && coordinator.view().load().owns_region(*region)
+        coordinator.replica().is_valid_region(*region)
+            && coordinator.view().load().owns_region(*region)
     });
     loop {
         let replica = coordinator.replica().clone();
         let compare = move || {
-            behind.retain(|(region, clock)| !replica.reclaimer().covers(*region, clock));
+            behind.retain(|(region, clock)| !replica.reclaimer().clock_covers(*region, clock));
             behind
         };
         behind = blocking(&**coordinator.env(), compare)
@@ -96,6 +97,6 @@ pub(super) async fn await_clocks(coordinator: &Arc<Coordinator>, clocks: &[(Regi
         if behind.is_empty() || Instant::now() >= deadline {
             return;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

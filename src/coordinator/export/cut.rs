@@ -26,11 +26,11 @@ use crate::commands::node::follow::Follower;
 use crate::coordinator::Coordinator;
 use crate::peer::{FeedPlan, FeedStep, FetchRequest, Response};
 use crate::replication::shared::fetch::{PartError, PartReader};
-use crate::replication::step::scanner::{ScanScope, is_asked};
+use crate::replication::step::scanner::{ScanScope, is_in_scope};
 use crate::resp::Reply;
 
 /// The pauses between attempts, in milliseconds. Together they outlast the failover of a node that has just died.
-const PAUSES_MS: [u64; 6] = [250, 500, 750, 1_500, 2_500, 2_500];
+const RETRY_PAUSES_MS: [u64; 6] = [250, 500, 750, 1_500, 2_500, 2_500];
 /// The number of pauses after which a cluster that lacks owners is no longer expected to regain them.
 const PAUSES_FOR_OWNERS: usize = 3;
 
@@ -54,7 +54,7 @@ pub(crate) struct ClusterCut {
     asked: Vec<NodeId>,
 }
 
-type Shares = BTreeMap<NodeId, Vec<Partition>>;
+type PartitionsByNode = BTreeMap<NodeId, Vec<Partition>>;
 
 impl Purpose<'_> {
     fn scope(self) -> ScanScope {
@@ -64,7 +64,7 @@ impl Purpose<'_> {
         }
     }
 
-    fn open(self, partitions: Vec<Partition>) -> FeedStep {
+    fn open_request(self, partitions: Vec<Partition>) -> FeedStep {
         match self {
             Purpose::Export(_, wants) => FeedStep::Open(FeedPlan {
                 partitions,
@@ -100,7 +100,7 @@ impl ClusterCut {
             tracing::debug!(%error, "a snapshot of the cluster failed");
             let is_hopeless = tried >= PAUSES_FOR_OWNERS
                 && matches!(error, ExportError::Owners(_) | ExportError::TooMany);
-            let Some(pause) = PAUSES_MS.get(tried).filter(|_| !is_hopeless) else {
+            let Some(pause) = RETRY_PAUSES_MS.get(tried).filter(|_| !is_hopeless) else {
                 return Err(error);
             };
             sleep(Duration::from_millis(*pause)).await;
@@ -115,11 +115,12 @@ impl ClusterCut {
         coordinator: &Arc<Coordinator>,
         purpose: Purpose<'_>,
     ) -> Result<ClusterCut, ExportError> {
-        let shares = shares_of(coordinator, purpose.scope())?;
+        let shares = partitions_by_coordinator(coordinator, purpose.scope())?;
         let nodes: Vec<NodeId> = {
             let view = coordinator.view().load();
             let is_backup = matches!(purpose, Purpose::Backup);
-            let takes_part = |it: &NodeId| shares.contains_key(it) || is_backup && view.counts(*it);
+            let takes_part =
+                |it: &NodeId| shares.contains_key(it) || is_backup && view.counts_in_quorum(*it);
             view.nodes.keys().copied().filter(takes_part).collect()
         };
         let mut cut = ClusterCut {
@@ -129,7 +130,7 @@ impl ClusterCut {
             nodes,
             holders: Vec::new(),
         };
-        let open = |node| purpose.open(shares.get(&node).cloned().unwrap_or_default());
+        let open = |node| purpose.open_request(shares.get(&node).cloned().unwrap_or_default());
         cut.ask_each(&shares, coordinator.timeout(), open).await?;
         // Lock the nodes in the same order as transactions do, to avoid deadlocks.
         let mut held = Vec::new();
@@ -141,7 +142,7 @@ impl ClusterCut {
             Purpose::Backup => cut.copy_replicas(&shares, held).await?,
         }
         try_join_all(shares.keys().map(|node| cut.ask(*node, FeedStep::Release))).await?;
-        if shares_of(coordinator, purpose.scope())? != shares {
+        if partitions_by_coordinator(coordinator, purpose.scope())? != shares {
             return Err(ExportError::LayoutChanged);
         }
         Ok(cut)
@@ -151,12 +152,12 @@ impl ClusterCut {
     /// replies to [`FeedStep::Hold`].
     async fn copy_replicas(
         &mut self,
-        shares: &Shares,
+        shares: &PartitionsByNode,
         held: Vec<Reply>,
     ) -> Result<(), ExportError> {
         let mut clocks = Vec::new();
         for reply in held {
-            clocks.extend(decoded::<Vec<(Region, Clock)>>(reply)?);
+            clocks.extend(decode_reply::<Vec<(Region, Clock)>>(reply)?);
         }
         let limit = timeouts::node::replica_snapshot(self.coordinator.timeout());
         let copy = |_| FeedStep::CutBackup(clocks.clone());
@@ -164,7 +165,7 @@ impl ClusterCut {
         let mut holders: BTreeMap<Region, Vec<NodeId>> =
             clocks.iter().map(|it| (it.0, Vec::new())).collect();
         for (node, reply) in self.nodes.iter().zip(replies) {
-            for region in decoded::<Vec<Region>>(reply)? {
+            for region in decode_reply::<Vec<Region>>(reply)? {
                 holders.entry(region).or_default().push(*node);
             }
         }
@@ -176,7 +177,7 @@ impl ClusterCut {
     /// left out if it fails, or takes longer than `limit`.
     async fn ask_each(
         &mut self,
-        shares: &Shares,
+        shares: &PartitionsByNode,
         limit: Duration,
         step: impl Fn(NodeId) -> FeedStep,
     ) -> Result<Vec<Reply>, ExportError> {
@@ -222,7 +223,7 @@ impl Drop for ClusterCut {
     }
 }
 
-fn decoded<T: Wire>(reply: Reply) -> Result<T, ExportError> {
+fn decode_reply<T: Wire>(reply: Reply) -> Result<T, ExportError> {
     match reply {
         Reply::Bulk(bytes) => T::from_bytes(bytes).map_err(|_| ExportError::Lost),
         _ => Err(ExportError::Lost),
@@ -230,15 +231,21 @@ fn decoded<T: Wire>(reply: Reply) -> Result<T, ExportError> {
 }
 
 /// Returns the partitions of `scope`, grouped by coordinator.
-fn shares_of(coordinator: &Coordinator, scope: ScanScope) -> Result<Shares, ExportError> {
+fn partitions_by_coordinator(
+    coordinator: &Coordinator,
+    scope: ScanScope,
+) -> Result<PartitionsByNode, ExportError> {
     let view = coordinator.view().load();
-    let mut shares = Shares::new();
+    let mut shares = PartitionsByNode::new();
     let partitions = view.ring.partitions();
-    for partition in partitions.iter().filter(|at| is_asked(scope, &view, *at)) {
+    for partition in partitions
+        .iter()
+        .filter(|at| is_in_scope(scope, &view, *at))
+    {
         let mut regions = hold::regions_of(coordinator, partition);
         let node = view
             .coordinator(partition)
-            .filter(|_| regions.all(|region| hold::has_owners(coordinator, &view, region)))
+            .filter(|_| regions.all(|region| hold::has_enough_owners(coordinator, &view, region)))
             .ok_or(ExportError::Owners(partition.0))?;
         shares.entry(node).or_default().push(partition);
     }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::copies::{self, ReplicaCopy};
-use super::hold::{Hold, check_owners, regions_of};
+use super::hold::{CommandPause, check_owners, regions_of};
 use super::records::{Records, decode_row};
 use super::{CHUNK_BYTES, ExportError};
 use crate::base::id::{Partition, Region};
@@ -22,18 +22,17 @@ use crate::env::blocking;
 use crate::model::{Fault, View};
 use crate::peer::{FeedPlan, FeedStep};
 use crate::rdb::write::RdbVersion;
-use crate::replica::{Pinned, Tap};
+use crate::replica::{RegionPin, Tap};
 use crate::replication::CoordinatorCore;
 use crate::replication::shared::fetch::SourceTable;
-use crate::replication::shared::gate::Gate;
 use crate::replication::step::sloppy;
 use crate::resp::Reply;
 
 /// The maximum number of exports that a node serves at once. Each keeps the store from dropping old tables, and may buffer
-/// [`TAP_BYTES`] of changes.
+/// [`MAX_UNSENT_CHANGE_BYTES`] of changes.
 pub(super) const MAX_FEEDS: usize = 8;
 /// The memory limit for an export's unsent changes. It equals Redis' default output buffer limit for a replica.
-const TAP_BYTES: usize = 256 << 20;
+const MAX_UNSENT_CHANGE_BYTES: usize = 256 << 20;
 
 type FeedTable = SourceTable<Arc<Feed>, MAX_FEEDS>;
 
@@ -74,13 +73,13 @@ struct Feed {
     plan: Option<FeedPlan>,
     /// The regions that this node coordinates in the cut.
     regions: Vec<Region>,
-    hold: Mutex<Option<Hold>>,
+    hold: Mutex<Option<CommandPause>>,
     /// The data that remains to be exported. Lock it only on threads that may block.
     output: Mutex<Output>,
     copy: Mutex<Option<ReplicaCopy>>,
     /// Keeps handoff from dropping a region before it is copied for a backup. The node that received the region may have copied
     /// its own regions just before, in which case neither copy would contain it.
-    _pinned: Vec<Pinned>,
+    _pinned: Vec<RegionPin>,
 }
 
 #[derive(Default)]
@@ -111,19 +110,21 @@ pub(crate) async fn run_feed_step(
         FeedStep::OpenBackup(partitions) => {
             open_feed(coordinator, number, partitions, None).await?;
         }
-        FeedStep::Hold => return hold_writes(coordinator, &feed?).await,
-        FeedStep::Cut => return work_on(coordinator, feed?, Feed::cut).await,
+        FeedStep::Hold => return pause_writes(coordinator, &feed?).await,
+        FeedStep::Cut => return run_blocking(coordinator, feed?, Feed::take_snapshot).await,
         FeedStep::CutBackup(clocks) => return copy_regions(coordinator, &feed?, &clocks).await,
         FeedStep::Release => {
             let hold = feed?.hold.lock().take();
             hold.ok_or(ExportError::Slow)?.release(coordinator).await?;
         }
-        FeedStep::Measure => return work_on(coordinator, feed?, |feed, _| feed.measure()).await,
-        FeedStep::Read => return work_on(coordinator, feed?, Feed::read).await,
+        FeedStep::Measure => {
+            return run_blocking(coordinator, feed?, |feed, _| feed.measure()).await;
+        }
+        FeedStep::Read => return run_blocking(coordinator, feed?, Feed::read).await,
         FeedStep::Keep => {
             let feed = open.touch(number).ok_or(ExportError::Lost)?;
             // End the export if the store has failed, since an open snapshot prevents reopening the store.
-            coordinator.replica().intake().check_sound()?;
+            coordinator.replica().intake().check_operational()?;
             if feed.plan()?.changes {
                 check_owners(coordinator, &feed.regions)?;
             }
@@ -144,7 +145,7 @@ async fn open_feed(
         regions.extend(regions_of(coordinator, partition));
     }
     regions.sort_unstable();
-    Hold::prepare(coordinator, &regions).await?;
+    CommandPause::prepare(coordinator, &regions).await?;
     let (feeds, replica) = (&coordinator.feeds, coordinator.replica());
     let (table, _pinned) = match plan {
         Some(_) => (&feeds.exports, Vec::new()),
@@ -172,11 +173,11 @@ async fn open_feed(
 }
 
 /// Pauses writes for the snapshot. For a backup, returns the clocks that the other owners have to reach.
-async fn hold_writes(
+async fn pause_writes(
     coordinator: &Arc<Coordinator>,
     feed: &Arc<Feed>,
 ) -> Result<Reply, ExportError> {
-    let hold = Hold::begin(coordinator, &feed.regions).await?;
+    let hold = CommandPause::begin(coordinator, &feed.regions).await?;
     *feed.hold.lock() = Some(hold);
     // Even if the cut stalls, resume before the nodes that forwarded writes time out. A single node has none to consider.
     if !coordinator.view().load().is_alone() {
@@ -208,12 +209,12 @@ async fn copy_regions(
     copies::await_clocks(coordinator, clocks).await;
     let copy = ReplicaCopy::take(coordinator).await?;
     check_owners(coordinator, &feed.regions)?;
-    let covered = copy.covering(clocks);
+    let covered = copy.up_to_date_regions(clocks);
     *feed.copy.lock() = Some(copy);
     Ok(Reply::Bulk(covered.to_bytes()))
 }
 
-async fn work_on(
+async fn run_blocking(
     coordinator: &Arc<Coordinator>,
     feed: Arc<Feed>,
     work: fn(&Feed, &CoordinatorCore) -> Result<Reply, ExportError>,
@@ -243,11 +244,13 @@ impl Feed {
         self.plan.as_ref().ok_or(ExportError::Lost)
     }
 
-    fn cut(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
+    fn take_snapshot(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
         let (replica, plan) = (coordinator.replica(), self.plan()?);
-        let tap = plan
-            .changes
-            .then(|| replica.taps().open(&plan.partitions, TAP_BYTES));
+        let tap = plan.changes.then(|| {
+            replica
+                .taps()
+                .open(&plan.partitions, MAX_UNSENT_CHANGE_BYTES)
+        });
         let mut first = Vec::new();
         let mut second = Vec::new();
         for region in self.regions.iter().filter(|_| plan.snapshot) {
@@ -347,7 +350,7 @@ fn changes_of(
     // changes.
     view.cell(b"")?;
     let mut changes = Changes::new(version);
-    for (head, dirty) in tap.take(region)? {
+    for (head, dirty) in tap.take_dirty_keys(region)? {
         changes.add(view, &decode_row(&head)?.key, &dirty)?;
     }
     Ok(changes)

@@ -13,27 +13,27 @@ use crate::cluster::ClusterView;
 use crate::coordinator::Coordinator;
 use crate::replication::CoordinatorCore;
 use crate::replication::repair::sync::CatchUpError;
-use crate::replication::shared::gate::Closed;
-use crate::replication::shared::quorum::to_meet_all;
+use crate::replication::shared::gate::WritePauseGuard;
+use crate::replication::shared::quorum::owners_to_meet_write_quorums;
 pub(crate) use crate::replication::step::locks::{Guard, KeyIds, Mode};
 use crate::replication::step::{entry, takeover};
 
 /// Pauses this node's commands while it exists.
-pub(super) struct Hold {
-    _closed: Closed,
+pub(super) struct CommandPause {
+    _closed: WritePauseGuard,
     _guard: Guard,
     /// The terms under which this node had applied all committed steps when the pause began.
     terms: Vec<(Region, Term)>,
 }
 
-impl Hold {
+impl CommandPause {
     /// Takes the regions over and catches up, so that the pause need not wait for that.
     pub(super) async fn prepare(
         coordinator: &Arc<Coordinator>,
         regions: &[Region],
     ) -> Result<(), ExportError> {
         check_owners(coordinator, regions)?;
-        if !takeover::await_settled(coordinator.steps(), regions).await {
+        if !takeover::await_earlier_steps_applied(coordinator.steps(), regions).await {
             return Err(CatchUpError::TooMuch.into());
         }
         Ok(coordinator.syncs().catch_up(regions).await?)
@@ -43,13 +43,13 @@ impl Hold {
     pub(super) async fn begin(
         coordinator: &Arc<Coordinator>,
         regions: &[Region],
-    ) -> Result<Hold, ExportError> {
+    ) -> Result<CommandPause, ExportError> {
         let (steps, deadline) = (coordinator.steps(), Instant::now() + coordinator.timeout());
         let guard = entry::lock(&steps, KeyIds::new(), Mode::Everything, deadline).await;
-        Ok(Hold {
+        Ok(CommandPause {
             _guard: guard.ok_or(ExportError::Slow)?,
             _closed: coordinator.gate().close(),
-            terms: takeover::settled_terms(&steps, regions).ok_or(ExportError::Unsettled)?,
+            terms: takeover::fully_applied_terms(&steps, regions).ok_or(ExportError::Unsettled)?,
         })
     }
 
@@ -60,7 +60,7 @@ impl Hold {
     ) -> Result<(), ExportError> {
         let terms = std::mem::take(&mut self.terms);
         drop(self);
-        let is_confirmed = takeover::confirm(coordinator.steps(), &terms).await;
+        let is_confirmed = takeover::confirm_terms(coordinator.steps(), &terms).await;
         is_confirmed.then_some(()).ok_or(ExportError::Unsettled)
     }
 }
@@ -78,22 +78,32 @@ pub(super) fn regions_of(
 
 /// Returns whether enough owners of a region are up to know all its acknowledged writes and committed steps. Stand-ins do not
 /// count, because they lack keys written before the outage.
-pub(super) fn has_owners(core: &CoordinatorCore, view: &ClusterView, region: Region) -> bool {
+pub(super) fn has_enough_owners(
+    core: &CoordinatorCore,
+    view: &ClusterView,
+    region: Region,
+) -> bool {
     let owners = view.ring.owners_of(region);
     let needed = match owners.len() {
         // Every step is stored on both of two owners.
-        2 => to_meet_all(2, core.quorums().write_of(region.db).into()),
+        2 => owners_to_meet_write_quorums(2, core.quorums().configured_w(region.db).into()),
         count => count / 2 + 1,
     };
-    owners.iter().filter(|owner| view.counts(**owner)).count() >= needed
+    owners
+        .iter()
+        .filter(|owner| view.counts_in_quorum(**owner))
+        .count()
+        >= needed
 }
 
 /// Fails unless this node owns each region, and enough of its owners are up.
 pub(super) fn check_owners(core: &CoordinatorCore, regions: &[Region]) -> Result<(), ExportError> {
-    core.replica().intake().check_sound()?;
+    core.replica().intake().check_operational()?;
     let view = core.view().load();
     let speaks_for = |region: Region| {
-        core.replica().knows(region) && view.owns_region(region) && has_owners(core, &view, region)
+        core.replica().is_valid_region(region)
+            && view.owns_region(region)
+            && has_enough_owners(core, &view, region)
     };
     let lacking = regions.iter().find(|region| !speaks_for(**region));
     lacking.map_or(Ok(()), |region| {

@@ -37,7 +37,7 @@ use crate::resp::parts::items;
 /// The approximate size of an export chunk. It is small because replicated writes share the connection.
 const CHUNK_BYTES: usize = 256 << 10;
 /// The interval between keepalive messages to the nodes that supply an export.
-const KEEP_EVERY: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a cut cannot be taken, or an export cannot continue.
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +91,7 @@ pub struct Export {
 
 /// One pass that reads from every node of an export. The first pass yields the snapshot; each later pass yields the changes since
 /// the previous one, including all that were made before it began.
-pub struct Round<'a> {
+pub struct ExportPass<'a> {
     export: &'a Export,
     sources: &'a [NodeId],
 }
@@ -127,17 +127,17 @@ impl Export {
 
     /// Returns a reader that fetches the export's data from each node in turn: the snapshot on the first call, and new changes on
     /// later calls. The previous reader must have been read to its end.
-    pub fn round(&self) -> Round<'_> {
-        Round {
+    pub fn next_pass(&self) -> ExportPass<'_> {
+        ExportPass {
             export: self,
             sources: &self.cut.nodes,
         }
     }
 
     /// Sends keepalives to all nodes of the export until one fails, and returns that error.
-    pub async fn keep(&self) -> ExportError {
+    pub async fn keep_alive(&self) -> ExportError {
         loop {
-            sleep(KEEP_EVERY).await;
+            sleep(KEEPALIVE_INTERVAL).await;
             if let Err(error) = self.cut.ask_all(FeedStep::Keep).await {
                 return error;
             }
@@ -145,7 +145,7 @@ impl Export {
     }
 }
 
-impl Round<'_> {
+impl ExportPass<'_> {
     /// Returns the export's next chunk, which may be empty, or `None` once every source node has finished its snapshot or current
     /// batch of changes.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {

@@ -62,7 +62,7 @@ impl Records {
         encoder.add(&first, Arc::new(cell))?;
         while let Some(read) = self
             .rows
-            .next_if(|read| !matches!(read, Ok((row, _)) if !RowKey::is_of(row, &head)))
+            .next_if(|read| !matches!(read, Ok((row, _)) if !RowKey::belongs_to_key(row, &head)))
         {
             let (row, cell) = read?;
             encoder.add(&row, Arc::new(cell))?;

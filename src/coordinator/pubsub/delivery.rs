@@ -20,7 +20,7 @@ use crate::peer::{BatchPosition, ClientRequest, Request, Response};
 use crate::replication::CoordinatorCore;
 
 /// The memory overhead charged per batch.
-const BATCH_BYTES: usize = 256;
+const BATCH_OVERHEAD_BYTES: usize = 256;
 
 /// The batches that peers have not confirmed.
 pub(super) struct Outboxes {
@@ -74,37 +74,45 @@ impl Outboxes {
             outbox.push(env, Bytes::new());
         }
         if !std::mem::replace(&mut outbox.has_task, true) {
-            let confirming = self.clone().confirm(peer, outbox.position.series);
+            let confirming = self
+                .clone()
+                .resend_until_confirmed(peer, outbox.position.series);
             env.spawn(Box::pin(confirming));
         }
     }
 
     /// Awaits the answers of a peer and resends batches, until all are confirmed or the outbox is gone.
-    async fn confirm(self: Arc<Self>, peer: NodeId, series: u64) {
+    async fn resend_until_confirmed(self: Arc<Self>, peer: NodeId, series: u64) {
         let env = &**self.core.env();
-        while let Some((number, call)) = self.with(peer, series, Outbox::next_call).flatten() {
+        while let Some((number, call)) = self.with_outbox(peer, series, Outbox::next_call).flatten()
+        {
             match call.await {
                 Ok(Response::Number(next)) if next > number => {
-                    self.with(peer, series, |it| it.note_confirmed(env, next));
+                    self.with_outbox(peer, series, |it| it.note_confirmed(env, next));
                 }
                 _ => {
-                    self.with(peer, series, Outbox::interrupt);
+                    self.with_outbox(peer, series, Outbox::interrupt);
                     sleep(RESEND_MESSAGES).await;
-                    self.forget_ended_runs();
-                    self.with(peer, series, |it| it.send_from(env, 0..1));
+                    self.drop_stale_outboxes();
+                    self.with_outbox(peer, series, |it| it.send_from(env, 0..1));
                 }
             }
         }
     }
 
-    fn with<T>(&self, peer: NodeId, series: u64, work: impl FnOnce(&mut Outbox) -> T) -> Option<T> {
+    fn with_outbox<T>(
+        &self,
+        peer: NodeId,
+        series: u64,
+        work: impl FnOnce(&mut Outbox) -> T,
+    ) -> Option<T> {
         let mut peers = self.peers.lock();
         let outbox = peers.get_mut(&peer);
         outbox.filter(|it| it.position.series == series).map(work)
     }
 
     /// Drops the outboxes of peers that have restarted or left.
-    fn forget_ended_runs(&self) {
+    fn drop_stale_outboxes(&self) {
         let view = self.core.view().load();
         self.peers.lock().retain(|peer, outbox| {
             let standing = view.nodes.get(peer);
@@ -131,7 +139,7 @@ impl Outbox {
     }
 
     fn push(&mut self, env: &dyn Env, batch: Bytes) {
-        self.bytes += BATCH_BYTES + batch.len();
+        self.bytes += BATCH_OVERHEAD_BYTES + batch.len();
         self.kept.push_back(batch);
         if !self.is_interrupted {
             self.send_from(env, self.kept.len() - 1..self.kept.len());
@@ -156,7 +164,7 @@ impl Outbox {
         let Some(batch) = self.kept.pop_front() else {
             return false;
         };
-        self.bytes -= BATCH_BYTES + batch.len();
+        self.bytes -= BATCH_OVERHEAD_BYTES + batch.len();
         self.position.oldest += 1;
         true
     }
@@ -192,7 +200,7 @@ impl Outbox {
 
 /// How far a peer's batches have been received.
 #[derive(Default)]
-pub(super) struct Received {
+pub(super) struct ReceivedBatches {
     series: u64,
     /// The number of the batch that is due.
     pub(super) next: u64,
@@ -207,8 +215,8 @@ pub(super) struct Arrival {
     pub(super) is_due: bool,
 }
 
-impl Received {
-    pub(super) fn note(&mut self, position: BatchPosition) -> Arrival {
+impl ReceivedBatches {
+    pub(super) fn record_arrival(&mut self, position: BatchPosition) -> Arrival {
         if std::mem::replace(&mut self.series, position.series) != position.series {
             self.next = position.confirmed;
         }

@@ -6,19 +6,12 @@
 use std::sync::atomic::Ordering;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use parking_lot::MutexGuard;
 
 use super::Publisher;
-use crate::base::id::{Db, Region};
-use crate::base::timeouts::replication::PUBLISH_TURN;
-use crate::commands::events::{self, Classes, Event};
+use crate::base::id::Db;
+use crate::commands::events::{Classes, Event};
 use crate::commands::node::pubsub::News;
-use crate::metrics;
-use crate::model::{Draft, Fault, View};
-use crate::replication::Task;
-use crate::replication::shared::effects::{MessageBatch, ScriptLines};
 use crate::replication::shared::hooks::Subscribers;
-use crate::replication::shared::transaction;
 
 impl Publisher {
     /// Appends an event's message for each channel that is enabled.

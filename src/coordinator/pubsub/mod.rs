@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use self::delivery::{Outboxes, Received};
+use self::delivery::{Outboxes, ReceivedBatches};
 use self::of_steps::StepsWithMessages;
 use self::publish::Audience;
 use crate::base::id::NodeId;
@@ -30,7 +30,7 @@ pub struct Publisher {
     /// The bytes of `MONITOR` lines that peers have not yet acknowledged.
     unconfirmed_lines: Arc<Budget>,
     outboxes: Arc<Outboxes>,
-    received: Mutex<BTreeMap<NodeId, Received>>,
+    received: Mutex<BTreeMap<NodeId, ReceivedBatches>>,
     steps: Mutex<StepsWithMessages>,
 }
 

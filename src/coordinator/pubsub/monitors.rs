@@ -17,13 +17,13 @@ use crate::peer::{Request, Response, ServerRequest};
 use crate::replication::shared::effects::LINE_BYTES;
 
 /// The longest line that is sent to a peer.
-const LONGEST: usize = 64 << 10;
+const MAX_LINE_BYTES: usize = 64 << 10;
 /// The maximum number of lines per request.
-const AT_ONCE: usize = 16;
+const MAX_LINES_PER_REQUEST: usize = 16;
 
 impl Publisher {
     /// Shows lines to the monitors of all nodes.
-    pub(crate) fn show(&self, lines: &[Bytes]) {
+    pub(crate) fn send_to_monitors(&self, lines: &[Bytes]) {
         let Some(audience) = self.audience.get() else {
             return;
         };
@@ -32,7 +32,7 @@ impl Publisher {
         for &peer in view.nodes.keys() {
             if audience.subscribers().is_monitored_by(peer) && view.is_live(peer) {
                 lines
-                    .chunks(AT_ONCE)
+                    .chunks(MAX_LINES_PER_REQUEST)
                     .for_each(|lines| self.send_lines(peer, lines));
             }
         }
@@ -45,7 +45,7 @@ impl Publisher {
             );
             return;
         }
-        let lines: Vec<Bytes> = lines.iter().map(shortened).collect();
+        let lines: Vec<Bytes> = lines.iter().map(truncate_line).collect();
         let bytes = lines.iter().map(|line| LINE_BYTES + line.len()).sum();
         let share = self.unconfirmed_lines.force(bytes);
         let call = self
@@ -60,7 +60,7 @@ impl Publisher {
 
     /// Delays the response to a peer with monitors until it has received all earlier `MONITOR` lines. The lines use a separate
     /// connection, so a client's next command could otherwise appear before the commands of its script.
-    pub(crate) fn after_lines(
+    pub(crate) fn respond_after_monitor_lines(
         self: &Arc<Self>,
         peer: NodeId,
         answer: BoxFuture<'static, Response>,
@@ -85,8 +85,8 @@ impl Publisher {
     }
 }
 
-fn shortened(line: &Bytes) -> Bytes {
-    match line.split_at_checked(LONGEST) {
+fn truncate_line(line: &Bytes) -> Bytes {
+    match line.split_at_checked(MAX_LINE_BYTES) {
         Some((kept, rest @ [_, ..])) => {
             let note = format!("... ({} more bytes)\"", rest.len());
             [kept, note.as_bytes()].concat().into()

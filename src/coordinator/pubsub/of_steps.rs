@@ -14,13 +14,14 @@ use crate::base::id::NodeId;
 use crate::base::wire::Wire;
 use crate::cluster::NUMBERED_MESSAGES;
 use crate::model::intent::{Intent, Part, put_messages};
-use crate::replication::shared::effects::{MessageBatch, Noted};
+use crate::replication::shared::effects::{MessageBatch, PendingEffects};
 use crate::replication::shared::hooks::{StepMessages, Subscribers};
 
 /// The most messages and bytes that an intent carries. A step with more publishes them only from its coordinator.
-const MOST: (usize, usize) = (4_096, 256 << 10);
+const MAX_INTENT_MESSAGES: usize = 4_096;
+const MAX_INTENT_MESSAGE_BYTES: usize = 256 << 10;
 /// How many ids are remembered of each sender. Only the steps that were running when it failed can be repeated.
-const REMEMBERED: usize = 4_096;
+const MAX_IDS_PER_SENDER: usize = 4_096;
 
 /// What a node remembers of steps with messages.
 #[derive(Default)]
@@ -45,7 +46,7 @@ impl StepsWithMessages {
         if recent.set.insert(id) {
             recent.order.push_back(id);
         }
-        if recent.order.len() > REMEMBERED
+        if recent.order.len() > MAX_IDS_PER_SENDER
             && let Some(oldest) = recent.order.pop_front()
         {
             recent.set.remove(&oldest);
@@ -57,13 +58,13 @@ impl StepsWithMessages {
 impl StepMessages for Publisher {
     fn take_for_step(
         &self,
-        noted: &mut [Noted],
+        noted: &mut [PendingEffects],
         replies: &mut BytesMut,
         new_id: &dyn Fn() -> u64,
     ) -> MessageBatch {
         let count: usize = noted.iter().map(|it| it.events.len() + it.news.len()).sum();
         let mut batch = MessageBatch::default();
-        if count == 0 || count > MOST.0 {
+        if count == 0 || count > MAX_INTENT_MESSAGES {
             return batch;
         }
         for noted in noted {
@@ -73,8 +74,8 @@ impl StepMessages for Publisher {
             batch.news.append(&mut noted.news);
         }
         let sizes = batch.news.iter().map(|it| it.weight());
-        if sizes.sum::<usize>() <= MOST.1
-            && self.core.view().load().all_can(NUMBERED_MESSAGES)
+        if sizes.sum::<usize>() <= MAX_INTENT_MESSAGE_BYTES
+            && self.core.view().load().all_support(NUMBERED_MESSAGES)
             && batch.news.iter().any(|it| self.receivers(it) > 0)
         {
             batch.step = Some(new_id());

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::Publisher;
 use super::subscriber_counts::SubscriberCounts;
 use crate::base::id::{Db, NodeId};
-use crate::base::wire::{Wire, wire};
+use crate::base::wire::Wire;
 use crate::cluster::NUMBERED_MESSAGES;
 use crate::commands::Call;
 use crate::commands::core::call::int_reply;
@@ -22,12 +22,12 @@ use crate::commands::events::{Classes, Event};
 use crate::commands::node::pubsub::{Listening, News};
 use crate::metrics;
 use crate::peer::{BatchPosition, ClientRequest, Request, Response};
-use crate::replication::shared::effects::{MessageBatch, Noted};
+use crate::replication::shared::effects::{MessageBatch, PendingEffects};
 use crate::replication::shared::hooks::Subscribers;
 use crate::resp::Reply;
 
 /// The number of messages at which a series of events is sent on, which bounds the size of a request.
-const EVENTS_AT_ONCE: usize = 64;
+const EVENTS_PER_BATCH: usize = 64;
 
 /// The subscribers of this node.
 pub trait Audience: Send + Sync {
@@ -72,7 +72,7 @@ impl Publisher {
         // Deliver under the lock, since requests on an old and a new connection may be handled at the same time.
         let mut all = self.received.lock();
         let received = all.entry(from).or_default();
-        let arrival = received.note(position);
+        let arrival = received.record_arrival(position);
         if let Some(audience) = self.audience.get().filter(|_| arrival.follows_loss) {
             tracing::warn!(
                 "Disconnecting all subscribers: node {from} could not keep its messages until this node received them"
@@ -111,7 +111,7 @@ impl Publisher {
     }
 
     /// Returns the reply to a `PUBSUB` query for this node alone.
-    pub(crate) fn listening_here(&self, asked: &Listening) -> Reply {
+    pub(crate) fn query_local_subscriptions(&self, asked: &Listening) -> Reply {
         self.audience
             .get()
             .map_or(Reply::Array(Vec::new()), |audience| {
@@ -121,23 +121,21 @@ impl Publisher {
 
     /// Answers `PUBSUB NUMSUB` without waiting, from the counts that the peers have sent.
     pub(crate) fn count_subscribers(&self, asked: &Listening, mode: ClientMode) -> Reply {
-        let mut answers = vec![self.listening_here(asked)];
+        let mut answers = vec![self.query_local_subscriptions(asked)];
         if let (Listening::Numbers { shard, channels }, Some(audience), ClientMode::Standalone) =
             (asked, self.audience.get(), mode)
         {
             let (counts, view) = (audience.subscribers(), self.core.view().load());
-            answers.push(Reply::array(
-                channels
-                    .iter()
-                    .map(|name| int_reply(counts.of_channel(&view, *shard, name))),
-            ));
+            answers.push(Reply::array(channels.iter().map(|name| {
+                int_reply(counts.peer_channel_subscribers(&view, *shard, name))
+            })));
         }
         asked.combine(answers)
     }
 
     /// Combines the replies of all live nodes to a `PUBSUB` query. Nodes that time out are omitted.
-    pub(in crate::coordinator) async fn listening(&self, asked: &Listening) -> Reply {
-        let here = self.listening_here(asked);
+    pub(in crate::coordinator) async fn query_subscriptions(&self, asked: &Listening) -> Reply {
+        let here = self.query_local_subscriptions(asked);
         let request = Request::Client(ClientRequest::Listening(asked.clone()));
         let answers = self.core.ask_all(&request).await.into_iter();
         let answers = answers.filter_map(|answer| match answer {
@@ -148,7 +146,7 @@ impl Publisher {
     }
 
     /// Returns the `MONITOR` line for a script's command, if any node has monitors.
-    pub(crate) fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes> {
+    pub(crate) fn script_monitor_line(&self, db: Db, call: &Call) -> Option<Bytes> {
         self.audience.get()?.line_of_script(db, call)
     }
 }
@@ -158,12 +156,12 @@ impl Subscribers for Publisher {
         Classes(self.classes.load(Ordering::Relaxed))
     }
 
-    fn publish_noted(&self, noted: Noted) {
+    fn publish_effects(&self, noted: PendingEffects) {
         if noted.expired > 0 {
             metrics::EXPIRED_KEYS.add(noted.expired as u64);
         }
         if !noted.monitored.lines.is_empty() {
-            self.show(&noted.monitored.lines);
+            self.send_to_monitors(&noted.monitored.lines);
         }
         self.notify(noted.events);
         noted
@@ -176,7 +174,7 @@ impl Subscribers for Publisher {
         let mut batch = MessageBatch::default();
         for event in noted {
             self.add_messages_of(event, &mut batch.news);
-            if batch.news.len() >= EVENTS_AT_ONCE {
+            if batch.news.len() >= EVENTS_PER_BATCH {
                 self.publish_batch(&std::mem::take(&mut batch));
             }
         }
@@ -199,7 +197,7 @@ impl Subscribers for Publisher {
         let here = self.deliver_batch(view.me, batch);
         let encoded = LazyCell::new(|| batch.to_bytes());
         for (&peer, standing) in view.nodes.iter().filter(|(id, _)| **id != view.me) {
-            if view.can(peer, NUMBERED_MESSAGES) {
+            if view.supports(peer, NUMBERED_MESSAGES) {
                 let counts = self.audience.get().map(|it| it.subscribers());
                 let is_wanted = |news| counts.is_none_or(|it| it.receivers_on(peer, news) > 0);
                 let run = (peer, standing.member.incarnation);

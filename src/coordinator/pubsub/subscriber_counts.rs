@@ -26,27 +26,27 @@ type Counts = BTreeMap<Topic, usize>;
 /// The subscriber and monitor counts of this node and of its peers.
 #[derive(Default)]
 pub struct SubscriberCounts {
-    own: Mutex<Own>,
-    peers: RwLock<BTreeMap<NodeId, Received>>,
+    own: Mutex<LocalCounts>,
+    peers: RwLock<BTreeMap<NodeId, PeerCounts>>,
     /// Whether any peer may have monitors. Cached because every command checks it.
     is_monitored: AtomicBool,
 }
 
 #[derive(Default)]
-struct Own {
+struct LocalCounts {
     counts: Counts,
-    series: BTreeMap<NodeId, Series>,
+    series: BTreeMap<NodeId, UpdateSeries>,
 }
 
 /// The numbered sequence of subscriber count updates that is sent to one peer.
-struct Series {
+struct UpdateSeries {
     id: u64,
     sent: u64,
     unsent: BTreeSet<Topic>,
 }
 
 #[derive(Default)]
-struct Received {
+struct PeerCounts {
     /// The series id and sequence number that the peer's next update must have.
     next: (u64, u64),
     counts: Counts,
@@ -65,14 +65,14 @@ fn channel(is_shard: bool, name: &[u8]) -> Topic {
     }
 }
 
-fn weight(topic: &Topic) -> usize {
+fn topic_bytes(topic: &Topic) -> usize {
     match topic {
         Topic::Pattern { glob } => 16 + glob.len(),
         _ => 16,
     }
 }
 
-fn put(counts: &mut Counts, topic: Topic, count: usize) {
+fn set_count(counts: &mut Counts, topic: Topic, count: usize) {
     if count == 0 {
         counts.remove(&topic);
     } else {
@@ -82,8 +82,8 @@ fn put(counts: &mut Counts, topic: Topic, count: usize) {
 
 impl SubscriberCounts {
     /// Notes that a topic has gained or lost subscribers on this node.
-    pub(crate) fn change(&self, topic: Topic, by: isize) {
-        if weight(&topic) > UPDATE_BYTES {
+    pub(crate) fn adjust_count(&self, topic: Topic, by: isize) {
+        if topic_bytes(&topic) > UPDATE_BYTES {
             return;
         }
         let mut own = self.own.lock();
@@ -91,7 +91,7 @@ impl SubscriberCounts {
             series.unsent.insert(topic.clone());
         }
         let count = own.counts.get(&topic).copied().unwrap_or(0);
-        put(&mut own.counts, topic, count.saturating_add_signed(by));
+        set_count(&mut own.counts, topic, count.saturating_add_signed(by));
     }
 
     /// Sends all pending count changes to a peer. Returns early if it is unreachable.
@@ -128,7 +128,7 @@ impl SubscriberCounts {
                 // Copy the pattern, so that it does not keep the connection's read buffer alive.
                 *glob = Bytes::copy_from_slice(glob);
             }
-            put(&mut known.counts, topic, count);
+            set_count(&mut known.counts, topic, count);
         }
         if known.counts.contains_key(&Topic::Commands) {
             self.is_monitored.store(true, Ordering::Relaxed);
@@ -155,7 +155,12 @@ impl SubscriberCounts {
     }
 
     /// Returns how many clients of live peers have subscribed to a channel by its name.
-    pub(super) fn of_channel(&self, view: &ClusterView, is_shard: bool, name: &[u8]) -> usize {
+    pub(super) fn peer_channel_subscribers(
+        &self,
+        view: &ClusterView,
+        is_shard: bool,
+        name: &[u8],
+    ) -> usize {
         let (peers, topic) = (self.peers.read(), channel(is_shard, name));
         let live = peers.iter().filter(|(peer, _)| view.is_live(**peer));
         live.filter_map(|(_, it)| it.counts.get(&topic))
@@ -174,12 +179,12 @@ impl SubscriberCounts {
     }
 
     pub(crate) fn is_monitored_by(&self, peer: NodeId) -> bool {
-        let has_monitors = |it: &Received| it.counts.contains_key(&Topic::Commands);
+        let has_monitors = |it: &PeerCounts| it.counts.contains_key(&Topic::Commands);
         self.is_monitored() && self.peers.read().get(&peer).is_some_and(has_monitors)
     }
 }
 
-impl Received {
+impl PeerCounts {
     fn receivers(&self, news: &News) -> usize {
         let named = channel(news.shard, &news.channel);
         let fits = |topic: &Topic| {
@@ -194,10 +199,10 @@ impl Received {
     }
 }
 
-impl Own {
+impl LocalCounts {
     /// Returns the next batch of subscriber counts to send to `peer`, and whether it is the last one pending.
     fn next_update(&mut self, env: &dyn Env, peer: NodeId) -> (CountUpdate, bool) {
-        let series = self.series.entry(peer).or_insert_with(|| Series {
+        let series = self.series.entry(peer).or_insert_with(|| UpdateSeries {
             id: env.random(),
             sent: 0,
             unsent: self.counts.keys().cloned().collect(),
@@ -206,7 +211,7 @@ impl Own {
         while bytes < UPDATE_BYTES
             && let Some(topic) = series.unsent.pop_first()
         {
-            bytes += weight(&topic);
+            bytes += topic_bytes(&topic);
             let count = self.counts.get(&topic).copied().unwrap_or(0);
             counts.push((topic, count));
         }

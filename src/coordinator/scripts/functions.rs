@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::script::{OWN_QUORUM, ResolvedScript};
+use super::script::{INTERNAL_DB_QUORUM, ResolvedScript};
 use crate::base::glob;
 use crate::base::id::Db;
 use crate::base::timeouts::replication::{LIBRARIES_CACHED, LIBRARY_LOAD};
@@ -51,19 +51,19 @@ impl Library {
 }
 
 /// The libraries that this node has read, by name.
-type Known = BTreeMap<Bytes, Arc<Library>>;
+type LibrariesByName = BTreeMap<Bytes, Arc<Library>>;
 
 /// A node's cache of the function libraries.
 #[derive(Default)]
 pub struct Libraries {
-    kept: Mutex<Kept>,
+    kept: Mutex<LibraryCache>,
     /// Serializes library loads on this node, so that each checks names and memory against the result of the previous one.
     adding: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
-struct Kept {
-    known: Arc<Known>,
+struct LibraryCache {
+    known: Arc<LibrariesByName>,
     /// When the libraries were read; `None` if the cache has been invalidated since.
     read: Option<Instant>,
     /// Counts invalidations, to detect one that races with a reload.
@@ -72,7 +72,7 @@ struct Kept {
 
 impl Libraries {
     /// Invalidates the cache, so that the next use reloads the libraries.
-    pub fn expire(&self) {
+    pub fn invalidate(&self) {
         let mut kept = self.kept.lock();
         kept.read = None;
         kept.changes += 1;
@@ -80,12 +80,12 @@ impl Libraries {
 
     /// Returns the cached function libraries, and how many times the cache has been invalidated. The count lets a reload detect a
     /// concurrent invalidation.
-    fn known(&self) -> (Arc<Known>, u64) {
+    fn cached(&self) -> (Arc<LibrariesByName>, u64) {
         let kept = self.kept.lock();
         (kept.known.clone(), kept.changes)
     }
 
-    fn keep(&self, known: Arc<Known>, changes: u64) {
+    fn update_cache(&self, known: Arc<LibrariesByName>, changes: u64) {
         let mut kept = self.kept.lock();
         kept.read = (kept.changes == changes).then(Instant::now);
         kept.known = known;
@@ -93,13 +93,13 @@ impl Libraries {
 
     /// Returns how many libraries and functions there are.
     pub(crate) fn size(&self) -> (u64, u64) {
-        let (known, _) = self.known();
+        let (known, _) = self.cached();
         let functions: usize = known.values().map(|library| library.functions.len()).sum();
         (known.len() as u64, functions as u64)
     }
 
     /// Returns whether a background reload is due. Only one caller gets true.
-    fn is_due(&self) -> bool {
+    fn claim_due_reload(&self) -> bool {
         let mut kept = self.kept.lock();
         let due = kept
             .read
@@ -121,7 +121,7 @@ impl Libraries {
     }
 }
 
-fn find(known: &Known, name: &Bytes) -> Option<ResolvedScript> {
+fn find(known: &LibrariesByName, name: &Bytes) -> Option<ResolvedScript> {
     known.values().find_map(|library| {
         let function = library
             .functions
@@ -161,11 +161,11 @@ fn load(code: &Bytes) -> Result<Library, CommandError> {
 }
 
 /// Checks that a library fits within `maxmemory`, and that no other library uses its function names.
-fn fits(known: &Known, library: &Library) -> Result<(), Reply> {
+fn check_size_and_names(known: &LibrariesByName, library: &Library) -> Result<(), Reply> {
     let others = known.values().filter(|other| other.name != library.name);
     let bytes: usize = others.clone().map(|other| other.bytes()).sum();
     HEADROOM.check_kept(bytes + library.bytes())?;
-    match name_taken(known, library) {
+    match conflicting_function(known, library) {
         Some(taken) => {
             let name = String::from_utf8_lossy(&taken.name);
             Err(Reply::error(format!("ERR Function {name} already exists")))
@@ -175,7 +175,7 @@ fn fits(known: &Known, library: &Library) -> Result<(), Reply> {
 }
 
 /// Returns a function of another library whose name collides with a function in `library`.
-fn name_taken<'k>(known: &'k Known, library: &Library) -> Option<&'k Function> {
+fn conflicting_function<'k>(known: &'k LibrariesByName, library: &Library) -> Option<&'k Function> {
     let others = known.values().filter(|other| other.name != library.name);
     others.flat_map(|other| &other.functions).find(|other| {
         library
@@ -185,7 +185,7 @@ fn name_taken<'k>(known: &'k Known, library: &Library) -> Option<&'k Function> {
     })
 }
 
-fn exists(library: &Library) -> Reply {
+fn already_exists_error(library: &Library) -> Reply {
     Reply::error(format!(
         "ERR Library '{}' already exists",
         String::from_utf8_lossy(&library.name)
@@ -218,7 +218,7 @@ impl Libraries {
 
     /// Reloads the libraries in the background if the cache is old.
     pub(crate) fn refresh(&self, coordinator: &Arc<Coordinator>) {
-        if self.is_due() {
+        if self.claim_due_reload() {
             let shared = coordinator.clone();
             coordinator.env().spawn(Box::pin(async move {
                 drop(shared.libraries.read_libraries(&shared).await)
@@ -226,11 +226,14 @@ impl Libraries {
         }
     }
 
-    async fn read_libraries(&self, coordinator: &Arc<Coordinator>) -> Result<Arc<Known>, Finished> {
-        let (before, changes) = self.known();
+    async fn read_libraries(
+        &self,
+        coordinator: &Arc<Coordinator>,
+    ) -> Result<Arc<LibrariesByName>, Finished> {
+        let (before, changes) = self.cached();
         let read = coordinator
             .script_catalog()
-            .own(&[b"HGETALL", LIBRARIES_KEY])
+            .run_on_internal_db(&[b"HGETALL", LIBRARIES_KEY])
             .await;
         let fields = match read.reply {
             Reply::Map(fields) => fields,
@@ -240,7 +243,7 @@ impl Libraries {
             },
             _ => return Err(read),
         };
-        let mut known = Known::new();
+        let mut known = LibrariesByName::new();
         for field in fields {
             let (Reply::Bulk(name), Reply::Bulk(code)) = field else {
                 continue;
@@ -256,12 +259,12 @@ impl Libraries {
             }
         }
         let known = Arc::new(known);
-        self.keep(known.clone(), changes);
+        self.update_cache(known.clone(), changes);
         Ok(known)
     }
 
     /// Runs a `FUNCTION` subcommand.
-    pub(super) async fn about_functions(
+    pub(super) async fn run_subcommand(
         &self,
         coordinator: &Arc<Coordinator>,
         asked: AboutFunctions,
@@ -272,17 +275,17 @@ impl Libraries {
                 | AboutFunctions::Restore { .. }
                 | AboutFunctions::Delete(_)
         ) {
-            return self.run_subcommand(coordinator, asked, &[]).await;
+            return self.try_subcommand(coordinator, asked, &[]).await;
         }
         // These depend on the libraries that exist, so they start over if another node changes those meanwhile.
         let _turn = self.adding.lock().await;
         loop {
             let finished = match coordinator
-                .seen(Db::OWN, OWN_QUORUM, &[LIBRARIES_KEY.into()])
+                .fetch_fingerprints(Db::OWN, INTERNAL_DB_QUORUM, &[LIBRARIES_KEY.into()])
                 .await
             {
                 Ok(watched) => {
-                    self.run_subcommand(coordinator, asked.clone(), &watched)
+                    self.try_subcommand(coordinator, asked.clone(), &watched)
                         .await
                 }
                 Err(failed) => failed,
@@ -293,7 +296,7 @@ impl Libraries {
         }
     }
 
-    async fn run_subcommand(
+    async fn try_subcommand(
         &self,
         coordinator: &Arc<Coordinator>,
         asked: AboutFunctions,
@@ -329,8 +332,14 @@ impl Libraries {
             AboutFunctions::Stats => Ok(self.function_stats(coordinator, &known)),
             AboutFunctions::Dump => Ok(Reply::Bulk(dump(&known))),
             AboutFunctions::Restore { payload, policy } => {
-                self.restore(coordinator, watched, Known::clone(&known), &payload, policy)
-                    .await
+                self.restore(
+                    coordinator,
+                    watched,
+                    LibrariesByName::clone(&known),
+                    &payload,
+                    policy,
+                )
+                .await
             }
         };
         done.map_or_else(|failed| failed, Finished::reply)
@@ -353,7 +362,7 @@ impl Libraries {
             if present.is_some_and(|present| present.program.text == *code) {
                 continue;
             }
-            if replace || present.is_none() && name_taken(&known, &library).is_none() {
+            if replace || present.is_none() && conflicting_function(&known, &library).is_none() {
                 restored.written += 1;
                 wanted.push(code.clone());
             } else {
@@ -365,7 +374,7 @@ impl Libraries {
             self.restore(
                 coordinator,
                 &[],
-                Known::clone(&known),
+                LibrariesByName::clone(&known),
                 &payload,
                 Policy::Replace,
             )
@@ -378,16 +387,16 @@ impl Libraries {
         &self,
         coordinator: &Arc<Coordinator>,
         watched: &[WatchedKey],
-        known: &Known,
+        known: &LibrariesByName,
         code: &Bytes,
         replace: bool,
     ) -> Result<Reply, Finished> {
         let (name, _) = read_library(code).map_err(Reply::error)?;
         if let Some(there) = known.get(&name).filter(|_| !replace) {
-            return Err(exists(there).into());
+            return Err(already_exists_error(there).into());
         }
         let library = load(code)?;
-        fits(known, &library)?;
+        check_size_and_names(known, &library)?;
         self.change_libraries(
             coordinator,
             watched,
@@ -404,9 +413,9 @@ impl Libraries {
         watched: &[WatchedKey],
         commands: &[Arguments],
     ) -> Result<Reply, Finished> {
-        let change = transaction::task(
+        let change = transaction::exec_task(
             Db::OWN,
-            OWN_QUORUM,
+            INTERNAL_DB_QUORUM,
             watched,
             commands.iter().map(|args| (Db::OWN, args)),
         );
@@ -423,11 +432,11 @@ impl Libraries {
         }
     }
 
-    fn function_stats(&self, coordinator: &Coordinator, known: &Known) -> Reply {
+    fn function_stats(&self, coordinator: &Coordinator, known: &LibrariesByName) -> Reply {
         let running = coordinator
             .scripts
             .running()
-            .function()
+            .longest_running_function()
             .map_or(Reply::Nil, |running| {
                 let called = [Bytes::from_static(b"fcall"), running.name.clone()]
                     .into_iter()
@@ -456,7 +465,7 @@ impl Libraries {
         &self,
         coordinator: &Arc<Coordinator>,
         watched: &[WatchedKey],
-        mut known: Known,
+        mut known: LibrariesByName,
         payload: &Bytes,
         policy: Policy,
     ) -> Result<Reply, Finished> {
@@ -475,7 +484,7 @@ impl Libraries {
             known.remove(&library.name);
         }
         for library in libraries {
-            fits(&known, &library)?;
+            check_size_and_names(&known, &library)?;
             changes.push(command(&[
                 b"HSET",
                 LIBRARIES_KEY,
@@ -488,7 +497,7 @@ impl Libraries {
     }
 }
 
-fn list(known: &Known, pattern: Option<&Bytes>, with_code: bool) -> Reply {
+fn list(known: &LibrariesByName, pattern: Option<&Bytes>, with_code: bool) -> Reply {
     let fitting = known
         .values()
         .filter(|library| pattern.is_none_or(|p| glob::matches_nocase(p, &library.name)));
@@ -518,13 +527,13 @@ fn list(known: &Known, pattern: Option<&Bytes>, with_code: bool) -> Reply {
     }))
 }
 
-fn dump(known: &Known) -> Bytes {
+fn dump(known: &LibrariesByName) -> Bytes {
     functions_payload(known.values().map(|library| &library.program.text))
 }
 
 /// Parses a `FUNCTION DUMP` payload into the libraries' source code.
 fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, CommandError> {
-    const CUT: &str = "ERR failed loading the given functions payload";
+    const TRUNCATED_PAYLOAD_ERROR: &str = "ERR failed loading the given functions payload";
     let (body, _) = DumpPayload::verify(payload).map_err(|_| BAD_FOOTER)?;
     let mut at = 0;
     let mut codes = Vec::new();
@@ -532,7 +541,7 @@ fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, CommandError> {
         if body.get(at) != Some(&OPCODE) {
             return Err("ERR given type is not a function".into());
         }
-        let (text, next) = crate::rdb::read_string(body, at + 1).ok_or(CUT)?;
+        let (text, next) = crate::rdb::read_string(body, at + 1).ok_or(TRUNCATED_PAYLOAD_ERROR)?;
         codes.push(text);
         at = next;
     }
@@ -553,7 +562,7 @@ mod tests {
             Bytes::from(text)
         };
         let codes = [code("a", 0), code("b", 100), code("c", 20_000)];
-        let known: Known = codes
+        let known: LibrariesByName = codes
             .iter()
             .map(|code| load(code).unwrap())
             .map(|one| (one.name.clone(), one.into()))

@@ -10,7 +10,7 @@ use crate::coordinator::tracking::TrackingTable;
 use crate::resp::Reply;
 
 /// If the names of the keys that a script reads exceed this size, the client's whole cache is invalidated instead.
-const MOST_BYTES: usize = 128 << 10;
+const MAX_KEY_NAME_BYTES: usize = 128 << 10;
 
 #[derive(Default)]
 pub(super) struct ReadKeys {
@@ -20,9 +20,9 @@ pub(super) struct ReadKeys {
 
 impl ReadKeys {
     /// Records the keys of a read-only command that the script ran.
-    pub(crate) fn note(&mut self, call: &Call) {
+    pub(crate) fn record(&mut self, call: &Call) {
         for key in call.keys().filter(|_| call.spec.flags.has(Flags::READONLY)) {
-            if self.bytes <= MOST_BYTES && self.keys.insert(key.clone()) {
+            if self.bytes <= MAX_KEY_NAME_BYTES && self.keys.insert(key.clone()) {
                 self.bytes += key.len();
             }
         }
@@ -31,7 +31,7 @@ impl ReadKeys {
     /// Returns an array of the script's reply and the keys that it read, for client-side caching. The key list is nil if it is
     /// too large.
     pub(crate) fn attach_to(self, reply: Reply) -> Reply {
-        let keys = if self.bytes <= MOST_BYTES {
+        let keys = if self.bytes <= MAX_KEY_NAME_BYTES {
             Reply::array(self.keys.into_iter().map(Reply::Bulk))
         } else {
             Reply::Nil
@@ -40,9 +40,9 @@ impl ReadKeys {
     }
 }
 
-/// Splits a script's result into its reply and [the keys that it read](super::script::list_reads). Tracks those keys for the
+/// Splits a script's result into its reply and [the keys that it read](super::script::request_read_keys). Tracks those keys for the
 /// client's cache, and returns the reply.
-pub fn detach(result: Reply, table: &TrackingTable, client: u64) -> Reply {
+pub fn track_and_strip_keys(result: Reply, table: &TrackingTable, client: u64) -> Reply {
     // A non-array result is an error, and has no keys attached.
     let Reply::Array(mut parts) = result else {
         return result;
@@ -52,7 +52,7 @@ pub fn detach(result: Reply, table: &TrackingTable, client: u64) -> Reply {
             Reply::Bulk(key) => Some(key),
             _ => None,
         });
-        table.remember_late(client, keys);
+        table.track_keys_after_read(client, keys);
     } else {
         table.invalidate_all_for(client);
     }

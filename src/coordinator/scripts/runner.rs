@@ -59,17 +59,19 @@ impl ScriptRunner for LuaRunner {
         let run = self.core.running_scripts().begin(
             self.core.env(),
             script_call::name_of(call),
-            call.args.get(script_call::COUNT_AT..).unwrap_or_default(),
+            call.args
+                .get(script_call::KEY_COUNT_INDEX..)
+                .unwrap_or_default(),
             is_function,
         );
         run.0.note_regions(draft.regions());
         let mut ran = |call: &Call, draft: &Draft| {
             run.0.note_regions(draft.regions());
-            if let Some(line) = self.publisher.line_of_script(draft.db(), call) {
+            if let Some(line) = self.publisher.script_monitor_line(draft.db(), call) {
                 monitored.push(line);
             }
             if draft.scope().covers_all() {
-                self.core.note_use(draft.db(), call, draft.now());
+                self.core.record_key_access(draft.db(), call, draft.now());
             }
         };
         let mut note = |call: &Call, draft: &mut Draft| {
@@ -80,7 +82,7 @@ impl ScriptRunner for LuaRunner {
         };
         let around = Around {
             caller: None,
-            is_full: self.credit.is_full(),
+            is_full: self.credit.is_data_limit_reached(),
             overseer: run.0.clone(),
             ran: &mut ran,
             note: &mut note,

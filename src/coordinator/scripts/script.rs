@@ -17,30 +17,29 @@ use super::read_keys::ReadKeys;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::commands::core::errors::SYNTAX;
-use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{ClusterCall, Group, Handler, KeySearch, Keys, Spec};
+use crate::commands::core::spec::ClusterCall;
 use crate::commands::script_host::on_draft::{self, Around, What};
 use crate::commands::scripting::{AboutScripts, NO_SCRIPT, NO_SCRIPT_TO_SHOW, Notice, Script};
-use crate::commands::{Answer, Call, CommandError};
+use crate::commands::{Answer, Call};
 use crate::coordinator::Coordinator;
-use crate::lua::{self, Overseer, Permissions, Program};
+use crate::lua::{self, Permissions, Program};
 use crate::model::Draft;
 use crate::peer::{ClientRequest, Request};
-use crate::replication::shared::running_scripts::Runnings;
-use crate::replication::shared::script_call::{COUNT_AT, EVAL, key_count};
-use crate::replication::{Finished, Started, Task, arguments};
+use crate::replication::shared::running_scripts::RunningScripts;
+use crate::replication::shared::script_call::{EVAL, KEY_COUNT_INDEX, key_count};
+use crate::replication::{Finished, Task, arguments};
 use crate::resp::Reply;
 
 /// The length of a script's SHA-1 in hex digits.
 const SHA_DIGITS: usize = 40;
 
 /// The maximum size of the script cache, in bytes.
-const KNOWN: u64 = 64 * 1024 * 1024;
+const MAX_CACHE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The quorum of the cluster's internal database.
-pub(super) const OWN_QUORUM: Quorum = Quorum {
+pub(super) const INTERNAL_DB_QUORUM: Quorum = Quorum {
     read: Some(2),
     write: Some(2),
     ..Quorum::PLAIN
@@ -48,8 +47,8 @@ pub(super) const OWN_QUORUM: Quorum = Quorum {
 
 /// A node's cached and running scripts.
 pub struct Scripts {
-    known: Mutex<Cache<Bytes, Arc<Program>, BySize>>,
-    running: Runnings,
+    known: Mutex<Cache<Bytes, Arc<Program>, ScriptWeigher>>,
+    running: RunningScripts,
 }
 
 /// A script or function that is ready to run.
@@ -73,18 +72,18 @@ impl From<Arc<Program>> for ResolvedScript {
 }
 
 #[derive(Clone)]
-struct BySize;
+struct ScriptWeigher;
 
-impl Weighter<Bytes, Arc<Program>> for BySize {
+impl Weighter<Bytes, Arc<Program>> for ScriptWeigher {
     fn weight(&self, _: &Bytes, program: &Arc<Program>) -> u64 {
         program.text.len() as u64 + 256
     }
 }
 
 impl Scripts {
-    pub(in crate::coordinator) fn new(running: &Runnings) -> Self {
+    pub(in crate::coordinator) fn new(running: &RunningScripts) -> Self {
         Scripts {
-            known: Mutex::new(Cache::with_weighter(10_000, KNOWN, BySize)),
+            known: Mutex::new(Cache::with_weighter(10_000, MAX_CACHE_BYTES, ScriptWeigher)),
             running: running.clone(),
         }
     }
@@ -93,7 +92,7 @@ impl Scripts {
         self.known.lock().get(sha).cloned()
     }
 
-    fn keep(&self, program: Program) -> Arc<Program> {
+    fn insert(&self, program: Program) -> Arc<Program> {
         let program = Arc::new(program);
         self.known
             .lock()
@@ -101,8 +100,10 @@ impl Scripts {
         program
     }
 
-    pub(in crate::coordinator) fn keep_at_most(&self, bytes: usize) {
-        self.known.lock().set_capacity(KNOWN.min(bytes as u64));
+    pub(in crate::coordinator) fn set_max_bytes(&self, bytes: usize) {
+        self.known
+            .lock()
+            .set_capacity(MAX_CACHE_BYTES.min(bytes as u64));
     }
 
     /// Returns the number of cached scripts and their size in bytes.
@@ -115,13 +116,13 @@ impl Scripts {
         self.known.lock().clear();
     }
 
-    pub(crate) fn running(&self) -> &Runnings {
+    pub(crate) fn running(&self) -> &RunningScripts {
         &self.running
     }
 }
 
 /// Builds the internal `.EVAL` command that runs a script. It is routed to the coordinator of the key given as `place`.
-pub fn task(
+pub fn eval_task(
     db: Db,
     quorum: Quorum,
     found: &ResolvedScript,
@@ -167,7 +168,7 @@ pub(crate) fn ignore_data_limit(task: &mut Task) {
 
 /// Makes a script task also [return the keys that it reads](super::read_keys). This is encoded by capitalizing the
 /// access flag in its arguments.
-pub fn list_reads(task: &mut Task) {
+pub fn request_read_keys(task: &mut Task) {
     if let Some(rights) = task.args.get_mut(2)
         && let Some((first, function)) = rights.split_first()
     {
@@ -210,7 +211,7 @@ pub(in crate::coordinator) fn perform(
     let function = (!function.is_empty()).then(|| Bytes::copy_from_slice(function));
     let (keys, args) = call
         .args
-        .get(COUNT_AT + 1..)
+        .get(KEY_COUNT_INDEX + 1..)
         .unwrap_or_default()
         .split_at(count);
     let what = What {
@@ -230,7 +231,7 @@ pub(in crate::coordinator) fn perform(
         is_full: around.is_full,
         overseer: around.overseer,
         ran: &mut |call, draft| {
-            read.note(call);
+            read.record(call);
             (around.ran)(call, draft);
         },
         note: around.note,
@@ -262,14 +263,14 @@ impl ScriptCatalog<'_> {
     ///
     /// # Errors
     /// `Some(reply)` if the script's shebang line is invalid; `None` if the script must be fetched from other nodes.
-    pub(crate) fn known_script(self, script: &Script) -> Result<ResolvedScript, Option<Reply>> {
+    pub(crate) fn resolve_locally(self, script: &Script) -> Result<ResolvedScript, Option<Reply>> {
         match script {
             Script::Sha(sha) => self.scripts.get(sha).map(ResolvedScript::from).ok_or(None),
             Script::Text(text) => {
                 let program = Program::new(text.clone()).map_err(|why| Some(Reply::error(why)))?;
                 let known = self.scripts.get(&program.sha);
                 Ok(known
-                    .unwrap_or_else(|| self.scripts.keep(program.owned()))
+                    .unwrap_or_else(|| self.scripts.insert(program.owned()))
                     .into())
             }
             Script::Function(name) => {
@@ -282,7 +283,7 @@ impl ScriptCatalog<'_> {
 
     /// Finds the script that a client calls, asking other nodes if this one does not know it.
     pub(crate) async fn find_script(self, script: &Script) -> Result<ResolvedScript, Reply> {
-        match self.known_script(script) {
+        match self.resolve_locally(script) {
             Err(None) => {}
             known => return known.map_err(|refused| refused.unwrap_or(Reply::Nil)),
         }
@@ -296,9 +297,9 @@ impl ScriptCatalog<'_> {
             }
             Script::Sha(sha) | Script::Text(sha) => sha,
         };
-        match self.text_of(sha).await {
+        match self.fetch_source(sha).await {
             Reply::Bulk(text) => Program::new(text)
-                .map(|program| self.scripts.keep(program).into())
+                .map(|program| self.scripts.insert(program).into())
                 .map_err(Reply::error),
             Reply::Nil => Err(Reply::error(NO_SCRIPT)),
             failed => Err(failed),
@@ -306,11 +307,11 @@ impl ScriptCatalog<'_> {
     }
 
     /// Fetches a script's source from the internal database, or else from a peer's cache.
-    async fn text_of(self, sha: &Bytes) -> Reply {
-        match self.own(&[b"GET", sha]).await.reply {
+    async fn fetch_source(self, sha: &Bytes) -> Reply {
+        match self.run_on_internal_db(&[b"GET", sha]).await.reply {
             Reply::Bulk(text) => Reply::Bulk(text),
             nothing => {
-                let answers = self.notice(Notice::Find(sha.clone())).await;
+                let answers = self.broadcast_notice(Notice::Find(sha.clone())).await;
                 answers
                     .into_iter()
                     .map(|answer| answer.reply)
@@ -321,7 +322,7 @@ impl ScriptCatalog<'_> {
     }
 
     /// Runs a command on the cluster's internal database.
-    pub(in crate::coordinator) async fn own(self, args: &[&[u8]]) -> Finished {
+    pub(in crate::coordinator) async fn run_on_internal_db(self, args: &[&[u8]]) -> Finished {
         let args = arguments(args.iter().map(|arg| Bytes::copy_from_slice(arg)));
         let spec = match crate::commands::resolve(&args) {
             Ok(spec) => spec,
@@ -329,13 +330,13 @@ impl ScriptCatalog<'_> {
         };
         Box::pin(
             self.coordinator
-                .run(Task::new(spec, args, Db::OWN, OWN_QUORUM)),
+                .run(Task::new(spec, args, Db::OWN, INTERNAL_DB_QUORUM)),
         )
         .await
     }
 
     /// Runs a `SCRIPT` or `FUNCTION` subcommand.
-    pub(in crate::coordinator) async fn about_scripts(self, asked: AboutScripts) -> Finished {
+    pub(in crate::coordinator) async fn run_subcommand(self, asked: AboutScripts) -> Finished {
         match asked {
             AboutScripts::Load(text) => self.load_script(text).await,
             AboutScripts::Exist(shas) => {
@@ -343,24 +344,24 @@ impl ScriptCatalog<'_> {
                 for sha in &shas {
                     let here = self.scripts.get(sha).is_some();
                     known.push(Reply::Int(
-                        (here || matches!(self.text_of(sha).await, Reply::Bulk(_))).into(),
+                        (here || matches!(self.fetch_source(sha).await, Reply::Bulk(_))).into(),
                     ));
                 }
                 Reply::Array(known).into()
             }
             AboutScripts::Show(sha) => match self.scripts.get(&sha) {
                 Some(program) => Reply::Bulk(program.text.clone()).into(),
-                None => match self.text_of(&sha).await {
+                None => match self.fetch_source(&sha).await {
                     Reply::Nil => Reply::error(NO_SCRIPT_TO_SHOW).into(),
                     found => found.into(),
                 },
             },
             AboutScripts::Flush => self.flush_scripts().await,
-            AboutScripts::Kill { function } => self.end_script(function).await,
+            AboutScripts::Kill { function } => self.kill_script(function).await,
             AboutScripts::Functions(asked) => {
                 self.coordinator
                     .libraries
-                    .about_functions(self.coordinator, asked)
+                    .run_subcommand(self.coordinator, asked)
                     .await
             }
         }
@@ -375,20 +376,20 @@ impl ScriptCatalog<'_> {
             return Reply::error(why).into();
         }
         let store = [&b"SET"[..], &program.sha, &program.text];
-        let mut stored = self.own(&store).await;
+        let mut stored = self.run_on_internal_db(&store).await;
         // The coordinator may have failed. Storing a script is idempotent, so retry.
         if matches!(stored.outcome, CommandOutcome::Unknown(_)) {
-            stored = self.own(&store).await;
+            stored = self.run_on_internal_db(&store).await;
         }
         if stored.reply.is_error() {
             return stored;
         }
-        Reply::Bulk(self.scripts.keep(program).sha.clone()).into()
+        Reply::Bulk(self.scripts.insert(program).sha.clone()).into()
     }
 
     async fn flush_scripts(self) -> Finished {
         let task = Task::new(&EVAL, arguments([]), Db::OWN, Quorum::default());
-        let listed = Box::pin(self.coordinator.sweep(
+        let listed = Box::pin(self.coordinator.run_cluster_call(
             ClusterCall::Keys("*".into()),
             task,
             None.into(),
@@ -402,7 +403,7 @@ impl ScriptCatalog<'_> {
             if let Reply::Bulk(name) = name
                 && name.len() == SHA_DIGITS
             {
-                let removed = self.own(&[b"DEL", &name]).await;
+                let removed = self.run_on_internal_db(&[b"DEL", &name]).await;
                 if removed.reply.is_error() {
                     return removed;
                 }
@@ -420,7 +421,7 @@ impl ScriptCatalog<'_> {
             Notice::ReadFunctions
         };
         self.handle_notice(&notice);
-        self.notice(notice).await;
+        self.broadcast_notice(notice).await;
     }
 
     /// Handles a peer's request to find, forget or kill scripts.
@@ -431,7 +432,7 @@ impl ScriptCatalog<'_> {
                 return Reply::bulk_or_nil(text).into();
             }
             Notice::ForgetScripts => self.scripts.clear(),
-            Notice::ReadFunctions => self.coordinator.libraries.expire(),
+            Notice::ReadFunctions => self.coordinator.libraries.invalidate(),
             Notice::End { function } => {
                 return self.scripts.running().kill(*function).into();
             }
@@ -440,31 +441,31 @@ impl ScriptCatalog<'_> {
     }
 
     /// Sends a request to find, forget or kill scripts to all live peers, and returns their results.
-    async fn notice(self, notice: Notice) -> Vec<Finished> {
+    async fn broadcast_notice(self, notice: Notice) -> Vec<Finished> {
         let answers = self
             .coordinator
             .ask_all(&Request::Client(ClientRequest::Scripts(notice)))
             .await;
-        let finished = |answer| Finished::received(answer, identity);
+        let finished = |answer| Finished::from_response(answer, identity);
         answers.into_iter().filter_map(finished).collect()
     }
 
     /// Kills the busy script, on whichever node it runs.
-    async fn end_script(self, function: bool) -> Finished {
+    async fn kill_script(self, function: bool) -> Finished {
         let here = self.handle_notice(&Notice::End { function });
-        if !is_idle(&here) {
+        if !is_not_busy_error(&here) {
             return here;
         }
-        let answers = self.notice(Notice::End { function }).await;
+        let answers = self.broadcast_notice(Notice::End { function }).await;
         answers
             .into_iter()
-            .find(|answer| !is_idle(answer))
+            .find(|answer| !is_not_busy_error(answer))
             .unwrap_or(here)
     }
 }
 
 /// Returns whether `SCRIPT KILL` or `FUNCTION KILL` failed with `NOTBUSY`, because there was no script to kill.
-fn is_idle(finished: &Finished) -> bool {
+fn is_not_busy_error(finished: &Finished) -> bool {
     finished.outcome == CommandOutcome::NotDone(Obstacle::NotBusy)
 }
 
@@ -478,7 +479,7 @@ mod tests {
         let program: ResolvedScript = Arc::new(Program::new("return 1".into()).unwrap()).into();
         let keys_of_it = ["a".into(), "b".into()];
         let args = ["c".into()];
-        let task = task(
+        let task = eval_task(
             Db(0),
             Quorum::default(),
             &program,
@@ -494,7 +495,7 @@ mod tests {
         assert_eq!(named, [b"a", b"a", b"b"]);
         for count in ["x", "-1", "4", "9223372036854775807"] {
             let mut args = task.args.clone();
-            args[COUNT_AT] = count.into();
+            args[KEY_COUNT_INDEX] = count.into();
             assert!(keys(&args).is_empty(), "{count}");
         }
     }

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::Tracking;
 use super::queue::KEY_BYTES;
 use crate::base::timeouts::replication::{REAPER_OVERDUE, TRACKING_PAUSE};
-use crate::causality::expiry::of_value;
+use crate::causality::expiry::value_deadline;
 use crate::causality::{Cell, Payload};
 use crate::env::blocking;
 use crate::memory::HEADROOM;
@@ -21,9 +21,9 @@ use crate::replication::shared::hooks::ClientCaches;
 
 /// In a one-node cluster, deleting an expired key normally sends its invalidation. If the key is still not deleted this long
 /// after it expired, the invalidation is sent anyway.
-const REAPER_MS: u64 = 500;
+const REAPER_GRACE_MS: u64 = 500;
 /// The wall clock counts as set back if it falls this far behind the monotonic clock between two checks.
-const JUMP_MS: u64 = 100;
+const MIN_CLOCK_JUMP_MS: u64 = 100;
 
 /// A reading of the wall clock and the monotonic clock.
 #[derive(Clone, Copy)]
@@ -77,13 +77,13 @@ impl Tracking {
 
     /// If a row has several concurrent values, records when each expires, so that clients' cached copies of the key are
     /// invalidated then. Ignores times before `from`.
-    pub(super) fn note_siblings(&self, key: &[u8], cell: &Cell, from: impl Fn() -> u64) {
+    pub(super) fn record_sibling_deadlines(&self, key: &[u8], cell: &Cell, from: impl Fn() -> u64) {
         if cell.values().count() < 2 {
             return;
         }
         for version in cell.versions() {
             if let Payload::Value(value) = &version.payload
-                && let Some(deadline) = of_value(version, value, cell.versions()).ms()
+                && let Some(deadline) = value_deadline(version, value, cell.versions()).ms()
                 && deadline >= from()
             {
                 self.state.lock().siblings.add(deadline, key);
@@ -93,15 +93,15 @@ impl Tracking {
 
     /// When client tracking starts, records the expiry times of existing siblings, so that clients' cached copies of a key are
     /// invalidated when one of its siblings expires. Only the few regions that have siblings are scanned.
-    pub(super) async fn find_siblings(self: &Arc<Self>, since: Clocks) {
+    pub(super) async fn scan_sibling_deadlines(self: &Arc<Self>, since: Clocks) {
         for region in self.replica.regions().collect::<Vec<_>>() {
             let this = self.clone();
             let find = move || {
-                if this.replica.tally(region).siblings == 0 {
+                if this.replica.key_counts(region).siblings == 0 {
                     return Ok(());
                 }
                 this.replica.reader().each_head(region, |key, cell| {
-                    this.note_siblings(key, cell, || since.now_ms)
+                    this.record_sibling_deadlines(key, cell, || since.now_ms)
                 })
             };
             if let Some(Err(fault)) = blocking(&*self.env, find).await {
@@ -117,11 +117,11 @@ impl Tracking {
             sleep(TRACKING_PAUSE).await;
             let (this, clocks) = (self.clone(), self.clocks());
             let elapsed = clocks.uptime_ms.saturating_sub(last.uptime_ms);
-            let is_set_back = clocks.now_ms + JUMP_MS < last.now_ms + elapsed;
+            let is_set_back = clocks.now_ms + MIN_CLOCK_JUMP_MS < last.now_ms + elapsed;
             let is_alone = self.state.lock().routing.peers.is_empty();
             let until = clocks
                 .now_ms
-                .saturating_sub(if is_alone { REAPER_MS } else { 0 });
+                .saturating_sub(if is_alone { REAPER_GRACE_MS } else { 0 });
             // Report the keys that expired since the last check. If the wall clock was set back slightly, start that much
             // earlier: keys that expired in that interval became visible again, and clients may have cached them.
             let period = reported_until.min(until.saturating_sub(elapsed))..until;
@@ -130,7 +130,7 @@ impl Tracking {
                 // The clock was set back, so expired but undeleted keys are visible again, and will expire again.
                 _ if is_set_back => {
                     self.invalidate_all();
-                    self.find_siblings(clocks).await;
+                    self.scan_sibling_deadlines(clocks).await;
                 }
                 Some(Ok(())) => {}
                 _ => self.invalidate_all(),
@@ -139,7 +139,9 @@ impl Tracking {
     }
 
     fn report_expired(&self, period: Range<u64>) -> Result<(), Fault> {
-        let report = |keys| self.report(&mut self.state.lock(), ChangedKeys { keys, writer: None });
+        let report = |keys| {
+            self.report_changed_keys(&mut self.state.lock(), ChangedKeys { keys, writer: None })
+        };
         let mut regions: Vec<_> = self.replica.regions().collect();
         let (siblings, is_healthy) = {
             let mut state = self.state.lock();
@@ -154,7 +156,7 @@ impl Tracking {
             .end
             .saturating_sub(REAPER_OVERDUE.of(self.timeout).as_millis() as u64);
         for region in regions {
-            let first = self.replica.tally(region).next_deadline;
+            let first = self.replica.key_counts(region).next_deadline;
             // Some expiries are noticed only when the expired data is deleted: those dropped from the in-memory expiry index, and
             // those of all but a hash's earliest field. If that deletion is overdue, clients may be caching expired data, so
             // invalidate all keys.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use tokio::time::Instant;
 
-use super::queue::weight;
+use super::queue::queued_bytes;
 use crate::memory::HEADROOM;
 use crate::peer::{ChangedKeys, KeyLogPage};
 
@@ -32,19 +32,19 @@ impl KeyLog {
     }
 
     pub(crate) fn push(&mut self, changed: ChangedKeys) {
-        self.bytes += weight(&changed.keys);
+        self.bytes += queued_bytes(&changed.keys);
         self.changes.push_back(changed);
         while self.bytes > HEADROOM.queue_limit()
             && let Some(oldest) = self.changes.pop_front()
         {
-            self.bytes -= weight(&oldest.keys);
+            self.bytes -= queued_bytes(&oldest.keys);
             self.first += 1;
         }
     }
 
     /// Discards the log and skips a position. Every polling peer then finds that it has missed changes, and invalidates all keys
     /// that its clients cache.
-    pub(crate) fn leave_gap(&mut self) {
+    pub(crate) fn discard_and_leave_gap(&mut self) {
         (self.first, self.bytes) = (self.end() + 1, 0);
         self.changes.clear();
     }
@@ -63,7 +63,7 @@ impl KeyLog {
         let (mut changes, mut bytes) = (Vec::new(), 0);
         for changed in self.changes.range((from - self.first) as usize..) {
             changes.push(changed.clone());
-            bytes += weight(&changed.keys);
+            bytes += queued_bytes(&changed.keys);
             if bytes >= PAGE_BYTES {
                 break;
             }

@@ -17,7 +17,6 @@ mod queue;
 mod readers;
 mod routing;
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -33,13 +32,13 @@ pub use self::queue::Invalidation;
 pub(crate) use self::queue::InvalidationQueue;
 pub use self::readers::{HoldBack, TrackingTable};
 use self::routing::Routing;
-use crate::base::id::{NodeId, Partition, Region};
+use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{FLUSH_INVALIDATION, KEY_LOG_KEPT, TRACKING_PAUSE};
 use crate::cluster::ClusterView;
 use crate::commands::core::caching::WriterId;
 use crate::env::Env;
 use crate::model::RowKey;
-use crate::model::key_reader::has_expired_part;
+use crate::model::key_reader::may_have_expired_data;
 use crate::peer::ChangedKeys;
 use crate::replica::{ObservedRow, Replica, RowObserver};
 use crate::replication::shared::effects::Attribution;
@@ -74,9 +73,9 @@ struct State {
 }
 
 /// A guard that, when dropped, tells the `CLIENT TRACKING` clients of all nodes to invalidate their whole caches.
-pub(super) struct InvalidateAfter<'a>(&'a Tracking);
+pub(super) struct InvalidateAllOnDrop<'a>(&'a Tracking);
 
-impl Drop for InvalidateAfter<'_> {
+impl Drop for InvalidateAllOnDrop<'_> {
     fn drop(&mut self) {
         self.0.invalidate_all();
     }
@@ -117,8 +116,8 @@ impl Tracking {
     pub(crate) fn set_table(self: &Arc<Self>, table: Arc<TrackingTable>) {
         let mut state = self.state.lock();
         state.table = table;
-        self.start_what_is_needed(&mut state);
-        self.report_all(&mut state);
+        self.start_background_work(&mut state);
+        self.report_all_keys_changed(&mut state);
     }
 
     /// Updates the peers to poll and the partitions whose changes this node reports. Call after publishing the new view.
@@ -126,18 +125,18 @@ impl Tracking {
         let mut state = self.state.lock();
         let former = std::mem::replace(&mut state.routing, Routing::of(view));
         if former.digest != state.routing.digest {
-            self.report_all(&mut state);
+            self.report_all_keys_changed(&mut state);
         }
     }
 
     /// Returns a guard to hold during a flush, so that clients get one invalidation instead of one per region.
-    pub(super) fn flushing(&self) -> InvalidateAfter<'_> {
+    pub(super) fn begin_flush(&self) -> InvalidateAllOnDrop<'_> {
         let until = Instant::now() + FLUSH_INVALIDATION.of(self.timeout);
         self.state.lock().flushing_until.get_or_insert(until);
-        InvalidateAfter(self)
+        InvalidateAllOnDrop(self)
     }
 
-    fn report(&self, state: &mut State, changed: ChangedKeys) {
+    fn report_changed_keys(&self, state: &mut State, changed: ChangedKeys) {
         if changed.keys.is_empty() {
             return;
         }
@@ -148,18 +147,18 @@ impl Tracking {
         }
     }
 
-    fn report_all(&self, state: &mut State) {
+    fn report_all_keys_changed(&self, state: &mut State) {
         state.flushing_until = None;
         state.table.invalidate_all();
         if let Some(log) = &mut state.log {
-            log.leave_gap();
+            log.discard_and_leave_gap();
             self.logged.notify_waiters();
         }
     }
 
     /// Starts the background work of client-side caching: polls peers for changed keys if local clients use tracking, and watches
     /// local changes if a client or peer needs them. Returns whether any client or peer does.
-    fn start_what_is_needed(self: &Arc<Self>, state: &mut State) -> bool {
+    fn start_background_work(self: &Arc<Self>, state: &mut State) -> bool {
         let has_clients = state.table.has_clients();
         if has_clients {
             self.poll_new_peers(state);
@@ -176,12 +175,16 @@ impl Tracking {
     /// Runs tracking's background work until no client or peer needs it.
     async fn run(self: Arc<Self>, began: deadlines::Clocks) {
         let upkeep = async {
-            while self.keep_up() {
+            while self.run_maintenance() {
                 sleep(TRACKING_PAUSE).await;
             }
         };
-        let deadlines =
-            async { tokio::join!(self.find_siblings(began), self.watch_deadlines(began)) };
+        let deadlines = async {
+            tokio::join!(
+                self.scan_sibling_deadlines(began),
+                self.watch_deadlines(began)
+            )
+        };
         tokio::select! {
             biased;
             () = upkeep => {}
@@ -190,35 +193,35 @@ impl Tracking {
     }
 
     /// Runs periodic maintenance. Returns whether tracking is still active.
-    fn keep_up(self: &Arc<Self>) -> bool {
+    fn run_maintenance(self: &Arc<Self>) -> bool {
         let mut state = self.state.lock();
         state
             .log
             .take_if(|log| log.last_read.elapsed() > KEY_LOG_KEPT.of(self.timeout));
-        if !self.start_what_is_needed(&mut state) {
+        if !self.start_background_work(&mut state) {
             self.replica.set_observer(None);
             (state.is_active, state.siblings) = (false, SiblingDeadlines::default());
         } else if state
             .flushing_until
             .is_some_and(|until| until <= Instant::now())
         {
-            self.report_all(&mut state);
+            self.report_all_keys_changed(&mut state);
         }
         state.is_active
     }
 }
 
 impl RowObserver for Tracking {
-    fn rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>) {
+    fn before_rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>) {
         let (mut keys, mut writer) = (Vec::<Bytes>::new(), Attribution::current());
         for (row, before, after) in rows {
             let Ok(RowKey { key, .. }) = RowKey::decode(row.clone()) else {
                 continue;
             };
-            self.note_siblings(&key, after, || self.env.now_ms());
+            self.record_sibling_deadlines(&key, after, || self.env.now_ms());
             // A write also deletes the expired keys that it finds. Do not attribute such a deletion to the writing client, or
             // `NOLOOP` would suppress an invalidation that the client needs.
-            writer.take_if(|_| has_expired_part(before, self.env.now_ms()));
+            writer.take_if(|_| may_have_expired_data(before, self.env.now_ms()));
             if keys.last() != Some(&key) {
                 // Copy the key, so that it does not keep a whole batch's buffer alive.
                 keys.push(Bytes::copy_from_slice(&key));
@@ -228,21 +231,21 @@ impl RowObserver for Tracking {
         keys.dedup();
         let mut state = self.state.lock();
         if state.routing.coordinates(region) {
-            self.report(&mut state, ChangedKeys { keys, writer });
+            self.report_changed_keys(&mut state, ChangedKeys { keys, writer });
         }
     }
 
-    fn region_changes(&self, region: Region) {
+    fn before_region_cleared(&self, region: Region) {
         let mut state = self.state.lock();
         if state.routing.coordinates(region) && state.flushing_until.is_none() {
-            self.report_all(&mut state);
+            self.report_all_keys_changed(&mut state);
         }
     }
 }
 
 impl ClientCaches for Tracking {
     fn invalidate_all(&self) {
-        self.report_all(&mut self.state.lock());
+        self.report_all_keys_changed(&mut self.state.lock());
     }
 
     fn note_unknown_write(&self, writer: WriterId) {

@@ -15,8 +15,8 @@ use crate::peer::{ClientRequest, KeyLogPage, Request, Response};
 impl Tracking {
     /// Waits until each live peer has been polled once for changed keys, since a peer's first poll invalidates all cached keys.
     /// Call it after registering a tracking client.
-    pub async fn connect(self: &Arc<Self>) {
-        self.start_what_is_needed(&mut self.state.lock());
+    pub async fn await_first_polls(self: &Arc<Self>) {
+        self.start_background_work(&mut self.state.lock());
         let is_connected = || {
             self.state
                 .lock()
@@ -42,15 +42,15 @@ impl Tracking {
     /// quarter of the peer timeout.
     pub(crate) async fn answer_poll(self: Arc<Self>, from: Option<u64>) -> Response {
         let logged = self.logged.notified();
-        let mut page = self.page(from);
+        let mut page = self.key_log_page(from);
         if from == Some(page.next) {
             let _ = timeout(LONG_POLL.of(self.timeout), logged).await;
-            page = self.page(from);
+            page = self.key_log_page(from);
         }
         Response::KeyLog(page)
     }
 
-    fn page(self: &Arc<Self>, from: Option<u64>) -> KeyLogPage {
+    fn key_log_page(self: &Arc<Self>, from: Option<u64>) -> KeyLogPage {
         let mut state = self.state.lock();
         let routing = state.routing.digest;
         let log = state
@@ -58,7 +58,7 @@ impl Tracking {
             .get_or_insert_with(|| KeyLog::new(self.env.random()));
         let page = log.page(from, routing);
         if !state.is_active {
-            self.start_what_is_needed(&mut state);
+            self.start_background_work(&mut state);
         }
         page
     }

@@ -7,7 +7,7 @@ use crate::memory::{HEADROOM, STEP};
 /// The memory overhead of a queued key.
 pub(super) const KEY_BYTES: usize = 96;
 
-pub(super) fn weight(keys: &[Bytes]) -> usize {
+pub(super) fn queued_bytes(keys: &[Bytes]) -> usize {
     keys.iter().map(|key| KEY_BYTES + key.len()).sum()
 }
 
@@ -29,7 +29,7 @@ impl InvalidationQueue {
     /// Appends an invalidation. On overflow, replaces the queue with [`Invalidation::All`].
     pub(crate) fn push(&mut self, invalidation: Invalidation) {
         if let Invalidation::Keys(keys) = &invalidation {
-            self.bytes += weight(keys);
+            self.bytes += queued_bytes(keys);
         }
         if self.bytes > HEADROOM.queue_limit() || self.bytes >= STEP && HEADROOM.is_exhausted() {
             (self.waiting, self.bytes) = (vec![Invalidation::All], 0);

@@ -160,7 +160,7 @@ impl TrackingTable {
     }
 
     /// Remembers keys that a client is about to read.
-    pub fn remember<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
+    pub fn track_keys<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
         for key in keys {
             self.0.lock().insert(client, key);
         }
@@ -168,7 +168,11 @@ impl TrackingTable {
 
     /// Starts tracking keys for a client after its command has already read them. If a key may have changed since the command
     /// began, the client gets an invalidation after the reply.
-    pub(crate) fn remember_late<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
+    pub(crate) fn track_keys_after_read<'k>(
+        &self,
+        client: u64,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+    ) {
         for key in keys {
             let (mut table, hash) = (self.0.lock(), xxh3_64(key));
             let Some(reader) = table.clients.get_mut(&client) else {
@@ -209,7 +213,7 @@ impl TrackingTable {
     }
 
     /// Returns the tracking statistics for `INFO`.
-    pub fn facts(&self) -> TrackingFacts {
+    pub fn stats(&self) -> TrackingFacts {
         let table = self.0.lock();
         TrackingFacts {
             clients: table.clients.len(),

@@ -31,7 +31,7 @@ impl Routing {
             is_healthy: view
                 .nodes
                 .values()
-                .all(|it| it.live && it.health == Health::WELL),
+                .all(|it| it.live && it.health == Health::HEALTHY),
             is_coordinator: coordinators.iter().map(|it| *it == Some(view.me)).collect(),
         }
     }

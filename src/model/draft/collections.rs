@@ -1,6 +1,6 @@
 //! Collection writes in a draft: setting, incrementing and removing elements, and deleting whole collections.
 //!
-//! A command that adds elements first calls [`Draft::begin`], which rejects a key of another type and deletes expired data. A
+//! A command that adds elements first calls [`Draft::prepare_write`], which rejects a key of another type and deletes expired data. A
 //! command that removes elements needs no cleanup, because an empty collection counts as absent.
 //!
 //! A large collection is deleted by a `RangeTombstone` in its head row. That is an ordinary version, so replication, hints and
@@ -17,17 +17,17 @@
 use super::*;
 use crate::base::kind::Tag;
 use crate::causality::{KeySummary, KindSummary};
-use crate::model::key_reader::{Element, HeldKind, KeyContents, KeyReader, PAGE};
+use crate::model::key_reader::{CollectionInfo, Element, KeyContents, KeyReader, PAGE_ROWS};
 
 /// Deleting a collection must record how much of other actors' counter increments it deleted. Up to this many rows, the deletion
 /// replicates those amounts at once, as counter tombstones. For a larger collection, this replica saves them locally until it
 /// knows all concurrent increments: see `replica::apply::seen`.
-pub(crate) const WALKED: u64 = if cfg!(test) { 64 } else { 1 << 12 };
+pub(crate) const EAGER_COUNTER_DELETE_MAX_ROWS: u64 = if cfg!(test) { 64 } else { 1 << 12 };
 
 impl Draft<'_> {
     /// Returns the type of `key` as ordinary commands see it, or `None` if the key does not exist.
     pub fn kind(&mut self, key: &[u8]) -> Result<Option<Kind>, Fault> {
-        Ok(self.holds(key)?.kind())
+        Ok(self.contents(key)?.kind())
     }
 
     /// Prepares `key` for a write of type `kind`, deleting any expired data. Returns the key's type and size, or `None` if the
@@ -35,22 +35,26 @@ impl Draft<'_> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] if the key holds another type.
-    pub fn begin(&mut self, key: &[u8], kind: Kind) -> Result<Option<HeldKind>, Fault> {
+    pub fn prepare_write(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+    ) -> Result<Option<CollectionInfo>, Fault> {
         let held = match kind {
-            Kind::Text => self.holds(key).and_then(|holds| match holds.kind() {
+            Kind::Text => self.contents(key).and_then(|holds| match holds.kind() {
                 None => Ok(None),
-                Some(Kind::Text) => Ok(Some(HeldKind {
+                Some(Kind::Text) => Ok(Some(CollectionInfo {
                     kind,
                     count: 1,
                     hidden_until: None,
                 })),
                 Some(_) => Err(Fault::WrongKind),
             })?,
-            _ => self.open(key, kind)?,
+            _ => self.open_collection(key, kind)?,
         };
         if held.is_none() {
-            self.editor().clear_parts(key)?;
-            self.editor().sweep_head(key)?;
+            self.editor().delete_collections(key)?;
+            self.editor().clear_head_row(key)?;
         }
         Ok(held)
     }
@@ -67,10 +71,11 @@ impl Draft<'_> {
         // Record the insertion order only for small hashes and sets. It takes extra bytes in each row, and only their replies
         // list elements in that order.
         let is_ordered = matches!(kind, Kind::Hash | Kind::Set) && {
-            let head_at = self.editor().locate(key)?;
-            part_of(&mut self.rows.touch(head_at).parts, kind).count <= order::MOST
+            let head_at = self.editor().locate_head(key)?;
+            kind_summary_mut(&mut self.rows.collections_mut(head_at).parts, kind).count
+                <= order::MAX_ORDERED_ELEMENTS
         };
-        self.editor().change(key, kind.tag(), name, |edit| {
+        self.editor().change_element(key, kind.tag(), name, |edit| {
             let new = edit.visible().is_none();
             match ttl {
                 Ttl::Set(deadline) if is_ordered && !new => edit.set_in_place(data, deadline),
@@ -81,45 +86,50 @@ impl Draft<'_> {
     }
 
     /// Replaces the element value that the command read and keeps any siblings, as HINCRBYFLOAT does.
-    pub(crate) fn amend_element(
+    pub(crate) fn replace_element_winner(
         &mut self,
         key: &[u8],
         kind: Kind,
         name: &[u8],
         data: Bytes,
     ) -> Result<(), Fault> {
-        self.editor()
-            .change(key, kind.tag(), name, |edit| edit.amend(data.into()))
+        self.editor().change_element(key, kind.tag(), name, |edit| {
+            edit.replace_winner(data.into())
+        })
     }
 
     /// Removes an element, and returns whether it existed. Removing the last element also removes the key and its expiry.
     pub fn remove_element(&mut self, key: &[u8], kind: Kind, name: &[u8]) -> Result<bool, Fault> {
-        let head_at = self.editor().locate(key)?;
-        let row = long_member::row_of(&self.rows.at(head_at).key, kind.tag(), name);
-        if !self.editor().locate_existing(&row)? {
+        let head_at = self.editor().locate_head(key)?;
+        let row = long_member::row_of(&self.rows.row_at(head_at).key, kind.tag(), name);
+        if !self.editor().load_if_exists(&row)? {
             return Ok(false);
         }
-        self.remove_located(key, kind, (head_at, row))
+        self.remove_element_row(key, kind, (head_at, row))
     }
 
     /// Removes an element that a scan returned, without looking it up again.
-    pub(crate) fn remove_found(
+    pub(crate) fn remove_scanned_element(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         element: &Element,
     ) -> Result<bool, Fault> {
-        let head_at = self.editor().locate(key)?;
-        let row = RowKey::element(&self.rows.at(head_at).key, held.kind.tag(), &element.name);
+        let head_at = self.editor().locate_head(key)?;
+        let row = RowKey::element(
+            &self.rows.row_at(head_at).key,
+            held.kind.tag(),
+            &element.name,
+        );
         // Put the scanned cell into the draft, to avoid reading the row again. Do not if the cell may be incomplete, because the
         // scan omitted versions that expired with the key.
-        if held.hidden_until.is_none() && self.rows.place_of(&row).is_none() {
-            self.rows.place(row.clone(), element.cell.clone());
+        if held.hidden_until.is_none() && self.rows.position_of(&row).is_none() {
+            self.rows.push_row(row.clone(), element.cell.clone());
         }
-        self.remove_located(key, held.kind, (head_at, row))
+        self.remove_element_row(key, held.kind, (head_at, row))
     }
 
-    fn remove_located(
+    fn remove_element_row(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -128,33 +138,38 @@ impl Draft<'_> {
         let removed = self.editor().change_row(head_at, kind.tag(), row, |edit| {
             let there = edit.visible().is_some();
             if there {
-                edit.clear_out();
+                edit.delete_content();
             }
             there
         })?;
         if removed {
-            self.end_if_empty(key, kind)?;
+            self.clear_deadline_if_empty(key, kind)?;
         }
         Ok(removed)
     }
 
     /// Inserts or overwrites a metadata row of a collection, such as a stream's consumer group.
-    pub(crate) fn put_beside(
+    pub(crate) fn put_metadata_row(
         &mut self,
         key: &[u8],
         tag: Tag,
         name: &[u8],
         data: Bytes,
     ) -> Result<(), Fault> {
-        self.editor().change(key, tag, name, |edit| {
+        self.editor().change_element(key, tag, name, |edit| {
             edit.set(data.into(), Ttl::Set(Deadline::Never))
         })
     }
 
     /// Removes a metadata row of a collection, such as a stream's consumer group. The collection must have other rows left.
-    pub(crate) fn remove_beside(&mut self, key: &[u8], tag: Tag, name: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn remove_metadata_row(
+        &mut self,
+        key: &[u8],
+        tag: Tag,
+        name: &[u8],
+    ) -> Result<(), Fault> {
         self.editor()
-            .change(key, tag, name, |edit| edit.clear_out())
+            .change_element(key, tag, name, |edit| edit.delete_content())
     }
 
     /// Adds `by` to an element's integer value (0 if absent), and returns the sum. Concurrent increments on other nodes are
@@ -167,7 +182,7 @@ impl Draft<'_> {
         by: i64,
     ) -> Result<i64, IncrError> {
         self.editor()
-            .change(key, kind.tag(), name, |edit| edit.increment(by))?
+            .change_element(key, kind.tag(), name, |edit| edit.increment(by))?
     }
 
     /// Sets or removes an element's own deadline, and returns whether the element exists.
@@ -179,7 +194,7 @@ impl Draft<'_> {
         deadline: Deadline,
     ) -> Result<bool, Fault> {
         let shared = self.row_source.shared_features();
-        self.editor().change(key, kind.tag(), name, |edit| {
+        self.editor().change_element(key, kind.tag(), name, |edit| {
             let there = edit.visible().is_some();
             if there {
                 edit.expire(deadline, None, shared);
@@ -196,14 +211,14 @@ impl Draft<'_> {
 
     /// Copies the visible content of `key` to `new` in `db`, overwriting the destination.
     pub fn copy(&mut self, key: &[u8], (db, new): (Db, &[u8])) -> Result<(), Fault> {
-        let (holds, image) = (self.holds(key)?, self.image(key)?);
+        let (holds, image) = (self.contents(key)?, self.image(key)?);
         self.in_database(db, |draft| {
-            draft.editor().clear_parts(new)?;
-            draft.editor().sweep_head(new)?;
+            draft.editor().delete_collections(new)?;
+            draft.editor().clear_head_row(new)?;
             if let Some(image) = &image {
                 draft.put_image(new, image)?;
             }
-            draft.end_at(new, holds.text, holds.ends)
+            draft.set_copy_deadline(new, holds.text, holds.ends)
         })?;
         let mut from = Some(Bytes::new()).filter(|_| !holds.parts.is_empty());
         while let Some(first) = from {
@@ -218,17 +233,22 @@ impl Draft<'_> {
 
     /// Sets the expiry time of a copied collection to `ends`, that of its source. Set `beside_text` if the key also holds a
     /// string, so that the expiry applies only to the collection.
-    pub fn end_at(&mut self, key: &[u8], beside_text: bool, ends: Deadline) -> Result<(), Fault> {
+    pub fn set_copy_deadline(
+        &mut self,
+        key: &[u8],
+        beside_text: bool,
+        ends: Deadline,
+    ) -> Result<(), Fault> {
         if ends == Deadline::Never {
             return Ok(());
         }
         let generations = if beside_text {
-            vec![expiry::WHOLE]
+            vec![expiry::WHOLE_KEY]
         } else {
             Vec::new()
         };
         // Counter tombstones keep the summary of an earlier collection, and with it that collection's last write time.
-        let parts = self.editor().parts_of(key)?;
+        let parts = self.editor().kind_summaries(key)?;
         let latest = parts.iter().map(|part| part.latest).max().unwrap_or(0);
         let shared = self.row_source.shared_features();
         self.edit(key)?
@@ -247,19 +267,19 @@ impl Draft<'_> {
     ) -> Result<(), Fault> {
         self.check_issued(key, context)?;
         self.editor()
-            .change(key, kind.tag(), name, |edit| match put {
+            .change_element(key, kind.tag(), name, |edit| match put {
                 Some((data, deadline)) => edit.put_with_context(data, deadline, context),
                 None => edit.remove_with_context(context),
             })?;
-        self.end_if_empty(key, kind)
+        self.clear_deadline_if_empty(key, kind)
     }
 
     /// Deletes all collections under `key` before it is overwritten, and returns the TTL for the new value. This is `ttl`, except
     /// that `Ttl::Keep` becomes the collections' expiry time if the key held only collections.
-    pub(super) fn end_collections(&mut self, key: &[u8], ttl: Ttl) -> Result<Ttl, Fault> {
+    pub(super) fn clear_for_overwrite(&mut self, key: &[u8], ttl: Ttl) -> Result<Ttl, Fault> {
         let carried = match ttl {
             Ttl::Keep => {
-                let holds = self.holds(key)?;
+                let holds = self.contents(key)?;
                 if holds.parts.is_empty() || holds.text {
                     ttl
                 } else {
@@ -268,26 +288,30 @@ impl Draft<'_> {
             }
             ttl => ttl,
         };
-        self.editor().clear_parts(key)?;
+        self.editor().delete_collections(key)?;
         Ok(carried)
     }
 
     /// Deletes a key that has collections, and returns whether it existed.
-    pub(super) fn remove_all(&mut self, key: &[u8]) -> Result<bool, Fault> {
+    pub(super) fn remove_collection_key(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let there = self.kind(key)?.is_some();
         if there {
-            self.editor().clear_parts(key)?;
-            self.editor().sweep_head(key)?;
+            self.editor().delete_collections(key)?;
+            self.editor().clear_head_row(key)?;
         }
         Ok(there)
     }
 
     /// Sets the expiry time of a key that holds collections. Returns whether the key exists.
-    pub(super) fn expire_all(&mut self, key: &[u8], deadline: Deadline) -> Result<bool, Fault> {
-        let KeyContents { text, parts, .. } = self.holds(key)?;
+    pub(super) fn expire_collection_key(
+        &mut self,
+        key: &[u8],
+        deadline: Deadline,
+    ) -> Result<bool, Fault> {
+        let KeyContents { text, parts, .. } = self.contents(key)?;
         let mut latest = None;
         for held in &parts {
-            latest = latest.max(self.part(key, held.kind)?.map(|part| part.latest));
+            latest = latest.max(self.kind_summary(key, held.kind)?.map(|part| part.latest));
         }
         if !text && latest.is_none() {
             return Ok(false);
@@ -298,58 +322,60 @@ impl Draft<'_> {
     }
 
     /// Deletes an expired collection, or up to `most` elements whose own deadlines have passed.
-    pub(super) fn reap_collections(
+    pub(super) fn delete_expired_collections(
         &mut self,
         key: &[u8],
         may: &dyn Fn(&Bytes) -> bool,
         most: u64,
     ) -> Result<bool, Fault> {
-        let (now, holds) = (self.now(), self.holds(key)?);
+        let (now, holds) = (self.now(), self.contents(key)?);
         if holds.kind().is_none() {
             let rows = !self
                 .editor()
-                .parts_of(key)?
+                .kind_summaries(key)?
                 .iter()
-                .all(KindSummary::is_spent);
-            self.editor().clear_parts(key)?;
-            return Ok(self.editor().sweep_head(key)? || rows);
+                .all(KindSummary::has_only_tombstones);
+            self.editor().delete_collections(key)?;
+            return Ok(self.editor().clear_head_row(key)? || rows);
         }
         let mut reaped = 0;
         for held in holds.parts {
             let due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
-            if self.part(key, held.kind)?.is_some_and(|part| due(&part))
+            if self
+                .kind_summary(key, held.kind)?
+                .is_some_and(|part| due(&part))
                 || held.hidden_until.is_some()
             {
-                reaped += self.reap_elements(key, held, may, most)?;
+                reaped += self.delete_expired_elements(key, held, may, most)?;
             }
         }
         Ok(reaped > 0)
     }
 
     /// Deletes a batch of expired elements, and returns their number.
-    fn reap_elements(
+    fn delete_expired_elements(
         &mut self,
         key: &[u8],
-        held: HeldKind,
+        held: CollectionInfo,
         may: &dyn Fn(&Bytes) -> bool,
         most: u64,
     ) -> Result<usize, Fault> {
         if held.hidden_until.is_none() {
-            let mut ended = self.ended(key, held.kind, most)?;
+            let mut ended = self.expired_fields(key, held.kind, most)?;
             ended.retain(|name| may(name));
             for name in &ended {
                 self.editor()
-                    .change(key, held.kind.tag(), name, |edit| edit.clear_out())?;
+                    .change_element(key, held.kind.tag(), name, |edit| edit.delete_content())?;
             }
-            self.end_if_empty(key, held.kind)?;
+            self.clear_deadline_if_empty(key, held.kind)?;
             return Ok(ended.len());
         }
         let (head, now) = (self.head_row(key), self.now());
         let mut from = RowKey::element(&head, held.kind.tag(), b"");
-        let end = RowKey::after_tag(&head, held.kind.tag());
+        let end = RowKey::tag_upper_bound(&head, held.kind.tag());
         let mut reaped = 0;
-        while reaped < PAGE {
-            let (rows, next) = self.rows(&from, &end, PAGE)?;
+        while reaped < PAGE_ROWS {
+            let (rows, next) = self.rows(&from, &end, PAGE_ROWS)?;
             for (row, cell) in rows {
                 let hidden = |version: &Version| {
                     held.hidden_until
@@ -366,12 +392,15 @@ impl Draft<'_> {
                     && Visible::of(left.versions(), now).is_none()
                 {
                     self.editor()
-                        .change(key, held.kind.tag(), &name, |edit| edit.clear_out())?;
+                        .change_element(key, held.kind.tag(), &name, |edit| {
+                            edit.delete_content()
+                        })?;
                     reaped += 1;
                 } else if left.versions().len() < cell.versions().len() {
                     // Only some of the element's versions have expired. An empty edit suffices, because every edit removes
                     // expired versions and updates the index row.
-                    self.editor().change(key, held.kind.tag(), &name, |_| ())?;
+                    self.editor()
+                        .change_element(key, held.kind.tag(), &name, |_| ())?;
                     reaped += 1;
                 }
             }
@@ -406,25 +435,23 @@ impl Draft<'_> {
                 .collect();
             named.dots.retain(|dot| !ends.contains(dot));
             self.edit(key)?.remove_with_context(&named);
-            return Ok(self.holds(key)?.text);
+            return Ok(self.contents(key)?.text);
         }
         if let Some(clear) = &context.clear {
             self.editor().clear_rows(key, Some(kind), clear)?;
-            self.end_if_empty(key, kind)?;
+            self.clear_deadline_if_empty(key, kind)?;
         }
-        Ok(self.holds(key)?.part(kind).is_some())
+        Ok(self.contents(key)?.collection(kind).is_some())
     }
 
     /// Removes a key's deadline if the key has become empty.
-    fn end_if_empty(&mut self, key: &[u8], kind: Kind) -> Result<(), Fault> {
+    fn clear_deadline_if_empty(&mut self, key: &[u8], kind: Kind) -> Result<(), Fault> {
         let touched = self.rows.collections_of(&self.head_row(key));
         let there = touched.is_some_and(|Collections { parts, .. }| {
-            parts
-                .iter()
-                .any(|part| part.kind == kind && part.is_there())
+            parts.iter().any(|part| part.kind == kind && part.exists())
         });
         if !there && self.kind(key)?.is_none() {
-            self.editor().sweep_head(key)?;
+            self.editor().clear_head_row(key)?;
         }
         Ok(())
     }
@@ -432,7 +459,7 @@ impl Draft<'_> {
 
 impl Row {
     /// Returns `cell` with the key summary from `collections`, or with the stored summary if that is `None`.
-    pub(super) fn summarized(
+    pub(super) fn cell_with_summary(
         &self,
         cell: &Arc<Cell>,
         collections: Option<&Collections>,
@@ -445,8 +472,8 @@ impl Row {
     }
 
     /// Returns the row's cell with an up-to-date key summary.
-    pub(super) fn current(&self) -> Arc<Cell> {
-        self.summarized(&self.cell, self.collections.as_deref())
+    pub(super) fn current_cell(&self) -> Arc<Cell> {
+        self.cell_with_summary(&self.cell, self.collections.as_deref())
     }
 }
 
@@ -459,7 +486,7 @@ fn with_summary(cell: &Arc<Cell>, summary: Option<KeySummary>) -> Arc<Cell> {
     Arc::new(cell)
 }
 
-pub(super) fn part_of(parts: &mut Parts, kind: Kind) -> &mut KindSummary {
+pub(super) fn kind_summary_mut(parts: &mut KindSummaries, kind: Kind) -> &mut KindSummary {
     let at = parts
         .iter()
         .position(|part| part.kind >= kind)

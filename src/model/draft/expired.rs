@@ -4,16 +4,16 @@ use bytes::Bytes;
 
 use super::Draft;
 use crate::base::id::Region;
-use crate::model::key_reader::{has_ended, has_expired_part};
+use crate::model::key_reader::{is_expired_key, may_have_expired_data};
 use crate::model::{Fault, RowKey};
 
 impl Draft<'_> {
     /// Returns the head row keys of the accessed keys that hold expired data.
     pub(crate) fn expired_keys(&self, is_meant: impl Fn(Region) -> bool) -> Vec<Bytes> {
         let expired = self.rows.iter().filter(|row| {
-            has_expired_part(&row.before, self.now())
+            may_have_expired_data(&row.before, self.now())
                 && RowKey::is_head(&row.key)
-                && has_expired_part(&row.current(), self.now())
+                && may_have_expired_data(&row.current_cell(), self.now())
                 && RowKey::region_of(&row.key, self.scope.context().partitions)
                     .is_some_and(&is_meant)
         });
@@ -21,23 +21,25 @@ impl Draft<'_> {
     }
 
     /// Deletes all expired data of the key whose head row is `head`.
-    pub(crate) fn reap_all(&mut self, head: Bytes) -> Result<(), Fault> {
+    pub(crate) fn delete_all_expired(&mut self, head: Bytes) -> Result<(), Fault> {
         let RowKey { db, key, .. } =
             RowKey::decode(head).map_err(|error| Fault::Store(error.to_string()))?;
         self.in_database(db, |draft| {
             if draft.row(&key)?.more {
-                draft.reap_collections(&key, &|_| true, u64::MAX).map(drop)
+                draft
+                    .delete_expired_collections(&key, &|_| true, u64::MAX)
+                    .map(drop)
             } else {
-                draft.reap(&key, |_| true).map(drop)
+                draft.delete_expired(&key, |_| true).map(drop)
             }
         })
     }
 
     /// Counts the written keys that had expired but were not deleted yet.
-    pub(crate) fn outlived(&self) -> usize {
+    pub(crate) fn count_written_expired_keys(&self) -> usize {
         let changed = self.rows.iter().filter(|row| row.is_changed());
         changed
-            .filter(|row| has_ended(&row.before, self.now()) && RowKey::is_head(&row.key))
+            .filter(|row| is_expired_key(&row.before, self.now()) && RowKey::is_head(&row.key))
             .count()
     }
 }

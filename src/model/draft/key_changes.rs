@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{FEW, Row};
+use super::{LINEAR_SEARCH_MAX_ROWS, Row};
 use crate::base::kind::{RowRole, Tag};
 use crate::causality::Cell;
-use crate::model::key_reader::{PAGE, RowPage};
-use crate::model::rank::{Moves, has_place};
-use crate::model::row::{RowKey, after};
-use crate::model::summarize::index_of;
+use crate::model::key_reader::{PAGE_ROWS, RowPage};
+use crate::model::rank::{RankChanges, has_rank};
+use crate::model::row::{RowKey, next_row_key};
+use crate::model::summarize::index_row_of;
 use crate::model::view::{CellScroll, Fault, RowSource};
 
 /// The rows of `[from, to)`, and the direction in which they are read.
@@ -50,7 +50,7 @@ impl RowRange {
     }
 
     /// Returns the part of the range that is scanned before `bound`, or the whole range for `None`.
-    fn until(&self, bound: Option<&Bytes>) -> RowRange {
+    fn truncated_at(&self, bound: Option<&Bytes>) -> RowRange {
         bound.map_or_else(|| self.clone(), |bound| self.split_at(bound).0)
     }
 
@@ -58,7 +58,7 @@ impl RowRange {
     /// just above `row`.
     fn bound_before(&self, row: &Bytes) -> Bytes {
         if self.descends {
-            after(row)
+            next_row_key(row)
         } else {
             row.clone()
         }
@@ -88,8 +88,8 @@ pub(super) struct KeyChanges {
     /// Disjoint ranges in which the draft has overwritten or deleted every stored row. Scans skip the stored rows there, so
     /// repeated pops do not reread the elements already popped.
     gaps: BTreeMap<Bytes, Bytes>,
-    /// The rows added and removed under each [row prefix](RowKey::kin), for correcting ranks. Built on the first rank query.
-    moves: BTreeMap<Bytes, Moves>,
+    /// The rows added and removed under each [row prefix](RowKey::collection_prefix), for correcting ranks. Built on the first rank query.
+    moves: BTreeMap<Bytes, RankChanges>,
 }
 
 impl KeyChanges {
@@ -97,12 +97,12 @@ impl KeyChanges {
     pub(crate) fn update(&mut self, head: &Bytes, rows: &[Row]) {
         // If many rows have changed, discard the cached rank corrections (`moves`): rebuilding them at the next rank query is
         // cheaper than updating them row by row.
-        if self.stale.len() > FEW + self.rows.len() / 8 {
+        if self.stale.len() > LINEAR_SEARCH_MAX_ROWS + self.rows.len() / 8 {
             self.moves.clear();
         }
         for at in std::mem::take(&mut self.stale) {
             let row = &rows[at];
-            if let Some((tag, _)) = RowKey::split(&row.key)
+            if let Some((tag, _)) = RowKey::tag_and_element(&row.key)
                 && tag != Tag::HEAD
                 && tag.role() != RowRole::Index
             {
@@ -113,15 +113,15 @@ impl KeyChanges {
 
     fn update_row(&mut self, head: &Bytes, tag: Tag, row: &Row) {
         let with_index = |cell: Arc<Cell>| {
-            let index = index_of(head, tag, &row.key, &cell);
+            let index = index_row_of(head, tag, &row.key, &cell);
             let own = (!cell.is_empty()).then(|| (row.key.clone(), cell));
             own.into_iter()
                 .chain(index.map(|(key, cell)| (key, Arc::new(cell))))
         };
         if !self.replaced.contains_key(&row.key) {
             for (key, cell) in with_index(row.before.clone()) {
-                let is_ranked = has_place(&cell);
-                if is_ranked && let Some(moves) = self.known_moves(&key) {
+                let is_ranked = has_rank(&cell);
+                if is_ranked && let Some(moves) = self.cached_rank_changes(&key) {
                     moves.removed.insert(&key);
                 }
                 self.replaced.insert(key, is_ranked);
@@ -129,33 +129,33 @@ impl KeyChanges {
         }
         let former = self.rows.get(&row.key).cloned();
         for (key, _) in former.into_iter().flat_map(with_index) {
-            if let Some(moves) = self.known_moves(&key) {
+            if let Some(moves) = self.cached_rank_changes(&key) {
                 moves.added.remove(&key);
             }
             self.rows.remove(&key);
         }
         for (key, cell) in with_index(row.cell.clone()) {
-            if let Some(moves) = self.known_moves(&key).filter(|_| has_place(&cell)) {
+            if let Some(moves) = self.cached_rank_changes(&key).filter(|_| has_rank(&cell)) {
                 moves.added.insert(&key);
             }
             self.rows.insert(key, cell);
         }
     }
 
-    fn known_moves(&mut self, row: &[u8]) -> Option<&mut Moves> {
-        self.moves.get_mut(RowKey::kin(row)?)
+    fn cached_rank_changes(&mut self, row: &[u8]) -> Option<&mut RankChanges> {
+        self.moves.get_mut(RowKey::collection_prefix(row)?)
     }
 
     /// Returns the rows that the draft has added to and removed from the collection or index of `row`. Ranks computed from stored
     /// rows must be adjusted for them.
-    pub(crate) fn moves(&mut self, row: &Bytes) -> &Moves {
-        let (first, end) = RowKey::kin_of(row).unwrap_or_default();
+    pub(crate) fn rank_changes(&mut self, row: &Bytes) -> &RankChanges {
+        let (first, end) = RowKey::collection_bounds(row).unwrap_or_default();
         self.moves.entry(first.clone()).or_insert_with(|| {
             let added = self.rows.range::<Bytes, _>(&first..&end);
-            let added = added.filter(|(_, cell)| has_place(cell));
+            let added = added.filter(|(_, cell)| has_rank(cell));
             let removed = self.replaced.range::<Bytes, _>(&first..&end);
             let removed = removed.filter(|(_, is_ranked)| **is_ranked);
-            Moves {
+            RankChanges {
                 added: added.map(|(row, _)| row.clone()).collect(),
                 removed: removed.map(|(row, _)| row.clone()).collect(),
             }
@@ -168,7 +168,7 @@ impl KeyChanges {
     }
 
     /// Returns the first `limit` of the draft's rows in `range`.
-    pub(crate) fn own_rows(&self, range: &RowRange, limit: usize) -> Vec<(Bytes, Arc<Cell>)> {
+    pub(crate) fn draft_rows(&self, range: &RowRange, limit: usize) -> Vec<(Bytes, Arc<Cell>)> {
         if range.is_empty() {
             return Vec::new();
         }
@@ -183,13 +183,13 @@ impl KeyChanges {
 
     /// Merges the draft's uncommitted rows into a [batch of stored rows](KeyChanges::stored_page). Returns the first `limit`
     /// rows, and the position at which the scan continues.
-    pub(crate) fn lay_over(
+    pub(crate) fn merge_into_page(
         &self,
         (mut rows, next): RowPage,
         range: &RowRange,
         limit: usize,
     ) -> RowPage {
-        rows.extend(self.own_rows(&range.until(next.as_ref()), limit.saturating_add(1)));
+        rows.extend(self.draft_rows(&range.truncated_at(next.as_ref()), limit.saturating_add(1)));
         rows.sort_by(|a, b| a.0.cmp(&b.0));
         if range.descends {
             rows.reverse();
@@ -208,25 +208,25 @@ impl KeyChanges {
     ) -> Result<RowPage, Fault> {
         let (mut rows, mut rest, mut size) = (Vec::new(), range.clone(), limit);
         loop {
-            let (mut page, next) = self.after_gap(&rest).read(source, size)?;
+            let (mut page, next) = self.skip_overridden_range(&rest).read(source, size)?;
             page.retain(|(row, _)| !self.replaced.contains_key(row));
             // Remember ranges in which the draft has replaced every stored row, so that later scans skip them. With few replaced
             // rows, rereading them is cheaper, because the ends of a collection are cached.
-            if self.replaced.len() > FEW {
+            if self.replaced.len() > LINEAR_SEARCH_MAX_ROWS {
                 let found = page.first().map(|(row, _)| rest.bound_before(row));
-                self.note_gap(rest.until(found.as_ref().or(next.as_ref())));
+                self.record_overridden_range(rest.truncated_at(found.as_ref().or(next.as_ref())));
             }
             rows.append(&mut page);
             match next {
                 Some(next) if rows.len() < limit => rest = rest.split_at(&next).1,
                 next => return Ok((rows, next)),
             }
-            size = size.saturating_mul(2).min(PAGE);
+            size = size.saturating_mul(2).min(PAGE_ROWS);
         }
     }
 
     /// Lazily merges the draft's `own` rows into an iterator over stored rows.
-    pub(crate) fn scroll(
+    pub(crate) fn merge_into_scroll(
         &self,
         stored: CellScroll,
         own: Vec<(Bytes, Arc<Cell>)>,
@@ -248,7 +248,7 @@ impl KeyChanges {
 
     /// Returns `range` without any leading interval in which the draft overrides every stored row, so that a scan need not read
     /// those rows from the store.
-    fn after_gap(&self, range: &RowRange) -> RowRange {
+    fn skip_overridden_range(&self, range: &RowRange) -> RowRange {
         let start = if range.descends {
             &range.to
         } else {
@@ -262,7 +262,7 @@ impl KeyChanges {
         }
     }
 
-    fn note_gap(&mut self, mut gap: RowRange) {
+    fn record_overridden_range(&mut self, mut gap: RowRange) {
         if gap.is_empty() {
             return;
         }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::key_changes::RowRange;
 use super::*;
 use crate::causality::Clock;
-use crate::causality::text::Paged;
+use crate::causality::text::PagedText;
 use crate::memory::Budget;
 use crate::model::TextSizes;
 use crate::model::compact::CompactLimits;
@@ -21,7 +21,7 @@ impl Draft<'_> {
         limit: usize,
     ) -> Result<RowPage, Fault> {
         self.has_read = true;
-        let (mut rows, next) = if !self.rows.is_as_stored(from) {
+        let (mut rows, next) = if !self.rows.elements_unchanged(from) {
             let (range, limit) = (RowRange::new(from, to, descends), limit.max(1));
             let is_cleared = self.rows.is_cleared(from);
             let changes = self.rows.changes_of(from);
@@ -30,7 +30,7 @@ impl Draft<'_> {
             } else {
                 changes.stored_page(self.row_source, &range, limit)?
             };
-            changes.lay_over(stored, &range, limit)
+            changes.merge_into_page(stored, &range, limit)
         } else if descends {
             self.row_source.range_back(from, to, limit)?
         } else {
@@ -51,12 +51,15 @@ impl Draft<'_> {
         } else {
             self.row_source.scroll(from, to)?
         };
-        if self.rows.is_as_stored(from) {
+        if self.rows.elements_unchanged(from) {
             return Ok(stored);
         }
-        let mut own = self.rows.changes_of(from).own_rows(range, usize::MAX);
+        let mut own = self.rows.changes_of(from).draft_rows(range, usize::MAX);
         self.load_elements(&mut own)?;
-        Ok(self.rows.changes_of(from).scroll(stored, own, *descends))
+        Ok(self
+            .rows
+            .changes_of(from)
+            .merge_into_scroll(stored, own, *descends))
     }
 
     /// Runs `read` on a read-only view that includes the draft's changes.
@@ -73,8 +76,8 @@ impl KeyReader for Draft<'_> {
         Draft::now(self)
     }
 
-    fn chance(&mut self) -> u64 {
-        self.row_source.chance()
+    fn next_random(&mut self) -> u64 {
+        self.row_source.next_random()
     }
 
     fn compact_limits(&mut self) -> CompactLimits {
@@ -87,8 +90,8 @@ impl KeyReader for Draft<'_> {
 
     fn row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         self.has_read = true;
-        let cell = match self.rows.place_of(row) {
-            Some(at) => self.rows.at(at).cell.clone(),
+        let cell = match self.rows.position_of(row) {
+            Some(at) => self.rows.row_at(at).cell.clone(),
             None => self.editor().load(row)?,
         };
         self.load_element(row, cell)
@@ -102,61 +105,63 @@ impl KeyReader for Draft<'_> {
         self.page_of_range((from, to), true, limit)
     }
 
-    fn outermost_row(
+    fn cached_end_row(
         &mut self,
         kin: &Bytes,
         last: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
         self.has_read = true;
-        if !self.rows.is_as_stored(kin) {
+        if !self.rows.elements_unchanged(kin) {
             return Ok(None);
         }
-        let mut found = self.row_source.outermost(kin, last)?;
+        let mut found = self.row_source.cached_end_row(kin, last)?;
         self.load_elements(found.as_mut_slice())?;
         Ok(found)
     }
 
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault> {
         self.has_read = true;
-        if self.rows.is_as_stored(row) {
+        if self.rows.elements_unchanged(row) {
             return self.row_source.rank(row);
         }
         if self.rows.is_cleared(row) {
-            return Ok(self.rows.changes_of(row).moves(row).added.rank(row));
+            return Ok(self.rows.changes_of(row).rank_changes(row).added.rank(row));
         }
         let changes = self.rows.changes_of(row);
-        changes.moves(row).rank(self.row_source, row)
+        changes.rank_changes(row).rank(self.row_source, row)
     }
 
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         self.has_read = true;
-        if self.rows.is_as_stored(kin) {
+        if self.rows.elements_unchanged(kin) {
             return self.row_source.at_rank(kin, rank);
         }
         if self.rows.is_cleared(kin) {
             return Ok(self
                 .rows
                 .changes_of(kin)
-                .moves(kin)
+                .rank_changes(kin)
                 .added
                 .at_rank(rank)
                 .cloned());
         }
         let changes = self.rows.changes_of(kin);
-        changes.moves(kin).at_rank(self.row_source, kin, rank)
+        changes
+            .rank_changes(kin)
+            .at_rank(self.row_source, kin, rank)
     }
 
-    fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
+    fn head_facts(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
         self.has_read = true;
-        self.editor().known_of(key)
+        self.editor().head_facts(key)
     }
 }
 
 /// Reads rows with the draft's uncommitted changes applied.
 impl RowSource for Draft<'_> {
-    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+    fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         let at = self.editor().locate_row(row.clone())?;
-        Ok(self.rows.at(at).current())
+        Ok(self.rows.row_at(at).current_cell())
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
@@ -175,11 +180,11 @@ impl RowSource for Draft<'_> {
         KeyReader::row_at_rank(self, kin, rank)
     }
 
-    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
         self.row_source.read_pages(paged, range)
     }
 
-    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
+    fn open_pages(&mut self, paged: &PagedText) -> Result<Text, Fault> {
         self.row_source.open_pages(paged)
     }
 
@@ -227,7 +232,7 @@ impl RowSource for Draft<'_> {
         self.row_source.usage(db, key, now)
     }
 
-    fn chance(&mut self) -> u64 {
-        self.row_source.chance()
+    fn next_random(&mut self) -> u64 {
+        self.row_source.next_random()
     }
 }

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 use super::*;
 
 /// The state of a draft that is not confined to one region.
-struct AnyRegion {
+struct MultiRegionState {
     /// The actor and dot counter of each region from which a row was loaded.
     contexts: BTreeMap<Region, DraftContext>,
     /// Databases below this number may be selected.
@@ -13,12 +13,12 @@ struct AnyRegion {
 }
 
 /// The rows that a draft changed in one region, and the last dot counter that it issued there.
-pub(crate) type RegionChanges = (SmallVec<[Changed; 1]>, u64);
+pub(crate) type RegionChanges = (SmallVec<[ChangedRow; 1]>, u64);
 
 /// The regions and databases that a draft may use, and the dot counter of each region.
 pub struct DraftScope {
     context: DraftContext,
-    any_region: Option<AnyRegion>,
+    any_region: Option<MultiRegionState>,
 }
 
 impl DraftScope {
@@ -66,14 +66,14 @@ impl DraftScope {
     }
 
     /// Returns whether the draft may select `db`.
-    pub(crate) fn reaches(&self, db: Db) -> bool {
+    pub(crate) fn can_select(&self, db: Db) -> bool {
         let databases = self.selectable_databases().unwrap_or(0);
         db == self.context.region.db || u16::from(db.0) < databases
     }
 
     /// Locks the region of a row that is about to be loaded.
     #[inline]
-    pub(super) fn enter_region_of(
+    pub(super) fn lock_region_of(
         &mut self,
         source: &mut dyn RowSource,
         row: &[u8],
@@ -82,7 +82,7 @@ impl DraftScope {
             && let Some(region) = RowKey::region_of(row, self.context.partitions)
             && let Entry::Vacant(entry) = any.contexts.entry(region)
         {
-            entry.insert(source.enter(region, self.context.moment)?);
+            entry.insert(source.lock_region(region, self.context.moment)?);
         }
         Ok(())
     }
@@ -90,10 +90,10 @@ impl DraftScope {
 
 impl Draft<'_> {
     /// Allows a new draft to access any key in its own database or in databases `0..databases`. The row source must implement
-    /// [`RowSource::enter`].
+    /// [`RowSource::lock_region`].
     pub(crate) fn in_any_region(mut self, databases: u16) -> Self {
         let contexts = BTreeMap::new();
-        self.scope.any_region = Some(AnyRegion {
+        self.scope.any_region = Some(MultiRegionState {
             contexts,
             databases,
         });
@@ -107,7 +107,7 @@ impl Draft<'_> {
 
     /// Switches to the database `db`, as `SELECT` does. Returns false if the draft may not access that database.
     pub fn select(&mut self, db: Db) -> bool {
-        let reaches = self.scope.reaches(db);
+        let reaches = self.scope.can_select(db);
         if reaches {
             self.scope.context.region.db = db;
         }
@@ -117,7 +117,7 @@ impl Draft<'_> {
     /// Runs `work` with `db` selected, then restores the previous database. The draft must be allowed to access `db`.
     pub(crate) fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
         check!(
-            self.scope.reaches(db),
+            self.scope.can_select(db),
             "a pending write accessed a database outside its scope"
         );
         let own = std::mem::replace(&mut self.scope.context.region.db, db);
@@ -129,7 +129,7 @@ impl Draft<'_> {
     /// Returns the regions locked for this draft, in locking order.
     pub fn regions(&self) -> &[Region] {
         if self.scope.covers_all() {
-            self.row_source.entered()
+            self.row_source.accessed_regions()
         } else {
             std::slice::from_ref(&self.scope.context.region)
         }
@@ -141,7 +141,7 @@ impl Draft<'_> {
         for row in self.rows.drain() {
             let context = self.scope.context_for(&row.key);
             if invariant::is_checking() {
-                row.check(context);
+                row.assert_delta_matches(context);
             }
             if row.is_changed() {
                 let (changed, counter) = regions.entry(context.region).or_default();

@@ -10,16 +10,17 @@ impl Edit<'_> {
     pub(super) fn set(&mut self, data: Text, ttl: Ttl) {
         let (deadline, generation, keeps_expiry) = match ttl {
             Ttl::Set(deadline) => (deadline, None, false),
-            Ttl::Keep => self.time_to_carry(),
+            Ttl::Keep => self.inherited_ttl(),
         };
         let until = if keeps_expiry {
             self.deadline()
         } else {
             deadline
         };
-        let seen = self
-            .replace(|version| !(keeps_expiry && matches!(version.payload, Payload::Expiry(_))));
-        self.write_until(
+        let seen = self.supersede_and_cancel(|version| {
+            !(keeps_expiry && matches!(version.payload, Payload::Expiry(_)))
+        });
+        self.write_expiring(
             until,
             Payload::Value(Value {
                 data,
@@ -33,23 +34,23 @@ impl Edit<'_> {
     /// Overwrites an existing element, preserving its position in insertion order.
     pub(super) fn set_in_place(&mut self, data: Bytes, deadline: Deadline) {
         let next = Dot::new(self.context.actor, self.context.counter + 1);
-        let generation = order::generation_in_place(&self.row.cell, next);
+        let generation = order::order_preserving_dot(&self.row.cell, next);
         let value = Value {
             data: data.into(),
             deadline: deadline.ms(),
             generation,
-            seen: self.replace(|_| true),
+            seen: self.supersede_and_cancel(|_| true),
         };
-        self.write_until(deadline, Payload::Value(value));
+        self.write_expiring(deadline, Payload::Value(value));
     }
 
-    pub(super) fn amend(&mut self, data: Text) {
+    pub(super) fn replace_winner(&mut self, data: Text) {
         let Some((winner, mut stamp)) = self.winner_among_siblings() else {
             return self.set(data, Ttl::Keep);
         };
         let ((deadline, generation, _), until) =
-            (self.time_to_carry(), self.deadline().min(self.key_ends));
-        let seen = self.replace(|version| match version.payload {
+            (self.inherited_ttl(), self.deadline().min(self.key_ends));
+        let seen = self.supersede_and_cancel(|version| match version.payload {
             Payload::Value(_) => version.dot == winner,
             Payload::Expiry(_) | Payload::RangeTombstone(_) => false,
             Payload::Share(_) | Payload::CounterTombstone(_) => true,
@@ -71,13 +72,13 @@ impl Edit<'_> {
 
     pub(super) fn increment(&mut self, by: i64) -> Result<i64, IncrError> {
         let Some(visible) = self.visible() else {
-            self.clear_out();
+            self.delete_content();
             self.write(Payload::Share(CounterShare::of(None, by.into())));
             return Ok(by);
         };
         let current = visible.integer().ok_or(IncrError::NotAnInteger)?;
         let sum = current.checked_add(by).ok_or(IncrError::Overflow)?;
-        self.extend_share(by);
+        self.add_to_share(by);
         Ok(sum)
     }
 
@@ -96,7 +97,7 @@ impl Edit<'_> {
             .map(|(version, value)| expiry::generation(version, value))
             .collect();
         if collections.is_some() && !generations.is_empty() {
-            generations.push(expiry::WHOLE);
+            generations.push(expiry::WHOLE_KEY);
         }
         let stamps = self.row.cell.versions().iter().map(|it| it.stamp.ms());
         let latest = stamps.chain(collections).max().unwrap_or_default();
@@ -121,13 +122,13 @@ impl Edit<'_> {
             deadline: deadline.ms(),
             generations,
         };
-        let stamp = self.stamp_until(deadline).max(Stamp::at(latest));
+        let stamp = self.stamp_capped_at(deadline).max(Stamp::at(latest));
         self.write_at(stamp, Payload::Expiry(expiry));
     }
 
     /// Replaces the row's content with the values in `image`.
     pub(super) fn put_image(&mut self, image: &Image) {
-        let seen = self.replace(|_| true);
+        let seen = self.supersede_and_cancel(|_| true);
         // Write the winning value last, because the higher dot wins among equal timestamps.
         for (data, deadline) in image.siblings.iter().chain([&image.winner]) {
             let value = Value {
@@ -136,40 +137,40 @@ impl Edit<'_> {
                 generation: None,
                 seen: seen.clone(),
             };
-            self.write_until(*deadline, Payload::Value(value));
+            self.write_expiring(*deadline, Payload::Value(value));
         }
     }
 
     /// Writes a value that supersedes exactly the versions that the client has read.
     pub(super) fn put_with_context(&mut self, data: Bytes, deadline: Deadline, context: &Context) {
-        self.supersede_named(context);
-        let seen = self.still_needed(context.seen.clone());
+        self.supersede_context(context);
+        let seen = self.retain_needed_sums(context.seen.clone());
         let value = Value {
             data: data.into(),
             deadline: deadline.ms(),
             generation: None,
             seen,
         };
-        self.write_until(deadline, Payload::Value(value));
+        self.write_expiring(deadline, Payload::Value(value));
     }
 
     pub(super) fn remove_with_context(&mut self, context: &Context) {
-        self.supersede_named(context);
-        self.leave_counter_tombstone(self.still_needed(context.seen.clone()));
+        self.supersede_context(context);
+        self.leave_counter_tombstone(self.retain_needed_sums(context.seen.clone()));
     }
 
     pub(super) fn write(&mut self, payload: Payload) {
-        self.write_until(Deadline::Never, payload);
+        self.write_expiring(Deadline::Never, payload);
     }
 
     /// Writes a version that expires at the future `deadline`.
-    pub(super) fn write_until(&mut self, deadline: Deadline, payload: Payload) {
-        self.write_at(self.stamp_until(deadline), payload);
+    pub(super) fn write_expiring(&mut self, deadline: Deadline, payload: Payload) {
+        self.write_at(self.stamp_capped_at(deadline), payload);
     }
 
     /// Returns the stamp for a version that expires at `deadline`. It is capped at the deadline: stamps can run ahead of the wall
     /// clock, and a version stamped after its deadline would never expire.
-    fn stamp_until(&self, deadline: Deadline) -> Stamp {
+    fn stamp_capped_at(&self, deadline: Deadline) -> Stamp {
         let (stamp, end) = (self.context.moment.stamp, deadline.min(self.key_ends));
         let capped = end.ms().map_or(stamp, |ms| stamp.min(Stamp::at(ms)));
         capped.max(self.earliest)
@@ -197,16 +198,16 @@ impl Edit<'_> {
 
     /// Supersedes the versions that match `replaced`, which must include all values, increments and counter tombstones. Returns
     /// the per-actor counter sums that the new version cancels.
-    fn replace(&mut self, replaced: impl Fn(&Version) -> bool) -> Seen {
-        let seen = seen_by_replacing(self.row.cell.versions().iter());
+    fn supersede_and_cancel(&mut self, replaced: impl Fn(&Version) -> bool) -> CancelledSums {
+        let seen = cancelled_by_replacing(self.row.cell.versions().iter());
         self.row.supersede(replaced);
-        self.still_needed(seen)
+        self.retain_needed_sums(seen)
     }
 
     /// Reduces `seen`, the totals of deleted counter shares, to the shares that may have increments unknown to this node: those
     /// of other actors, and this actor's from before a data loss. Shares still in the row are kept too. The rest need no record:
     /// the local clock has all their dots, so merging removes any remaining copy.
-    pub(super) fn still_needed(&self, mut seen: Seen) -> Seen {
+    pub(super) fn retain_needed_sums(&self, mut seen: CancelledSums) -> CancelledSums {
         let live = |share: Dot| {
             self.row
                 .cell
@@ -222,29 +223,32 @@ impl Edit<'_> {
 
     /// Deletes the row's content. If other actors have incremented it, leaves a counter tombstone, which records the deleted sums
     /// so that they can be subtracted from shares incremented concurrently.
-    pub(super) fn clear_out(&mut self) {
-        let seen = self.replace(|_| true);
+    pub(super) fn delete_content(&mut self) {
+        let seen = self.supersede_and_cancel(|_| true);
         self.leave_counter_tombstone(seen);
     }
 
     /// Writes a counter tombstone for the shares that were incremented concurrently with a deletion. It subtracts the sums that
     /// the deletion saw (`seen`), so that only the concurrent increments remain.
-    pub(super) fn take_off(&mut self, seen: &Seen) {
+    pub(super) fn subtract_cancelled_sums(&mut self, seen: &CancelledSums) {
         let versions = self.row.cell.versions();
         let mut torn = seen.clone();
-        let known = seen_over(versions.iter());
+        let known = cancelled_by_versions(versions.iter());
         torn.retain(|share| {
-            let removed = seen.of(share).map_or(0, |(counter, _)| counter);
+            let removed = seen.get(share).map_or(0, |(counter, _)| counter);
             let went_on = versions.iter().any(|version| {
                 version.dot.counter > removed
                     && share_of(version).is_some_and(|(name, _)| name == share)
             });
-            went_on && known.of(share).is_none_or(|(counter, _)| counter < removed)
+            went_on
+                && known
+                    .get(share)
+                    .is_none_or(|(counter, _)| counter < removed)
         });
         self.leave_counter_tombstone(torn);
     }
 
-    pub(super) fn leave_counter_tombstone(&mut self, seen: Seen) {
+    pub(super) fn leave_counter_tombstone(&mut self, seen: CancelledSums) {
         if !seen.is_empty() {
             self.write(Payload::CounterTombstone(seen));
         }
@@ -252,7 +256,7 @@ impl Edit<'_> {
 
     /// Returns what a `KEEPTTL` write inherits: the deadline, the dot of the write that last reset the TTL, and whether to keep
     /// the versions that `EXPIRE` and `PERSIST` wrote.
-    fn time_to_carry(&self) -> (Deadline, Option<Dot>, bool) {
+    fn inherited_ttl(&self) -> (Deadline, Option<Dot>, bool) {
         let Some(visible) = self.visible() else {
             return (Deadline::Never, None, false);
         };
@@ -275,10 +279,10 @@ impl Edit<'_> {
     }
 
     /// Adds `by` to this actor's share of the counter, starting a new share if necessary.
-    fn extend_share(&mut self, by: i64) {
-        let until = expiry::of_key(self.row.cell.versions());
+    fn add_to_share(&mut self, by: i64) {
+        let until = expiry::latest_deadline(self.row.cell.versions());
         let (first, sum) = self.take_share().unzip();
-        self.write_until(
+        self.write_expiring(
             until,
             Payload::Share(CounterShare::of(
                 first,
@@ -309,13 +313,13 @@ impl Edit<'_> {
     }
 
     /// Supersedes exactly the versions that the client has read, including those that this replica has not received yet.
-    fn supersede_named(&mut self, context: &Context) {
+    fn supersede_context(&mut self, context: &Context) {
         self.row
             .supersede(|version| context.dots.contains(&version.dot));
         self.row.mark_superseded(context.dots.iter().copied());
     }
 
-    pub(super) fn withdraw(&mut self, change: &RowChange) {
+    pub(super) fn undo_change(&mut self, change: &RowChange) {
         // Undoing a write leaves its counter shares and range tombstones in place. A range tombstone cannot be undone, because
         // the rows that it hid may already be purged.
         let stays = |version: &Version| {
@@ -333,7 +337,7 @@ impl Edit<'_> {
             .versions()
             .iter()
             .filter(|version| withdrawn.contains(&version.dot));
-        let seen = seen_over(going);
+        let seen = cancelled_by_versions(going);
         self.row
             .supersede(|version| withdrawn.contains(&version.dot));
         self.row.mark_superseded(
@@ -341,6 +345,6 @@ impl Edit<'_> {
                 .into_iter()
                 .chain(change.superseded.iter().copied()),
         );
-        self.leave_counter_tombstone(self.still_needed(seen));
+        self.leave_counter_tombstone(self.retain_needed_sums(seen));
     }
 }

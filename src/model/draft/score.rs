@@ -1,43 +1,44 @@
 //! Scores of sorted sets in a draft.
 
 use super::*;
-use crate::causality::score::{ScoreReached, beside};
-use crate::model::score::{kept, to_value};
+use crate::causality::score::{ScoreReached, hash_other_dots};
+use crate::model::score::{normalize_zero, to_value};
 
 impl Draft<'_> {
     /// Passes a member's score to `decide` and writes the result, if any. Returns the previous score.
-    pub(crate) fn score_element(
+    pub(crate) fn update_score(
         &mut self,
         key: &[u8],
         name: &[u8],
         decide: impl FnOnce(Option<f64>) -> Option<f64>,
     ) -> Result<Option<f64>, Fault> {
-        self.editor().change(key, Kind::Zset.tag(), name, |edit| {
-            let now = edit.visible().map(|visible| visible.score());
-            if let Some(score) = decide(now) {
-                edit.set(to_value(score).into(), Ttl::Set(Deadline::Never));
-            }
-            now
-        })
+        self.editor()
+            .change_element(key, Kind::Zset.tag(), name, |edit| {
+                let now = edit.visible().map(|visible| visible.score());
+                if let Some(score) = decide(now) {
+                    edit.set(to_value(score).into(), Ttl::Set(Deadline::Never));
+                }
+                now
+            })
     }
 
     /// Adds `by` to a member's score (0 if absent), and returns the sum, or `None` if that is NaN. Concurrent increments on other
     /// nodes are preserved.
-    pub(crate) fn raise_element(
+    pub(crate) fn increment_score(
         &mut self,
         key: &[u8],
         name: &[u8],
         by: f64,
     ) -> Result<Option<f64>, Fault> {
         let tag = Kind::Zset.tag();
-        let is_long = long_member::within(&self.head_row(key), tag, name).is_some();
+        let is_long = long_member::member_if_long(&self.head_row(key), tag, name).is_some();
         self.editor()
-            .change(key, tag, name, |edit| edit.raise(by, is_long))
+            .change_element(key, tag, name, |edit| edit.increment_score(by, is_long))
     }
 }
 
 impl Edit<'_> {
-    fn raise(&mut self, by: f64, is_long: bool) -> Option<f64> {
+    fn increment_score(&mut self, by: f64, is_long: bool) -> Option<f64> {
         let score = self.visible().map(|visible| visible.score());
         let sum = score.map_or(by, |score| score + by);
         if sum.is_nan() {
@@ -49,17 +50,17 @@ impl Edit<'_> {
             return Some(sum);
         }
         if score.is_none() {
-            self.clear_out();
+            self.delete_content();
         }
-        let until = expiry::of_key(self.row.cell.versions());
+        let until = expiry::latest_deadline(self.row.cell.versions());
         let (first, own) = self.take_share().unzip();
         let own = own.map_or(by, |own| f64::from_bits(own as u64) + by);
         let reached = ScoreReached {
-            score: kept(sum).to_bits(),
-            beside: beside(self.row.cell.versions(), None),
+            score: normalize_zero(sum).to_bits(),
+            beside: hash_other_dots(self.row.cell.versions(), None),
         };
         let added = if own.is_nan() { by } else { own };
-        self.write_until(
+        self.write_expiring(
             until,
             Payload::Share(CounterShare {
                 first,

@@ -1,7 +1,7 @@
 //! Partial reads and writes of strings in a draft.
 
 use super::*;
-use crate::causality::text::{Edited, LargeText, lay_over};
+use crate::causality::text::{EditedText, LargeText, copy_overlap};
 
 impl ReadText for Draft<'_> {
     fn source(&mut self) -> &mut dyn RowSource {
@@ -25,14 +25,14 @@ impl Draft<'_> {
     }
 
     /// Like [`Draft::string`], but loads all bytes.
-    pub fn text(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+    pub fn string_bytes(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let text = self.string(key)?;
         text.map(|text| self.load_text(&text)).transpose()
     }
 
     /// Applies `(offset, bytes)` writes to the string at `key` in order, padding with zeros, and returns the new length. Behaves
-    /// like [`Draft::amend`]. For a long string, only the writes are stored and replicated.
-    pub(crate) fn write_into(
+    /// like [`Draft::replace_winner`]. For a long string, only the writes are stored and replicated.
+    pub(crate) fn write_ranges(
         &mut self,
         key: &[u8],
         writes: &[(usize, Bytes)],
@@ -45,7 +45,7 @@ impl Draft<'_> {
             text.extend_from_slice(&self.load_text(&old)?);
             text.resize(len, 0);
             for (offset, bytes) in writes {
-                lay_over(&mut text, 0, (*offset, bytes));
+                copy_overlap(&mut text, 0, (*offset, bytes));
             }
             Text::Whole(text.into())
         } else {
@@ -55,11 +55,11 @@ impl Draft<'_> {
             }
             LargeText::Edited(edited).into()
         };
-        self.amend_text(key, text).map(|()| len)
+        self.replace_winner_text(key, text).map(|()| len)
     }
 
     /// Starts or continues a partial edit of `old`, the current string at `key`.
-    fn begin_edit(&mut self, key: &[u8], old: &Text) -> Result<Edited, Fault> {
+    fn begin_edit(&mut self, key: &[u8], old: &Text) -> Result<EditedText, Fault> {
         if let Some(LargeText::Edited(edited)) = old.large() {
             return Ok(edited.clone());
         }
@@ -72,9 +72,9 @@ impl Draft<'_> {
             .filter(|(version, value)| row.before.holds(version.dot) && value.data == *old)
             .map(|(version, _)| version.dot);
         if let Some(dot) = stored {
-            return Ok(Edited::over(Some((dot, old.clone()))));
+            return Ok(EditedText::from_base(Some((dot, old.clone()))));
         }
-        let mut edited = Edited::over(None);
+        let mut edited = EditedText::from_base(None);
         edited.write(0, self.load_text(old)?);
         Ok(edited)
     }
@@ -83,7 +83,7 @@ impl Draft<'_> {
 /// Converts a cell's partially edited values to patches for the commit.
 #[inline]
 pub(super) fn with_patches(mut cell: Arc<Cell>) -> Arc<Cell> {
-    if cell.has_large() {
+    if cell.has_large_value() {
         for text in Arc::make_mut(&mut cell).texts_mut() {
             if let Some(LargeText::Edited(edited)) = text.large() {
                 *text = LargeText::Patch(edited.to_patch()).into();

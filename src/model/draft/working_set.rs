@@ -1,13 +1,13 @@
 //! The rows that a draft has loaded or changed, and the editor that loads them.
 //!
-//! Outside this module, a row changes only through [`WorkingSet::edit`] or [`WorkingSet::touch`], which first record it for the
+//! Outside this module, a row changes only through [`WorkingSet::edit`] or [`WorkingSet::collections_mut`], which first record it for the
 //! savepoint and for ordered reads.
 
 mod collection_rows;
 mod removal_dot;
 mod savepoint;
 
-pub(crate) use self::savepoint::Became;
+pub(crate) use self::savepoint::KeyTransition;
 use self::savepoint::Savepoint;
 use super::*;
 use crate::model::key_list::Flush;
@@ -54,7 +54,7 @@ impl Draft<'_> {
 }
 
 impl WorkingSet {
-    pub(super) fn at(&self, at: usize) -> &Row {
+    pub(super) fn row_at(&self, at: usize) -> &Row {
         &self.rows[at]
     }
 
@@ -76,7 +76,7 @@ impl WorkingSet {
     }
 
     pub(super) fn edit<'d>(&'d mut self, at: usize, scope: &'d mut DraftScope) -> Edit<'d> {
-        self.keep(at);
+        self.save_row(at);
         let row = &mut self.rows[at];
         Edit {
             context: scope.context_for(&row.key),
@@ -87,10 +87,10 @@ impl WorkingSet {
     }
 
     /// Adds a loaded row to the draft, and returns its index.
-    pub(super) fn place(&mut self, key: Bytes, cell: Arc<Cell>) -> usize {
-        if self.rows.len() >= FEW || !self.places.is_empty() {
+    pub(super) fn push_row(&mut self, key: Bytes, cell: Arc<Cell>) -> usize {
+        if self.rows.len() >= LINEAR_SEARCH_MAX_ROWS || !self.places.is_empty() {
             if self.places.is_empty() {
-                self.index_places();
+                self.build_row_index();
             }
             self.places.insert(key.clone(), self.rows.len());
         }
@@ -110,7 +110,7 @@ impl WorkingSet {
         at
     }
 
-    fn index_places(&mut self) {
+    fn build_row_index(&mut self) {
         self.places = self
             .rows
             .iter()
@@ -119,7 +119,7 @@ impl WorkingSet {
             .collect();
     }
 
-    pub(super) fn place_of(&self, key: &Bytes) -> Option<usize> {
+    pub(super) fn position_of(&self, key: &Bytes) -> Option<usize> {
         if self.places.is_empty() {
             self.rows.iter().position(|row| row.key == *key)
         } else {
@@ -128,7 +128,7 @@ impl WorkingSet {
     }
 
     /// Returns whether the draft has changed no element of the key that `row` belongs to.
-    pub(super) fn is_as_stored(&self, row: &[u8]) -> bool {
+    pub(super) fn elements_unchanged(&self, row: &[u8]) -> bool {
         !self.withdrew && !self.is_flushed(row) && self.collections_of(row).is_none()
     }
 
@@ -151,7 +151,7 @@ impl WorkingSet {
             && let Some((head, changes)) =
                 self.key_changes.range_mut::<Bytes, _>(..=row).next_back()
             && head != row
-            && RowKey::is_of(row, head)
+            && RowKey::belongs_to_key(row, head)
             && changes.stale.last() != Some(&at)
         {
             changes.stale.push(at);
@@ -162,12 +162,14 @@ impl WorkingSet {
     fn positions_of(&self, head: &Bytes) -> Vec<usize> {
         let is_meant = |at: &usize| {
             let row = &self.rows[*at].key;
-            row != head && RowKey::is_of(row, head)
+            row != head && RowKey::belongs_to_key(row, head)
         };
         if self.places.is_empty() {
             return (0..self.rows.len()).filter(is_meant).collect();
         }
-        let places = self.places.range(head.clone()..RowKey::after_key(head));
+        let places = self
+            .places
+            .range(head.clone()..RowKey::key_upper_bound(head));
         places.map(|(_, at)| *at).filter(is_meant).collect()
     }
 
@@ -177,12 +179,14 @@ impl WorkingSet {
             return self.positions_of(head);
         }
         let live: Vec<Bytes> = self.changes_of(head).row_keys().cloned().collect();
-        live.iter().filter_map(|row| self.place_of(row)).collect()
+        live.iter()
+            .filter_map(|row| self.position_of(row))
+            .collect()
     }
 
     /// Returns the mutable collection state of the key whose head row is at index `head_at`.
-    pub(super) fn touch(&mut self, head_at: usize) -> &mut Collections {
-        self.keep(head_at);
+    pub(super) fn collections_mut(&mut self, head_at: usize) -> &mut Collections {
+        self.save_row(head_at);
         let cleared = self.is_flushed(&self.rows[head_at].key);
         let head = &mut self.rows[head_at];
         head.collections.get_or_insert_with(|| {
@@ -197,10 +201,11 @@ impl WorkingSet {
     /// Returns the collection state of the key that `row` belongs to, if the draft has changed it.
     pub(super) fn collections_of(&self, row: &[u8]) -> Option<&Collections> {
         let head = if self.places.is_empty() {
-            let is_head = |head: &&Row| head.collections.is_some() && RowKey::is_of(row, &head.key);
+            let is_head =
+                |head: &&Row| head.collections.is_some() && RowKey::belongs_to_key(row, &head.key);
             self.rows.iter().find(is_head)?
         } else {
-            &self.rows[self.place_of(&RowKey::head_of(row)?)?]
+            &self.rows[self.position_of(&RowKey::head_of(row)?)?]
         };
         head.collections.as_deref()
     }
@@ -231,11 +236,11 @@ impl WorkingSet {
 impl RowEditor<'_> {
     /// Undoes an earlier attempt of the same command by deleting the versions that it wrote, except counter increments. The
     /// versions that it overwrote are not restored: the new delta supersedes them again, for replicas that missed the attempt.
-    pub(crate) fn withdraw(&mut self, attempt: &Delta) -> Result<(), Fault> {
+    pub(crate) fn undo_attempt(&mut self, attempt: &Delta) -> Result<(), Fault> {
         self.set.withdrew = true;
         for (key, change) in &attempt.rows {
             let at = self.locate_row(key.clone())?;
-            self.set.edit(at, self.scope).withdraw(change);
+            self.set.edit(at, self.scope).undo_change(change);
         }
         Ok(())
     }
@@ -257,34 +262,34 @@ impl RowEditor<'_> {
         });
         // These refer to rows by their positions.
         self.set.key_changes.clear();
-        self.set.index_places();
-        self.save();
+        self.set.build_row_index();
+        self.set_savepoint();
         Ok(Flush::AtCommit)
     }
 
     /// Returns the index of the key's head row in `rows`, loading the row if necessary.
-    pub(super) fn locate(&mut self, key: &[u8]) -> Result<usize, Fault> {
+    pub(super) fn locate_head(&mut self, key: &[u8]) -> Result<usize, Fault> {
         self.locate_row(self.set.head_row(self.scope.context().region.db, key))
     }
 
     pub(super) fn locate_row(&mut self, key: Bytes) -> Result<usize, Fault> {
-        if let Some(at) = self.set.place_of(&key) {
+        if let Some(at) = self.set.position_of(&key) {
             return Ok(at);
         }
         let cell = self.load(&key)?;
-        Ok(self.set.place(key, cell))
+        Ok(self.set.push_row(key, cell))
     }
 
     /// Loads a row into the draft if it exists, and returns whether it does.
-    pub(super) fn locate_existing(&mut self, key: &Bytes) -> Result<bool, Fault> {
+    pub(super) fn load_if_exists(&mut self, key: &Bytes) -> Result<bool, Fault> {
         *self.has_read = true;
-        if let Some(at) = self.set.place_of(key) {
+        if let Some(at) = self.set.position_of(key) {
             return Ok(!self.set.rows[at].cell.is_empty());
         }
         let cell = self.load(key)?;
         let exists = !cell.is_empty();
         if exists {
-            self.set.place(key.clone(), cell);
+            self.set.push_row(key.clone(), cell);
         }
         Ok(exists)
     }
@@ -296,8 +301,8 @@ impl RowEditor<'_> {
         if is_cleared && !RowKey::is_head(key) {
             return Ok(Arc::default());
         }
-        self.scope.enter_region_of(self.row_source, key)?;
-        let cell = self.row_source.head(key)?;
+        self.scope.lock_region_of(self.row_source, key)?;
+        let cell = self.row_source.read_row(key)?;
         Ok(if is_cleared { Arc::default() } else { cell })
     }
 
@@ -306,7 +311,7 @@ impl RowEditor<'_> {
             return Ok(*self.scope.context());
         }
         let head = self.set.head_row(self.scope.context().region.db, key);
-        self.scope.enter_region_of(self.row_source, &head)?;
+        self.scope.lock_region_of(self.row_source, &head)?;
         Ok(*self.scope.context_for(&head))
     }
 }

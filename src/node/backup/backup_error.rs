@@ -45,7 +45,7 @@ pub enum BackupError {
     AllDamaged,
     #[error("{0}; add 'partial' to restore the other files")]
     NeedsPartial(Box<BackupError>),
-    #[error("the backup is incomplete: {}; add 'partial' to restore the rest", .0.gaps())]
+    #[error("the backup is incomplete: {}; add 'partial' to restore the rest", .0.describe_missing())]
     Incomplete(BackupCoverage),
     #[error("a file of the backup was removed during the restore")]
     FileRemoved,

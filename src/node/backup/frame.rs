@@ -11,10 +11,10 @@ use crate::causality::{Cell, Clock, Text};
 use crate::commands::acl::UserRecord;
 use crate::model::Fault;
 use crate::model::delta::{put_region, read_region};
-use crate::model::text::parts_of;
+use crate::model::text::split_range;
 use crate::replica::{CopiedRows, LeafRows, Snapshot};
 use crate::ring::partition::Partitions;
-use crate::storage::backup::{BackupReader, damage};
+use crate::storage::backup::{BackupReader, corruption_error};
 
 /// The approximate size of the rows in one frame.
 const PAGE_BYTES: usize = 256 << 10;
@@ -44,7 +44,7 @@ const PART: u8 = 3;
 const USERS: u8 = 4;
 
 /// Reads about [`PAGE_BYTES`] of rows. The result is empty at the end.
-fn page_of(
+fn read_page(
     rows: &mut (dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send),
 ) -> Result<LeafRows, Fault> {
     let mut page = LeafRows::new();
@@ -67,7 +67,7 @@ fn page_of(
 /// Converts a region's rows into frames lazily.
 pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Frame, Fault>> + Send {
     let pages = std::iter::from_fn(move || {
-        Some(page_of(&mut rows)).filter(|page| !page.as_ref().is_ok_and(Vec::is_empty))
+        Some(read_page(&mut rows)).filter(|page| !page.as_ref().is_ok_and(Vec::is_empty))
     });
     pages.flat_map(|mut page| {
         let texts = page
@@ -82,7 +82,7 @@ pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Fra
             std::mem::replace(text, LargeText::Lent(loan).into())
         });
         let parts = large.collect::<Vec<_>>().into_iter().flat_map(|text| {
-            let parts = parts_of(0..text.len(), PAGE_BYTES);
+            let parts = split_range(0..text.len(), PAGE_BYTES);
             parts.map(move |part| text.read(part).map(Frame::Part).map_err(Fault::from))
         });
         parts.chain([page.map(Frame::Rows)])
@@ -91,11 +91,11 @@ pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Fra
 
 /// Buffers the chunks of large values read from a backup file until the frame with their rows is read.
 #[derive(Default)]
-pub(super) struct Gathered(Vec<u8>);
+pub(super) struct LargeValueBuffer(Vec<u8>);
 
-impl Gathered {
+impl LargeValueBuffer {
     /// Buffers a `Part` frame and returns `None`. Returns any other frame, with the buffered large values inserted into its rows.
-    pub(super) fn complete(&mut self, mut frame: Frame) -> Decoded<Option<Frame>> {
+    pub(super) fn reassemble(&mut self, mut frame: Frame) -> Decoded<Option<Frame>> {
         match &mut frame {
             Frame::Part(part) => {
                 self.0.extend_from_slice(part);
@@ -118,10 +118,10 @@ impl Gathered {
 impl Frame {
     /// The next frame of a file; `None` at its end.
     pub(super) fn read(reader: &mut BackupReader) -> io::Result<Option<Frame>> {
-        let mut gathered = Gathered::default();
+        let mut gathered = LargeValueBuffer::default();
         while let Some(raw) = reader.read()? {
-            let frame = Frame::decode(raw).and_then(|frame| gathered.complete(frame));
-            if let Some(frame) = frame.map_err(|error| damage(&error.to_string()))? {
+            let frame = Frame::decode(raw).and_then(|frame| gathered.reassemble(frame));
+            if let Some(frame) = frame.map_err(|error| corruption_error(&error.to_string()))? {
                 return Ok(Some(frame));
             }
         }

@@ -12,30 +12,30 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::frame::Frame;
-use super::{BackupError, BackupStage, Backups, Site};
+use super::{BackupError, BackupSite, BackupStage, Backups};
 use crate::base::id::{Partition, Region};
 use crate::base::timeouts;
 use crate::commands::acl::UserRecord;
 use crate::model::RowKey;
-use crate::replica::{LeafRows, Pinned, Snapshot};
+use crate::replica::{LeafRows, RegionPin, Snapshot};
 use crate::ring::partition::Partitions;
 
 /// The pause before the owners are asked again to pull a restored region.
-const PAUSE: Duration = Duration::from_millis(250);
+const PULL_RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The maximum number of restored regions that their owners are asked to copy from this node at the same time.
-const SIDE_BY_SIDE: usize = 8;
+const MAX_CONCURRENT_OFFERS: usize = 8;
 
 impl Backups {
     /// Merges a backup file into this replica, appends its users to `users`, and returns the restored regions.
     pub(super) async fn read_backup(
         self: &Arc<Self>,
-        site: &Site,
+        site: &BackupSite,
         file: &str,
         users: &mut Vec<UserRecord>,
     ) -> Result<BTreeSet<Region>, BackupError> {
         let mut reader = self.open_file(site, file).await?;
         let mut theirs = None;
-        let mut open: Option<Restored> = None;
+        let mut open: Option<RegionRestore> = None;
         let mut regions = BTreeSet::new();
         loop {
             let (frame, rest) = self.next_frame(site, reader).await?;
@@ -80,7 +80,7 @@ impl Backups {
         theirs: Partitions,
         region: Region,
         known: Snapshot,
-    ) -> Result<Restored, BackupError> {
+    ) -> Result<RegionRestore, BackupError> {
         let replica = self.core.replica();
         let finer = replica.partitions().count() / theirs.count();
         let first = region.partition.0.saturating_mul(finer);
@@ -90,11 +90,11 @@ impl Backups {
         });
         let _pinned = regions.clone().map(|region| replica.pin(region)).collect();
         let regions: BTreeMap<Region, u64> = regions
-            .filter(|region| replica.knows(*region))
+            .filter(|region| replica.is_valid_region(*region))
             .map(|region| (region, replica.anti_entropy().incarnation(region)))
             .collect();
         if regions.len() == usize::from(finer) {
-            Ok(Restored {
+            Ok(RegionRestore {
                 known,
                 regions,
                 reached: BTreeMap::new(),
@@ -107,7 +107,7 @@ impl Backups {
 
     async fn restore_rows(
         &self,
-        restored: &mut Restored,
+        restored: &mut RegionRestore,
         rows: LeafRows,
     ) -> Result<(), BackupError> {
         let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
@@ -135,7 +135,7 @@ impl Backups {
         for (region, rows) in by_region {
             self.restore_page(restored, region, rows).await?;
         }
-        self.core.replica().keep_up().await;
+        self.core.replica().wait_for_commit_queue().await;
         self.backup.lock().rows += count;
         Ok(())
     }
@@ -144,7 +144,7 @@ impl Backups {
     /// the backup's deletions to the remaining local rows.
     async fn restore_page(
         &self,
-        restored: &mut Restored,
+        restored: &mut RegionRestore,
         region: Region,
         rows: LeafRows,
     ) -> Result<(), BackupError> {
@@ -152,10 +152,10 @@ impl Backups {
         let known = restored.known.clone();
         let from = restored.reached.remove(&region).unwrap_or_default();
         let reached = self
-            .off(move || {
+            .run_blocking(move || {
                 replica
                     .anti_entropy()
-                    .restore_rows(region, &from, rows, known.known())
+                    .restore_rows(region, &from, rows, known.known_dots())
             })
             .await?;
         restored.reached.insert(region, reached);
@@ -163,7 +163,7 @@ impl Backups {
     }
 
     /// Finishes a region by merging the backup's clock, after all its rows are restored.
-    async fn close_restored(&self, restored: Option<Restored>) -> Result<(), BackupError> {
+    async fn close_restored(&self, restored: Option<RegionRestore>) -> Result<(), BackupError> {
         let Some(mut restored) = restored else {
             return Ok(());
         };
@@ -171,13 +171,13 @@ impl Backups {
             self.restore_page(&mut restored, region, LeafRows::new())
                 .await?;
         }
-        let Restored { known, regions, .. } = restored;
+        let RegionRestore { known, regions, .. } = restored;
         for (region, incarnation) in regions {
-            let joined = self
-                .core
-                .replica()
-                .anti_entropy()
-                .join_copy(region, &known, incarnation);
+            let joined =
+                self.core
+                    .replica()
+                    .anti_entropy()
+                    .merge_copy_clock(region, &known, incarnation);
             let ticket = joined?.ok_or(BackupError::RegionDropped)?;
             self.core.replica().committer().wait(ticket).await?;
         }
@@ -188,7 +188,10 @@ impl Backups {
     /// Waits while restored regions are being handed off to their owners, so that this node does not accumulate the whole backup.
     pub(super) async fn wait_for_handoff(&self) {
         let core = &self.core;
-        let held = || core.regions_outside(|it| core.view().holds(it)).len();
+        let held = || {
+            core.stored_regions_except(|it| core.view().is_joint_owner(it))
+                .len()
+        };
         let mut fewest = held();
         while fewest > 0 {
             let progress = core.wait_until(&core.handed_off, || held() < fewest);
@@ -201,37 +204,36 @@ impl Backups {
 
     /// Asks the owners to pull the restored regions. Waits until all live owners have them, and this node holds only regions that
     /// it owns.
-    pub(super) async fn spread_restored(&self, mut regions: BTreeSet<Region>) {
+    pub(super) async fn hand_off_restored(&self, mut regions: BTreeSet<Region>) {
         self.backup.lock().stage = BackupStage::Spreading;
         while !self.core.is_stopping() {
-            let pulls = regions
-                .clone()
-                .into_iter()
-                .map(|region| async move { (!self.handoff.offer(region).await).then_some(region) });
+            let pulls = regions.clone().into_iter().map(|region| async move {
+                (!self.handoff.offer_to_owners(region).await).then_some(region)
+            });
             let left: Vec<_> = stream::iter(pulls)
-                .buffer_unordered(SIDE_BY_SIDE)
+                .buffer_unordered(MAX_CONCURRENT_OFFERS)
                 .collect()
                 .await;
             regions = left.into_iter().flatten().collect();
             if regions.is_empty() {
                 break;
             }
-            sleep(PAUSE).await;
+            sleep(PULL_RETRY_PAUSE).await;
         }
         let core = &self.core;
         let is_owned = |region| core.view().owns_region(region);
-        let is_done = || core.is_stopping() || core.regions_outside(is_owned).is_empty();
+        let is_done = || core.is_stopping() || core.stored_regions_except(is_owned).is_empty();
         core.wait_until(&core.handed_off, is_done).await;
     }
 }
 
 /// The state of a backup region that is being restored.
-struct Restored {
+struct RegionRestore {
     known: Snapshot,
     /// The regions being restored into, each with its incarnation number, which reveals if the region is dropped meanwhile.
     regions: BTreeMap<Region, u64>,
     /// The row key up to which each target region has been restored.
     reached: BTreeMap<Region, Bytes>,
     /// Prevents regions that this node does not own from being handed off and dropped while they are partly restored.
-    _pinned: Vec<Pinned>,
+    _pinned: Vec<RegionPin>,
 }

@@ -8,13 +8,13 @@ use std::path::Path;
 use futures_util::future::join_all;
 
 use super::frame::Frame;
-use super::{BackupError, Backups, Site};
+use super::{BackupError, BackupSite, Backups};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
 use crate::peer::{FetchRequest, Response};
 use crate::replication::shared::fetch::PartReader;
-use crate::storage::backup::catalog::{CatalogEntry, DATA, Manifest};
-use crate::storage::backup::{BackupDirectory, BackupReader, FramePosition};
+use crate::storage::backup::catalog::{CatalogEntry, Manifest};
+use crate::storage::backup::{BackupDirectory, BackupReader};
 
 /// Whether a backup is complete, and which of its nodes have no file in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct BackupCoverage {
 
 impl BackupCoverage {
     /// Describes the missing files, for use in a message.
-    pub fn gaps(&self) -> String {
+    pub fn describe_missing(&self) -> String {
         let (missing, unreachable) = (self.missing.join(", "), self.unreachable.join(", "));
         match (missing.is_empty(), unreachable.is_empty()) {
             (true, true) if self.complete == Some(false) => {
@@ -65,7 +65,7 @@ impl BackupInventory {
     /// Returns whether `node` has a file of the same cut as `manifest`.
     fn has_file_of_cut(&self, manifest: &Manifest, node: NodeId) -> bool {
         let mut manifests = self.entry.manifests.iter();
-        manifests.any(|it| it.node == node && it.moment() == manifest.moment())
+        manifests.any(|it| it.node == node && it.cut_id() == manifest.cut_id())
     }
 
     /// Returns whether the files that were found, and those that `others` may have, hold the whole cut of `manifest`. True if it
@@ -86,7 +86,10 @@ impl BackupInventory {
 
 impl Backups {
     /// Looks for a backup in the shared location, or else in the data directories of all members.
-    pub(super) async fn inventory(&self, site: &Site) -> Result<BackupInventory, BackupError> {
+    pub(super) async fn inventory(
+        &self,
+        site: &BackupSite,
+    ) -> Result<BackupInventory, BackupError> {
         let mut found = BackupInventory {
             entry: self.catalog(site).await?,
             ..BackupInventory::default()
@@ -110,10 +113,10 @@ impl Backups {
         found.coverage = self.coverage(&found, site.shared);
         // A file of another moment would add parts of steps to a whole cut, so it is restored only for lack of one.
         let whole = found.leading.as_ref().filter(|it| found.holds_cut(it, &[]));
-        let moment = whole.and_then(Manifest::moment);
+        let moment = whole.and_then(Manifest::cut_id);
         for (node, entry) in catalogs {
             let is_wanted = |(_, file): &(u32, String)| {
-                moment.is_none() || entry.manifest_of(file).and_then(Manifest::moment) == moment
+                moment.is_none() || entry.manifest_of(file).and_then(Manifest::cut_id) == moment
             };
             let files = (0..).zip(entry.files.iter().cloned()).filter(is_wanted);
             found.held.insert(node, files.collect());
@@ -122,12 +125,12 @@ impl Backups {
     }
 
     /// Lists the backup files that this node can read directly.
-    pub(super) async fn catalog(&self, site: &Site) -> Result<CatalogEntry, BackupError> {
+    pub(super) async fn catalog(&self, site: &BackupSite) -> Result<CatalogEntry, BackupError> {
         if site.shared {
-            return self.at(site, CatalogEntry::read).await;
+            return self.with_location(site, CatalogEntry::read).await;
         }
         let root = self.core.options.backups.clone();
-        self.at(site, move |_, name| read_catalog(&root, name))
+        self.with_location(site, move |_, name| read_catalog(&root, name))
             .await
     }
 
@@ -143,7 +146,8 @@ impl Backups {
             // In a node's own data directory, a backup file counts as complete even without a manifest, because it gets its final
             // name only after verification.
             let is_its_file = |file: &String| file.starts_with(&owner.to_string());
-            let has_file = entry.has(*owner) || !shared && entry.files.iter().any(is_its_file);
+            let has_file =
+                entry.has_file_from(*owner) || !shared && entry.files.iter().any(is_its_file);
             let was_absent = newest.absent.contains(owner);
             let is_outdated = match newest.cut {
                 Some(_) => !found.has_file_of_cut(newest, *owner) && (was_absent || !is_whole),
@@ -181,7 +185,7 @@ impl Backups {
         &self,
         name: &str,
     ) -> Vec<(NodeId, Option<CatalogEntry>)> {
-        let peers = self.core.others().into_iter();
+        let peers = self.core.peer_ids().into_iter();
         join_all(peers.map(|peer| async move { (peer, self.catalog_of_peer(peer, name).await) }))
             .await
     }

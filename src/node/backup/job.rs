@@ -17,11 +17,11 @@ use crate::peer::{FetchRequest, Response};
 use crate::storage::backup::catalog::BackupCut;
 
 /// How often a node asks its peers whether they have finished their files.
-const POLL: Duration = Duration::from_millis(100);
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a node starts a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Occasion {
+pub enum BackupTrigger {
     /// A client has asked. The backup runs until all nodes have finished, so that this node's status tells the outcome.
     Command,
     /// The schedule is due. The node does not wait for its peers, so that one stuck node cannot hold up later backups.
@@ -29,7 +29,7 @@ pub enum Occasion {
 }
 
 /// A snapshot to write.
-pub(super) struct Order {
+pub(super) struct SnapshotToWrite {
     pub(super) copy: ReplicaCopy,
     /// `None` while a member runs a version without cuts for backups.
     pub(super) cut: Option<BackupCut>,
@@ -41,17 +41,17 @@ pub(super) struct Order {
 #[derive(Default)]
 pub(super) struct Job {
     /// `None` if only a peer has asked for the backup.
-    occasion: Option<Occasion>,
-    next: Option<Next>,
+    occasion: Option<BackupTrigger>,
+    next: Option<NextBackupAction>,
     /// Snapshots up to this serial number are too old to be written.
     outdated: u64,
     /// Whether this node's file is finished, and it waits only for its peers.
     awaits_peers: bool,
 }
 
-enum Next {
+enum NextBackupAction {
     Cut,
-    Write(Order),
+    Write(SnapshotToWrite),
 }
 
 impl Backups {
@@ -59,7 +59,7 @@ impl Backups {
     pub fn begin_backup(
         self: &Arc<Self>,
         name: &str,
-        occasion: Occasion,
+        occasion: BackupTrigger,
     ) -> Result<(), BackupError> {
         if self.core.replica().identity().is_amnesiac() {
             return Err(BackupError::Amnesiac);
@@ -69,7 +69,7 @@ impl Backups {
             self.start_job(&mut job, name)?;
         }
         job.occasion = Some(occasion);
-        job.next = Some(Next::Cut);
+        job.next = Some(NextBackupAction::Cut);
         job.outdated = ReplicaCopy::latest_serial(&self.core.coordinator);
         self.backup.lock().stage = BackupStage::Snapshotting;
         Ok(())
@@ -82,13 +82,13 @@ impl Backups {
         cut: BackupCut,
         nodes: Vec<NodeId>,
     ) -> Result<(), BackupError> {
-        let copy = ReplicaCopy::of_cut(&self.core.coordinator, cut.number);
-        let order = Order {
+        let copy = ReplicaCopy::take_from_cut(&self.core.coordinator, cut.number);
+        let order = SnapshotToWrite {
             copy: copy.ok_or(ExportError::Lost)?,
             cut: Some(cut),
             nodes: Some(nodes),
         };
-        self.accept(name, order)
+        self.queue_snapshot(name, order)
     }
 
     /// Returns whether this node is still working on its file of the backup `name`.
@@ -102,7 +102,11 @@ impl Backups {
         status.is_running() && status.stage.is_backing_up() && status.name == name
     }
 
-    fn accept(self: &Arc<Self>, name: &str, order: Order) -> Result<(), BackupError> {
+    fn queue_snapshot(
+        self: &Arc<Self>,
+        name: &str,
+        order: SnapshotToWrite,
+    ) -> Result<(), BackupError> {
         let mut job = self.job.lock();
         if order.copy.serial <= job.outdated && self.backup.lock().name == name {
             return Err(BackupError::Superseded);
@@ -112,7 +116,7 @@ impl Backups {
         }
         self.backup.lock().cut = order.cut.as_ref().map(|cut| cut.number);
         job.outdated = order.copy.serial;
-        job.next = Some(Next::Write(order));
+        job.next = Some(NextBackupAction::Write(order));
         Ok(())
     }
 
@@ -123,10 +127,10 @@ impl Backups {
         let (this, name) = (self.clone(), name.to_owned());
         self.core.spawn(async move {
             let mut done = Ok(());
-            while let Some(next) = this.next_or_end(done) {
+            while let Some(next) = this.next_action_or_finish(done) {
                 done = match next {
-                    Next::Cut => this.take_cut(&name).await,
-                    Next::Write(order) => this.write_backup(&name, order).await,
+                    NextBackupAction::Cut => this.take_cut(&name).await,
+                    NextBackupAction::Write(order) => this.write_backup(&name, order).await,
                 };
             }
         });
@@ -134,13 +138,13 @@ impl Backups {
     }
 
     /// Returns what the backup has to do next. If that is nothing, ends it with the result `done`.
-    fn next_or_end(&self, done: Result<(), BackupError>) -> Option<Next> {
+    fn next_action_or_finish(&self, done: Result<(), BackupError>) -> Option<NextBackupAction> {
         let mut job = self.job.lock();
         job.awaits_peers = false;
         match job.next {
             None => self.note_ended(done),
-            Some(Next::Cut) => {}
-            Some(Next::Write(_)) => {
+            Some(NextBackupAction::Cut) => {}
+            Some(NextBackupAction::Write(_)) => {
                 let mut status = self.backup.lock();
                 (status.stage, status.regions, status.rows) = (BackupStage::Writing, 0, 0);
             }
@@ -150,11 +154,11 @@ impl Backups {
 
     /// Takes a cut, and has its nodes write it.
     async fn take_cut(self: &Arc<Self>, name: &str) -> Result<(), BackupError> {
-        if !self.core.view().all_can(BACKUP_CUT) {
+        if !self.core.view().all_support(BACKUP_CUT) {
             tracing::warn!(
                 "The backup {name} may hold parts of transactions, since a member runs 0.3.0 or older"
             );
-            return self.copy_alone(name, None).await;
+            return self.take_local_snapshot(name, None).await;
         }
         let is_wanted = || self.job.lock().next.is_none();
         let taken = match ClusterCut::for_backup(&self.core.coordinator, is_wanted).await {
@@ -164,7 +168,7 @@ impl Backups {
                     number: self.core.env.random(),
                     holders: vec![Vec::new()],
                 };
-                return self.copy_alone(name, Some(cut)).await;
+                return self.take_local_snapshot(name, Some(cut)).await;
             }
             taken => taken?,
         };
@@ -185,39 +189,39 @@ impl Backups {
         self.write_cut(name, cut, taken.nodes.clone())
     }
 
-    async fn copy_alone(
+    async fn take_local_snapshot(
         self: &Arc<Self>,
         name: &str,
         cut: Option<BackupCut>,
     ) -> Result<(), BackupError> {
         let copy = ReplicaCopy::take(&self.core.coordinator).await?;
         let nodes = None;
-        self.accept(name, Order { copy, cut, nodes })
+        self.queue_snapshot(name, SnapshotToWrite { copy, cut, nodes })
     }
 
     /// Fails if the file that is being written has been superseded, or the store has failed: open snapshots prevent reopening it.
-    pub(super) fn check_wanted(&self) -> Result<(), BackupError> {
+    pub(super) fn check_not_aborted(&self) -> Result<(), BackupError> {
         if self.job.lock().next.is_some() {
             return Err(BackupError::Superseded);
         }
-        Ok(self.core.replica().intake().check_sound()?)
+        Ok(self.core.replica().intake().check_operational()?)
     }
 
     /// If a client has asked for the backup, waits until each of `nodes` has finished its file or failed.
     pub(super) async fn await_peers(&self, name: &str, nodes: Vec<NodeId>) {
         {
             let mut job = self.job.lock();
-            if job.occasion != Some(Occasion::Command) {
+            if job.occasion != Some(BackupTrigger::Command) {
                 return;
             }
             job.awaits_peers = true;
         }
         for peer in nodes.into_iter().filter(|node| *node != self.core.me) {
             let request = FetchRequest::IsWritingBackup(name.to_owned());
-            while self.check_wanted().is_ok()
+            while self.check_not_aborted().is_ok()
                 && let Some(Response::Number(1)) = self.ask(peer, request.clone()).await
             {
-                sleep(POLL).await;
+                sleep(PEER_POLL_INTERVAL).await;
             }
         }
     }

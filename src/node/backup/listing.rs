@@ -42,13 +42,15 @@ impl Backups {
         &self,
         config: &BackupConfig,
     ) -> Result<Vec<BackupInventory>, BackupError> {
-        let root = self.site("", config, 0).await?;
-        let mut names = self.at(&root, |location, _| location.backups()).await?;
+        let root = self.open_site("", config, 0).await?;
+        let mut names = self
+            .with_location(&root, |location, _| location.backups())
+            .await?;
         names.retain(|name| names_backup(name.as_bytes()));
         names.sort();
         let mut all = Vec::new();
         for name in names {
-            all.push(self.inventory(&root.named(&name)).await?);
+            all.push(self.inventory(&root.with_name(&name)).await?);
         }
         all.retain(|found| !found.entry.files.is_empty());
         Ok(all)

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 
-use super::frame::{Frame, Gathered};
-use super::{BackupError, BackupInventory, Backups, Site, read_frame};
+use super::frame::{Frame, LargeValueBuffer};
+use super::{BackupError, BackupInventory, BackupSite, Backups, read_frame};
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::{glob, timeouts};
 use crate::causality::Cell;
@@ -23,32 +23,32 @@ use crate::coordinator::scripts::functions::LIBRARIES_KEY;
 use crate::env::CallError;
 use crate::model::RowKey;
 use crate::peer::{FetchRequest, Response};
-use crate::replica::{Hiding, LeafRows, Snapshot};
+use crate::replica::{LeafRows, Snapshot, TombstoneFilter};
 use crate::replication::shared::fetch::{PartError, PartReader};
 use crate::ring::partition::Partitions;
 use crate::storage::backup::{BackupReader, FramePosition};
 
 /// The number of keys written concurrently.
-const KEYS_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_KEYS: usize = 32;
 /// The number of attempts to read a frame from a peer, which may be restarting.
-const TRIES: usize = 12;
-const PAUSE: Duration = Duration::from_secs(1);
+const FRAME_READ_ATTEMPTS: usize = 12;
+const FRAME_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A sorted merge over all files of a backup.
-struct Files {
-    files: Vec<FileOf>,
+struct MergedFiles {
+    files: Vec<FileCursor>,
     partitions: Option<Partitions>,
     /// The region that is currently being read from the backup files.
     region: Option<Region>,
-    hiding: Hiding,
+    hiding: TombstoneFilter,
     /// The first row of the next key, which was read ahead to find the end of the current key.
     ahead: Option<(Bytes, Cell)>,
 }
 
 /// One file of a backup.
-struct FileOf {
+struct FileCursor {
     source: Source,
-    gathered: Gathered,
+    gathered: LargeValueBuffer,
     users: Option<Vec<UserRecord>>,
     /// Rows that have been read but not yet merged.
     rows: VecDeque<(Bytes, Cell)>,
@@ -67,14 +67,14 @@ enum Source {
         place: FramePosition,
     },
     /// A backup file in storage that all nodes share, such as an S3 bucket.
-    Shared(Site, BackupReader),
+    Shared(BackupSite, BackupReader),
     /// The file has been read to its end.
     Ended,
 }
 
 impl Backups {
     /// Restores keys as new writes from a backup in the nodes' data directories.
-    pub(super) async fn write_keys_of(
+    pub(super) async fn write_keys_from_nodes(
         self: &Arc<Self>,
         found: BackupInventory,
         restore: &Restore,
@@ -86,7 +86,7 @@ impl Backups {
         for (node, files) in found.held {
             for (number, file) in files {
                 let open = || {
-                    FileOf::new(Source::Node {
+                    FileCursor::new(Source::Node {
                         node,
                         number,
                         place: FramePosition::default(),
@@ -99,7 +99,7 @@ impl Backups {
                             source: io::Error::other(error),
                         })));
                     }
-                    self.skip(&file, &error);
+                    self.note_skipped_file(&file, &error);
                 } else {
                     intact.push(open());
                 }
@@ -108,37 +108,37 @@ impl Backups {
         if intact.is_empty() {
             return Err(BackupError::AllDamaged);
         }
-        self.write_all(restore, intact).await
+        self.restore_as_new_writes(restore, intact).await
     }
 
     /// Restores keys as new writes from a backup in the shared location.
-    pub(super) async fn write_keys_from(
+    pub(super) async fn write_keys_from_shared(
         self: &Arc<Self>,
-        site: &Site,
+        site: &BackupSite,
         files: &[String],
         restore: &Restore,
     ) -> Result<(), BackupError> {
         let mut opened = Vec::new();
         for file in files {
-            opened.push(FileOf::new(Source::Shared(
+            opened.push(FileCursor::new(Source::Shared(
                 site.clone(),
                 self.open_file(site, file).await?,
             )));
         }
-        self.write_all(restore, opened).await
+        self.restore_as_new_writes(restore, opened).await
     }
 
     /// Restores keys, functions and users, as far as `restore` asks for them.
-    async fn write_all(
+    async fn restore_as_new_writes(
         self: &Arc<Self>,
         restore: &Restore,
-        files: Vec<FileOf>,
+        files: Vec<FileCursor>,
     ) -> Result<(), BackupError> {
-        let mut files = Files {
+        let mut files = MergedFiles {
             files,
             partitions: None,
             region: None,
-            hiding: Hiding::default(),
+            hiding: TombstoneFilter::default(),
             ahead: None,
         };
         let users = files.read_users(self, &restore.name).await?;
@@ -169,7 +169,7 @@ impl Backups {
     async fn write_keys(
         self: &Arc<Self>,
         restore: &Restore,
-        files: Files,
+        files: MergedFiles,
     ) -> Result<Option<LeafRows>, BackupError> {
         let name = &restore.name;
         let found_libraries = OnceLock::new();
@@ -190,7 +190,7 @@ impl Backups {
                 failure.get_or_init(|| error);
             }
         };
-        keys.for_each_concurrent(KEYS_AT_ONCE, write).await;
+        keys.for_each_concurrent(MAX_CONCURRENT_KEYS, write).await;
         first_failure
             .into_inner()
             .map_or(Ok(found_libraries.into_inner()), Err)
@@ -245,10 +245,10 @@ impl Backups {
     async fn find_damage(
         &self,
         name: &str,
-        mut file: FileOf,
+        mut file: FileCursor,
     ) -> Result<Option<BackupError>, BackupError> {
         loop {
-            match self.read_on(name, &mut file).await {
+            match self.read_next_frame(name, &mut file).await {
                 Ok(Some(_)) => {}
                 Ok(None) => return Ok(None),
                 Err(
@@ -264,7 +264,11 @@ impl Backups {
     }
 
     /// Returns the next frame of a file, or `None` at its end.
-    async fn read_on(&self, name: &str, file: &mut FileOf) -> Result<Option<Frame>, BackupError> {
+    async fn read_next_frame(
+        &self,
+        name: &str,
+        file: &mut FileCursor,
+    ) -> Result<Option<Frame>, BackupError> {
         match std::mem::replace(&mut file.source, Source::Ended) {
             Source::Ended => Ok(None),
             Source::Shared(site, reader) => {
@@ -292,7 +296,8 @@ impl Backups {
                     number,
                     place,
                 };
-                let frame = Frame::decode(frame).and_then(|frame| file.gathered.complete(frame))?;
+                let frame =
+                    Frame::decode(frame).and_then(|frame| file.gathered.reassemble(frame))?;
                 Ok(Some(frame.unwrap_or(Frame::Part(Bytes::new()))))
             }
         }
@@ -308,7 +313,7 @@ impl Backups {
         if node == self.core.me {
             let directory = self.core.options.backups.join(name);
             return self
-                .off(move || read_frame(&directory, number, place))
+                .run_blocking(move || read_frame(&directory, number, place))
                 .await;
         }
         let reader = PartReader::new(&self.core.env, node, timeouts::node::BACKUP_PART);
@@ -318,20 +323,20 @@ impl Backups {
             place,
         };
         let mut why = CallError::NotSent;
-        for _ in 0..TRIES {
+        for _ in 0..FRAME_READ_ATTEMPTS {
             why = match reader.next(request.clone()).await {
                 Ok(Response::Backup(read)) => return Ok(read),
                 Ok(_) => return Err(BackupError::PeerMisanswered(node)),
                 Err(PartError::Refused(why)) => return Err(BackupError::PeerRefused(node, why)),
                 Err(PartError::Silent(error)) => error,
             };
-            sleep(PAUSE).await;
+            sleep(FRAME_RETRY_PAUSE).await;
         }
         Err(BackupError::PeerSilent(node, why))
     }
 }
 
-impl Files {
+impl MergedFiles {
     /// Reads the ACL users at the start of each backup file. Returns `None` if all files have the old format without users.
     async fn read_users(
         &mut self,
@@ -340,7 +345,7 @@ impl Files {
     ) -> Result<Option<Vec<UserRecord>>, BackupError> {
         let mut users = Vec::new();
         for file in &mut self.files {
-            file.fill(backups, name, (&mut self.partitions, None))
+            file.buffer_rows(backups, name, (&mut self.partitions, None))
                 .await?;
             users.extend(file.users.take());
         }
@@ -371,7 +376,7 @@ impl Files {
     ) -> Result<Option<(Bytes, Cell)>, BackupError> {
         loop {
             for file in &mut self.files {
-                file.fill(backups, name, (&mut self.partitions, self.region))
+                file.buffer_rows(backups, name, (&mut self.partitions, self.region))
                     .await?;
             }
             let fronts = self.files.iter().filter_map(|file| file.rows.front());
@@ -381,26 +386,28 @@ impl Files {
                 let Some(region) = self.region else {
                     return Ok(None);
                 };
-                self.files.iter_mut().for_each(|file| file.enter(region));
+                self.files
+                    .iter_mut()
+                    .for_each(|file| file.advance_to_region(region));
                 continue;
             };
             let cells: Vec<Cell> = self.files.iter_mut().map(|file| file.take(&row)).collect();
             let copies: Vec<_> = std::iter::zip(&cells, &self.files)
-                .filter_map(|(cell, file)| Some((cell, file.known.as_ref()?.known())))
+                .filter_map(|(cell, file)| Some((cell, file.known.as_ref()?.known_dots())))
                 .collect();
             let mut cell = Cell::of_copies(&copies);
-            if self.hiding.lets_pass(&row, &mut cell) {
+            if self.hiding.retain_visible(&row, &mut cell) {
                 return Ok(Some((row, cell)));
             }
         }
     }
 }
 
-impl FileOf {
-    fn new(source: Source) -> FileOf {
-        FileOf {
+impl FileCursor {
+    fn new(source: Source) -> FileCursor {
+        FileCursor {
             source,
-            gathered: Gathered::default(),
+            gathered: LargeValueBuffer::default(),
             users: None,
             rows: VecDeque::new(),
             known: None,
@@ -409,14 +416,14 @@ impl FileOf {
     }
 
     /// Reads frames until a row is buffered, or the current region ends.
-    async fn fill(
+    async fn buffer_rows(
         &mut self,
         backups: &Backups,
         name: &str,
         (partitions, region): (&mut Option<Partitions>, Option<Region>),
     ) -> Result<(), BackupError> {
         while self.rows.is_empty() && self.ahead.is_none() {
-            match backups.read_on(name, self).await? {
+            match backups.read_next_frame(name, self).await? {
                 None => return Ok(()),
                 Some(Frame::Origin {
                     partitions: theirs, ..
@@ -441,7 +448,7 @@ impl FileOf {
     }
 
     /// Advances to `region`, if the file contains it.
-    fn enter(&mut self, region: Region) {
+    fn advance_to_region(&mut self, region: Region) {
         self.known = self
             .ahead
             .take_if(|(next, _)| *next == region)

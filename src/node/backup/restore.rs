@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::frame::Frame;
-use super::{BackupError, BackupInventory, BackupStage, Backups, Site, files_of};
+use super::{BackupError, BackupInventory, BackupSite, BackupStage, Backups, list_data_files};
 use crate::base::id::{Db, Region};
 use crate::causality::Cell;
 use crate::commands::acl::UserRecord;
@@ -29,12 +29,13 @@ impl Backups {
     ) -> Result<(), BackupError> {
         let name = restore.name.clone();
         if config.location.is_none() && restore.how == Return::AsItWas {
-            let files = files_of(&self.core.options.backups.join(&name)).map_err(|source| {
-                BackupError::NotInDirectory {
-                    name: name.clone(),
-                    source,
-                }
-            })?;
+            let files =
+                list_data_files(&self.core.options.backups.join(&name)).map_err(|source| {
+                    BackupError::NotInDirectory {
+                        name: name.clone(),
+                        source,
+                    }
+                })?;
             let mut readers = files
                 .iter()
                 .filter_map(|file| BackupReader::open(file).ok());
@@ -59,7 +60,7 @@ impl Backups {
         restore: Restore,
         config: &BackupConfig,
     ) -> Result<(), BackupError> {
-        let site = self.site(&restore.name, config, 0).await?;
+        let site = self.open_site(&restore.name, config, 0).await?;
         let found = self.inventory(&site).await?;
         let Some(first) = found.entry.files.first() else {
             return Err(if site.shared {
@@ -76,7 +77,7 @@ impl Backups {
             && let Ok(reader) = self.open_file(&site, first).await
         {
             let this = self.clone();
-            let refusal = self.at(&site, move |_, name| {
+            let refusal = self.with_location(&site, move |_, name| {
                 Ok(this
                     .would_stay_deleted(reader)
                     .map(|why| why(name.to_owned())))
@@ -111,23 +112,23 @@ impl Backups {
     /// Restores keys, functions and users from the data files.
     async fn restore_files(
         self: &Arc<Self>,
-        site: Site,
+        site: BackupSite,
         found: BackupInventory,
         restore: &Restore,
     ) -> Result<(), BackupError> {
         if !site.shared && restore.how != Return::AsItWas {
-            return self.write_keys_of(found, restore).await;
+            return self.write_keys_from_nodes(found, restore).await;
         }
         let files = self.intact_files(&site, &found, restore.partial).await?;
         if restore.how != Return::AsItWas {
-            return self.write_keys_from(&site, &files, restore).await;
+            return self.write_keys_from_shared(&site, &files, restore).await;
         }
         let (mut regions, mut users) = (BTreeSet::new(), Vec::new());
         for file in files {
             self.wait_for_handoff().await;
             regions.extend(self.read_backup(&site, &file, &mut users).await?);
         }
-        self.spread_restored(regions).await;
+        self.hand_off_restored(regions).await;
         self.restore_users(&users, false).await
     }
 
@@ -171,13 +172,13 @@ impl Backups {
         tracing::warn!(
             "The restore of {} may lack keys: {}",
             restore.name,
-            coverage.gaps()
+            coverage.describe_missing()
         );
         Ok(())
     }
 
     /// Records that a partial restore skips a damaged file.
-    pub(super) fn skip(&self, file: &str, error: &BackupError) {
+    pub(super) fn note_skipped_file(&self, file: &str, error: &BackupError) {
         tracing::warn!("{file} is left out of the restore: {error}");
         self.backup.lock().skipped.push(file.to_owned());
     }
@@ -186,7 +187,7 @@ impl Backups {
     /// restore accepts a file without a manifest.
     async fn intact_files(
         &self,
-        site: &Site,
+        site: &BackupSite,
         found: &BackupInventory,
         partial: bool,
     ) -> Result<Vec<String>, BackupError> {
@@ -204,7 +205,9 @@ impl Backups {
                 .await
             {
                 Ok(()) => intact.push(file.clone()),
-                Err(error @ BackupError::Damaged { .. }) if partial => self.skip(file, &error),
+                Err(error @ BackupError::Damaged { .. }) if partial => {
+                    self.note_skipped_file(file, &error)
+                }
                 Err(error @ BackupError::Damaged { .. }) => {
                     return Err(BackupError::NeedsPartial(Box::new(error)));
                 }
@@ -250,7 +253,7 @@ impl Backups {
             db: Db(*db),
             partition: self.core.replica().partitions().of_token(token),
         };
-        self.core.replica().knows(region)
+        self.core.replica().is_valid_region(region)
             && self
                 .core
                 .replica()

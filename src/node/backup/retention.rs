@@ -1,28 +1,28 @@
 //! Deletes old scheduled backups according to `backup-keep`. A complete backup is deleted only once enough newer complete backups
 //! exist.
 
-use super::{BackupError, Backups, Site};
+use super::{BackupError, BackupSite, Backups};
 use crate::config::BackupConfig;
 use crate::storage::backup::catalog;
 
 impl Backups {
     /// Returns how many scheduled backups to keep; 0 for all. If `backup-keep` is unset, this is at least the number recorded in
     /// the previous backup, so that one node started without the setting does not delete the backups of all nodes.
-    pub(super) async fn keep_in_force(
+    pub(super) async fn retention_count(
         &self,
-        site: &Site,
+        site: &BackupSite,
         config: &BackupConfig,
     ) -> Result<usize, BackupError> {
         if config.keep_is_set {
             return Ok(config.keep);
         }
-        for name in self.scheduled(site).await? {
+        for name in self.list_scheduled(site).await? {
             // `backup-keep` is not set on this node, so use the value that other nodes recorded in their manifests. Skip the
             // backup in progress, whose manifests may not all be written yet.
             if name == site.name {
                 continue;
             }
-            let manifests = self.catalog(&site.named(&name)).await?.manifests;
+            let manifests = self.catalog(&site.with_name(&name)).await?.manifests;
             if manifests.is_empty() {
                 continue;
             }
@@ -42,15 +42,19 @@ impl Backups {
     }
 
     /// Removes the scheduled backups that are older than the newest `keep` complete ones; none if `keep` is 0.
-    pub(super) async fn expire(&self, site: &Site, keep: usize) -> Result<(), BackupError> {
-        let mut names = self.scheduled(site).await?;
+    pub(super) async fn remove_expired(
+        &self,
+        site: &BackupSite,
+        keep: usize,
+    ) -> Result<(), BackupError> {
+        let mut names = self.list_scheduled(site).await?;
         if keep == 0 {
             names.truncate(2);
         }
         let keep = if keep == 0 { usize::MAX } else { keep };
         let (mut complete, mut incomplete) = (0, 0);
         for (age, name) in names.into_iter().enumerate() {
-            let site = site.named(&name);
+            let site = site.with_name(&name);
             if complete >= keep {
                 self.remove(&site).await?;
                 continue;
@@ -65,7 +69,7 @@ impl Backups {
                 tracing::warn!(
                     "The scheduled backup {name} stayed incomplete: {}. All nodes need the same backup-schedule and \
                      backup-location",
-                    coverage.gaps()
+                    coverage.describe_missing()
                 );
             }
             incomplete += 1;
@@ -77,16 +81,16 @@ impl Backups {
         Ok(())
     }
 
-    async fn scheduled(&self, site: &Site) -> Result<Vec<String>, BackupError> {
+    async fn list_scheduled(&self, site: &BackupSite) -> Result<Vec<String>, BackupError> {
         let cluster = self.members.membership().cluster;
-        self.at(site, move |location, _| {
-            catalog::scheduled(location, cluster)
+        self.with_location(site, move |location, _| {
+            catalog::list_scheduled(location, cluster)
         })
         .await
     }
 
-    async fn remove(&self, site: &Site) -> Result<(), BackupError> {
-        self.at(site, |location, name| {
+    async fn remove(&self, site: &BackupSite) -> Result<(), BackupError> {
+        self.with_location(site, |location, name| {
             let files = location.files(name)?;
             files
                 .iter()

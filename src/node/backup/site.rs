@@ -8,22 +8,22 @@ use super::Backups;
 use super::frame::Frame;
 use crate::config::{BackupConfig, SharedLocation};
 use crate::storage::backup::{
-    BackupDirectory, BackupReader, Bucket, FileSummary, Location, damage,
+    BackupDirectory, BackupReader, Bucket, FileSummary, Location, corruption_error,
 };
 
 /// A backup's name and storage location.
 #[derive(Clone)]
-pub(super) struct Site {
+pub(super) struct BackupSite {
     pub(super) location: Arc<dyn Location>,
     /// Whether all nodes use this location; else it is this node's data directory.
     pub(super) shared: bool,
     pub(super) name: String,
 }
 
-impl Site {
+impl BackupSite {
     /// Returns the backup called `name` in the same storage location.
-    pub(super) fn named(&self, name: &str) -> Site {
-        Site {
+    pub(super) fn with_name(&self, name: &str) -> BackupSite {
+        BackupSite {
             name: name.to_owned(),
             ..self.clone()
         }
@@ -32,15 +32,15 @@ impl Site {
 
 impl Backups {
     /// Opens the configured backup location. Writes to it leave `reserve` bytes free on the data disk.
-    pub(super) async fn site(
+    pub(super) async fn open_site(
         &self,
         name: &str,
         config: &BackupConfig,
         reserve: u64,
-    ) -> Result<Site, BackupError> {
+    ) -> Result<BackupSite, BackupError> {
         let shared = config.location.clone();
         let own = self.core.options.backups.clone();
-        let location = self.off(move || -> io::Result<Arc<dyn Location>> {
+        let location = self.run_blocking(move || -> io::Result<Arc<dyn Location>> {
             let root = match shared {
                 Some(SharedLocation::Bucket(bucket)) => {
                     return Ok(Arc::new(Bucket::new(*bucket)?));
@@ -49,10 +49,10 @@ impl Backups {
                 None => own.clone(),
             };
             Ok(Arc::new(
-                BackupDirectory::new(root).sparing(own.parent().unwrap_or(&own), reserve),
+                BackupDirectory::new(root).with_disk_reserve(own.parent().unwrap_or(&own), reserve),
             ))
         });
-        Ok(Site {
+        Ok(BackupSite {
             location: location.await?,
             shared: config.location.is_some(),
             name: name.to_owned(),
@@ -60,28 +60,28 @@ impl Backups {
     }
 
     /// Runs `work` on a blocking thread, passing it the backup's storage location and name.
-    pub(super) async fn at<T: Send + 'static>(
+    pub(super) async fn with_location<T: Send + 'static>(
         &self,
-        site: &Site,
+        site: &BackupSite,
         work: impl FnOnce(&dyn Location, &str) -> io::Result<T> + Send + 'static,
     ) -> Result<T, BackupError> {
-        let Site { location, name, .. } = site.clone();
+        let BackupSite { location, name, .. } = site.clone();
         let work = move || {
             work(&*location, &name).map_err(|source| BackupError::Io {
                 path: format!("{location}/{name}"),
                 source,
             })
         };
-        self.off(work).await
+        self.run_blocking(work).await
     }
 
     pub(super) async fn open_file(
         &self,
-        site: &Site,
+        site: &BackupSite,
         file: &str,
     ) -> Result<BackupReader, BackupError> {
         let file = file.to_owned();
-        self.at(site, move |location, name| {
+        self.with_location(site, move |location, name| {
             BackupReader::new(location.open(name, &file)?)
         })
         .await
@@ -90,23 +90,23 @@ impl Backups {
     /// The next frame of a file; `None` at its end.
     pub(super) async fn next_frame(
         &self,
-        site: &Site,
+        site: &BackupSite,
         mut reader: BackupReader,
     ) -> Result<(Option<Frame>, BackupReader), BackupError> {
-        self.at(site, move |_, _| Ok((Frame::read(&mut reader)?, reader)))
+        self.with_location(site, move |_, _| Ok((Frame::read(&mut reader)?, reader)))
             .await
     }
 
     /// Verifies every checksum and row of a backup file, and compares the file with the summary recorded when it was written.
     pub(super) async fn verify_file(
         &self,
-        site: &Site,
+        site: &BackupSite,
         file: &str,
         written: Option<FileSummary>,
     ) -> Result<(), BackupError> {
         let source = match self.summarize(site, file).await {
             Ok(found) if written.is_none_or(|written| written == found) => return Ok(()),
-            Ok(_) => damage("the file read back differs from the data written"),
+            Ok(_) => corruption_error("the file read back differs from the data written"),
             Err(BackupError::Io { source, .. }) if source.kind() == ErrorKind::InvalidData => {
                 source
             }
@@ -118,17 +118,17 @@ impl Backups {
         })
     }
 
-    async fn summarize(&self, site: &Site, file: &str) -> Result<FileSummary, BackupError> {
+    async fn summarize(&self, site: &BackupSite, file: &str) -> Result<FileSummary, BackupError> {
         let mut reader = self.open_file(site, file).await?;
         loop {
-            let before = reader.place().at;
+            let before = reader.position().at;
             let (frame, rest) = self.next_frame(site, reader).await?;
             reader = rest;
             if frame.is_none() {
                 return Ok(reader.summary());
             }
             self.core
-                .pace_repair(0, (reader.place().at - before) as usize)
+                .pace_repair(0, (reader.position().at - before) as usize)
                 .await;
         }
     }

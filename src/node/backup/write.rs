@@ -6,21 +6,25 @@ use std::io;
 use futures_util::future::join;
 
 use super::frame::{Frame, frames_of};
-use super::job::Order;
-use super::{BackupError, Backups, Site};
+use super::job::SnapshotToWrite;
+use super::{BackupError, BackupSite, Backups};
 use crate::base::id::{Db, Region};
-use crate::replica::Copied;
-use crate::storage::backup::catalog::{self, DATA, Manifest};
-use crate::storage::backup::{BackupDirectory, BackupFormat, BackupWriter, FileSummary};
+use crate::replica::RegionCopy;
+use crate::storage::backup::catalog::{self, DATA_SUFFIX, Manifest};
+use crate::storage::backup::{BackupDirectory, BackupWriter, FileSummary};
 
 impl Backups {
     /// Writes, verifies and publishes this node's backup file. An earlier file of the same backup is kept until the new file is
     /// verified.
-    pub(super) async fn write_backup(&self, name: &str, order: Order) -> Result<(), BackupError> {
+    pub(super) async fn write_backup(
+        &self,
+        name: &str,
+        order: SnapshotToWrite,
+    ) -> Result<(), BackupError> {
         let (me, host) = (self.core.me, self.host()?);
         let ((config, reserve), settings) = (host.destination(), host.shared_settings());
         drop(host);
-        let site = &self.site(name, &config, reserve).await?;
+        let site = &self.open_site(name, &config, reserve).await?;
         let began_ms = self.core.env.now_ms();
         let shared = site.shared;
         let cluster = self.members.membership().cluster;
@@ -35,16 +39,16 @@ impl Backups {
         }
         // S3 cannot rename files, so in shared storage each attempt uses a unique file name, which the manifest records.
         let file = if shared {
-            format!("{me}-{began_ms}{DATA}")
+            format!("{me}-{began_ms}{DATA_SUFFIX}")
         } else {
             format!("{me}.unverified")
         };
         let mut manifest = self.manifest(file.clone(), began_ms);
         (manifest.cut, manifest.settings) = (order.cut, settings);
         if catalog::is_scheduled(cluster, &site.name) {
-            manifest.keep = Some(self.keep_in_force(site, &config).await?);
+            manifest.keep = Some(self.retention_count(site, &config).await?);
         } else {
-            manifest.name_reused = earlier.has(me);
+            manifest.name_reused = earlier.has_file_from(me);
         }
         // Fetch the peers' lists of backup files while this node's file is being written, so that an unresponsive peer does not
         // delay the writing.
@@ -61,21 +65,21 @@ impl Backups {
             }
         }
         let copy = Frame::Part(manifest.encode().into()).encoded();
-        let finish = self.at(site, move |_, _| {
+        let finish = self.with_location(site, move |_, _| {
             writer.put(&copy).and_then(|()| writer.finish())
         });
         manifest.summary = finish.await?;
         if let Err(error) = self.verify_file(site, &file, Some(manifest.summary)).await {
             // A failure to remove the bad backup file is harmless: a file without a manifest is ignored.
             let _ = self
-                .at(site, move |location, name| location.remove(name, &file))
+                .with_location(site, move |location, name| location.remove(name, &file))
                 .await;
             return Err(error);
         }
         let own = BackupDirectory::new(self.core.options.backups.clone());
-        let publish = self.at(site, move |location, name| {
+        let publish = self.with_location(site, move |location, name| {
             if !shared {
-                manifest.file = format!("{me}{DATA}");
+                manifest.file = format!("{me}{DATA_SUFFIX}");
                 // If the node dies before the next manifest is written, the old one must not describe the new file.
                 manifest.remove_previous(location, name)?;
                 own.rename(name, &file, &manifest.file)?;
@@ -90,7 +94,7 @@ impl Backups {
         );
         self.await_peers(name, order.nodes.unwrap_or_default())
             .await;
-        if let Err(error) = self.review(site, manifest).await {
+        if let Err(error) = self.check_coverage_and_prune(site, manifest).await {
             tracing::warn!(
                 "The backups in {} could not be checked, or old backups could not be removed: {error}",
                 site.location
@@ -100,7 +104,11 @@ impl Backups {
     }
 
     /// Records whether the backup is complete, and removes expired backups and superseded files.
-    async fn review(&self, site: &Site, manifest: Manifest) -> Result<(), BackupError> {
+    async fn check_coverage_and_prune(
+        &self,
+        site: &BackupSite,
+        manifest: Manifest,
+    ) -> Result<(), BackupError> {
         let coverage = self.inventory(site).await?.coverage;
         // A missing backup file may just mean that its node is still writing it. So report the backup as incomplete only if at
         // least W owners were unreachable, enough to hold all copies of an acknowledged write, or if no cut could be taken.
@@ -114,16 +122,16 @@ impl Backups {
             tracing::warn!(
                 "The backup {} is incomplete: {}",
                 site.name,
-                coverage.gaps()
+                coverage.describe_missing()
             );
         }
         self.backup_record().lock().incomplete = incomplete;
         self.backup.lock().coverage = coverage;
         let expired = match manifest.keep {
-            Some(keep) => self.expire(site, keep).await,
+            Some(keep) => self.remove_expired(site, keep).await,
             None => Ok(()),
         };
-        self.at(site, move |location, name| {
+        self.with_location(site, move |location, name| {
             manifest.remove_superseded(location, name)
         })
         .await
@@ -138,7 +146,7 @@ impl Backups {
             .ring
             .partitions()
             .iter()
-            .flat_map(|at| view.sharers(at))
+            .flat_map(|at| view.joint_partition_owners(at))
             .collect();
         let replicas = view.ring.layout().replicas();
         let databases = (0..self.core.options.databases).map(|db| Db(db as u8));
@@ -147,7 +155,7 @@ impl Backups {
                 self.core
                     .coordinator
                     .quorums()
-                    .write_of(db)
+                    .configured_w(db)
                     .min(replicas.of(db))
             })
             .min();
@@ -172,9 +180,9 @@ impl Backups {
     /// blocks while the upload is aborted.
     async fn write_regions(
         &self,
-        site: &Site,
+        site: &BackupSite,
         file: String,
-        regions: Vec<(Region, Copied)>,
+        regions: Vec<(Region, RegionCopy)>,
     ) -> Result<BackupWriter, BackupError> {
         let replica = self.core.replica();
         let origin = Frame::Origin {
@@ -186,7 +194,7 @@ impl Backups {
             .coordinator
             .access()
             .map(|access| Frame::Users(access.all_users().records()));
-        let begin = self.at(site, move |location, name| {
+        let begin = self.with_location(site, move |location, name| {
             let mut writer = BackupWriter::new(location.create(name, &file)?)?;
             for frame in [origin].into_iter().chain(users) {
                 writer.put(&frame.encoded())?;
@@ -194,18 +202,18 @@ impl Backups {
             Ok(writer)
         });
         let mut writer = begin.await?;
-        for (region, Copied { known, rows }) in regions {
+        for (region, RegionCopy { known, rows }) in regions {
             let mut frames =
                 std::iter::once(Ok(Frame::Region(region, known))).chain(frames_of(rows));
             loop {
-                if let Err(error) = self.check_wanted() {
-                    let discard = self.at(site, move |_, _| {
+                if let Err(error) = self.check_not_aborted() {
+                    let discard = self.with_location(site, move |_, _| {
                         drop(writer);
                         Ok(())
                     });
                     return discard.await.and(Err(error));
                 }
-                let step = self.at(site, move |_, _| {
+                let step = self.with_location(site, move |_, _| {
                     let Some(frame) = frames.next().transpose().map_err(io::Error::other)? else {
                         return Ok((writer, frames, None));
                     };

@@ -9,7 +9,7 @@ const GRACE_MS: u64 = 3_000;
 
 /// A measurement of the disk, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct DiskFigures {
+pub(crate) struct DiskMeasurement {
     /// The capacity of the disk.
     pub(crate) size: u64,
     pub(crate) free: u64,
@@ -21,10 +21,10 @@ pub(crate) struct DiskFigures {
     pub(crate) is_compacting: bool,
 }
 
-impl DiskFigures {
+impl DiskMeasurement {
     /// Returns the disk space available to the store: the size of its files plus the free space, minus the reserve. If it is 0,
     /// even evicting all keys would leave no room for writes.
-    fn usable(&self) -> u64 {
+    fn usable_bytes(&self) -> u64 {
         self.free
             .saturating_add(self.stored)
             .saturating_sub(self.reserve)
@@ -32,17 +32,21 @@ impl DiskFigures {
 
     /// Returns how many bytes clients may write before the next disk measurement. Each byte needs four bytes of free space: it is
     /// stored in the write-ahead log and in a table, and each copy raises the required reserve by as much again.
-    pub(super) fn capacity(&self) -> Option<u64> {
-        (self.usable() > 0).then(|| self.spare().saturating_sub(self.usable() / 32) / 4)
+    pub(super) fn writable_bytes(&self) -> Option<u64> {
+        (self.usable_bytes() > 0).then(|| {
+            self.bytes_above_reserve()
+                .saturating_sub(self.usable_bytes() / 32)
+                / 4
+        })
     }
 
-    fn spare(&self) -> u64 {
+    fn bytes_above_reserve(&self) -> u64 {
         self.free.saturating_sub(self.reserve)
     }
 
     /// Estimates the data size at which the disk would have `free` bytes left, from the ratio of the current size `data` to the
     /// size of the files. Overwritten rows that await compaction can only lower the estimate.
-    fn fitting(&self, data: u64, free: u64) -> u64 {
+    fn data_size_leaving_free(&self, data: u64, free: u64) -> u64 {
         let files = self.free.saturating_add(self.stored).saturating_sub(free);
         (data as f64 * files as f64 / self.stored.max(1) as f64) as u64
     }
@@ -64,15 +68,17 @@ impl DiskBound {
     /// measurement. Returns `None` if no limit is needed.
     pub(crate) fn next(
         former: Option<DiskBound>,
-        disk: &DiskFigures,
+        disk: &DiskMeasurement,
         data: u64,
         now_ms: u64,
     ) -> Option<DiskBound> {
-        let usable = disk.usable();
-        let is_short = disk.spare() < usable / 16;
+        let usable = disk.usable_bytes();
+        let is_short = disk.bytes_above_reserve() < usable / 16;
         let kept = former.filter(|it| usable > 0 && data > 0 && disk.free / 2 < it.free);
         if let Some(mut bound) = kept {
-            bound.bytes = bound.bytes.max(disk.fitting(data, bound.free));
+            bound.bytes = bound
+                .bytes
+                .max(disk.data_size_leaving_free(data, bound.free));
             if !is_short || disk.is_compacting || data > bound.bytes {
                 bound.idle_since_ms = now_ms;
             }
@@ -86,7 +92,7 @@ impl DiskBound {
             .reserve
             .saturating_add(disk.reserve.clamp(usable / 5, usable / 2));
         (is_short && data > 0).then(|| DiskBound {
-            bytes: disk.fitting(data, free),
+            bytes: disk.data_size_leaving_free(data, free),
             free,
             idle_since_ms: now_ms,
             has_flushed: false,
@@ -95,7 +101,7 @@ impl DiskBound {
 
     /// Returns whether to flush the memtable, so that compaction can free the space of evicted keys. True at most once each time
     /// the data limit is lowered.
-    pub(crate) fn take_flush(&mut self, now_ms: u64) -> bool {
+    pub(crate) fn take_flush_request(&mut self, now_ms: u64) -> bool {
         now_ms >= self.idle_since_ms + GRACE_MS / 10
             && !std::mem::replace(&mut self.has_flushed, true)
     }
@@ -105,8 +111,8 @@ impl DiskBound {
 mod tests {
     use super::*;
 
-    fn disk(stored: u64) -> DiskFigures {
-        DiskFigures {
+    fn disk(stored: u64) -> DiskMeasurement {
+        DiskMeasurement {
             size: 1100,
             free: 1100 - stored,
             stored,
@@ -122,7 +128,7 @@ mod tests {
         assert_eq!(after(disk(960), GRACE_MS - 1), Some(1600));
         assert_eq!(
             after(
-                DiskFigures {
+                DiskMeasurement {
                     is_compacting: true,
                     ..disk(990)
                 },
@@ -139,12 +145,13 @@ mod tests {
     #[test]
     fn disk_usage_triggers_no_eviction_if_space_suffices_or_the_reserve_is_unattainable() {
         assert!(DiskBound::next(None, &disk(900), 900, 0).is_none());
-        let hopeless = DiskFigures {
+        let hopeless = DiskMeasurement {
             reserve: 2000,
             ..disk(900)
         };
         assert!(
-            DiskBound::next(None, &hopeless, 900, 0).is_none() && hopeless.capacity().is_none()
+            DiskBound::next(None, &hopeless, 900, 0).is_none()
+                && hopeless.writable_bytes().is_none()
         );
     }
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use self::disk_bound::DiskBound;
-pub(crate) use self::disk_bound::DiskFigures;
+pub(crate) use self::disk_bound::DiskMeasurement;
 use super::shared::NodeCore;
 use crate::base::eviction::EvictionRules;
 use crate::base::id::{Db, NodeId, Region};
@@ -41,7 +41,7 @@ struct EvictorState {
     /// The memory that access statistics may take.
     stats_bytes: u64,
     /// The latest disk measurement. `None` until the node has started and received the cluster's settings.
-    disk: Option<DiskFigures>,
+    disk: Option<DiskMeasurement>,
     disk_bound: Option<DiskBound>,
     is_running: bool,
     is_exhausted: bool,
@@ -72,12 +72,12 @@ impl Evictor {
     }
 
     /// Sets the memory that access statistics may grow to.
-    pub(crate) fn limit_stats(&self, bytes: u64) {
+    pub(crate) fn set_stats_memory_limit(&self, bytes: u64) {
         self.state.lock().stats_bytes = bytes;
     }
 
     /// Records a measurement of the disk. Nothing is evicted before the first.
-    pub(crate) fn note_disk(self: &Arc<Self>, disk: DiskFigures) {
+    pub(crate) fn note_disk(self: &Arc<Self>, disk: DiskMeasurement) {
         let mut state = self.state.lock();
         if state.disk.replace(disk).is_none() {
             self.restart(&mut state);
@@ -93,14 +93,18 @@ impl Evictor {
     }
 
     /// Returns this node's data size and limits.
-    pub fn fill(&self) -> FillReport {
+    pub fn fill_report(&self) -> FillReport {
         self.report(&self.measure(), self.core.me)
     }
 
     /// Returns this node's data size and limits for a peer. An urgent request also wakes the eviction loop.
-    pub(super) fn answer(&self, peer: NodeId, is_urgent: bool) -> FillReport {
+    pub(super) fn fill_report_for_peer(&self, peer: NodeId, is_urgent: bool) -> FillReport {
         if is_urgent {
-            self.core.coordinator.credit().turn_due().notify_one();
+            self.core
+                .coordinator
+                .credit()
+                .eviction_wake_up()
+                .notify_one();
         }
         self.report(&self.measure(), peer)
     }
@@ -144,7 +148,7 @@ impl Evictor {
                 .rules
                 .policy
                 .and(state.disk)
-                .and_then(|disk| disk.capacity()),
+                .and_then(|disk| disk.writable_bytes()),
             is_exhausted: state.is_exhausted || state.rules.policy.is_none(),
         }
     }

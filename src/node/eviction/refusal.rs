@@ -19,10 +19,10 @@ impl Evictor {
     /// eviction loop has found a node full.
     pub(crate) async fn is_full(self: &Arc<Self>) -> bool {
         let credit = self.core.coordinator.credit();
-        if !credit.is_full() {
+        if !credit.is_data_limit_reached() {
             return false;
         }
-        let (sizes, ()) = join(self.ask_coordinators(), turns::ask_peers(self)).await;
+        let (sizes, ()) = join(self.fetch_data_sizes(), turns::refresh_peer_reports(self)).await;
         let Some(sizes) = sizes else { return true };
         let mut reports = self.reports.lock().clone();
         reports.insert(self.core.me, self.report(&[], self.core.me));
@@ -31,13 +31,13 @@ impl Evictor {
             most.is_some_and(|most| *size > most)
         });
         if !is_full {
-            credit.note_room();
+            credit.note_below_data_limit();
         }
         is_full
     }
 
     /// Returns, for each owner, the bytes of its data that this node coordinates.
-    pub(in crate::node) fn coordinated(&self) -> Vec<(NodeId, u64)> {
+    pub(in crate::node) fn coordinated_bytes_by_owner(&self) -> Vec<(NodeId, u64)> {
         let (sizes, view) = (self.measure(), self.core.view());
         let mut owned = BTreeMap::new();
         for (region, size) in sizes {
@@ -51,12 +51,14 @@ impl Evictor {
     }
 
     /// Returns the data size of each node according to the coordinators, or `None` if one of them does not tell.
-    async fn ask_coordinators(&self) -> Option<BTreeMap<NodeId, u64>> {
+    async fn fetch_data_sizes(&self) -> Option<BTreeMap<NodeId, u64>> {
         let view = self.core.coordinator.view().load_full();
         let partitions = view.ring.partitions();
         let coordinators = partitions.iter().filter_map(|it| view.coordinator(it));
         let coordinators: BTreeSet<NodeId> = coordinators.collect();
-        let asked = coordinators.iter().map(|node| self.ask_coordinator(*node));
+        let asked = coordinators
+            .iter()
+            .map(|node| self.fetch_coordinated_bytes(*node));
         let answers = join_all(Vec::from_iter(asked)).await;
         let mut sizes = BTreeMap::new();
         for answer in answers {
@@ -68,15 +70,15 @@ impl Evictor {
         Some(sizes)
     }
 
-    async fn ask_coordinator(&self, node: NodeId) -> Option<Vec<(NodeId, u64)>> {
+    async fn fetch_coordinated_bytes(&self, node: NodeId) -> Option<Vec<(NodeId, u64)>> {
         if node == self.core.me {
-            return Some(self.coordinated());
+            return Some(self.coordinated_bytes_by_owner());
         }
-        if !self.core.view().can(node, NEW_ROWS) {
+        if !self.core.view().supports(node, NEW_ROWS) {
             return None;
         }
         let request = Request::Cluster(ClusterRequest::Coordinated);
-        match self.core.ask(node, request).await? {
+        match self.core.call_peer(node, request).await? {
             Response::Coordinated(owned) => Some(owned),
             _ => None,
         }

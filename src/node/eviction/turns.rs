@@ -19,17 +19,18 @@ use crate::peer::{ClusterRequest, FillReport, Request, Response};
 use crate::replica::{RegionSize, Victim, VictimPicker};
 
 /// The two sleeps after an iteration that evicted nothing: a mandatory one, then one that blocked writers may interrupt.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+const MIN_IDLE_PAUSE: Duration = Duration::from_millis(2);
+const INTERRUPTIBLE_IDLE_PAUSE: Duration = Duration::from_millis(100);
 /// Writes wait for eviction once a node's data exceeds its size limit by 1/`SLACK` of that limit (4 %).
-const SLACK: u64 = 25;
+const OVERSHOOT_DIVISOR: u64 = 25;
 /// Eviction frees an extra 1/`BATCH` of the data size limit, so that keys are evicted in batches instead of after every write.
-const BATCH: u64 = 100;
+const EXTRA_EVICTION_DIVISOR: u64 = 100;
 /// Eviction normally spares a key that was written after it was selected. After this many consecutive iterations that evict
 /// nothing, such keys are evicted too.
-const SPARING_TURNS: u32 = 3;
+const MAX_EMPTY_ITERATIONS: u32 = 3;
 
 /// The state that the eviction loop keeps between iterations.
-struct Turns {
+struct EvictionLoop {
     evictor: Arc<Evictor>,
     picker: VictimPicker,
     /// The data size of each node in the previous iteration.
@@ -46,14 +47,14 @@ struct NodeFill {
 /// Runs the eviction loop until the node stops or the settings disable it.
 pub(super) async fn run(evictor: Arc<Evictor>) {
     let (env, coordinator) = (&*evictor.core.env, &evictor.core.coordinator);
-    let mut turns = Turns {
+    let mut turns = EvictionLoop {
         evictor: evictor.clone(),
         picker: VictimPicker::new(env.random()),
         before: BTreeMap::new(),
     };
     let mut failures = 0u32;
     while let Some(rules) = next_rules(&evictor) {
-        ask_peers(&evictor).await;
+        refresh_peer_reports(&evictor).await;
         let Some((victims, same)) = blocking(env, move || (turns.plan(&rules), turns)).await else {
             return;
         };
@@ -61,7 +62,7 @@ pub(super) async fn run(evictor: Arc<Evictor>) {
         if !victims.is_empty() && evictor.state.lock().rules == rules {
             let is_volatile = rules.policy.is_some_and(|it| it.is_volatile);
             if coordinator
-                .evict(&victims, is_volatile, failures >= SPARING_TURNS)
+                .evict(&victims, is_volatile, failures >= MAX_EMPTY_ITERATIONS)
                 .await
             {
                 failures = 0;
@@ -69,8 +70,12 @@ pub(super) async fn run(evictor: Arc<Evictor>) {
             }
             failures = failures.saturating_add(1);
         }
-        sleep(PAUSES.0 * failures.clamp(1, 50)).await;
-        let _ = timeout(PAUSES.1, coordinator.credit().turn_due().notified()).await;
+        sleep(MIN_IDLE_PAUSE * failures.clamp(1, 50)).await;
+        let _ = timeout(
+            INTERRUPTIBLE_IDLE_PAUSE,
+            coordinator.credit().eviction_wake_up().notified(),
+        )
+        .await;
     }
 }
 
@@ -84,7 +89,7 @@ fn next_rules(evictor: &Evictor) -> Option<EvictionRules> {
 }
 
 /// Refreshes the size reports of all live peers. A late response is used in a later iteration.
-pub(super) async fn ask_peers(evictor: &Arc<Evictor>) {
+pub(super) async fn refresh_peer_reports(evictor: &Arc<Evictor>) {
     let (env, coordinator) = (&evictor.core.env, &evictor.core.coordinator);
     let view = coordinator.view().load_full();
     let request = Request::Cluster(ClusterRequest::Fill {
@@ -109,35 +114,35 @@ pub(super) async fn ask_peers(evictor: &Arc<Evictor>) {
     let _ = timeout(timeouts::node::FILL_REPORT, join_all(answers)).await;
 }
 
-impl Turns {
+impl EvictionLoop {
     /// Measures the data, sets how much clients may write, and chooses the keys to evict. May block.
     fn plan(&mut self, rules: &EvictionRules) -> Vec<Victim> {
         let core = self.evictor.core.clone();
         let (view, now) = (core.coordinator.view().load_full(), core.env.now_ms());
         let mut sizes = self.evictor.measure();
-        self.bound_by_disk(bytes_of(&sizes));
+        self.update_disk_bound(bytes_of(&sizes));
         let own = self.evictor.report(&sizes, view.me);
         sizes.retain(|(region, _)| view.coordinator(region.partition) == Some(view.me));
-        let mut fills = self.fills(&view, own, &sizes);
+        let mut fills = self.node_fill_levels(&view, own, &sizes);
         let coordinators: BTreeSet<NodeId> = view
             .ring
             .partitions()
             .iter()
             .filter_map(|it| view.coordinator(it))
             .collect();
-        self.grant(rules, &fills, &coordinators);
+        self.grant_write_credit(rules, &fills, &coordinators);
 
         let keys = sizes.iter().map(|(_, size)| size.keys).sum();
         let stats_bytes = self.evictor.state.lock().stats_bytes;
         core.replica()
             .access_stats()
-            .tend(now, rules.decay_minutes, keys, stats_bytes);
+            .age_and_grow(now, rules.decay_minutes, keys, stats_bytes);
 
-        fills.retain(|fill| fill.to_evict().is_some());
-        fills.sort_by_key(NodeFill::to_evict);
+        fills.retain(|fill| fill.bytes_to_evict().is_some());
+        fills.sort_by_key(NodeFill::bytes_to_evict);
         let is_needed = !fills.is_empty() && coordinators.contains(&view.me);
         let victims = fills.into_iter().rev().find_map(|fill| {
-            let bytes = fill.to_evict()?;
+            let bytes = fill.bytes_to_evict()?;
             self.picker
                 .pick(core.replica(), fill.regions, rules, bytes, now)
         });
@@ -146,7 +151,7 @@ impl Turns {
         victims.unwrap_or_default()
     }
 
-    fn bound_by_disk(&self, data: u64) {
+    fn update_disk_bound(&self, data: u64) {
         let (mut state, now) = (self.evictor.state.lock(), self.evictor.core.env.uptime_ms());
         let (former, disk) = (state.disk_bound, state.rules.policy.and(state.disk));
         state.disk_bound = disk.and_then(|disk| DiskBound::next(former, &disk, data, now));
@@ -159,7 +164,7 @@ impl Turns {
         if state
             .disk_bound
             .as_mut()
-            .is_some_and(|bound| bound.take_flush(now))
+            .is_some_and(|bound| bound.take_flush_request(now))
         {
             drop(state);
             self.evictor.core.replica().store().begin_flush();
@@ -168,7 +173,7 @@ impl Turns {
 
     /// Returns how full each node is. For the regions that this node coordinates, the local `sizes` are used, since a peer may
     /// not have applied the latest evictions.
-    fn fills(
+    fn node_fill_levels(
         &self,
         view: &ClusterView,
         own: FillReport,
@@ -195,7 +200,7 @@ impl Turns {
 
     /// Sets how many more bytes this node's clients may write before they must wait for eviction: their share of the space left
     /// on the fullest node.
-    fn grant(
+    fn grant_write_credit(
         &mut self,
         rules: &EvictionRules,
         fills: &[NodeFill],
@@ -206,15 +211,15 @@ impl Turns {
                 .iter()
                 .any(|it| it.node == *node && it.report.is_exhausted)
         };
-        let is_stuck =
-            coordinators.iter().all(is_exhausted) && fills.iter().any(|it| it.to_evict().is_some());
+        let is_stuck = coordinators.iter().all(is_exhausted)
+            && fills.iter().any(|it| it.bytes_to_evict().is_some());
         let is_full = is_stuck
             && fills
                 .iter()
                 .any(|it| it.report.max_data.is_some_and(|most| it.report.data > most));
         let capacities = fills
             .iter()
-            .filter_map(|fill| fill.capacity(self.before.get(&fill.node).copied()));
+            .filter_map(|fill| fill.writable_bytes(self.before.get(&fill.node).copied()));
         let capacity = capacities.min().filter(|_| !is_stuck);
         let credit = capacity.map_or(u64::MAX, |capacity| capacity.div_ceil(fills.len() as u64));
         self.before = fills
@@ -235,14 +240,17 @@ impl Turns {
 impl NodeFill {
     /// Returns this coordinator's share of the bytes to evict from the node that sent the report; `None` if that node's data is
     /// within its limit.
-    fn to_evict(&self) -> Option<u64> {
+    fn bytes_to_evict(&self) -> Option<u64> {
         let FillReport { data, yours, .. } = self.report;
-        let bound = self.report.bound().filter(|bound| data > *bound)?;
-        let excess = data - bound + bound / BATCH;
+        let bound = self
+            .report
+            .eviction_threshold()
+            .filter(|bound| data > *bound)?;
+        let excess = data - bound + bound / EXTRA_EVICTION_DIVISOR;
         // If other coordinators also evict this node's data, cap the batch. They act concurrently on size reports of different
         // ages, and together could evict too much.
         let excess = if yours < data {
-            excess.min(data.div_ceil(SLACK))
+            excess.min(data.div_ceil(OVERSHOOT_DIVISOR))
         } else {
             excess
         };
@@ -251,16 +259,18 @@ impl NodeFill {
 
     /// Returns how many more bytes clients may write to the node. If its data is far above the limit, they may write only half of
     /// what was freed since the size was `before`, so that the data keeps shrinking.
-    fn capacity(&self, before: Option<u64>) -> Option<u64> {
+    fn writable_bytes(&self, before: Option<u64>) -> Option<u64> {
         let data = self.report.data;
         let freed = before.unwrap_or(0).saturating_sub(data);
-        let below = |bound: u64| match bound.saturating_add(bound / SLACK + 1).saturating_sub(data)
+        let below = |bound: u64| match bound
+            .saturating_add(bound / OVERSHOOT_DIVISOR + 1)
+            .saturating_sub(data)
         {
             0 => freed / 2,
             capacity => capacity,
         };
         self.report
-            .bound()
+            .eviction_threshold()
             .map(below)
             .into_iter()
             .chain(self.report.disk_space)

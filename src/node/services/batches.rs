@@ -11,8 +11,8 @@ use futures_util::future::{FutureExt, Shared};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::delta_service::{acknowledge, judge};
-use super::stored;
+use super::delta_service::{acknowledge, choose_response};
+use super::respond_after_commit;
 use crate::base::id::NodeId;
 use crate::base::invariant::check;
 use crate::metrics;
@@ -26,10 +26,10 @@ use crate::replication::routing::inbound_deltas;
 use crate::storage::Ticket;
 
 /// The number of deltas whose rows are prefetched together.
-const AT_ONCE: usize = 16;
+const DELTAS_PER_PREFETCH: usize = 16;
 
 /// A change with its index in the batch.
-type Numbered<'a> = (u32, &'a Request);
+type IndexedChange<'a> = (u32, &'a Request);
 
 #[derive(Default)]
 struct BatchOutcome {
@@ -50,17 +50,17 @@ pub(super) fn receive_batch(
 ) -> PendingResponse {
     let (began, now_ms) = (Instant::now(), node.env.now_ms());
     let changes: Vec<Request> = batch.changes().collect();
-    for some in changes.chunks(AT_ONCE) {
+    for some in changes.chunks(DELTAS_PER_PREFETCH) {
         let deltas = some.iter().filter_map(Request::delta);
         node.replica().reader().prefetch_deltas(deltas);
     }
     // Group the changes by partition with a stable sort. The regions of a partition share one term, so reordering their changes
     // could apply a later term before an earlier one.
-    let mut sorted: Vec<Numbered> = (0..).zip(&changes).collect();
+    let mut sorted: Vec<IndexedChange> = (0..).zip(&changes).collect();
     sorted.sort_by_key(|(_, change)| change.region().map(|region| region.partition));
     let mut outcome = BatchOutcome::default();
     for run in sorted.chunk_by(|a, b| a.1.region() == b.1.region()) {
-        take_run(node, from, run, now_ms, &mut outcome);
+        apply_region_changes(node, from, run, now_ms, &mut outcome);
     }
     let BatchOutcome {
         mut exceptions,
@@ -79,7 +79,7 @@ pub(super) fn receive_batch(
         "the acknowledgement of a batch of {count} changes lists positions out of order or out of range: {exceptions:?}"
     );
     let acknowledgement = Acknowledgement { count, exceptions };
-    let stored = stored(node, ticket, Response::UpTo(acknowledgement));
+    let stored = respond_after_commit(node, ticket, Response::UpTo(acknowledgement));
     let note = move |_: &Response| {
         let took = began.elapsed();
         (0..count).for_each(|_| metrics::REPLICA_DURATION.note(0, took));
@@ -89,31 +89,31 @@ pub(super) fn receive_batch(
 
 /// Applies a batch's changes to one region, in order. A change that cannot be applied at once is handled as a separate request,
 /// and recorded in `outcome` as delayed.
-fn take_run(
+fn apply_region_changes(
     node: &Arc<Node>,
     from: NodeId,
-    mut run: &[Numbered],
+    mut run: &[IndexedChange],
     now_ms: u64,
     outcome: &mut BatchOutcome,
 ) {
     loop {
         let ready = run.iter().take_while(|it| may_apply_at_once(node, it.1));
         let (ready, rest) = run.split_at(ready.count());
-        apply_together(node, from, ready, now_ms, outcome);
+        apply_under_one_lock(node, from, ready, now_ms, outcome);
         let Some(((number, waits), rest)) = rest.split_first() else {
             return;
         };
-        let delayed = delay(node, node.answer(from, Request::clone(waits)));
+        let delayed = defer_response(node, node.answer(from, Request::clone(waits)));
         outcome.exceptions.push((*number, delayed));
         run = rest;
     }
 }
 
 /// Applies changes of one region under one lock.
-fn apply_together(
+fn apply_under_one_lock(
     node: &Arc<Node>,
     from: NodeId,
-    changes: &[Numbered],
+    changes: &[IndexedChange],
     now_ms: u64,
     outcome: &mut BatchOutcome,
 ) {
@@ -128,12 +128,12 @@ fn apply_together(
     });
     let applied = node.replica().apply_all(region, deltas, now_ms);
     for ((number, change), applied) in changes.iter().zip(applied) {
-        let exception = match applied.and_then(|applied| judge(node, change, applied)) {
-            Ok(applied) if applied.needs_only_its_commit() => {
+        let exception = match applied.and_then(|applied| choose_response(node, change, applied)) {
+            Ok(applied) if applied.can_acknowledge_on_commit() => {
                 outcome.ticket = applied.ticket.max(outcome.ticket);
                 Exception::of(&applied.response)
             }
-            Ok(applied) => Some(delay(node, acknowledge(node, from, applied))),
+            Ok(applied) => Some(defer_response(node, acknowledge(node, from, applied))),
             Err(_) => Some(Exception::Refused),
         };
         outcome.exceptions.extend(exception.map(|it| (*number, it)));
@@ -146,12 +146,16 @@ pub(super) fn may_apply_at_once(node: &Node, change: &Request) -> bool {
     };
     let (region, coordinator) = (delta.region, &node.coordinator);
 
-    node.replica().knows(region)
+    node.replica().is_valid_region(region)
         && inbound_deltas::is_small_and_unblocked(coordinator.transfers(), delta)
-        && coordinator.scripts().running().holding(region).is_none()
+        && coordinator
+            .scripts()
+            .running()
+            .slow_script_holding(region)
+            .is_none()
 }
 
-fn delay(node: &Node, answer: PendingResponse) -> Exception {
+fn defer_response(node: &Node, answer: PendingResponse) -> Exception {
     let (number, answer) = (node.env.random(), answer.shared());
     let (all, kept) = (node.delayed.clone(), node.options.peer_timeout);
     all.0.lock().insert(number, answer.clone());

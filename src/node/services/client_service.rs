@@ -4,24 +4,27 @@ use std::sync::Arc;
 
 use futures_util::future::FutureExt;
 
-use super::stored;
+use super::respond_after_commit;
 use crate::base::id::NodeId;
 use crate::commands::acl::UserRecord;
 use crate::node::Node;
-use crate::peer::response::{now, refuse};
+use crate::peer::response::{refuse, respond_now};
 use crate::peer::{ClientRequest, PeerRefusal, PendingResponse, Response};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> PendingResponse {
     match request {
-        ClientRequest::Publish(news) => now(Response::Number(
+        ClientRequest::Publish(news) => respond_now(Response::Number(
             node.coordinator.publisher().deliver(&news) as u64,
         )),
-        ClientRequest::Messages(position, batch) => now(Response::Number(
+        ClientRequest::Messages(position, batch) => respond_now(Response::Number(
             node.coordinator.publisher().receive(from, position, batch),
         )),
-        ClientRequest::Listening(asked) => {
-            now(node.coordinator.publisher().listening_here(&asked).into())
-        }
+        ClientRequest::Listening(asked) => respond_now(
+            node.coordinator
+                .publisher()
+                .query_local_subscriptions(&asked)
+                .into(),
+        ),
         ClientRequest::KeyLog(from) => node
             .coordinator
             .tracking()
@@ -30,7 +33,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> 
             .boxed(),
         ClientRequest::Scripts(notice) => {
             let finished = node.coordinator.script_catalog().handle_notice(&notice);
-            now(finished.into_response())
+            respond_now(finished.into_response())
         }
         ClientRequest::Users { records, digest } => exchange_users(node, &records, digest),
     }
@@ -57,8 +60,8 @@ fn exchange_users(
         digest,
     };
     match ticket {
-        Ok(Some(ticket)) => stored(node, ticket, response),
+        Ok(Some(ticket)) => respond_after_commit(node, ticket, response),
         // Respond normally even if storing failed: the merged ACL users are already in effect in memory.
-        _ => now(response),
+        _ => respond_now(response),
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::cluster::{Assessment, Digest};
 use crate::node::Node;
-use crate::peer::response::now;
-use crate::peer::{ClusterRequest, Leased, PendingResponse, Response};
+use crate::peer::response::respond_now;
+use crate::peer::{ClusterRequest, GrantedLeases, PendingResponse, Response};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) -> PendingResponse {
     match request {
@@ -19,11 +19,11 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
             assessment,
         } => {
             if let Some(assessment) = assessment {
-                node.leadership.note(from, assessment, None);
+                node.leadership.note_assessment(from, assessment, None);
             }
             node.liveness.note_ping(from, health, sees_you);
             if let Some(outlook) = outlook {
-                node.gossip.note_outlook(from, outlook, &digest);
+                node.gossip.note_ping_report(from, outlook, &digest);
             }
             if node
                 .coordinator
@@ -37,55 +37,57 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
                 // act as coordinator of the same partition.
                 node.env.spawn(Box::pin(node.gossip.clone().ping(from)));
             }
-            node.members.refresh(false);
-            let leased = give_leases(node, from, &digest, &leases.unwrap_or_default());
-            now(pong(node, leased, node.leadership.assessment_for(from)))
+            node.members.refresh_view(false);
+            let leased = grant_read_leases(node, from, &digest, &leases.unwrap_or_default());
+            respond_now(pong(node, leased, node.leadership.assessment_for(from)))
         }
         ClusterRequest::Members(theirs) => {
-            node.members.learn(&theirs);
+            node.members.merge_membership(&theirs);
             let mut members = node.members.membership();
             // Until a cluster holds data, its layout simply follows the member list. Once it does, send a fixed layout: the peer
             // may be about to admit a new node, which must own no partitions until it has pulled them.
-            node.layout.found(&mut members);
-            now(Response::Members(members))
+            node.layout.freeze_initial_layout(&mut members);
+            respond_now(Response::Members(members))
         }
         ClusterRequest::Probe {
             node: about,
             incarnation,
-        } => now(Response::LastContact(
+        } => respond_now(Response::LastContact(
             node.gossip.last_contact_ms(about, incarnation),
         )),
-        ClusterRequest::Fill { is_urgent } => {
-            now(Response::Fill(node.evictor.answer(from, is_urgent)))
-        }
-        ClusterRequest::Coordinated => now(Response::Coordinated(node.evictor.coordinated())),
-        ClusterRequest::Describe => now(node.description().into()),
+        ClusterRequest::Fill { is_urgent } => respond_now(Response::Fill(
+            node.evictor.fill_report_for_peer(from, is_urgent),
+        )),
+        ClusterRequest::Coordinated => respond_now(Response::Coordinated(
+            node.evictor.coordinated_bytes_by_owner(),
+        )),
+        ClusterRequest::Describe => respond_now(node.description().into()),
     }
 }
 
 /// Builds the response to a ping.
 pub(super) fn pong(
     node: &Node,
-    leased: Option<Leased>,
+    leased: Option<GrantedLeases>,
     assessment: Option<Assessment>,
 ) -> Response {
     Response::Pong {
         digest: node.members.digest(),
         health: node.health(),
         now_ms: node.env.now_ms(),
-        outlook: node.gossip.outlook(),
-        leased: leased.or_else(|| assessment.as_ref().map(|_| Leased::default())),
+        outlook: node.gossip.ping_report(),
+        leased: leased.or_else(|| assessment.as_ref().map(|_| GrantedLeases::default())),
         assessment,
     }
 }
 
 /// Grants read leases to a peer, provided that both nodes agree on members, incarnations and layouts.
-fn give_leases(
+fn grant_read_leases(
     node: &Node,
     holder: NodeId,
     theirs: &Digest,
     terms: &[(Partition, Term)],
-) -> Option<Leased> {
+) -> Option<GrantedLeases> {
     let gives = !terms.is_empty() && node.health().votes && *theirs == node.members.digest();
-    gives.then(|| node.coordinator.given_leases().give(holder, terms))
+    gives.then(|| node.coordinator.given_leases().grant(holder, terms))
 }

@@ -12,17 +12,16 @@ use crate::commands::core::outcome::Obstacle;
 use crate::commands::{CommandError, Spec};
 use crate::coordinator::{Coordinator, internal_command};
 use crate::node::Node;
-use crate::peer::response::{now, refuse, refused};
+use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Response};
-use crate::replication::routing::key_by_key::element_export;
 use crate::replication::shared::task::StepState;
-use crate::replication::shared::trace::{Trace, fold};
+use crate::replication::shared::trace::{Trace, attach_events};
 use crate::replication::{Finished, Started, Task};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) -> PendingResponse {
     match request {
         CommandRequest::Execute { until_ms, .. } | CommandRequest::Clear { until_ms, .. }
-            if is_too_late(node, until_ms) =>
+            if is_past_deadline(node, until_ms) =>
         {
             refuse(PeerRefusal::TooLate)
         }
@@ -46,7 +45,11 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
                 }
                 None => refuse(PeerRefusal::UnknownCommand),
             };
-            node.answer_late(node.coordinator.publisher().after_lines(from, answer))
+            node.track_response_for_shutdown(
+                node.coordinator
+                    .publisher()
+                    .respond_after_monitor_lines(from, answer),
+            )
         }
         CommandRequest::Scan {
             region,
@@ -67,7 +70,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
                     .scanner()
                     .tally_here(&regions)
                     .await
-                    .map_or_else(refused, Response::Tally)
+                    .map_or_else(failure_response, Response::Tally)
             }
             .boxed()
         }
@@ -75,7 +78,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
             let coordinator = node.coordinator.clone();
             async move {
                 let cleared = coordinator.clearer().clear_here(&regions, until_ms).await;
-                cleared.map_or_else(refused, Response::Cleared)
+                cleared.map_or_else(failure_response, Response::Cleared)
             }
             .boxed()
         }
@@ -90,14 +93,14 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
         }
         CommandRequest::Leave(waiter) => {
             node.coordinator.waiters().queues().leave((from, waiter));
-            now(Response::Done)
+            respond_now(Response::Done)
         }
     }
 }
 
 /// Whether the deadline for starting a request has passed, for example in a buffer or during a process pause. The sender has then
 /// reported an unknown outcome to its client.
-fn is_too_late(node: &Node, until_ms: Option<u64>) -> bool {
+fn is_past_deadline(node: &Node, until_ms: Option<u64>) -> bool {
     until_ms.is_some_and(|until_ms| until_ms < node.env.uptime_ms())
 }
 
@@ -115,27 +118,27 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
     let coordinator = node.coordinator.clone();
     if task.quorum.trace {
         let trace = Trace::begin();
-        let (started, ()) = trace.around(|| (coordinator.start(task), ()));
+        let (started, ()) = trace.start_traced(|| (coordinator.start(task), ()));
         return async move {
-            let (finished, steps) = coordinator.explained(&trace, started).await;
-            let reply = fold(finished.reply, steps);
+            let (finished, steps) = coordinator.finish_with_trace(&trace, started).await;
+            let reply = attach_events(finished.reply, steps);
             Finished { reply, ..finished }.into_response()
         }
         .boxed();
     }
     match coordinator.start(task) {
-        Started::Done(finished) => now(respond(&coordinator, from, finished)),
+        Started::Done(finished) => respond_now(respond(&coordinator, from, finished)),
         Started::Committed(finished, ticket) => async move {
             coordinator
                 .long_replies()
-                .answer(from, coordinator.committed(finished, ticket).await)
+                .answer(from, coordinator.await_commit(finished, ticket).await)
         }
         .boxed(),
         Started::Later(later) => {
             let began = Instant::now();
             async move {
                 let finished = later.await;
-                coordinator.note(began.elapsed(), &finished.reply);
+                coordinator.record_latency(began.elapsed(), &finished.reply);
                 respond(&coordinator, from, finished)
             }
             .boxed()
@@ -148,7 +151,7 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
 fn respond(coordinator: &Coordinator, from: NodeId, mut finished: Finished) -> Response {
     if finished.lacked_replicas() {
         let view = coordinator.view().load();
-        if view.has_demotions() && view.is_member(from) && !view.is_live(from) {
+        if view.all_support_demotions() && view.is_member(from) && !view.is_live(from) {
             finished = CommandError::from(Obstacle::TooLate).into();
         }
     }
@@ -162,7 +165,10 @@ fn scan(
     count: u32,
     of: Option<Kind>,
 ) -> PendingResponse {
-    if let Some(&region) = regions.iter().find(|it| !node.replica().knows(**it)) {
+    if let Some(&region) = regions
+        .iter()
+        .find(|it| !node.replica().is_valid_region(**it))
+    {
         return refuse(PeerRefusal::NoSuchRegion(region));
     }
     let coordinator = node.coordinator.clone();
@@ -173,7 +179,7 @@ fn scan(
             .await
         {
             Ok((keys, next)) => Response::Keys { keys, next },
-            Err(why) => refused(why),
+            Err(why) => failure_response(why),
         }
     }
     .boxed()

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::FutureExt;
 use tokio::time::Instant;
 
-use super::{batches, stored};
+use super::{batches, respond_after_commit};
 use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::model::Fault;
 use crate::node::Node;
@@ -31,13 +31,13 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> P
             async move {
                 let limit = Instant::now() + coordinator.timeout();
                 let replica = coordinator.replica();
-                let has = replica.has(region, dot)
+                let has = replica.has_seen_dot(region, dot)
                     && replica
                         .committer()
-                        .wait(replica.submitted(region))
+                        .wait(replica.last_ticket(region))
                         .await
                         .is_ok()
-                    && (!synced || coordinator.copy_counter().synced(limit).await);
+                    && (!synced || coordinator.copy_counter().await_disk_sync(limit).await);
                 if has {
                     Response::Done
                 } else {
@@ -50,7 +50,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> P
 }
 
 /// A delta that has been applied but not yet acknowledged.
-pub(super) struct Unanswered {
+pub(super) struct UnacknowledgedDelta {
     pub(crate) response: Response,
     pub(crate) ticket: Ticket,
     region: Region,
@@ -60,8 +60,8 @@ pub(super) struct Unanswered {
     forbidden: Option<Term>,
 }
 
-impl Unanswered {
-    pub(crate) fn needs_only_its_commit(&self) -> bool {
+impl UnacknowledgedDelta {
+    pub(crate) fn can_acknowledge_on_commit(&self) -> bool {
         self.missing.is_empty() && self.forbidden.is_none()
     }
 }
@@ -71,7 +71,7 @@ pub(super) fn apply_delta(
     node: &Node,
     request: &Request,
     now_ms: u64,
-) -> Result<Unanswered, Fault> {
+) -> Result<UnacknowledgedDelta, Fault> {
     let applied = match request {
         Request::Delta(DeltaRequest::Apply {
             delta, conditional, ..
@@ -80,24 +80,34 @@ pub(super) fn apply_delta(
             owner,
             delta,
             conditional,
-        }) => node.replica().keep(*owner, delta, now_ms, *conditional),
-        _ => Err(no_delta()),
+        }) => node
+            .replica()
+            .apply_with_hint(*owner, delta, now_ms, *conditional),
+        _ => Err(no_delta_fault()),
     };
-    judge(node, request, applied?)
+    choose_response(node, request, applied?)
 }
 
 /// Chooses the response to a delta that this replica has applied: `Deposed` if it knows a later term, `Conflict` if it has a
 /// version that the command did not see, `NonVoting` if it is amnesiac, and otherwise `Done`.
-pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<Unanswered, Fault> {
-    let (replica, delta) = (node.replica(), request.delta().ok_or_else(no_delta)?);
+pub(super) fn choose_response(
+    node: &Node,
+    request: &Request,
+    applied: Applied,
+) -> Result<UnacknowledgedDelta, Fault> {
+    let (replica, delta) = (node.replica(), request.delta().ok_or_else(no_delta_fault)?);
     let term = match request {
         Request::Delta(DeltaRequest::Apply { term, .. }) => *term,
         _ => None,
     };
     let (coordinator, region) = (&node.coordinator, delta.region);
-    let later = term.and_then(|term| later_than(node, region.partition, term));
-    let is_leased = |term: &Term| coordinator.given_leases().forbids(region.partition, *term);
-    Ok(Unanswered {
+    let later = term.and_then(|term| adopt_term_or_get_later(node, region.partition, term));
+    let is_leased = |term: &Term| {
+        coordinator
+            .given_leases()
+            .blocks_term(region.partition, *term)
+    };
+    Ok(UnacknowledgedDelta {
         response: match later {
             Some(later) => Response::Deposed(later),
             None if applied.conflict => Response::Conflict,
@@ -106,7 +116,9 @@ pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<
         },
         ticket: applied.ticket,
         region,
-        missing: node.missed_updates.note(delta, applied.missed_updates),
+        missing: node
+            .missed_updates
+            .note_missed_rows(delta, applied.missed_updates),
         forbidden: term.filter(|_| later.is_none()).filter(is_leased),
     })
 }
@@ -114,7 +126,7 @@ pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<
 /// Returns the partition's latest term if it is later than a delta's `term`; otherwise adopts `term` and returns `None`. Call it
 /// after applying the delta. If it were called first, a new coordinator could obtain a term and read in between, and miss a write
 /// that is then acknowledged.
-fn later_than(node: &Node, partition: Partition, term: Term) -> Option<Term> {
+fn adopt_term_or_get_later(node: &Node, partition: Partition, term: Term) -> Option<Term> {
     let known = node.replica().terms().latest(partition);
     if term > known {
         // Ignore a failure to store the term: the coordinator has stored it, and sends it again with later deltas.
@@ -125,27 +137,36 @@ fn later_than(node: &Node, partition: Partition, term: Term) -> Option<Term> {
 
 /// Acknowledges a delta after storing it, fetching missed updates from the sender, and waiting for conflicting read leases to
 /// expire.
-pub(super) fn acknowledge(node: &Arc<Node>, from: NodeId, applied: Unanswered) -> PendingResponse {
-    if applied.needs_only_its_commit() {
-        return stored(node, applied.ticket, applied.response);
+pub(super) fn acknowledge(
+    node: &Arc<Node>,
+    from: NodeId,
+    applied: UnacknowledgedDelta,
+) -> PendingResponse {
+    if applied.can_acknowledge_on_commit() {
+        return respond_after_commit(node, applied.ticket, applied.response);
     }
     let node = node.clone();
     async move {
         let region = applied.region;
-        let is_whole = node.clone().fill(from, region, applied.missing).await;
+        let is_whole = node
+            .clone()
+            .fetch_missed_updates(from, region, applied.missing)
+            .await;
         if let Some(term) = applied.forbidden {
             let leases = node.coordinator.given_leases();
-            leases.outlast(&[(region.partition, term)]).await;
+            leases
+                .await_earlier_leases(&[(region.partition, term)])
+                .await;
         }
         let done = match applied.response {
             Response::Done if !is_whole => Response::NonVoting,
             done => done,
         };
-        stored(&node, node.replica().submitted(region), done).await
+        respond_after_commit(&node, node.replica().last_ticket(region), done).await
     }
     .boxed()
 }
 
-fn no_delta() -> Fault {
+fn no_delta_fault() -> Fault {
     Fault::Store("a replicated change cannot be decoded".into())
 }

@@ -12,7 +12,7 @@ use crate::commands::dynamo::operate::names_backup;
 use crate::coordinator::export;
 use crate::node::Node;
 use crate::node::backup::{read_catalog, read_frame};
-use crate::peer::response::{now, refuse, refused};
+use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{FetchRequest, PeerRefusal, PendingResponse, Response};
 use crate::storage::backup::catalog::BackupCut;
 
@@ -24,18 +24,18 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> P
         }
         FetchRequest::Read(number, range) => {
             let transfers = node.coordinator.transfers().clone();
-            async move { transfers.read(number, range).await }.boxed()
+            async move { transfers.read_loan(number, range).await }.boxed()
         }
         FetchRequest::Enough(number) => {
             node.coordinator.long_replies().forget(number);
-            node.coordinator.transfers().end(number);
-            now(Response::Done)
+            node.coordinator.transfers().end_loan(number);
+            respond_now(Response::Done)
         }
         FetchRequest::Feed { number, step } => {
             let coordinator = node.coordinator.clone();
             async move {
                 let reply = export::run_feed_step(&coordinator, number, step).await;
-                reply.map_or_else(refused, Response::from)
+                reply.map_or_else(failure_response, Response::from)
             }
             .boxed()
         }
@@ -50,26 +50,26 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> P
         } => {
             let cut = BackupCut { number, holders };
             let begun = node.backups.write_cut(&name, cut, nodes);
-            now(begun.map_or_else(refused, |()| Response::Done))
+            respond_now(begun.map_or_else(failure_response, |()| Response::Done))
         }
         FetchRequest::IsWritingBackup(name) => {
-            now(Response::Number(node.backups.is_writing(&name).into()))
+            respond_now(Response::Number(node.backups.is_writing(&name).into()))
         }
         FetchRequest::Backup {
             name,
             number,
             place,
-        } => read_of_backup(node, name, move |root, name| {
+        } => respond_from_backup(node, name, move |root, name| {
             read_frame(&root.join(name), number, place).map(Response::Backup)
         }),
-        FetchRequest::BackupCatalog(name) => read_of_backup(node, name, |root, name| {
+        FetchRequest::BackupCatalog(name) => respond_from_backup(node, name, |root, name| {
             read_catalog(root, name).map(|entry| Response::BackupCatalog(Box::new(entry)))
         }),
     }
 }
 
 /// Responds with the result of `read`, which receives the backup directory and the validated backup name.
-fn read_of_backup(
+fn respond_from_backup(
     node: &Arc<Node>,
     name: String,
     read: impl FnOnce(&Path, &str) -> io::Result<Response> + Send + 'static,

@@ -16,24 +16,25 @@ use crate::memory::HEADROOM;
 use crate::model::Delta;
 use crate::model::intent::{Intent, Part};
 use crate::node::Node;
-use crate::peer::response::{now, refused};
+use crate::peer::response::{failure_response, respond_now};
 use crate::peer::{DeltaRequest, PendingResponse, Request, Response, StepRequest, StepResponse};
 use crate::replication::step::{self, acceptor, sloppy, verdict};
 
 /// The intervals between checks for unresolved intents. The first applies while a recent intent keeps keys locked on this node,
 /// and the second otherwise.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
+const LOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The intents that a task is currently resolving.
 #[derive(Default)]
-pub(in crate::node) struct Concluding(Mutex<BTreeSet<Part>>);
+pub(in crate::node) struct ResolvingIntents(Mutex<BTreeSet<Part>>);
 
 /// Handles [`Request::Step`].
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> PendingResponse {
     let StepRequest::Conclude { id, committed } = request else {
         let transfers = node.coordinator.transfers().clone();
         let send = move |response: StepResponse| {
-            transfers.to_answer(from, response.region(), Response::Step(Box::new(response)))
+            transfers.prepare_response(from, response.region(), Response::Step(Box::new(response)))
         };
         return acceptor::answer(node.coordinator.steps(), from, request)
             .map(send)
@@ -41,44 +42,44 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> Pe
     };
     let done = || Response::Step(Box::new(StepResponse::Done));
     let Some(waiting) = node.coordinator.steps().wait_for_held_intents(from) else {
-        start_concluding(node, from, id, committed);
-        return now(done());
+        spawn_finish_intent(node, from, id, committed);
+        return respond_now(done());
     };
     let node = node.clone();
     Box::pin(async move {
         let _turn = waiting.await;
-        start_concluding(&node, from, id, committed);
+        spawn_finish_intent(&node, from, id, committed);
         done()
     })
 }
 
-fn start_concluding(node: &Arc<Node>, from: NodeId, id: Part, committed: bool) {
+fn spawn_finish_intent(node: &Arc<Node>, from: NodeId, id: Part, committed: bool) {
     let Some(intent) = node.replica().intents().get(&id) else {
         return;
     };
     // Poll the future once before spawning it, so that a small intent is applied before the peer's next request is handled.
-    let mut concluding = conclude(node.clone(), from, intent, committed).boxed();
+    let mut concluding = finish_intent(node.clone(), from, intent, committed).boxed();
     if (&mut concluding).now_or_never().is_none() {
         node.env.spawn(concluding);
     }
 }
 
 /// Periodically determines whether stored intents have committed or aborted, if their coordinator has not reported that.
-pub(in crate::node) async fn settle_loop(node: Arc<Node>) {
+pub(in crate::node) async fn resolve_loop(node: Arc<Node>) {
     let (mut since, asking) = (
         BTreeMap::<Part, Instant>::new(),
-        Arc::new(Concluding::default()),
+        Arc::new(ResolvingIntents::default()),
     );
     while !node.is_stopping() {
         let (steps, now) = (node.coordinator.steps(), Instant::now());
-        let (before, mut pause) = (std::mem::take(&mut since), PAUSES.1);
+        let (before, mut pause) = (std::mem::take(&mut since), IDLE_CHECK_INTERVAL);
         for intent in node.replica().intents().all() {
             let first_seen = *since
                 .entry(intent.id)
                 .or_insert(*before.get(&intent.id).unwrap_or(&now));
-            let is_awaited = steps.awaits(&intent);
+            let is_awaited = steps.awaits_outcome_of(&intent);
             if is_awaited && now < first_seen + node.options.failure_timeout {
-                pause = PAUSES.0;
+                pause = LOCKED_CHECK_INTERVAL;
             }
             let is_due = is_awaited
                 || now >= first_seen + timeouts::node::intent_outcome(node.options.peer_timeout);
@@ -86,20 +87,20 @@ pub(in crate::node) async fn settle_loop(node: Arc<Node>) {
             {
                 let (this, asking, id) = (node.clone(), asking.clone(), intent.id);
                 node.env.spawn(Box::pin(
-                    settle(this, intent).map(move |()| _ = asking.0.lock().remove(&id)),
+                    resolve_intent(this, intent).map(move |()| _ = asking.0.lock().remove(&id)),
                 ));
             }
         }
-        let _ = timeout(pause, steps.until_awaited()).await;
+        let _ = timeout(pause, steps.await_unresolved_intents()).await;
     }
 }
 
-async fn settle(node: Arc<Node>, intent: Arc<Intent>) {
+async fn resolve_intent(node: Arc<Node>, intent: Arc<Intent>) {
     let steps = node.coordinator.steps();
     if steps.is_proposing(&intent) {
         return;
     }
-    let Some(committed) = verdict::outcome(&steps, &intent.step()).await else {
+    let Some(committed) = verdict::outcome(&steps, &intent.fenced_step_parts()).await else {
         return sloppy::release_if_stuck(&steps, &intent);
     };
     if committed {
@@ -107,11 +108,11 @@ async fn settle(node: Arc<Node>, intent: Arc<Intent>) {
     }
     let partition = intent.id.region.partition;
     let source = node.coordinator.view().load().coordinator(partition);
-    conclude(node.clone(), source.unwrap_or(node.me), intent, committed).await;
+    finish_intent(node.clone(), source.unwrap_or(node.me), intent, committed).await;
 }
 
 /// Applies an intent if `committed`, then removes it. Missing rows that its deltas depend on are fetched from the peer `source`.
-async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committed: bool) {
+async fn finish_intent(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committed: bool) {
     if !node.concluding.0.lock().insert(intent.id) {
         return;
     }
@@ -128,7 +129,9 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
         .filter(|body| body.large().is_some() && HEADROOM.is_limited())
     {
         _ if !committed => true,
-        _ if !intent.id.is_fenced() => Box::pin(sloppy::finish(coordinator.steps(), &intent)).await,
+        _ if !intent.id.is_fenced() => {
+            Box::pin(sloppy::finish_delivery(coordinator.steps(), &intent)).await
+        }
         Some(body) => {
             Box::pin(
                 coordinator
@@ -142,7 +145,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
     };
     // An intent that could not be applied is kept and retried later.
     if is_done {
-        let _ = step::forget(coordinator.steps(), &intent, committed);
+        let _ = step::remove_intent(coordinator.steps(), &intent, committed);
     }
     node.concluding.0.lock().remove(&intent.id);
 }
@@ -165,9 +168,9 @@ async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
             continue;
         }
         match apply_delta(node, &request, now_ms) {
-            Ok(applied) if applied.needs_only_its_commit() => {}
+            Ok(applied) if applied.can_acknowledge_on_commit() => {}
             Ok(applied) => later.push(acknowledge(node, source, applied)),
-            Err(fault) => later.push(now(refused(fault))),
+            Err(fault) => later.push(respond_now(failure_response(fault))),
         }
     }
     join_all(later)

@@ -4,19 +4,21 @@ use std::sync::Arc;
 
 use crate::base::id::NodeId;
 use crate::node::Node;
-use crate::peer::response::now;
+use crate::peer::response::respond_now;
 use crate::peer::{LargeRequest, PendingResponse, Response};
 use crate::replication::routing::inbound;
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: LargeRequest) -> PendingResponse {
     match request {
         LargeRequest::Lent { loan, region, keys } => {
-            inbound::answer_lent(node, from, loan, region, keys)
+            inbound::fetch_and_answer(node, from, loan, region, keys)
         }
         LargeRequest::Progress(regions) => {
-            let known = regions.into_iter().filter(|it| node.replica().knows(*it));
+            let known = regions
+                .into_iter()
+                .filter(|it| node.replica().is_valid_region(*it));
             node.coordinator.progress().note_remote(known);
-            now(Response::Done)
+            respond_now(Response::Done)
         }
     }
 }

@@ -28,12 +28,11 @@ use futures_util::future::FutureExt;
 use tokio::time::Instant;
 
 use crate::base::id::{NodeId, Region};
-use crate::coordinator::Coordinator;
 use crate::env::blocking;
 use crate::metrics;
 use crate::model::Fault;
 use crate::node::Node;
-use crate::peer::response::{now, refuse, refused};
+use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{
     ClientRequest, ClusterRequest, CommandRequest, FetchRequest, LargeRequest, PeerRefusal,
     PendingResponse, Request, Response, SyncRequest, TermRequest,
@@ -70,17 +69,17 @@ impl RequestHandler for Node {
     }
 
     fn dispatch(self: &Arc<Self>, from: NodeId, request: Request) -> PendingResponse {
-        if !concerns_no_rows(&request)
-            && let Err(fault) = self.replica().intake().check_sound()
+        if !works_without_store(&request)
+            && let Err(fault) = self.replica().intake().check_operational()
         {
             // After a store failure, the in-memory state may differ from the disk. Refuse, so that the peer asks other replicas.
-            return now(refused(fault));
+            return respond_now(failure_response(fault));
         }
         if self
             .coordinator
             .scripts()
             .running()
-            .holding_one_of(|region| wants_rows_of(&request, region))
+            .busy_script_holding(|region| wants_rows_of(&request, region))
             .is_some()
         {
             // A script holds a region that the request needs. Refuse, since waiting would block a thread and the peer can ask
@@ -89,9 +88,9 @@ impl RequestHandler for Node {
         }
         if !self.coordinator.view().load().nodes.contains_key(&from)
             && self.members.was_removed(from)
-            && let Some(answer) = answer_removed(self, &request)
+            && let Some(answer) = answer_removed_node(self, &request)
         {
-            return now(answer);
+            return respond_now(answer);
         }
         match request {
             Request::Cluster(request) => cluster_service::answer(self, from, request),
@@ -122,7 +121,7 @@ impl RequestHandler for Node {
 
 /// Responds to a node that was removed from the cluster, refusing most requests because its layout is stale. Returns `None` for
 /// requests made on behalf of its clients, which are handled normally.
-fn answer_removed(node: &Node, request: &Request) -> Option<Response> {
+fn answer_removed_node(node: &Node, request: &Request) -> Option<Response> {
     match request {
         Request::Cluster(ClusterRequest::Ping { .. }) => {
             Some(cluster_service::pong(node, None, None))
@@ -147,15 +146,15 @@ fn answer_removed(node: &Node, request: &Request) -> Option<Response> {
 }
 
 /// Responds with `done` once the store has committed all writes up to `ticket`.
-fn stored(node: &Node, ticket: Ticket, done: Response) -> PendingResponse {
+fn respond_after_commit(node: &Node, ticket: Ticket, done: Response) -> PendingResponse {
     let committer = node.replica().committer().clone();
     if ticket <= committer.committed() {
-        return now(done);
+        return respond_now(done);
     }
     async move {
         match committer.wait(ticket).await {
             Ok(()) => done,
-            Err(error) => refused(error),
+            Err(error) => failure_response(error),
         }
     }
     .boxed()
@@ -168,14 +167,14 @@ fn respond_blocking<E: Display>(
 ) -> PendingResponse {
     let node = node.clone();
     async move {
-        let response = blocking(&*node.env, || work().unwrap_or_else(refused)).await;
+        let response = blocking(&*node.env, || work().unwrap_or_else(failure_response)).await;
         response.unwrap_or(Response::Refused(PeerRefusal::Stopping))
     }
     .boxed()
 }
 
 /// Whether a request can be handled even if the store has failed.
-fn concerns_no_rows(request: &Request) -> bool {
+fn works_without_store(request: &Request) -> bool {
     matches!(
         request,
         Request::Client(_)

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::FutureExt;
 
-use super::stored;
+use super::respond_after_commit;
 use crate::base::id::{NodeId, Region};
 use crate::causality::{Dot, RowAnswer, Text};
 use crate::model::KeySet;
 use crate::node::Node;
-use crate::peer::response::{now, refused};
+use crate::peer::response::{failure_response, respond_now};
 use crate::peer::{PendingResponse, Response, RowQuestion};
 use crate::storage::Ticket;
 
 /// The maximum bytes of values in one response to a batch of row reads.
-const ANSWER_BYTES: usize = 64 << 10;
+const MAX_ANSWER_BYTES: usize = 64 << 10;
 
 /// Compares one row for a peer's quorum read, and responds with the differences.
 pub(super) fn answer_row(
@@ -29,28 +29,32 @@ pub(super) fn answer_row(
 ) -> PendingResponse {
     // An amnesiac node must not answer a quorum read: the requester would treat the rows that it has lost as never written.
     if node.replica().identity().is_amnesiac() {
-        return now(Response::NonVoting);
+        return respond_now(Response::NonVoting);
     }
-    match node.replica().anti_entropy().answer(region, row, dots) {
+    match node
+        .replica()
+        .anti_entropy()
+        .compare_dots(region, row, dots)
+    {
         Ok(answer) => {
             let (steps, transfers) = (node.coordinator.steps(), node.coordinator.transfers());
             let syncing = (!answer.change.is_empty()).then(|| steps.sync_before_repair());
-            let answer = transfers.to_answer(from, Some(region), Response::Row(answer));
-            let answer = stored(node, node.replica().submitted(region), answer);
+            let answer = transfers.prepare_response(from, Some(region), Response::Row(answer));
+            let answer = respond_after_commit(node, node.replica().last_ticket(region), answer);
             match syncing {
                 Some(syncing) => syncing.then(|()| answer).boxed(),
                 None => answer,
             }
         }
-        Err(fault) => now(refused(fault)),
+        Err(fault) => respond_now(failure_response(fault)),
     }
 }
 
 /// Compares a batch of rows for a peer's quorum reads, and responds with the differences.
 pub(super) fn answer_rows(node: &Node, questions: &[RowQuestion]) -> PendingResponse {
-    let (mut capacity, mut ticket) = (ANSWER_BYTES, Ticket::default());
+    let (mut capacity, mut ticket) = (MAX_ANSWER_BYTES, Ticket::default());
     let answer = |question: &RowQuestion| {
-        let answer = answer_at_once(node, question)?;
+        let answer = try_answer_row(node, question)?;
         let payloads = answer.change.new.iter().map(|version| &version.payload);
         if payloads
             .clone()
@@ -59,34 +63,34 @@ pub(super) fn answer_rows(node: &Node, questions: &[RowQuestion]) -> PendingResp
             return None;
         }
         capacity = capacity.checked_sub(payloads.map(|it| it.data_len()).sum())?;
-        ticket = ticket.max(node.replica().submitted(question.region));
+        ticket = ticket.max(node.replica().last_ticket(question.region));
         Some(answer)
     };
     let answers = questions.iter().map(answer).collect();
-    stored(node, ticket, Response::Rows(answers))
+    respond_after_commit(node, ticket, Response::Rows(answers))
 }
 
 /// Compares one row with the requester's versions. Returns `None` if the read would have to wait or would be refused.
-fn answer_at_once(
+fn try_answer_row(
     node: &Node,
     RowQuestion { region, row, dots }: &RowQuestion,
 ) -> Option<RowAnswer> {
-    let is_free = node.replica().knows(*region)
+    let is_free = node.replica().is_valid_region(*region)
         && !node.replica().identity().is_amnesiac()
         && node
             .coordinator
             .scripts()
             .running()
-            .holding(*region)
+            .slow_script_holding(*region)
             .is_none()
         && !node
             .coordinator
             .transfers()
-            .are_keys_taken(*region, &|| KeySet::of_row(row));
+            .are_keys_busy(*region, &|| KeySet::of_row(row));
     is_free.then(|| {
         node.replica()
             .anti_entropy()
-            .answer(*region, row, dots)
+            .compare_dots(*region, row, dots)
             .ok()
     })?
 }

@@ -8,10 +8,10 @@ use super::{respond_blocking, rows};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::node::Node;
-use crate::peer::response::{now, refuse, refused};
+use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{PeerRefusal, PendingResponse, Response, SyncRequest};
-use crate::replica::{Described, described_row_count};
-use crate::replication::shared::throttle::{Work, to_read};
+use crate::replica::{DescribedRange, described_row_count};
+use crate::replication::shared::throttle::{Work, read_cost_bytes};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> PendingResponse {
     match request {
@@ -19,7 +19,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
         | SyncRequest::Snapshot(region)
         | SyncRequest::Compare { region, .. }
         | SyncRequest::Held { region, .. }
-            if !node.replica().knows(region) =>
+            if !node.replica().is_valid_region(region) =>
         {
             refuse(PeerRefusal::NoSuchRegion(region))
         }
@@ -31,7 +31,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
                     .anti_entropy()
                     .digests(node.options.databases, *p)
             });
-            now(Response::Roots {
+            respond_now(Response::Roots {
                 regions: all.collect(),
                 votes: node.health().votes,
             })
@@ -41,9 +41,9 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
             let leaves = branches.iter().flat_map(|branch| {
                 node.replica()
                     .anti_entropy()
-                    .leaves(region, usize::from(*branch))
+                    .leaf_hashes(region, usize::from(*branch))
             });
-            now(Response::Leaves(leaves.collect()))
+            respond_now(Response::Leaves(leaves.collect()))
         }
         SyncRequest::Compare {
             region,
@@ -60,11 +60,11 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
             respond_blocking(node, move || {
                 replica
                     .anti_entropy()
-                    .held(region, &leaves, &from, &due)
+                    .list_held_versions(region, &leaves, &from, &due)
                     .map(Response::Held)
             })
         }
-        SyncRequest::Incarnation(region) => now(Response::Number(
+        SyncRequest::Incarnation(region) => respond_now(Response::Number(
             node.replica().anti_entropy().incarnation(region),
         )),
         SyncRequest::Pull(region) => node.handoff.clone().pull(from, region).boxed(),
@@ -79,11 +79,11 @@ fn snapshot(node: &Node, region: Region) -> PendingResponse {
             // peer would treat a version that is in the clock but not in the rows as deleted.
             match committer.wait(ticket).await {
                 Ok(()) => Response::Snapshot(snapshot),
-                Err(error) => refused(error),
+                Err(error) => failure_response(error),
             }
         }
         .boxed(),
-        Err(fault) => now(refused(fault)),
+        Err(fault) => respond_now(failure_response(fault)),
     }
 }
 
@@ -92,32 +92,32 @@ fn snapshot(node: &Node, region: Region) -> PendingResponse {
 fn compare(
     node: &Arc<Node>,
     (from, region): (NodeId, Region),
-    key_ranges: Vec<Described>,
+    key_ranges: Vec<DescribedRange>,
     work: Work,
 ) -> PendingResponse {
     let node = node.clone();
     async move {
         let replica = node.replica().clone();
-        let read = to_read(described_row_count(&key_ranges));
+        let read = read_cost_bytes(described_row_count(&key_ranges));
         let permit = node.coordinator.throttle().permit(work).await;
-        let page = node.coordinator.throttle().page(work);
+        let page = node.coordinator.throttle().page_bytes(work);
         let compare = move || replica.anti_entropy().compare(region, &key_ranges, page);
         let found = blocking(&*node.env, compare).await;
         match found {
             Some(Ok(found)) => {
-                let (rows, bytes) = found.weight();
+                let (rows, bytes) = found.row_and_byte_counts();
                 let throttle = node.coordinator.throttle();
                 let bytes = bytes + read;
-                permit.moved(rows, bytes);
+                permit.record_and_release(rows, bytes);
                 // Throttle the response, but limit the delay so that the peer's request does not time out.
                 throttle
-                    .take_rows_within(work, rows, bytes, node.options.peer_timeout)
+                    .acquire_rows_within(work, rows, bytes, node.options.peer_timeout)
                     .await;
                 node.coordinator.steps().sync_before_repair().await;
                 let transfers = node.coordinator.transfers();
-                transfers.to_answer(from, Some(region), Response::Compared(found))
+                transfers.prepare_response(from, Some(region), Response::Compared(found))
             }
-            Some(Err(fault)) => refused(fault),
+            Some(Err(fault)) => failure_response(fault),
             None => Response::Refused(PeerRefusal::Stopping),
         }
     }

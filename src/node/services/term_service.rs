@@ -4,46 +4,48 @@ use std::sync::Arc;
 
 use futures_util::future::FutureExt;
 
-use super::stored;
+use super::respond_after_commit;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::node::Node;
-use crate::peer::response::{now, refused};
+use crate::peer::response::{failure_response, respond_now};
 use crate::peer::{PeerRefusal, PendingResponse, Response, TermRequest};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: TermRequest) -> PendingResponse {
     match request {
-        TermRequest::Claim(claims) => grant(node, &claims),
-        TermRequest::PreVote(partitions) => now(Response::Terms(
-            node.coordinator.terms().support(from, &partitions),
+        TermRequest::Claim(claims) => grant_terms(node, &claims),
+        TermRequest::PreVote(partitions) => respond_now(Response::Terms(
+            node.coordinator.terms().answer_pre_vote(from, &partitions),
         )),
-        TermRequest::Written { .. } => now(Response::Refused(PeerRefusal::TermsForgotten)),
-        TermRequest::Writing(partitions) => now(Response::Terms(
-            node.coordinator.terms().with_slow_writes(&partitions),
+        TermRequest::Written { .. } => respond_now(Response::Refused(PeerRefusal::TermsForgotten)),
+        TermRequest::Writing(partitions) => respond_now(Response::Terms(
+            node.coordinator
+                .terms()
+                .partitions_with_slow_writes(&partitions),
         )),
     }
 }
 
 /// Grants the claimed terms unless later ones are known, and responds once conflicting read leases have expired. A node that may
 /// have lost grants or acknowledged writes responds as non-voting.
-fn grant(node: &Node, claims: &[(Partition, Term)]) -> PendingResponse {
+fn grant_terms(node: &Node, claims: &[(Partition, Term)]) -> PendingResponse {
     match node.replica().terms().grant(claims) {
         Ok((_, ticket)) if node.replica().identity().is_amnesiac() => {
-            stored(node, ticket, Response::NonVoting)
+            respond_after_commit(node, ticket, Response::NonVoting)
         }
         Ok((terms, ticket)) => {
             let leases = node.coordinator.given_leases().clone();
             let mut forbidden = terms.clone();
-            forbidden.retain(|(partition, term)| leases.forbids(*partition, *term));
-            let granted = stored(node, ticket, Response::Terms(terms));
+            forbidden.retain(|(partition, term)| leases.blocks_term(*partition, *term));
+            let granted = respond_after_commit(node, ticket, Response::Terms(terms));
             if forbidden.is_empty() {
                 return granted;
             }
             async move {
-                leases.outlast(&forbidden).await;
+                leases.await_earlier_leases(&forbidden).await;
                 granted.await
             }
             .boxed()
         }
-        Err(fault) => now(refused(fault)),
+        Err(fault) => respond_now(failure_response(fault)),
     }
 }

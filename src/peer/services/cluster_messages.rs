@@ -1,7 +1,7 @@
 //! Requests about the members of the cluster and their state.
 
 use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::{Assessment, Digest, Health, Membership, Outlook};
+use crate::cluster::{Assessment, Digest, Health, Membership, PingReport};
 use crate::peer::codec::{Trailing, messages};
 
 messages! {
@@ -15,7 +15,7 @@ messages! {
             /// Whether the sender considers the receiver live.
             sees_you: bool,
             /// The sender's uptime, and the members that it considers unavailable.
-            outlook: Option<Outlook> as Trailing,
+            outlook: Option<PingReport> as Trailing,
             /// The partitions and terms for which the sender requests read leases.
             leases: Option<Vec<(Partition, Term)>> as Trailing,
             /// Sent only together with all earlier fields.

@@ -6,9 +6,9 @@ use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
 use crate::commands::core::session::Quorum;
-use crate::peer::codec::{Codec, FieldFormat, Trailing, codec, messages, put_all, read_if};
+use crate::peer::codec::{Codec, codec, messages, put_all, read_if};
 use crate::peer::parts::read_kind;
-use crate::peer::{Awaited, StepOptions};
+use crate::peer::{AwaitedKeys, StepOptions};
 
 messages! {
     #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ messages! {
         12 => Tally(regions: Vec<Region>),
         /// Registers a blocked client with the coordinator of its keys. The response arrives when the client can be served, and
         /// holds the index of the key.
-        34 => Await(awaited: Awaited),
+        34 => Await(awaited: AwaitedKeys),
         /// Unregisters the blocked client with this id.
         35 => Leave(waiter: u64),
     }

@@ -7,7 +7,7 @@ use crate::base::id::{NodeId, Region, Term};
 use crate::causality::Dot;
 use crate::model::Delta;
 use crate::peer::ChangeBatch;
-use crate::peer::codec::{Codec, FieldFormat, Trailing, codec, messages};
+use crate::peer::codec::{Codec, codec, messages};
 
 messages! {
     #[derive(Debug, Clone)]

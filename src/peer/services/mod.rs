@@ -115,7 +115,7 @@ mod tests {
     use crate::base::id::Db;
     use crate::commands::core::session::Quorum;
     use crate::peer::Response;
-    use crate::replica::Tally;
+    use crate::replica::KeyCounts;
 
     #[test]
     fn no_two_services_share_a_message_number() {
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn key_count_response_round_trips_and_is_rejected_when_truncated() {
-        let tally = Tally {
+        let tally = KeyCounts {
             keys: 1,
             expiring: 2,
             tombstones: 3,

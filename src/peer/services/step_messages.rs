@@ -243,10 +243,10 @@ impl StepResponse {
     }
 
     /// Returns the approximate size of the response's data in bytes.
-    pub fn weight(&self) -> usize {
+    pub fn approximate_bytes(&self) -> usize {
         match self {
             StepResponse::Wrote { reply, .. } => reply.weight(),
-            StepResponse::Read { found, .. } => found.iter().map(Found::weight).sum(),
+            StepResponse::Read { found, .. } => found.iter().map(Found::approximate_bytes).sum(),
             _ => 0,
         }
     }
@@ -266,9 +266,9 @@ impl Query {
 
 impl Found {
     /// Returns the approximate size in bytes.
-    pub fn weight(&self) -> usize {
+    pub fn approximate_bytes(&self) -> usize {
         let of_row = |(row, cell): &(Bytes, Arc<Cell>)| {
-            64 + row.len() + cell.texts().map(|text| text.weight()).sum::<usize>()
+            64 + row.len() + cell.texts().map(|text| text.approx_bytes()).sum::<usize>()
         };
         match self {
             Found::Rows { rows, .. } => rows.iter().map(of_row).sum(),

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{Gained, RowUpdate};
+use super::{GainedDots, RowUpdate};
 use crate::base::id::Region;
 use crate::base::invariant::check;
-use crate::causality::{Cell, Clock, Dot, Known, RowChange};
+use crate::causality::{Cell, Clock, Dot, KnownDots, RowChange};
 use crate::model::RowKey;
 use crate::replica::region::RegionState;
 
@@ -25,7 +25,7 @@ pub(super) fn check_updates(
             "{region} added version {dot} twice"
         );
     }
-    let mut gained = Gained::from_slice(gained);
+    let mut gained = GainedDots::from_slice(gained);
     gained.sort_unstable();
     for RowUpdate { before, after, .. } in updates {
         for dot in after.dots().filter(|dot| !before.holds(*dot)) {
@@ -46,29 +46,31 @@ pub(super) fn check_updates(
 }
 
 /// Orders head rows first, so that their range tombstones apply before the elements of the same delta.
-pub(super) fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
+pub(super) fn heads_first(
+    rows: &[(Bytes, RowChange)],
+) -> impl Iterator<Item = &(Bytes, RowChange)> {
     let is_head = move |(row, _): &&(Bytes, RowChange)| rows.len() == 1 || RowKey::is_head(row);
     let others = rows.iter().filter(move |row| !is_head(row));
     rows.iter().filter(is_head).chain(others)
 }
 
 /// Up to this many rows are searched linearly instead of through a set.
-const FEW: usize = 4;
+const LINEAR_SEARCH_MAX_ROWS: usize = 4;
 
 /// Returns the dots that these updates remove from their rows, and the dots that were superseded before they arrived.
-pub(super) fn gone_with(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
+pub(super) fn superseded_dots(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
     let mut gone = Clock::new();
     let mut add = |dot: Dot| _ = gone.add(dot);
     // Avoid building a set for few rows: anti-entropy calls this once for every row.
     let many: BTreeSet<Dot> = match row_update.len() {
-        0..=FEW => BTreeSet::new(),
+        0..=LINEAR_SEARCH_MAX_ROWS => BTreeSet::new(),
         _ => row_update
             .iter()
             .flat_map(|row_update| row_update.after.dots())
             .collect(),
     };
     let stays = |dot: &Dot| match row_update.len() {
-        0..=FEW => row_update
+        0..=LINEAR_SEARCH_MAX_ROWS => row_update
             .iter()
             .any(|row_update| row_update.after.holds(*dot)),
         _ => many.contains(dot),
@@ -88,14 +90,14 @@ pub(super) fn gone_with(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
 
 /// Applies `change` to a row's versions, or returns `None` if they stay the same. `hides` holds the dots that range tombstones
 /// hide. Dots that are new to the region are appended to `gained`.
-pub(super) fn changed_by(
+pub(super) fn apply_row_change(
     before: &Cell,
     state: &RegionState,
     hides: Option<&Clock>,
-    gained: &mut Gained,
+    gained: &mut GainedDots,
     change: &RowChange,
 ) -> Option<Cell> {
-    let known = Known {
+    let known = KnownDots {
         clock: &state.clock,
         clear: hides,
     };
@@ -115,7 +117,7 @@ pub(super) fn changed_by(
         if gained[from..].contains(&version.dot) || known.clock.contains(version.dot) {
             continue;
         }
-        if !known.clears(version.dot) {
+        if !known.tombstone_covers(version.dot) {
             after
                 .get_or_insert_with(|| before.clone())
                 .insert(version.detached());

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use super::ApplyPath;
 use crate::base::id::Region;
 use crate::base::kind::Tag;
-use crate::causality::counter::{seen_by_replacing, seen_over};
+use crate::causality::counter::{cancelled_by_replacing, cancelled_by_versions};
 use crate::causality::{Cell, Dot, KeySummary, Payload, Version};
-use crate::model::draft::WALKED;
+use crate::model::draft::EAGER_COUNTER_DELETE_MAX_ROWS;
 use crate::model::{Delta, Fault, RowKey, RowSource, TouchedRow};
 use crate::replica::cache::row_cache::decode;
 use crate::replica::region::RegionState;
@@ -30,7 +30,7 @@ impl Replica {
     /// Finishes deleting a collection whose elements are counters, for up to `limit` elements. The deletion saved each counter's
     /// total. If a counter was incremented concurrently, that total is now subtracted, so that only the concurrent increments
     /// remain. The saved totals are then deleted. Returns whether more may remain.
-    pub(crate) fn take_off<S>(
+    pub(crate) fn subtract_cancelled_sums<S>(
         &self,
         region: Region,
         head: &Bytes,
@@ -38,45 +38,45 @@ impl Replica {
         limit: usize,
         replicate: impl FnOnce(Delta, bool) -> S,
     ) -> Result<(bool, Option<Commit<S>>), Fault> {
-        self.intake.check_takes(Intake::Removals)?;
-        if !self.reclaimer().keeps_seen(region, head)? {
+        self.intake.check_accepts(Intake::Removals)?;
+        if !self.reclaimer().has_cancelled_sums(region, head)? {
             return Ok((false, None));
         }
         // Commit pending writes first: the saved counter totals are read directly from the store below, which would miss those
         // still queued.
         self.committer.commit_pending();
         let from = RowKey::element(head, Tag::SEEN, b"");
-        let to = RowKey::after_tag(head, Tag::SEEN);
+        let to = RowKey::tag_upper_bound(head, Tag::SEEN);
         let page = self.store.page(Space::Data, &from..&to, false, limit)?;
         let rows = page.rows;
         let mut seen = Vec::with_capacity(rows.len());
         let mut taken = Vec::with_capacity(rows.len());
         for (row, raw) in &rows {
             let cell = decode(raw)?;
-            let element = element_seen(head, row).ok_or_else(|| {
+            let element = element_of_sums_row(head, row).ok_or_else(|| {
                 Fault::Store("the row key of a counter does not identify an element".into())
             })?;
-            seen.push((element, seen_over(cell.versions().iter())));
+            seen.push((element, cancelled_by_versions(cell.versions().iter())));
             taken.push((row, cell));
         }
         let (_, commit) = self.update(
             region,
             now,
-            |draft| draft.editor().take_off(head, &seen),
+            |draft| draft.editor().subtract_cancelled_sums(head, &seen),
             Some(replicate),
         )?;
-        let Some(mut state) = self.regions.existing(region) else {
+        let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok((false, commit));
         };
         for (row, cell) in taken {
             // Delete the row of saved counter totals only if it is unchanged. Another deletion of the key may have saved new
             // totals, which the next pass must process.
-            if *self.reader().rows(&state).with_hidden(row)? == cell {
+            if *self.reader().rows(&state).read_including_hidden(row)? == cell {
                 self.apply_path()
                     .store_rows(&mut state, [(row.clone(), Arc::default())])?;
             }
         }
-        let mut cell = Cell::clone(&*self.reader().rows(&state).head(head)?);
+        let mut cell = Cell::clone(&*self.reader().rows(&state).read_row(head)?);
         let ended_again = cell
             .summary()
             .is_some_and(|summary| summary.hidden.is_some());
@@ -99,7 +99,7 @@ impl ApplyPath<'_> {
     /// Returns unreplicated rows that save other actors' counter totals from the `touched` elements that a range tombstone
     /// deleted. The totals later distinguish deleted increments from concurrent ones. `before` and `after` are the key's head row
     /// before and after the change.
-    pub(in crate::replica) fn keep_seen(
+    pub(in crate::replica) fn save_cancelled_sums(
         &self,
         state: &RegionState,
         head: &Bytes,
@@ -109,7 +109,7 @@ impl ApplyPath<'_> {
     ) -> Result<Rows, Fault> {
         let is_own = |dot: Dot| state.actor == Some(dot.actor);
         let ended = after
-            .cleared()
+            .range_tombstones()
             .any(|(dot, _)| is_own(dot) && !before.holds(dot));
         let parts = before
             .summary()
@@ -118,7 +118,8 @@ impl ApplyPath<'_> {
             .unwrap_or_default();
         // To resolve concurrent increments, this replica saves other actors' counter sums when it deletes a large collection. A
         // small collection needs no such record, because its deletion sends the sums to the peers.
-        let is_large = parts.iter().map(|part| part.rows).sum::<u64>() > WALKED;
+        let is_large =
+            parts.iter().map(|part| part.rows).sum::<u64>() > EAGER_COUNTER_DELETE_MAX_ROWS;
         summary.remembers |= is_large
             && parts
                 .iter()
@@ -128,19 +129,19 @@ impl ApplyPath<'_> {
         };
         let mut rows = Rows::new();
         for TouchedRow { tag, row, .. } in touched {
-            let stored = self.reader.rows(state).with_hidden(row)?;
+            let stored = self.reader.rows(state).read_including_hidden(row)?;
             let hides = stored
                 .versions()
                 .iter()
                 .filter(|version| hidden.contains(version.dot));
-            let mut seen = seen_by_replacing(hides.clone());
+            let mut seen = cancelled_by_replacing(hides.clone());
             seen.retain(|share| !is_own(share) || share.counter <= state.forgot);
             if let Some(Version { dot, stamp, .. }) = hides.last().filter(|_| !seen.is_empty()) {
-                let place = seen_row(head, *tag, row);
-                seen.merge(&seen_over(
+                let place = cancelled_sums_row(head, *tag, row);
+                seen.merge(&cancelled_by_versions(
                     self.reader
                         .rows(state)
-                        .with_hidden(&place)?
+                        .read_including_hidden(&place)?
                         .versions()
                         .iter(),
                 ));
@@ -157,7 +158,7 @@ impl ApplyPath<'_> {
 }
 
 /// Returns the key of the row that records an element's counter totals at the time its collection was deleted.
-fn seen_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
+fn cancelled_sums_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
     RowKey::element(
         head,
         Tag::SEEN,
@@ -165,9 +166,9 @@ fn seen_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
     )
 }
 
-/// Returns the tag and row key of the deleted element whose counter totals are saved at `place` (the inverse of [`seen_row`]), or
+/// Returns the tag and row key of the deleted element whose counter totals are saved at `place` (the inverse of [`cancelled_sums_row`]), or
 /// `None` for an invalid key.
-fn element_seen(head: &[u8], place: &Bytes) -> Option<(Tag, Bytes)> {
+fn element_of_sums_row(head: &[u8], place: &Bytes) -> Option<(Tag, Bytes)> {
     let name = RowKey::element_of(place);
     let tag = Tag::of(*name.first()?)?;
     Some((tag, RowKey::element(head, tag, name.get(1..)?)))

@@ -2,7 +2,7 @@
 //! updates the in-memory state. See rule 16 (one step).
 
 use super::ApplyPath;
-use super::storing::{COMMITTED_ROWS, STAGED};
+use super::storing::{COMMIT_BEFORE_CACHING_MIN_ROWS, STAGED_MIN_BYTES, STAGED_MIN_ROWS};
 use crate::base::id::{Db, Region};
 use crate::model::Fault;
 use crate::model::draft::RegionChanges;
@@ -13,17 +13,17 @@ use crate::replica::pages::PageChanges;
 use crate::replica::region::RegionState;
 use crate::storage::{Change, Ticket};
 
-/// Caps the factor by which the row threshold for staging a batch (writing it to its own file) grows. The threshold is `STAGED.0`
+/// Caps the factor by which the row threshold for staging a batch (writing it to its own file) grows. The threshold is `STAGED_MIN_ROWS`
 /// times the number of locked regions. Staging costs two syncs and a flush, and benefits only the writers of unlocked regions,
 /// who then need not wait for the batch.
-const MOST_STAGING_FACTOR: usize = 16;
+const MAX_STAGING_FACTOR: usize = 16;
 
 /// A locked region and a draft's changes to it.
 pub(in crate::replica) type RegionDraft<'s> = (&'s mut RegionState, Region, RegionChanges);
 
 impl ApplyPath<'_> {
     /// Empties the regions of the `flushed` databases, and commits the changes of all regions, atomically. On error, nothing changes.
-    pub(in crate::replica) fn commit_together(
+    pub(in crate::replica) fn commit_regions(
         &self,
         mut drafts: Vec<RegionDraft>,
         flushed: &[Db],
@@ -34,25 +34,25 @@ impl ApplyPath<'_> {
             if flushed.contains(&region.db) && !state.clock.is_empty() {
                 former.push((at, state.clear.clone()));
                 let clear = state.clock.clone();
-                self.hide_in_memory(state, *region, &clear)?;
+                self.extend_range_tombstone(state, *region, &clear)?;
                 state.reset_derived();
                 records.push(Change::put(
                     Space::Clocks,
                     record_key(*region),
-                    state.record(),
+                    state.to_record(),
                 ));
             }
             Ok(())
         };
         let hidden = drafts.iter_mut().enumerate().try_for_each(&mut hide);
-        let committed = hidden.and_then(|()| self.commit_after(records, &mut drafts));
+        let committed = hidden.and_then(|()| self.submit_with_drafts(records, &mut drafts));
         for (at, clear) in former {
             let (state, region, _) = &mut drafts[at];
             match committed {
                 Ok(ticket) => state.hidden_until = Some(ticket),
                 Err(_) => {
-                    state.restore_clear(clear);
-                    state.is_miscounted |= self.rescan(state, *region).is_err();
+                    state.restore_range_tombstone(clear);
+                    state.is_miscounted |= self.rebuild_derived_state(state, *region).is_err();
                 }
             }
         }
@@ -60,7 +60,7 @@ impl ApplyPath<'_> {
     }
 
     /// Submits `changes`, followed by those of the drafts.
-    fn commit_after(
+    fn submit_with_drafts(
         &self,
         mut changes: Vec<Change>,
         drafts: &mut [RegionDraft],
@@ -71,22 +71,27 @@ impl ApplyPath<'_> {
             let (state, region, (changed, counter)) =
                 (&mut **state, *region, std::mem::take(draft));
             if counter > state.counter {
-                self.identity.cover(state.dot(counter).actor, counter)?;
+                self.identity
+                    .check_may_issue_dots(state.dot(counter).actor, counter)?;
             }
             let (_, updates, gained) =
                 self.updates_of_draft(state, region, changed, counter, None)?;
-            let mut ready = self.make_ready(state, region, updates, &gained, &mut pages)?;
-            changes.extend(ready.changes().0);
+            let mut ready = self.encode_updates(state, region, updates, &gained, &mut pages)?;
+            changes.extend(ready.take_changes().0);
             regions.push((state, region, gained, ready, counter));
         }
         changes.extend(pages.changes());
 
         let count = changes.len();
-        let is_large = count >= STAGED.0 * regions.len().min(MOST_STAGING_FACTOR)
-            || changes.iter().map(Change::weight).sum::<usize>() >= STAGED.1;
+        let is_large = count >= STAGED_MIN_ROWS * regions.len().min(MAX_STAGING_FACTOR)
+            || changes.iter().map(Change::size_bytes).sum::<usize>() >= STAGED_MIN_BYTES;
         // A staged (separately written) batch stores the region's whole clock. Avoid one while a long command has reserved keys:
         // that command may store the clock too, and each copy would lack the other's dots.
-        let ticket = if is_large && regions.iter().all(|(state, ..)| state.reserved().is_none()) {
+        let ticket = if is_large
+            && regions
+                .iter()
+                .all(|(state, ..)| state.reserved_keys().is_none())
+        {
             let records = regions.iter_mut();
             self.commit_large(
                 records.map(|(state, region, gained, ready, _)| {
@@ -106,13 +111,13 @@ impl ApplyPath<'_> {
             }
             self.intake.submit(changes, &notes)?
         };
-        if count >= COMMITTED_ROWS {
+        if count >= COMMIT_BEFORE_CACHING_MIN_ROWS {
             self.committer.commit_pending();
         }
 
-        self.pages.submitted(pages, ticket);
+        self.pages.record_submitted(pages, ticket);
         for (state, _, gained, ready, counter) in regions {
-            self.take_submitted(state, ready, gained, ticket);
+            self.update_memory_state(state, ready, gained, ticket);
             state.counter = counter;
         }
         Ok(ticket)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ApplyPath, Gained, ReadyRows, Token};
+use super::{ApplyPath, EncodedRows, GainedDots, Token};
 use crate::base::id::{Db, Region};
 use crate::base::invariant::{check, enforce};
 use crate::base::scratch::carve;
@@ -12,7 +12,7 @@ use crate::causality::Cell;
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::row_cache::NewHead;
 use crate::replica::checkpoint::has_blob;
-use crate::replica::checkpoint::region_notes::{note_derived, note_dots};
+use crate::replica::checkpoint::region_notes::{begin_derived_note, note_dots};
 use crate::replica::hints::NewHint;
 use crate::replica::long_work::ROW_BYTES;
 use crate::replica::pages::{PageChanges, may_be_paged};
@@ -21,24 +21,25 @@ use crate::storage::{Change, Space, StoreError, Ticket};
 
 /// A change of at least this many rows is committed before it is cached. The row cache cannot evict uncommitted rows, and would
 /// scan them all on every insertion.
-pub(super) const COMMITTED_ROWS: usize = 1 << 10;
+pub(super) const COMMIT_BEFORE_CACHING_MIN_ROWS: usize = 1 << 10;
 /// The thresholds (rows, bytes) for a staged batch. A change that reaches either is written to its own file, because in the
 /// commit queue it would delay other writes by milliseconds.
-pub(super) const STAGED: (usize, usize) = (1 << 13, 8 << 20);
+pub(super) const STAGED_MIN_ROWS: usize = 1 << 13;
+pub(super) const STAGED_MIN_BYTES: usize = 8 << 20;
 
 impl ApplyPath<'_> {
     /// Moves a cell's large values into pages, and frees the pages of removed versions. `shown` is the row's cell before the
     /// change. Pass `None` if a range tombstone may hide some of its versions; the cell is then loaded with those versions
     /// included.
     #[inline]
-    pub(super) fn page(
+    pub(super) fn store_large_values(
         &self,
         state: &mut RegionState,
         pages: &mut PageChanges,
         (row, shown): (&Bytes, Option<&Cell>),
         cell: &mut Arc<Cell>,
     ) -> Result<(), Fault> {
-        let is_large = self.pages.concerns(cell);
+        let is_large = self.pages.needs_paging(cell);
         if !is_large && (!state.has_pages || !may_be_paged(row)) {
             return Ok(());
         }
@@ -46,15 +47,17 @@ impl ApplyPath<'_> {
         let stored = match shown {
             Some(shown) => shown,
             None => {
-                loaded = self.reader.rows(state).with_hidden(row)?;
+                loaded = self.reader.rows(state).read_including_hidden(row)?;
                 &loaded
             }
         };
-        if !is_large && !stored.has_large() {
+        if !is_large && !stored.has_large_value() {
             return Ok(());
         }
-        let bytes: usize = cell.texts().map(|text| text.weight()).sum();
-        state.effort.spend(bytes / ROW_BYTES, self.long_work)?;
+        let bytes: usize = cell.texts().map(|text| text.approx_bytes()).sum();
+        state
+            .effort
+            .charge_rows(bytes / ROW_BYTES, self.long_work)?;
         self.pages.store_cell(pages, (row, stored), cell)?;
         RowKey::token_of(row).map_or(Ok(()), |token| self.note_pages(state, row, token, cell))
     }
@@ -72,9 +75,10 @@ impl ApplyPath<'_> {
             .filter(|leaf| has_blob(cell) && !state.blob_leaves.contains(leaf));
         let mut note = Vec::new();
         if (leaf.is_some() || !state.has_pages)
-            && let Some(mut entries) = note_derived(state, self.region_of(row, token), &mut note)
+            && let Some(mut entries) =
+                begin_derived_note(state, self.region_of(row, token), &mut note)
         {
-            entries.pages(leaf);
+            entries.put_page_usage(leaf);
             entries.finish(self.stamps.latest());
             self.intake.submit([], &note)?;
         }
@@ -107,18 +111,18 @@ impl ApplyPath<'_> {
         note: &[u8],
     ) -> Result<(), Fault> {
         let mut pages = PageChanges::default();
-        self.page(state, &mut pages, (&row, None), &mut cell)?;
-        let row = put(row, &cell);
+        self.store_large_values(state, &mut pages, (&row, None), &mut cell)?;
+        let row = store_change(row, &cell);
         let changes = pages.changes().chain([row.clone()]);
         let ticket = self.intake.submit(changes, note)?;
         state.last = ticket;
-        self.pages.submitted(pages, ticket);
+        self.pages.record_submitted(pages, ticket);
         self.cache_row(state, row, cell, ticket);
         Ok(())
     }
 
     /// Stores a head row in which only the next deadline of a hash field has changed.
-    pub(in crate::replica) fn move_deadline(
+    pub(in crate::replica) fn store_field_deadline(
         &self,
         state: &mut RegionState,
         row: &Bytes,
@@ -126,12 +130,13 @@ impl ApplyPath<'_> {
         (before, after): (&Cell, Cell),
     ) -> Result<(), Fault> {
         let (mut note, after) = (Vec::new(), Arc::new(after));
-        if let Some(mut entries) = note_derived(state, self.region_of(row, token), &mut note) {
-            entries.head(leaf_of(self.partitions, token), 0, before, &after);
+        if let Some(mut entries) = begin_derived_note(state, self.region_of(row, token), &mut note)
+        {
+            entries.put_head_change(leaf_of(self.partitions, token), 0, before, &after);
             entries.finish(self.stamps.latest());
         }
         self.store_row(state, (row.clone(), after.clone()), &note)?;
-        state.count(token, before, &after);
+        state.count_head_change(token, before, &after);
         Ok(())
     }
 
@@ -142,7 +147,7 @@ impl ApplyPath<'_> {
         row: &Bytes,
         after: Cell,
     ) -> Result<(), Fault> {
-        state.note_ended(row, &after);
+        state.update_cleanup_list(row, &after);
         self.store_rows(state, [(row.clone(), Arc::new(after))])
     }
 
@@ -185,33 +190,33 @@ impl ApplyPath<'_> {
     pub(super) fn submit(
         &self,
         (state, region): (&mut RegionState, Region),
-        ready: &mut ReadyRows,
+        ready: &mut EncodedRows,
         pages: PageChanges,
-        gained: &Gained,
+        gained: &GainedDots,
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
         let (notes, derived_at) = (std::mem::take(&mut ready.notes), ready.derived_at);
-        let (rows, count) = ready.changes();
+        let (rows, count) = ready.take_changes();
         let changes = rows.chain(pages.changes());
-        let ticket = if count < COMMITTED_ROWS && pages.is_empty() {
+        let ticket = if count < COMMIT_BEFORE_CACHING_MIN_ROWS && pages.is_empty() {
             self.hints.submit(changes, &notes, hint)?
         } else {
             let changes: Vec<Change> = changes.collect();
-            let bytes: usize = changes.iter().map(Change::weight).sum();
+            let bytes: usize = changes.iter().map(Change::size_bytes).sum();
             // A staged (separately written) batch stores the region's whole clock. Avoid one while a long command has reserved
             // keys: that command may store the clock too, and each copy would lack the other's dots.
-            let may_stage = hint.is_none() && state.reserved().is_none();
-            if may_stage && (changes.len() >= STAGED.0 || bytes >= STAGED.1) {
-                state.effort.spend(usize::MAX, self.long_work)?;
+            let may_stage = hint.is_none() && state.reserved_keys().is_none();
+            if may_stage && (changes.len() >= STAGED_MIN_ROWS || bytes >= STAGED_MIN_BYTES) {
+                state.effort.charge_rows(usize::MAX, self.long_work)?;
                 self.commit_large([(state, region, gained, &notes[derived_at..])], changes)?
             } else {
                 self.hints.submit(changes, &notes, hint)?
             }
         };
-        if count >= COMMITTED_ROWS {
+        if count >= COMMIT_BEFORE_CACHING_MIN_ROWS {
             self.committer.commit_pending();
         }
-        self.pages.submitted(pages, ticket);
+        self.pages.record_submitted(pages, ticket);
         Ok(ticket)
     }
 
@@ -219,7 +224,7 @@ impl ApplyPath<'_> {
     /// incremental clock record would list every dot and cannot be staged.
     pub(super) fn commit_large<'s>(
         &self,
-        regions: impl IntoIterator<Item = (&'s mut RegionState, Region, &'s Gained, &'s [u8])>,
+        regions: impl IntoIterator<Item = (&'s mut RegionState, Region, &'s GainedDots, &'s [u8])>,
         mut changes: Vec<Change>,
     ) -> Result<Ticket, Fault> {
         let mut notes = Vec::new();
@@ -231,7 +236,7 @@ impl ApplyPath<'_> {
                     state.counter = state.counter.max(dot.counter);
                 }
             }
-            let record = state.record();
+            let record = state.to_record();
             (state.clock, state.counter) = (clock, counter);
             changes.push(Change::put(Space::Clocks, record_key(region), record));
             // This batch stores the whole clock, but still needs an entry in the clock log, so log one dot. A reopened store
@@ -248,7 +253,7 @@ impl ApplyPath<'_> {
     }
 
     /// Stores the region's clock, dot counter and range tombstone, in commit order with its rows.
-    pub(in crate::replica) fn write_record(
+    pub(in crate::replica) fn write_region_record(
         &self,
         state: &mut RegionState,
         region: Region,
@@ -260,17 +265,17 @@ impl ApplyPath<'_> {
             "the state of {region} was saved while a large write had reserved it"
         );
         check!(
-            state.clock.highest(state.dot(0).actor) <= state.counter,
+            state.clock.highest_counter(state.dot(0).actor) <= state.counter,
             "the clock of {region} has local versions that this node never issued"
         );
-        let record = Change::put(Space::Clocks, record_key(region), state.record());
+        let record = Change::put(Space::Clocks, record_key(region), state.to_record());
         let ticket = self.intake.submit([record], &[])?;
         (state.noted, state.last) = (false, ticket);
         Ok(ticket)
     }
 }
 
-pub(super) fn put(key: Bytes, cell: &Cell) -> Change {
+pub(super) fn store_change(key: Bytes, cell: &Cell) -> Change {
     Change {
         space: Space::Data,
         key,

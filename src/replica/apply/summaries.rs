@@ -6,42 +6,42 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{ApplyPath, Others, RowUpdate};
+use super::{ApplyPath, NonHeadRows, RowUpdate};
 use crate::base::kind::Tag;
 use crate::causality::Cell;
 use crate::metrics;
-use crate::model::rank::has_place;
-use crate::model::summarize::{cleared_by, index_of, summarize};
+use crate::model::rank::has_rank;
+use crate::model::summarize::{added_tombstone_union, index_row_of, summarize};
 use crate::model::{Fault, RowKey, RowSource, TouchedRow, reindex};
-use crate::replica::cache::ranks::{Moved, moved_between};
+use crate::replica::cache::ranks::{RankUpdates, rank_updates};
 use crate::replica::cache::row_cache::without_hidden;
 use crate::replica::data_size::DataSize;
 use crate::replica::region::{RegionState, makes_siblings, row_hash};
 use crate::ring::slot::Token;
 
-/// The result of `with_summaries`: the updated head rows, the updated element and index rows, and the insertions and removals to
+/// The result of `add_derived_rows`: the updated head rows, the updated element and index rows, and the insertions and removals to
 /// apply to the rank counts.
-type WithSummaries = (SmallVec<[RowUpdate; 1]>, Others, Moved);
+type SummarizedUpdates = (SmallVec<[RowUpdate; 1]>, NonHeadRows, RankUpdates);
 
 impl ApplyPath<'_> {
     /// Completes a change to collections with the rows derived from it. Returns each key's head row with its updated key summary,
     /// and the changed element and index rows. Adds the change in the elements' size to `growth`.
-    pub(super) fn with_summaries(
+    pub(super) fn add_derived_rows(
         &self,
         state: &RegionState,
         row_update: SmallVec<[RowUpdate; 1]>,
         growth: &mut DataSize,
-    ) -> Result<WithSummaries, Fault> {
-        let mut keys = Keys::default();
+    ) -> Result<SummarizedUpdates, Fault> {
+        let mut keys = KeyUpdates::default();
         for row_update in row_update {
-            let key = match keys.of(&row_update.row) {
+            let key = match keys.get_mut(&row_update.row) {
                 Some(key) => key,
                 None => {
                     let Some(row) = RowKey::head_of(&row_update.row) else {
                         continue;
                     };
-                    let head = self.reader.rows(state).head(&row)?;
-                    keys.add(OneKey {
+                    let head = self.reader.rows(state).read_row(&row)?;
+                    keys.add(KeyUpdate {
                         row,
                         token: row_update.token,
                         before: head.clone(),
@@ -69,9 +69,9 @@ impl ApplyPath<'_> {
         }
         let mut heads = SmallVec::new();
         let mut others = SmallVec::new();
-        let mut moved = Moved::new();
+        let mut moved = RankUpdates::new();
         let ranked = !state.ranks.borrow().is_empty();
-        for OneKey {
+        for KeyUpdate {
             row,
             token,
             before,
@@ -80,8 +80,10 @@ impl ApplyPath<'_> {
         } in keys.list
         {
             let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
-            let clear = cleared_by(&before, &after);
-            let may_hide = state.clear.is_some() || before.is_ended() || after.is_ended();
+            let clear = added_tombstone_union(&before, &after);
+            let may_hide = state.clear.is_some()
+                || before.needs_collection_cleanup()
+                || after.needs_collection_cleanup();
             let summary = summarize(&before, &after, &touched, &state.clock, hash);
             let starts_empty = before.summary().is_none_or(|it| it.parts.is_empty())
                 || clear.is_some() && summary.is_some();
@@ -89,14 +91,19 @@ impl ApplyPath<'_> {
                 Some(summary) => summary,
                 None => {
                     let mut heads = self.reader.rows(state);
-                    others.extend(reindex::of_key(&mut heads, &row, clear.as_ref(), &touched)?);
-                    heads.recount(&row, &before, &after, &touched)?
+                    others.extend(reindex::updates_for_key(
+                        &mut heads,
+                        &row,
+                        clear.as_ref(),
+                        &touched,
+                    )?);
+                    heads.recompute_summary(&row, &before, &after, &touched)?
                 }
             };
             if ranked && clear.is_some() {
                 state.ranks.borrow_mut().forget(&row);
             }
-            others.extend(self.keep_seen(
+            others.extend(self.save_cancelled_sums(
                 state,
                 &row,
                 (&before, &after),
@@ -116,22 +123,22 @@ impl ApplyPath<'_> {
                     metrics::siblings_made(kind);
                 }
                 if may_hide {
-                    let stored = self.reader.rows(state).with_hidden(&other)?;
+                    let stored = self.reader.rows(state).read_including_hidden(&other)?;
                     growth.count_element(&other, &stored, &after);
                 } else {
                     growth.count_element(&other, &before, &after);
                 }
                 let shown = without_hidden(after.clone(), clear.as_ref());
                 let index = (
-                    index_of(&row, tag, &other, &before),
-                    index_of(&row, tag, &other, &shown),
+                    index_row_of(&row, tag, &other, &before),
+                    index_row_of(&row, tag, &other, &shown),
                 );
                 if ranked {
-                    let place = |cell: &Cell| has_place(cell).then(|| other.clone());
-                    moved.extend(moved_between(place(&before), place(&after)));
+                    let place = |cell: &Cell| has_rank(cell).then(|| other.clone());
+                    moved.extend(rank_updates(place(&before), place(&after)));
                     let place =
                         |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
-                    moved.extend(moved_between(place(&index.0), place(&index.1)));
+                    moved.extend(rank_updates(place(&index.0), place(&index.1)));
                 }
                 if index.0 != index.1 {
                     others.extend(index.0.map(|(row, _)| (row, Arc::default())));
@@ -153,7 +160,7 @@ impl ApplyPath<'_> {
 }
 
 /// The changes to one key: its head row before and after, and its changed element rows.
-struct OneKey {
+struct KeyUpdate {
     row: Bytes,
     token: Token,
     before: Arc<Cell>,
@@ -163,17 +170,17 @@ struct OneKey {
 
 /// The keys that a change affects, in order of appearance. There is usually only one.
 #[derive(Default)]
-struct Keys {
-    list: SmallVec<[OneKey; 1]>,
+struct KeyUpdates {
+    list: SmallVec<[KeyUpdate; 1]>,
     /// Maps a head row to its index in `list`. Filled only once there are several keys.
     places: BTreeMap<Bytes, usize>,
 }
 
-impl Keys {
+impl KeyUpdates {
     /// Returns the entry for the key that `row` belongs to, if it was already added.
-    fn of(&mut self, row: &Bytes) -> Option<&mut OneKey> {
+    fn get_mut(&mut self, row: &Bytes) -> Option<&mut KeyUpdate> {
         let last = self.list.len().checked_sub(1)?;
-        let at = if RowKey::is_of(row, &self.list.get(last)?.row) {
+        let at = if RowKey::belongs_to_key(row, &self.list.get(last)?.row) {
             last
         } else {
             *self.places.get(&RowKey::head_of(row)?)?
@@ -181,7 +188,7 @@ impl Keys {
         self.list.get_mut(at)
     }
 
-    fn add(&mut self, key: OneKey) -> &mut OneKey {
+    fn add(&mut self, key: KeyUpdate) -> &mut KeyUpdate {
         if self.list.len() == 1 {
             self.places
                 .extend(self.list.first().map(|first| (first.row.clone(), 0)));

@@ -18,7 +18,7 @@ use crate::model::view::KeyUsage;
 /// The size of the table of recently used keys; a power of two.
 const RECENT_KEYS: usize = 1 << 15;
 /// The bits of an entry that come from the key's hash. The lowest 32 bits hold the access time in seconds.
-const TAG: u64 = u64::MAX << 40;
+const HASH_TAG_MASK: u64 = u64::MAX << 40;
 /// Marks an entry whose access time was set by `RESTORE`.
 const BACKDATED: u64 = 1 << 32;
 
@@ -61,42 +61,42 @@ impl AccessStats {
     }
 
     /// Records that this node begins to serve keys whose earlier reads it does not know.
-    pub(crate) fn begin(&self, now_ms: u64) {
+    pub(crate) fn begin_tracking(&self, now_ms: u64) {
         self.since_ms.store(now_ms, Relaxed);
     }
 
     /// Ages the statistics, and grows the table to fit `keys` keys within `most_bytes`. May be slow.
-    pub(crate) fn tend(&self, now_ms: u64, decay_minutes: u64, keys: u64, most_bytes: u64) {
+    pub(crate) fn age_and_grow(&self, now_ms: u64, decay_minutes: u64, keys: u64, most_bytes: u64) {
         let current = self.all.load_full();
         if let Some(all) = &current {
             all.advance(now_ms, decay_minutes);
-            if let Some(grown) = all.grown(keys, most_bytes) {
+            if let Some(grown) = all.grown_copy(keys, most_bytes) {
                 self.all.compare_and_swap(&current, Some(Arc::new(grown)));
             }
         }
     }
 
     /// Prefetches a key's last access time into the CPU cache.
-    pub(crate) fn touch(&self, db: Db, key: &[u8]) -> u64 {
-        self.recent(hash(db, key)).load(Relaxed)
+    pub(crate) fn prefetch(&self, db: Db, key: &[u8]) -> u64 {
+        self.recent_slot(hash(db, key)).load(Relaxed)
     }
 
     /// Records an access to a key.
-    pub(crate) fn note(&self, db: Db, key: &[u8], now_ms: u64, writes: bool) {
+    pub(crate) fn record_access(&self, db: Db, key: &[u8], now_ms: u64, writes: bool) {
         let hash = hash(db, key);
-        let (recent, new) = (self.recent(hash), entry(hash, now_ms));
+        let (recent, new) = (self.recent_slot(hash), pack_entry(hash, now_ms));
         if recent.load(Relaxed) != new {
             recent.store(new, Relaxed);
         }
         if self.covers_all.load(Relaxed) {
-            self.note_among_all(hash, writes);
+            self.record_in_usage_table(hash, writes);
         }
     }
 
     #[inline(never)]
-    fn note_among_all(&self, hash: u64, writes: bool) {
+    fn record_in_usage_table(&self, hash: u64, writes: bool) {
         if let Some(all) = &*self.all.load() {
-            all.note(hash, writes, self.log_factor.load(Relaxed));
+            all.record_access(hash, writes, self.log_factor.load(Relaxed));
         }
     }
 
@@ -117,19 +117,19 @@ impl AccessStats {
         ) {
             (Some(all), Some(count), _) => all.set(hash, count),
             (None, _, Some(ms)) => self
-                .recent(hash)
-                .store(entry(hash, ms.min(now_ms)) | BACKDATED, Relaxed),
+                .recent_slot(hash)
+                .store(pack_entry(hash, ms.min(now_ms)) | BACKDATED, Relaxed),
             _ => {}
         }
     }
 
     /// Returns a key's last access time and frequency, if known.
-    pub(crate) fn of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
+    pub(crate) fn usage_of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
         let hash = hash(db, key);
-        let (held, time_of) = (self.recent(hash).load(Relaxed), |it: u64| {
+        let (held, time_of) = (self.recent_slot(hash).load(Relaxed), |it: u64| {
             u64::from(it as u32) * 1000
         });
-        let recent = Some(held).filter(|it| *it != 0 && (it ^ hash) & TAG == 0);
+        let recent = Some(held).filter(|it| *it != 0 && (it ^ hash) & HASH_TAG_MASK == 0);
         // Another key's entry may have replaced this key's, which was then no later than that one.
         let lost_until = match recent {
             None if self.covers_all.load(Relaxed) => 0,
@@ -150,15 +150,19 @@ impl AccessStats {
                 let once = |last: u64| {
                     INITIAL_COUNT.saturating_sub(decay_in(now_ms.saturating_sub(last), 1))
                 };
-                usage.frequency = Some(all.state(hash).or(usage.last_ms.map(once)).unwrap_or(0));
+                usage.frequency = Some(
+                    all.counter_or_period(hash)
+                        .or(usage.last_ms.map(once))
+                        .unwrap_or(0),
+                );
             }
             Some(all) if !usage.backdated => {
                 // The LRU table's access times are approximate, because keys may share an entry. If this key's last access is
                 // known to the second, never report a later time.
                 let latest = usage.last_ms.map_or(now_ms, |second| second + 999);
                 let period = all
-                    .state(hash)
-                    .map(|period| all.start_of(period).min(latest));
+                    .counter_or_period(hash)
+                    .map(|period| all.period_start_ms(period).min(latest));
                 usage.last_ms = usage.last_ms.max(period);
             }
             _ => {}
@@ -166,7 +170,7 @@ impl AccessStats {
         usage
     }
 
-    fn recent(&self, hash: u64) -> &AtomicU64 {
+    fn recent_slot(&self, hash: u64) -> &AtomicU64 {
         &self.recent[hash as usize & (RECENT_KEYS - 1)]
     }
 }
@@ -175,8 +179,8 @@ fn hash(db: Db, key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, db.0.into())
 }
 
-fn entry(hash: u64, ms: u64) -> u64 {
-    (hash & TAG) | (ms / 1000).min(u32::MAX.into())
+fn pack_entry(hash: u64, ms: u64) -> u64 {
+    (hash & HASH_TAG_MASK) | (ms / 1000).min(u32::MAX.into())
 }
 
 #[cfg(test)]
@@ -187,10 +191,16 @@ mod tests {
     #[test]
     fn last_access_time_is_recorded_per_key_and_database() {
         let access_stats = AccessStats::default();
-        assert_eq!(access_stats.of(Db(0), b"k", 9_000), KeyUsage::default());
-        access_stats.note(Db(0), b"k", 7_500, false);
-        assert_eq!(access_stats.of(Db(0), b"k", 9_000).last_ms, Some(7_000));
-        assert_eq!(access_stats.of(Db(1), b"k", 9_000).last_ms, None);
+        assert_eq!(
+            access_stats.usage_of(Db(0), b"k", 9_000),
+            KeyUsage::default()
+        );
+        access_stats.record_access(Db(0), b"k", 7_500, false);
+        assert_eq!(
+            access_stats.usage_of(Db(0), b"k", 9_000).last_ms,
+            Some(7_000)
+        );
+        assert_eq!(access_stats.usage_of(Db(1), b"k", 9_000).last_ms, None);
     }
 
     #[test]
@@ -204,10 +214,10 @@ mod tests {
                 },
                 0,
             );
-            stats.tend(7_000, 1, 200_000, 1 << 20);
+            stats.age_and_grow(7_000, 1, 200_000, 1 << 20);
             let keys = || (0..200_000u32).map(u32::to_be_bytes);
-            keys().for_each(|key| stats.note(Db(0), &key, 7_000, false));
-            let usages = keys().map(|key| stats.of(Db(0), &key, 9_000));
+            keys().for_each(|key| stats.record_access(Db(0), &key, 7_000, false));
+            let usages = keys().map(|key| stats.usage_of(Db(0), &key, 9_000));
             let known = usages.filter(|it| {
                 it.frequency
                     .map_or(it.last_ms == Some(7_000), |count| count > 0)

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use crate::model::KeySet;
-use crate::model::row::after;
+use crate::model::row::next_row_key;
 use crate::storage::Ticket;
 
 /// Up to this many rows are searched linearly.
-const FEW: usize = if cfg!(test) { 2 } else { 256 };
+const LINEAR_SEARCH_MAX_ROWS: usize = if cfg!(test) { 2 } else { 256 };
 
 /// Rows that were submitted to storage and may not be committed yet.
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ impl PendingRows {
     }
 
     /// Merges back the uncommitted rows of reserved keys when their reservation ends.
-    pub(crate) fn rejoin(&mut self, part: &mut PendingRows) {
+    pub(crate) fn merge_back(&mut self, part: &mut PendingRows) {
         self.submitted = std::mem::take(self).submitted;
         self.submitted.append(&mut part.submitted);
         let all = self.submitted.make_contiguous();
@@ -66,9 +66,9 @@ impl PendingRows {
 
     /// Returns a pending row's encoded value, unless it was submitted after `latest`.
     pub(crate) fn get(&mut self, row: &[u8], latest: Ticket) -> Option<Bytes> {
-        if self.submitted.len() > FEW {
+        if self.submitted.len() > LINEAR_SEARCH_MAX_ROWS {
             return self
-                .range(row, &after(row), latest)
+                .range(row, &next_row_key(row), latest)
                 .pop()
                 .map(|(_, cell)| cell);
         }

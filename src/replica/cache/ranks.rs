@@ -13,24 +13,24 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::model::rank::{find, walk};
+use crate::model::rank::{nth_row, scan_elements};
 use crate::model::{Fault, KeySet, RowKey, RowSource};
 
 /// The maximum number of rows in a chunk; a larger chunk is split into half-full ones. A lookup reads half a chunk on average,
 /// and each chunk takes about 100 bytes.
-const MOST: u32 = if cfg!(test) { 8 } else { 64 };
+const MAX_CHUNK_ROWS: u32 = if cfg!(test) { 8 } else { 64 };
 
 /// The maximum number of chunks in a group; a larger group is split in half.
-const GROUP: usize = if cfg!(test) { 6 } else { 512 };
+const MAX_GROUP_CHUNKS: usize = if cfg!(test) { 6 } else { 512 };
 
 /// The number of rows counted in one batch, which takes a few milliseconds.
-const TURN: u64 = if cfg!(test) { 16 } else { 16_384 };
+const COUNT_BATCH_ROWS: u64 = if cfg!(test) { 16 } else { 16_384 };
 
 /// Only collections with more rows than this get rank counts; smaller ones are scanned.
-pub(crate) const LARGE: u64 = 2 * MOST as u64;
+pub(crate) const MAX_SCANNED_ROWS: u64 = 2 * MAX_CHUNK_ROWS as u64;
 
 /// A region keeps rank counts for at most this many collections, the most recently used.
-const KEPT: usize = 64;
+const MAX_CACHED_COLLECTIONS: usize = 64;
 
 /// Row counts per chunk of each collection in a region, which speed up rank queries. Keyed by the collection's row key prefix.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl Ranks {
 
     /// Sets whether a collection's rank counts are built in batches, between which the region's lock can be released, or all at
     /// once. Returns whether the last batch ended before its collection was fully counted, and resets that flag.
-    pub(crate) fn count_in_batches(&mut self, in_turns: bool) -> bool {
+    pub(crate) fn set_batched_counting(&mut self, in_turns: bool) -> bool {
         self.in_turns = in_turns;
         std::mem::take(&mut self.stopped)
     }
@@ -61,11 +61,13 @@ impl Ranks {
         row_source: &mut impl RowSource,
         row: &Bytes,
     ) -> Result<u64, Fault> {
-        let Some((first, end)) = RowKey::kin_of(row) else {
+        let Some((first, end)) = RowKey::collection_bounds(row) else {
             return Ok(0);
         };
-        let (mut rank, chunk) = self.chunks(row_source, first, &end)?.before(row);
-        walk(row_source, &chunk, row, |_| {
+        let (mut rank, chunk) = self
+            .chunks(row_source, first, &end)?
+            .chunk_start_of_row(row);
+        scan_elements(row_source, &chunk, row, |_| {
             rank += 1;
             ControlFlow::Continue(())
         })?;
@@ -79,13 +81,13 @@ impl Ranks {
         kin: &Bytes,
         rank: u64,
     ) -> Result<Option<Bytes>, Fault> {
-        let Some((first, end)) = RowKey::kin_of(kin) else {
+        let Some((first, end)) = RowKey::collection_bounds(kin) else {
             return Ok(None);
         };
-        let Some((chunk, left)) = self.chunks(row_source, first, &end)?.holding(rank) else {
+        let Some((chunk, left)) = self.chunks(row_source, first, &end)?.chunk_at_rank(rank) else {
             return Ok(None);
         };
-        find(row_source, &chunk, &end, left)
+        nth_row(row_source, &chunk, &end, left)
     }
 
     /// Returns how many rows each chunk of `[first, end)` has, for lookups by rank. The rows are counted on first use;
@@ -98,7 +100,7 @@ impl Ranks {
     ) -> Result<&Chunks, Fault> {
         self.asked += 1;
         if !self.known.contains_key(&first) {
-            self.keep(KEPT - 1);
+            self.retain_most_recent(MAX_CACHED_COLLECTIONS - 1);
             // Copy the key: a slice could keep a large buffer alive.
             let first = Bytes::copy_from_slice(&first);
             self.known.insert(
@@ -111,7 +113,15 @@ impl Ranks {
         }
         let chunks = self.known.entry(first).or_default();
         chunks.asked = self.asked;
-        chunks.go_on(row_source, end, if self.in_turns { TURN } else { u64::MAX })?;
+        chunks.count_more_rows(
+            row_source,
+            end,
+            if self.in_turns {
+                COUNT_BATCH_ROWS
+            } else {
+                u64::MAX
+            },
+        )?;
         self.stopped = chunks.rest.is_some();
         if self.stopped {
             Err(Fault::Uncounted)
@@ -129,14 +139,14 @@ impl Ranks {
     }
 
     /// Merges back `part`, the rank counts that a long command kept for its reserved keys while it ran without the region's lock.
-    pub(crate) fn rejoin(&mut self, part: &mut Ranks) {
+    pub(crate) fn merge_back(&mut self, part: &mut Ranks) {
         self.known.append(&mut part.known);
         self.asked = self.asked.max(part.asked);
-        self.keep(KEPT);
+        self.retain_most_recent(MAX_CACHED_COLLECTIONS);
     }
 
     /// Frees the cached rank counts of all but the `count` most recently queried collections.
-    pub(crate) fn keep(&mut self, count: usize) {
+    pub(crate) fn retain_most_recent(&mut self, count: usize) {
         while self.known.len() > count
             && let Some((oldest, _)) = self.known.iter().min_by_key(|(_, chunks)| chunks.asked)
         {
@@ -145,17 +155,17 @@ impl Ranks {
     }
 
     /// Updates the rank counts for the added and removed rows in `moved`, and splits the chunks that have become too large.
-    pub(crate) fn apply(&mut self, row_source: &mut impl RowSource, moved: Moved) {
+    pub(crate) fn apply(&mut self, row_source: &mut impl RowSource, moved: RankUpdates) {
         let grown: BTreeSet<Bytes> = moved
             .into_iter()
-            .filter(|(row, came)| self.moved(row, *came))
+            .filter(|(row, came)| self.count_row_change(row, *came))
             .map(|(row, _)| row)
             .collect();
         for row in grown {
             // Splitting an oversized chunk reads rows, and a read error must not fail the write. Discard the collection's rank
             // counts instead; the next rank query rebuilds them and reports any error.
-            if self.cut(row_source, &row).is_err()
-                && let Some((first, _)) = RowKey::kin_of(&row)
+            if self.split_oversized_chunk(row_source, &row).is_err()
+                && let Some((first, _)) = RowKey::collection_bounds(&row)
             {
                 self.known.remove(&first);
             }
@@ -171,27 +181,32 @@ impl Ranks {
 
     /// Updates a collection's rank counts for a row that was added (`came`) or removed. Returns whether the row's chunk is now
     /// too large and must be split.
-    fn moved(&mut self, row: &Bytes, came: bool) -> bool {
-        let chunks = RowKey::kin_of(row).and_then(|(first, _)| self.known.get_mut(&first));
-        chunks.is_some_and(|chunks| chunks.moved(row, came))
+    fn count_row_change(&mut self, row: &Bytes, came: bool) -> bool {
+        let chunks =
+            RowKey::collection_bounds(row).and_then(|(first, _)| self.known.get_mut(&first));
+        chunks.is_some_and(|chunks| chunks.count_row_change(row, came))
     }
 
     /// Splits the chunk that contains `row` if it is too large.
-    fn cut(&mut self, row_source: &mut impl RowSource, row: &Bytes) -> Result<(), Fault> {
-        let Some((first, end)) = RowKey::kin_of(row) else {
+    fn split_oversized_chunk(
+        &mut self,
+        row_source: &mut impl RowSource,
+        row: &Bytes,
+    ) -> Result<(), Fault> {
+        let Some((first, end)) = RowKey::collection_bounds(row) else {
             return Ok(());
         };
-        self.known
-            .get_mut(&first)
-            .map_or(Ok(()), |chunks| chunks.cut(row_source, row, end))
+        self.known.get_mut(&first).map_or(Ok(()), |chunks| {
+            chunks.split_oversized_chunk(row_source, row, end)
+        })
     }
 }
 
 /// Rows that were added (true) or removed (false).
-pub(crate) type Moved = Vec<(Bytes, bool)>;
+pub(crate) type RankUpdates = Vec<(Bytes, bool)>;
 
 /// Returns the rank count updates for a changed row key: the removal of `before` and the addition of `after`.
-pub(crate) fn moved_between(
+pub(crate) fn rank_updates(
     before: Option<Bytes>,
     after: Option<Bytes>,
 ) -> impl Iterator<Item = (Bytes, bool)> {
@@ -230,19 +245,19 @@ struct Chunk {
 
 impl Group {
     /// Packs consecutive chunks into groups of up to `GROUP / 2` chunks, and computes each group's row count.
-    fn all_of(chunks: &[Chunk]) -> impl Iterator<Item = Group> {
-        chunks.chunks(GROUP / 2).map(|some| Group {
+    fn pack_chunks(chunks: &[Chunk]) -> impl Iterator<Item = Group> {
+        chunks.chunks(MAX_GROUP_CHUNKS / 2).map(|some| Group {
             rows: some.iter().map(|chunk| u64::from(chunk.rows)).sum(),
             chunks: some.to_vec(),
         })
     }
 
     /// Merges a chunk into its predecessor if together they are at most half full.
-    fn join(&mut self, at: usize) {
+    fn merge_small_chunk(&mut self, at: usize) {
         if let Some([one, other]) = at
             .checked_sub(1)
             .and_then(|before| self.chunks.get_mut(before..=at))
-            && one.rows + other.rows <= MOST / 2
+            && one.rows + other.rows <= MAX_CHUNK_ROWS / 2
         {
             one.rows += other.rows;
             self.chunks.remove(at);
@@ -252,7 +267,7 @@ impl Group {
 
 impl Chunks {
     /// Counts up to `most` more rows. `end` is the collection's upper bound.
-    fn go_on(
+    fn count_more_rows(
         &mut self,
         row_source: &mut impl RowSource,
         end: &Bytes,
@@ -261,14 +276,14 @@ impl Chunks {
         let Some(rest) = &self.rest else {
             return Ok(());
         };
-        let (chunks, rest) = counted(row_source, rest, end, most)?;
-        self.groups.extend(Group::all_of(&chunks));
+        let (chunks, rest) = build_chunks(row_source, rest, end, most)?;
+        self.groups.extend(Group::pack_chunks(&chunks));
         self.rest = rest;
         Ok(())
     }
 
     /// Returns the indexes of the group and chunk whose range contains `row`.
-    fn at(&self, row: &[u8]) -> (usize, usize) {
+    fn locate_chunk(&self, row: &[u8]) -> (usize, usize) {
         let begins = |chunk: &Chunk| chunk.first[..] <= *row;
         let group = self
             .groups
@@ -282,8 +297,8 @@ impl Chunks {
     }
 
     /// Returns the number of rows before the chunk that contains `row`, and that chunk's lower bound.
-    fn before(&self, row: &[u8]) -> (u64, Bytes) {
-        let (group, at) = self.at(row);
+    fn chunk_start_of_row(&self, row: &[u8]) -> (u64, Bytes) {
+        let (group, at) = self.locate_chunk(row);
         let before: u64 = self.groups.iter().take(group).map(|group| group.rows).sum();
         let chunks = self
             .groups
@@ -305,26 +320,26 @@ impl Chunks {
 
     /// Returns the lower bound of the chunk that holds the row at `rank`, and the row's rank within it; `None` if there are too
     /// few rows.
-    fn holding(&self, rank: u64) -> Option<(Bytes, u64)> {
+    fn chunk_at_rank(&self, rank: u64) -> Option<(Bytes, u64)> {
         let mut left = rank;
         let group = self
             .groups
             .iter()
-            .find(|group| passes(&mut left, group.rows))?;
+            .find(|group| contains_rank_or_skip(&mut left, group.rows))?;
         let chunk = group
             .chunks
             .iter()
-            .find(|chunk| passes(&mut left, chunk.rows.into()))?;
+            .find(|chunk| contains_rank_or_skip(&mut left, chunk.rows.into()))?;
         Some((chunk.first.clone(), left))
     }
 
     /// Counts an added (`came`) or removed row, and merges chunks that have become small. Returns whether the row's chunk must be
     /// split.
-    fn moved(&mut self, row: &[u8], came: bool) -> bool {
+    fn count_row_change(&mut self, row: &[u8], came: bool) -> bool {
         if self.rest.as_ref().is_some_and(|rest| row >= &rest[..]) {
             return false;
         }
-        let (at, chunk) = self.at(row);
+        let (at, chunk) = self.locate_chunk(row);
         let Some(group) = self.groups.get_mut(at) else {
             return false;
         };
@@ -333,16 +348,16 @@ impl Chunks {
         };
         if came {
             (*rows, group.rows) = (rows.saturating_add(1), group.rows + 1);
-            return *rows > MOST;
+            return *rows > MAX_CHUNK_ROWS;
         }
         (*rows, group.rows) = (rows.saturating_sub(1), group.rows.saturating_sub(1));
-        group.join(chunk.max(1));
-        self.join(at.max(1));
+        group.merge_small_chunk(chunk.max(1));
+        self.merge_small_group(at.max(1));
         false
     }
 
     /// Merges the group of chunks at index `at` into the previous group, if together they have at most `GROUP / 2` chunks.
-    fn join(&mut self, at: usize) {
+    fn merge_small_group(&mut self, at: usize) {
         let Some([one, other]) = at
             .checked_sub(1)
             .and_then(|before| self.groups.get_mut(before..=at))
@@ -350,22 +365,22 @@ impl Chunks {
             return;
         };
         let seam = one.chunks.len();
-        if seam + other.chunks.len() <= GROUP / 2 {
+        if seam + other.chunks.len() <= MAX_GROUP_CHUNKS / 2 {
             one.rows += other.rows;
             one.chunks.append(&mut other.chunks);
-            one.join(seam);
+            one.merge_small_chunk(seam);
             self.groups.remove(at);
         }
     }
 
     /// Splits the chunk that contains `row`, and then its group, if they are too large. `end` is the collection's upper bound.
-    fn cut(
+    fn split_oversized_chunk(
         &mut self,
         row_source: &mut impl RowSource,
         row: &[u8],
         end: Bytes,
     ) -> Result<(), Fault> {
-        let ((at, chunk), end) = (self.at(row), self.rest.clone().unwrap_or(end));
+        let ((at, chunk), end) = (self.locate_chunk(row), self.rest.clone().unwrap_or(end));
         let next = self
             .groups
             .get(at + 1)
@@ -374,7 +389,10 @@ impl Chunks {
         let Some(group) = self.groups.get_mut(at) else {
             return Ok(());
         };
-        let Some(Chunk { first, .. }) = group.chunks.get(chunk).filter(|chunk| chunk.rows > MOST)
+        let Some(Chunk { first, .. }) = group
+            .chunks
+            .get(chunk)
+            .filter(|chunk| chunk.rows > MAX_CHUNK_ROWS)
         else {
             return Ok(());
         };
@@ -382,10 +400,11 @@ impl Chunks {
             .chunks
             .get(chunk + 1)
             .map_or(next, |next| next.first.clone());
-        let (pieces, _) = counted(row_source, first, &next, u64::MAX)?;
+        let (pieces, _) = build_chunks(row_source, first, &next, u64::MAX)?;
         group.chunks.splice(chunk..=chunk, pieces);
-        if group.chunks.len() > GROUP {
-            let upper: Vec<Group> = Group::all_of(&group.chunks.split_off(GROUP / 2)).collect();
+        if group.chunks.len() > MAX_GROUP_CHUNKS {
+            let upper: Vec<Group> =
+                Group::pack_chunks(&group.chunks.split_off(MAX_GROUP_CHUNKS / 2)).collect();
             group.rows -= upper.iter().map(|group| group.rows).sum::<u64>();
             self.groups.splice(at + 1..at + 1, upper);
         }
@@ -394,7 +413,7 @@ impl Chunks {
 }
 
 /// Returns whether rank `left` falls within the next `rows` rows. If not, subtracts them from `left`.
-fn passes(left: &mut u64, rows: u64) -> bool {
+fn contains_rank_or_skip(left: &mut u64, rows: u64) -> bool {
     let has = *left < rows;
     *left -= if has { 0 } else { rows };
     has
@@ -402,7 +421,7 @@ fn passes(left: &mut u64, rows: u64) -> bool {
 
 /// Builds the rank index's chunks (first row key and row count) for the first `most` rows of `[from, to)`. Chunks are filled only
 /// halfway, leaving room for insertions. Also returns the first row that was not counted, if any.
-fn counted(
+fn build_chunks(
     row_source: &mut impl RowSource,
     from: &Bytes,
     to: &Bytes,
@@ -416,14 +435,14 @@ fn counted(
     let mut chunks = vec![chunk(from, 0)];
     let mut left = most;
     let mut rest = None;
-    walk(row_source, from, to, |row| {
+    scan_elements(row_source, from, to, |row| {
         if left == 0 {
             rest = Some(Bytes::copy_from_slice(row));
             return ControlFlow::Break(());
         }
         left -= 1;
         match chunks.last_mut() {
-            Some(last) if last.rows < MOST / 2 => last.rows += 1,
+            Some(last) if last.rows < MAX_CHUNK_ROWS / 2 => last.rows += 1,
             _ => chunks.push(chunk(row, 1)),
         }
         ControlFlow::Continue(())

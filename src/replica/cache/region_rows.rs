@@ -10,12 +10,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::ranges::Scan;
-use super::ranks::LARGE;
+use super::ranks::MAX_SCANNED_ROWS;
 use super::row_cache::{RowCache, read_stored, unpack, without_hidden};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
-use crate::causality::text::Paged;
+use crate::causality::text::PagedText;
 use crate::causality::{Cell, Clock, KeySummary, Text};
 use crate::memory::Budget;
 use crate::model::compact::CompactLimits;
@@ -52,15 +52,15 @@ impl<'a> RegionRows<'a> {
     }
 
     /// Returns a row's latest submitted state, including versions that range tombstones hide.
-    pub(crate) fn with_hidden(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
-        let Some(kin) = RowKey::kin(row) else {
+    pub(crate) fn read_including_hidden(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
+        let Some(kin) = RowKey::collection_prefix(row) else {
             return Ok(Arc::default());
         };
         let head = self.cache.head(self.store, kin)?;
         if RowKey::is_head(row) {
             Ok(head)
-        } else if head.is_ended() || self.state.clear.is_some() {
-            unpack(&self.uncached(row)?)
+        } else if head.needs_collection_cleanup() || self.state.clear.is_some() {
+            unpack(&self.read_uncached(row)?)
         } else {
             self.element(row)
         }
@@ -68,11 +68,14 @@ impl<'a> RegionRows<'a> {
 
     /// Returns a row other than a head row, omitting versions that its key's range tombstones hide.
     fn element(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
-        let Some(kin) = RowKey::kin(row) else {
+        let Some(kin) = RowKey::collection_prefix(row) else {
             return Ok(Arc::default());
         };
         let shown = |head: &Cell, stored: &[u8]| {
-            Ok(without_hidden(unpack(stored)?, head.hides().as_deref()))
+            Ok(without_hidden(
+                unpack(stored)?,
+                head.hidden_dots().as_deref(),
+            ))
         };
         let cached = self.cache.read_rows(kin, |head, rows| {
             Some(shown(head, rows.get(&row[kin.len() - 1..])?))
@@ -86,27 +89,27 @@ impl<'a> RegionRows<'a> {
             return Ok(Arc::default());
         }
         self.cache.count_miss();
-        let stored = self.uncached(row)?;
+        let stored = self.read_uncached(row)?;
         self.cache.put_element(row, &stored);
         shown(&head, &stored)
     }
 
-    fn uncached(&self, row: &[u8]) -> Result<Bytes, Fault> {
+    fn read_uncached(&self, row: &[u8]) -> Result<Bytes, Fault> {
         let pending = self
             .state
             .pending
             .borrow_mut()
-            .get(row, self.cache.latest());
+            .get(row, self.cache.latest_readable_ticket());
         pending.map_or_else(|| read_stored(self.store, row), Ok)
     }
 
     #[inline]
-    fn spend(&self, rows: usize) -> Result<(), Fault> {
-        self.state.effort.spend(rows, self.long_work)
+    fn charge_rows(&self, rows: usize) -> Result<(), Fault> {
+        self.state.effort.charge_rows(rows, self.long_work)
     }
 
-    fn spent_on(&self, page: Result<RowPage, Fault>) -> Result<RowPage, Fault> {
-        page.and_then(|page| self.spend(page.0.len()).map(|()| page))
+    fn charge_page(&self, page: Result<RowPage, Fault>) -> Result<RowPage, Fault> {
+        page.and_then(|page| self.charge_rows(page.0.len()).map(|()| page))
     }
 }
 
@@ -117,15 +120,15 @@ impl ReadText for RegionRows<'_> {
 }
 
 impl RowSource for RegionRows<'_> {
-    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.spend(1)?;
-        self.state.check_fence(row)?;
+    fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        self.charge_rows(1)?;
+        self.state.check_reservation(row)?;
         let clear = self.state.clear.as_ref();
         if !RowKey::is_head(row) {
             return Ok(without_hidden(self.element(row)?, clear));
         }
         let cell = without_hidden(self.cache.head(self.store, row)?, clear);
-        if self.is_doubtful(&cell) {
+        if self.has_stale_summary(&cell) {
             self.with_current_summary(row, cell)
         } else {
             Ok(cell)
@@ -134,51 +137,55 @@ impl RowSource for RegionRows<'_> {
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         let page = self.page(Scan::new(from, to, false), limit);
-        self.spent_on(page)
+        self.charge_page(page)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         let page = self.page(Scan::new(from, to, true), limit);
-        self.spent_on(page)
+        self.charge_page(page)
     }
 
-    fn outermost(&mut self, kin: &[u8], last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        self.spend(1)?;
-        self.cached_end(kin, last)
+    fn cached_end_row(
+        &mut self,
+        kin: &[u8],
+        last: bool,
+    ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
+        self.charge_rows(1)?;
+        self.end_row_from_cache(kin, last)
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
         let state = self.state;
-        if self.is_large(row)? {
+        if self.uses_rank_counts(row)? {
             state.ranks.borrow_mut().rank(self, row)
         } else {
-            rank::walked(self, row)
+            rank::rank_by_scan(self, row)
         }
     }
 
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         let state = self.state;
-        if self.is_large(kin)? {
+        if self.uses_rank_counts(kin)? {
             state.ranks.borrow_mut().at_rank(self, kin, rank)
         } else {
-            rank::found(self, kin, rank)
+            rank::row_at_rank_by_scan(self, kin, rank)
         }
     }
 
     fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.scrolled(Scan::new(from, to, false))
+        self.scroll_range(Scan::new(from, to, false))
     }
 
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.scrolled(Scan::new(from, to, true))
+        self.scroll_range(Scan::new(from, to, true))
     }
 
-    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
-        self.spend(1 + range.len() / ROW_BYTES)?;
+    fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
+        self.charge_rows(1 + range.len() / ROW_BYTES)?;
         self.pages.read(paged, range)
     }
 
-    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
+    fn open_pages(&mut self, paged: &PagedText) -> Result<Text, Fault> {
         self.pages.open(paged)
     }
 
@@ -194,12 +201,12 @@ impl RowSource for RegionRows<'_> {
         self.state.clock.clone()
     }
 
-    fn chance(&mut self) -> u64 {
-        self.cache.chance()
+    fn next_random(&mut self) -> u64 {
+        self.cache.next_random()
     }
 
     fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
-        self.cache.access_stats().of(db, key, now)
+        self.cache.access_stats().usage_of(db, key, now)
     }
 
     fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
@@ -222,17 +229,19 @@ impl RowSource for RegionRows<'_> {
 impl RegionRows<'_> {
     /// Returns whether this row's collection is large enough to look up ranks in cached row counts instead of scanning it. Always
     /// false after a failed commit, because the counts may include rows that were never stored.
-    fn is_large(&mut self, row: &Bytes) -> Result<bool, Fault> {
-        let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::split(row)) else {
+    fn uses_rank_counts(&mut self, row: &Bytes) -> Result<bool, Fault> {
+        let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::tag_and_element(row)) else {
             return Ok(false);
         };
-        let head = self.head(&head)?;
-        let part = tag.kind().and_then(|kind| head.summary()?.part(kind));
-        Ok(part.is_some_and(|part| part.count > LARGE) && !self.cache.has_failed())
+        let head = self.read_row(&head)?;
+        let part = tag
+            .kind()
+            .and_then(|kind| head.summary()?.kind_summary(kind));
+        Ok(part.is_some_and(|part| part.count > MAX_SCANNED_ROWS) && !self.cache.has_failed())
     }
 
     /// Returns whether a key's summary was computed before the region's current range tombstone, and so may count deleted rows.
-    fn is_doubtful(&self, head: &Cell) -> bool {
+    fn has_stale_summary(&self, head: &Cell) -> bool {
         self.state.clear.is_some()
             && head
                 .summary()
@@ -247,14 +256,14 @@ impl RegionRows<'_> {
         let mut sound = if summary
             .parts
             .iter()
-            .all(|part| part.lies_within(clear, &self.state.clock))
+            .all(|part| part.is_covered_by(clear, &self.state.clock))
         {
             KeySummary {
                 parts: Default::default(),
                 ..summary.clone()
             }
         } else {
-            self.recount(row, &head, &head, &[])?
+            self.recompute_summary(row, &head, &head, &[])?
         };
         sound.under = self.state.under;
         Arc::make_mut(&mut head).set_summary(Some(Box::new(sound)));
@@ -263,18 +272,19 @@ impl RegionRows<'_> {
 
     /// Recomputes a key's summary by scanning its rows. The result includes the change being applied, which turns the head row
     /// from `before` into `after` and modifies the `touched` rows.
-    pub(crate) fn recount(
+    pub(crate) fn recompute_summary(
         &self,
         row: &Bytes,
         before: &Cell,
         after: &Cell,
         touched: &[TouchedRow],
     ) -> Result<KeySummary, Fault> {
-        let fresh = summarize::fresh_clears(before, after).fold(Clock::new(), |mut all, clear| {
-            all.join(clear);
-            all
-        });
-        let mut summary = summarize::recount(before, after);
+        let fresh =
+            summarize::added_tombstones(before, after).fold(Clock::new(), |mut all, clear| {
+                all.join(clear);
+                all
+            });
+        let mut summary = summarize::begin_recount(before, after);
         let mut count = |row: &[u8], cell: &Arc<Cell>| {
             let left = without_hidden(cell.clone(), Some(&fresh));
             summarize::count_row(&mut summary, row, &left, |row, cell| {
@@ -282,13 +292,14 @@ impl RegionRows<'_> {
             });
         };
         let mut from = RowKey::element(row, Kind::Hash.tag(), b"");
-        let end = RowKey::after_key(row);
+        let end = RowKey::key_upper_bound(row);
         // Collect the changed row keys in a set for fast lookup. A change may touch every row of the key, so a linear search
         // would take quadratic time.
         let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
         loop {
-            let (rows, next) = self.stored(&Scan::new(&from, &end, false), RECOUNTED_AT_ONCE)?;
-            let page = self.shown(before, rows)?;
+            let (rows, next) =
+                self.read_stored_range(&Scan::new(&from, &end, false), RECOUNT_BATCH_ROWS)?;
+            let page = self.decode_visible(before, rows)?;
             page.iter()
                 .filter(|(row, _)| !changes.contains(row))
                 .for_each(|(row, cell)| count(row, cell));
@@ -305,4 +316,4 @@ impl RegionRows<'_> {
 }
 
 /// The number of rows read per batch when a key's summary is recomputed.
-const RECOUNTED_AT_ONCE: usize = 1_000;
+const RECOUNT_BATCH_ROWS: usize = 1_000;

@@ -30,7 +30,7 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::access_stats::AccessStats;
 use super::elements::CachedRows;
-use super::row_table::{CachedKey, RowTable, Uncommitted};
+use super::row_table::{CachedKey, RowTable, UncommittedTickets};
 use crate::base::codec::Reader;
 use crate::base::lanes::Lanes;
 use crate::base::scratch;
@@ -49,7 +49,7 @@ pub(crate) struct RowCache {
     /// The size limit in bytes.
     capacity: AtomicU64,
     weight: AtomicU64,
-    hand: Mutex<Hand>,
+    hand: Mutex<EvictionHand>,
     /// The rows of deleted large collections. They are freed in the background to avoid delaying commands.
     garbage: Mutex<Vec<CachedRows>>,
     hits: Lanes<AtomicU64>,
@@ -74,11 +74,11 @@ struct Shard {
 }
 
 /// The number of deleted rows that a shard keeps cached as absent, because keys such as locks are soon written again.
-const REMOVED_KEPT: usize = 32;
+const MAX_DELETED_PER_SHARD: usize = 32;
 
-/// The position of the CLOCK eviction hand. It visits [`STEPS`] slots of one shard, then moves to the next shard.
+/// The position of the CLOCK eviction hand. It visits [`EVICTION_STEPS_PER_SHARD`] slots of one shard, then moves to the next shard.
 #[derive(Default)]
-struct Hand {
+struct EvictionHand {
     steps: usize,
     /// The last committed ticket at the time when cache eviction last found nothing to evict. Uncommitted head rows cannot be
     /// evicted, so eviction pauses until the next commit.
@@ -96,25 +96,25 @@ pub(crate) struct NewHead<'a> {
     pub(crate) starts_empty: bool,
 }
 
-const STEPS: usize = 16;
+const EVICTION_STEPS_PER_SHARD: usize = 16;
 /// A head row longer than this is cached decoded, so that reads share its value instead of copying it.
-const PACKED_BYTES: usize = 1024;
+const MAX_PACKED_HEAD_BYTES: usize = 1024;
 /// Deleted collections larger than this are freed in the background.
-const GARBAGE_BYTES: usize = 1 << 20;
+const MAX_INLINE_FREE_BYTES: usize = 1 << 20;
 /// The number of rows that are prefetched together.
-pub(crate) const AT_ONCE: usize = 16;
+pub(crate) const PREFETCH_BATCH_ROWS: usize = 16;
 
 /// The maximum number of shards, well above the number of worker threads.
-const SHARDS: usize = 64;
+const MAX_SHARDS: usize = 64;
 
 /// The minimum size of a shard in bytes.
-const SHARD_BYTES: u64 = 256 << 10;
+const MIN_SHARD_BYTES: u64 = 256 << 10;
 
 impl RowCache {
     /// Creates a cache of about `bytes` bytes. It initially treats uncached keys as absent, so the caller must load all stored
     /// keys with [`RowCache::warm`] before the first read.
     pub(crate) fn new(bytes: u64, committer: Committer, seed: u64) -> Self {
-        let count = ((bytes / SHARD_BYTES) as usize).clamp(1, SHARDS);
+        let count = ((bytes / MIN_SHARD_BYTES) as usize).clamp(1, MAX_SHARDS);
         let count = count.next_power_of_two();
         let shard = |_| Shard {
             rows: RwLock::new(RowTable::new()),
@@ -169,7 +169,7 @@ impl RowCache {
     }
 
     /// Returns a pseudo-random number.
-    pub(crate) fn chance(&self) -> u64 {
+    pub(crate) fn next_random(&self) -> u64 {
         let drawn = self.draws.fetch_add(1, Ordering::Relaxed);
         xxh3_128_with_seed(&drawn.to_be_bytes(), self.seed) as u64
     }
@@ -178,7 +178,7 @@ impl RowCache {
     /// key.
     pub(in crate::replica) fn warm(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
-        if !self.shard(hash).rows.read().has_lost() {
+        if !self.shard(hash).rows.read().has_evicted() {
             self.put_head(
                 NewHead {
                     hash,
@@ -199,12 +199,12 @@ impl RowCache {
             stored,
             starts_empty,
         } = head;
-        let is_packed = cell.summary().is_none() && stored.len() <= PACKED_BYTES;
+        let is_packed = cell.summary().is_none() && stored.len() <= MAX_PACKED_HEAD_BYTES;
         let starts_empty = starts_empty || cell.summary().is_none();
         if !is_packed
             && cell
                 .texts()
-                .any(|it| it.large().is_none() && it.weight() <= PACKED_BYTES)
+                .any(|it| it.large().is_none() && it.approx_bytes() <= MAX_PACKED_HEAD_BYTES)
         {
             // Copy the cell: it may point into a scratch buffer, and would keep that whole buffer alive.
             cell = decode_shared(Bytes::copy_from_slice(stored)).unwrap_or(cell);
@@ -221,9 +221,9 @@ impl RowCache {
                 former = std::mem::replace(key, CachedKey::Decoded(decoded));
             }
         };
-        self.change(self.shard(hash), |table| table.put(hash, ticket, put));
+        self.modify_shard(self.shard(hash), |table| table.put(hash, ticket, put));
         if let CachedKey::Decoded(decoded) = former
-            && decoded.1.weight() > GARBAGE_BYTES
+            && decoded.1.memory_bytes() > MAX_INLINE_FREE_BYTES
         {
             self.garbage.lock().push(decoded.1);
         }
@@ -231,12 +231,12 @@ impl RowCache {
         if stored.is_empty() && ticket > Ticket(0) {
             self.note_removed(hash, ticket);
         }
-        self.make_room();
+        self.evict_to_capacity();
     }
 
     /// Caches an encoded row other than a head row. An empty `stored` means that the row is absent.
     pub(in crate::replica) fn put_element(&self, row: &[u8], stored: &[u8]) {
-        if let Some(kin) = RowKey::kin(row) {
+        if let Some(kin) = RowKey::collection_prefix(row) {
             self.change_rows(kin, |rows| rows.put(&row[kin.len() - 1..], stored));
         }
     }
@@ -244,8 +244,8 @@ impl RowCache {
     /// Changes the cached rows of a key, if it is cached.
     pub(super) fn change_rows(&self, kin: &[u8], change: impl FnOnce(&mut CachedRows)) {
         let hash = self.hash(kin);
-        self.change(self.shard(hash), |table| table.change_rows(hash, change));
-        self.make_room();
+        self.modify_shard(self.shard(hash), |table| table.change_rows(hash, change));
+        self.evict_to_capacity();
     }
 
     /// Calls `read` with a key's cached head row and elements. Returns `None` after a failed commit, because the cache may then
@@ -263,13 +263,13 @@ impl RowCache {
     }
 
     #[inline]
-    fn change(&self, shard: &Shard, change: impl FnOnce(&mut RowTable)) {
+    fn modify_shard(&self, shard: &Shard, change: impl FnOnce(&mut RowTable)) {
         let mut table = shard.rows.write();
-        let before = table.weight();
+        let before = table.memory_bytes();
         change(&mut table);
-        if table.weight() != before {
+        if table.memory_bytes() != before {
             self.weight
-                .fetch_add(table.weight().wrapping_sub(before), Ordering::Relaxed);
+                .fetch_add(table.memory_bytes().wrapping_sub(before), Ordering::Relaxed);
         }
     }
 
@@ -279,23 +279,25 @@ impl RowCache {
         let shard = self.shard(hash);
         let mut removed = shard.removed.lock();
         removed.push_back((hash, ticket));
-        while removed.len() > REMOVED_KEPT
+        while removed.len() > MAX_DELETED_PER_SHARD
             && let Some(&(hash, ticket)) = removed.front()
             && ticket <= self.committer.committed()
         {
             removed.pop_front();
             // Check the entry again: the key may since have been written and deleted once more.
-            self.change(shard, |table| table.remove_absent(hash, self.uncommitted()));
+            self.modify_shard(shard, |table| {
+                table.remove_absent(hash, self.uncommitted_tickets())
+            });
         }
-        if removed.capacity() > 8 * removed.len().max(REMOVED_KEPT) {
+        if removed.capacity() > 8 * removed.len().max(MAX_DELETED_PER_SHARD) {
             removed.shrink_to_fit();
         }
     }
 
     /// Returns the tickets of writes that are queued but not yet committed. Call it while holding a cache shard's lock, so that
     /// the shard cannot gain a row with a later ticket.
-    fn uncommitted(&self) -> Uncommitted {
-        Uncommitted {
+    fn uncommitted_tickets(&self) -> UncommittedTickets {
+        UncommittedTickets {
             committed: self.committer.committed(),
             last: self.committer.last(),
         }
@@ -303,27 +305,27 @@ impl RowCache {
 
     /// Evicts entries until the cache is within its capacity, or holds only uncommitted rows.
     #[inline]
-    fn make_room(&self) {
-        if self.weight() > self.capacity() {
+    fn evict_to_capacity(&self) {
+        if self.memory_bytes() > self.capacity() {
             self.evict(&mut self.hand.lock());
         }
     }
 
-    fn evict(&self, hand: &mut Hand) {
+    fn evict(&self, hand: &mut EvictionHand) {
         let committed = self.committer.committed();
         let (mut in_vain, mut round) = (0, 0);
-        while self.weight() > self.capacity() && hand.stuck_at != Some(committed) {
-            let turn = hand.steps / STEPS;
-            self.change(&self.shards[turn % self.shards.len()], |table| {
-                let (uncommitted, weight) = (self.uncommitted(), table.weight());
-                round = round.max(table.round() * self.shards.len());
-                while hand.steps / STEPS == turn
-                    && table.weight() >= weight
+        while self.memory_bytes() > self.capacity() && hand.stuck_at != Some(committed) {
+            let turn = hand.steps / EVICTION_STEPS_PER_SHARD;
+            self.modify_shard(&self.shards[turn % self.shards.len()], |table| {
+                let (uncommitted, weight) = (self.uncommitted_tickets(), table.memory_bytes());
+                round = round.max(table.eviction_cycle_steps() * self.shards.len());
+                while hand.steps / EVICTION_STEPS_PER_SHARD == turn
+                    && table.memory_bytes() >= weight
                     && table.evict_next(uncommitted)
                 {
                     (hand.steps, in_vain) = (hand.steps.wrapping_add(1), in_vain + 1);
                 }
-                if table.weight() < weight {
+                if table.memory_bytes() < weight {
                     in_vain = 0;
                 }
             });
@@ -343,7 +345,7 @@ impl RowCache {
     /// Prefetches head rows into the processor's cache, interleaved so that their memory loads overlap.
     /// Waits for no lock.
     pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = u128>) {
-        let mut shards = SmallVec::<[_; AT_ONCE]>::new();
+        let mut shards = SmallVec::<[_; PREFETCH_BATCH_ROWS]>::new();
         for hash in hashes {
             if let Some(shard) = self.shard(hash).rows.try_read() {
                 shards.push((hash, shard));
@@ -351,7 +353,7 @@ impl RowCache {
         }
         // Read each entry to bring it into the CPU cache. Combine the values with XOR instead of branching on them, since a
         // mispredicted branch would cancel the following memory loads.
-        let places = shards.iter().map(|(hash, shard)| shard.touch(*hash));
+        let places = shards.iter().map(|(hash, shard)| shard.prefetch(*hash));
         black_box(places.fold(0, |seen, place| seen ^ place));
         let rows = shards
             .iter()
@@ -359,7 +361,7 @@ impl RowCache {
                 CachedKey::Packed(row) => Some(usize::from(
                     row.first()? ^ row.get(row.len() / 2)? ^ row.last()?,
                 )),
-                CachedKey::Decoded(key) => Some(key.0.touch()),
+                CachedKey::Decoded(key) => Some(key.0.prefetch()),
             });
         black_box(rows.fold(0, |seen, row| seen ^ row));
     }
@@ -380,23 +382,23 @@ impl RowCache {
         &self.shards[(hash >> 96) as usize & (self.shards.len() - 1)]
     }
 
-    /// Returns the hash under which a key is cached, given its head row or the [key and tag prefix](RowKey::kin) of any of its
+    /// Returns the hash under which a key is cached, given its head row or the [key and tag prefix](RowKey::collection_prefix) of any of its
     /// rows.
     pub(crate) fn hash(&self, kin: &[u8]) -> u128 {
         xxh3_128_with_seed(kin.split_last().map_or(kin, |(_, key)| key), self.seed)
     }
 
     /// Returns the estimated memory usage in bytes.
-    pub(crate) fn weight(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         self.weight.load(Ordering::Relaxed)
     }
 
     /// Sets the capacity in bytes, evicting entries if necessary.
     pub(crate) fn resize(&self, bytes: u64) {
         // Shrink in small steps and release the eviction lock after each, so that commands that need the lock are not stalled.
-        let mut step = self.weight();
+        let mut step = self.memory_bytes();
         loop {
-            step = step.saturating_sub(SHARD_BYTES).max(bytes);
+            step = step.saturating_sub(MIN_SHARD_BYTES).max(bytes);
             let mut hand = self.hand.lock();
             self.capacity.store(step, Ordering::Relaxed);
             self.evict(&mut hand);
@@ -430,7 +432,7 @@ impl RowCache {
     }
 
     /// Returns the ticket of the latest write that reads may see.
-    pub(super) fn latest(&self) -> Ticket {
+    pub(super) fn latest_readable_ticket(&self) -> Ticket {
         if self.has_failed() {
             self.committer.committed()
         } else {
@@ -445,10 +447,12 @@ impl RowCache {
         let hash = self.hash(kin);
         let table = self.shard(hash).rows.read();
         let cell = match table.get(hash) {
-            Some(_) if self.has_failed() && !table.is_stored(hash, self.uncommitted()) => None,
+            Some(_) if self.has_failed() && !table.is_stored(hash, self.uncommitted_tickets()) => {
+                None
+            }
             Some(CachedKey::Packed(stored)) => Some(unpack(stored)?),
             Some(CachedKey::Decoded(key)) => Some(key.0.clone()),
-            None => (!table.has_lost() && !self.is_cold()).then(Arc::default),
+            None => (!table.has_evicted() && !self.is_cold()).then(Arc::default),
         };
         drop(table);
         let Some(cell) = cell else {
@@ -544,7 +548,7 @@ mod tests {
     }
 
     fn is_complete(cache: &RowCache) -> bool {
-        !cache.shards.iter().any(|it| it.rows.read().has_lost())
+        !cache.shards.iter().any(|it| it.rows.read().has_evicted())
     }
 
     fn cell(counter: u64) -> Arc<Cell> {
@@ -595,7 +599,7 @@ mod tests {
         assert!(is_complete(&cache));
         (0..20_000).for_each(|n| put(&cache, n, cell(n), Ticket(0)));
         assert!(!is_complete(&cache));
-        assert!(cache.weight() <= 1 << 20);
+        assert!(cache.memory_bytes() <= 1 << 20);
     }
 
     #[test]

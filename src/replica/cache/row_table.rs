@@ -10,15 +10,15 @@ use super::elements::CachedRows;
 use crate::causality::{Cell, KeySummary, Version};
 use crate::storage::Ticket;
 
-const LEAST_PLACES: usize = 16;
+const MIN_SLOTS: usize = 16;
 /// The stride of the eviction hand. Evicting in slot order would empty one part of the table and leave long probe sequences in
 /// the rest. It is prime, so the hand reaches every slot.
-const STRIDE: usize = 2_654_435_761;
+const EVICTION_STRIDE: usize = 2_654_435_761;
 
 /// The bits of a slot's `mark`: occupied, used since the eviction hand last passed, and the low bits of the commit ticket.
-const TAKEN: u32 = 1 << 31;
-const USED: u32 = 1 << 30;
-const TICKET: u32 = USED - 1;
+const OCCUPIED_BIT: u32 = 1 << 31;
+const USED_BIT: u32 = 1 << 30;
+const TICKET_MASK: u32 = USED_BIT - 1;
 
 #[derive(Debug)]
 pub(super) enum CachedKey {
@@ -40,7 +40,7 @@ impl CachedKey {
     }
 
     /// Returns the memory usage in bytes, including two table slots and an average allocator overhead of one eighth.
-    fn weight(&self) -> u64 {
+    fn memory_bytes(&self) -> u64 {
         let bytes = match self {
             CachedKey::Packed(stored) => stored.len(),
             CachedKey::Decoded(key) => {
@@ -48,16 +48,16 @@ impl CachedKey {
                 let versions = head.versions().iter();
                 let versions = versions.map(|it| size_of::<Version>() + it.payload.data_len());
                 let summary = head.summary().map_or(0, |_| size_of::<KeySummary>());
-                size_of::<Cell>() + versions.sum::<usize>() + summary + rows.weight()
+                size_of::<Cell>() + versions.sum::<usize>() + summary + rows.memory_bytes()
             }
         };
-        (bytes + bytes / 8 + 2 * size_of::<Place>()) as u64
+        (bytes + bytes / 8 + 2 * size_of::<TableSlot>()) as u64
     }
 }
 
 /// The tickets of writes that are not stored yet: after `committed`, up to and including `last`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Uncommitted {
+pub(super) struct UncommittedTickets {
     pub(crate) committed: Ticket,
     pub(crate) last: Ticket,
 }
@@ -66,7 +66,7 @@ pub(super) struct Uncommitted {
 #[derive(Debug)]
 pub(super) struct RowTable {
     /// The slots. At least one is always free.
-    places: Box<[Place]>,
+    places: Box<[TableSlot]>,
     len: usize,
     weight: u64,
     hand: usize,
@@ -76,26 +76,26 @@ pub(super) struct RowTable {
 
 #[derive(Debug, Default)]
 #[repr(align(32))]
-struct Place {
+struct TableSlot {
     low: u64,
     high: u32,
     mark: AtomicU32,
     key: CachedKey,
 }
 
-impl Place {
-    fn has(&self, bit: u32) -> bool {
+impl TableSlot {
+    fn has_flag(&self, bit: u32) -> bool {
         self.mark.load(Ordering::Relaxed) & bit != 0
     }
 
     /// Returns whether the entry is committed. Only the low bits of its ticket are kept, so a very old entry may briefly appear
     /// uncommitted.
-    fn is_stored(&self, Uncommitted { committed, last }: Uncommitted) -> bool {
+    fn is_stored(&self, UncommittedTickets { committed, last }: UncommittedTickets) -> bool {
         let ahead = self
             .mark
             .load(Ordering::Relaxed)
             .wrapping_sub(committed.0 as u32)
-            & TICKET;
+            & TICKET_MASK;
         ahead == 0 || u64::from(ahead) > last.0.saturating_sub(committed.0)
     }
 }
@@ -103,7 +103,7 @@ impl Place {
 impl RowTable {
     pub(crate) fn new() -> RowTable {
         RowTable {
-            places: places(LEAST_PLACES),
+            places: empty_slots(MIN_SLOTS),
             len: 0,
             weight: 0,
             hand: 0,
@@ -112,24 +112,24 @@ impl RowTable {
     }
 
     /// Returns the estimated memory usage in bytes.
-    pub(crate) fn weight(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         self.weight
     }
 
     /// Returns the number of steps in a full cycle of the eviction hand.
-    pub(crate) fn round(&self) -> usize {
+    pub(crate) fn eviction_cycle_steps(&self) -> usize {
         self.places.len()
     }
 
     /// Returns whether a key that exists in the store was ever evicted from this table. If so, a cache miss does not prove that a
     /// key is absent.
-    pub(crate) fn has_lost(&self) -> bool {
+    pub(crate) fn has_evicted(&self) -> bool {
         self.has_lost
     }
 
     /// Prefetches the slot for a hash.
-    pub(crate) fn touch(&self, hash: u128) -> u64 {
-        self.places[self.home(hash as u64)].low
+    pub(crate) fn prefetch(&self, hash: u128) -> u64 {
+        self.places[self.home_slot(hash as u64)].low
     }
 
     /// Looks up a key without marking it as used. An uncached key appears absent.
@@ -141,14 +141,14 @@ impl RowTable {
     pub(crate) fn get(&self, hash: u128) -> Option<&CachedKey> {
         let place = &self.places[self.find(hash)];
         let mark = place.mark.load(Ordering::Relaxed);
-        if mark & (TAKEN | USED) == TAKEN {
-            place.mark.store(mark | USED, Ordering::Relaxed);
+        if mark & (OCCUPIED_BIT | USED_BIT) == OCCUPIED_BIT {
+            place.mark.store(mark | USED_BIT, Ordering::Relaxed);
         }
-        (mark & TAKEN != 0).then_some(&place.key)
+        (mark & OCCUPIED_BIT != 0).then_some(&place.key)
     }
 
     /// Returns whether the cached head row is committed.
-    pub(crate) fn is_stored(&self, hash: u128, uncommitted: Uncommitted) -> bool {
+    pub(crate) fn is_stored(&self, hash: u128, uncommitted: UncommittedTickets) -> bool {
         self.places[self.find(hash)].is_stored(uncommitted)
     }
 
@@ -159,17 +159,17 @@ impl RowTable {
         let place = &mut self.places[self.find(hash)];
         // Do not mark a new entry as recently used. A scan over many keys then evicts its own entries rather than frequently used
         // ones.
-        let used = if place.has(TAKEN) {
-            self.weight -= place.key.weight();
-            USED
+        let used = if place.has_flag(OCCUPIED_BIT) {
+            self.weight -= place.key.memory_bytes();
+            USED_BIT
         } else {
             self.len += 1;
             0
         };
         (place.low, place.high) = (hash as u64, (hash >> 64) as u32);
-        *place.mark.get_mut() = TAKEN | used | (ticket.0 as u32 & TICKET);
+        *place.mark.get_mut() = OCCUPIED_BIT | used | (ticket.0 as u32 & TICKET_MASK);
         change(&mut place.key);
-        self.weight += place.key.weight();
+        self.weight += place.key.memory_bytes();
         if self.len * 4 > self.places.len() * 3 {
             // Grow by a half and a third in turn. After doubling, the free slots would take half as much memory as short rows do.
             self.rebuild(self.places.len() + (1 << self.places.len().ilog2()) / 2);
@@ -187,41 +187,44 @@ impl RowTable {
         change: impl FnOnce(&mut CachedRows) -> T,
     ) -> Option<T> {
         let key = &mut self.places[at].key;
-        let before = key.weight();
+        let before = key.memory_bytes();
         let CachedKey::Decoded(decoded) = key else {
             return None;
         };
         let result = change(&mut decoded.1);
-        self.weight = self.weight + key.weight() - before;
+        self.weight = self.weight + key.memory_bytes() - before;
         Some(result)
     }
 
     /// Removes the entry of a deleted key, if the deletion is committed.
-    pub(crate) fn remove_absent(&mut self, hash: u128, uncommitted: Uncommitted) {
+    pub(crate) fn remove_absent(&mut self, hash: u128, uncommitted: UncommittedTickets) {
         let at = self.find(hash);
         let place = &self.places[at];
-        if place.has(TAKEN) && place.key.is_absent() && place.is_stored(uncommitted) {
+        if place.has_flag(OCCUPIED_BIT) && place.key.is_absent() && place.is_stored(uncommitted) {
             self.remove(at);
         }
     }
 
     /// Evicts the entry under the CLOCK hand, unless it was recently used or is uncommitted. Returns whether the hand advanced; a
     /// large collection takes one call per block of rows.
-    pub(crate) fn evict_next(&mut self, uncommitted: Uncommitted) -> bool {
+    pub(crate) fn evict_next(&mut self, uncommitted: UncommittedTickets) -> bool {
         let at = self.hand % self.places.len();
-        let step = |rows: &mut CachedRows| (!rows.is_one_piece()).then(|| rows.evict_next());
+        let step = |rows: &mut CachedRows| (!rows.is_single_block()).then(|| rows.evict_next());
         let has_more_pieces = self.change_rows_at(at, step).flatten();
         if has_more_pieces == Some(true) {
             return false;
         }
         let place = &mut self.places[at];
-        if place.has(USED) {
-            *place.mark.get_mut() &= !USED;
-        } else if place.has(TAKEN) && has_more_pieces.is_none() && place.is_stored(uncommitted) {
+        if place.has_flag(USED_BIT) {
+            *place.mark.get_mut() &= !USED_BIT;
+        } else if place.has_flag(OCCUPIED_BIT)
+            && has_more_pieces.is_none()
+            && place.is_stored(uncommitted)
+        {
             self.has_lost |= !place.key.is_absent();
             self.remove(at);
         }
-        self.hand = at + STRIDE;
+        self.hand = at + EVICTION_STRIDE;
         true
     }
 
@@ -235,24 +238,27 @@ impl RowTable {
                 to + count - from
             }
         };
-        self.weight -= std::mem::take(&mut self.places[free]).key.weight();
+        self.weight -= std::mem::take(&mut self.places[free]).key.memory_bytes();
         self.len -= 1;
-        let mut at = self.next(free);
-        while self.places[at].has(TAKEN) {
-            if distance(self.home(self.places[at].low), at) >= distance(free, at) {
+        let mut at = self.next_slot(free);
+        while self.places[at].has_flag(OCCUPIED_BIT) {
+            if distance(self.home_slot(self.places[at].low), at) >= distance(free, at) {
                 self.places.swap(free, at);
                 free = at;
             }
-            at = self.next(at);
+            at = self.next_slot(at);
         }
-        if self.len * 8 < self.places.len() && self.places.len() > LEAST_PLACES {
-            self.rebuild(LEAST_PLACES.max(count / 2));
+        if self.len * 8 < self.places.len() && self.places.len() > MIN_SLOTS {
+            self.rebuild(MIN_SLOTS.max(count / 2));
         }
     }
 
     fn rebuild(&mut self, count: usize) {
-        let former = std::mem::replace(&mut self.places, places(count));
-        for place in former.into_iter().filter(|place| place.has(TAKEN)) {
+        let former = std::mem::replace(&mut self.places, empty_slots(count));
+        for place in former
+            .into_iter()
+            .filter(|place| place.has_flag(OCCUPIED_BIT))
+        {
             let at = self.find(u128::from(place.high) << 64 | u128::from(place.low));
             self.places[at] = place;
         }
@@ -262,20 +268,22 @@ impl RowTable {
     #[inline]
     fn find(&self, hash: u128) -> usize {
         let wanted = (hash as u64, (hash >> 64) as u32);
-        let mut at = self.home(wanted.0);
-        while self.places[at].has(TAKEN) && (self.places[at].low, self.places[at].high) != wanted {
-            at = self.next(at);
+        let mut at = self.home_slot(wanted.0);
+        while self.places[at].has_flag(OCCUPIED_BIT)
+            && (self.places[at].low, self.places[at].high) != wanted
+        {
+            at = self.next_slot(at);
         }
         at
     }
 
     #[inline]
-    fn home(&self, low: u64) -> usize {
+    fn home_slot(&self, low: u64) -> usize {
         ((u128::from(low) * self.places.len() as u128) >> 64) as usize
     }
 
     #[inline]
-    fn next(&self, at: usize) -> usize {
+    fn next_slot(&self, at: usize) -> usize {
         if at + 1 < self.places.len() {
             at + 1
         } else {
@@ -284,8 +292,8 @@ impl RowTable {
     }
 }
 
-fn places(count: usize) -> Box<[Place]> {
-    (0..count).map(|_| Place::default()).collect()
+fn empty_slots(count: usize) -> Box<[TableSlot]> {
+    (0..count).map(|_| TableSlot::default()).collect()
 }
 
 #[cfg(test)]
@@ -300,7 +308,7 @@ mod tests {
         let (mut rng, mut table) = (Rng::new(1), RowTable::new());
         for len in 1..10_000 {
             table.put(rng.next_u64().into(), Ticket(0), |_| {});
-            assert!(table.places.len() <= LEAST_PLACES.max(2 * len), "{len}");
+            assert!(table.places.len() <= MIN_SLOTS.max(2 * len), "{len}");
         }
     }
 
@@ -308,12 +316,12 @@ mod tests {
     /// tickets that overflow the bits that an entry stores of them.
     #[test]
     fn lookup_never_returns_a_stale_row_or_misses_an_uncommitted_one() {
-        assert_eq!(size_of::<Place>(), 32);
+        assert_eq!(size_of::<TableSlot>(), 32);
         for seed in 0..40 {
             let (mut rng, mut table, mut model) =
                 (Rng::new(seed), RowTable::new(), BTreeMap::new());
-            let first = Ticket(u64::from(TICKET) - seed * 30);
-            let mut queue = Uncommitted {
+            let first = Ticket(u64::from(TICKET_MASK) - seed * 30);
+            let mut queue = UncommittedTickets {
                 committed: first,
                 last: first,
             };
@@ -342,12 +350,15 @@ mod tests {
                     }
                 }
             }
-            let taken = || table.places.iter().filter(|it| it.has(TAKEN));
-            assert_eq!(table.weight, taken().map(|it| it.key.weight()).sum::<u64>());
+            let taken = || table.places.iter().filter(|it| it.has_flag(OCCUPIED_BIT));
+            assert_eq!(
+                table.weight,
+                taken().map(|it| it.key.memory_bytes()).sum::<u64>()
+            );
             assert_eq!(table.len, taken().count());
             queue.committed = queue.last;
             (0..20_000).for_each(|_| _ = table.evict_next(queue));
-            assert_eq!((table.len, table.places.len()), (0, LEAST_PLACES));
+            assert_eq!((table.len, table.places.len()), (0, MIN_SLOTS));
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::base::rng::Rng;
 
 const WAYS: usize = 8;
 /// The minimum number of buckets. The number is always a power of two.
-const LEAST_BUCKETS: usize = 1 << 13;
+const MIN_BUCKETS: usize = 1 << 13;
 /// The LFU counter of a new key.
 pub(crate) const INITIAL_COUNT: u8 = 5;
 const PERIODS: usize = 256;
@@ -45,7 +45,7 @@ pub(crate) struct UsageTable {
 impl UsageTable {
     pub(crate) fn new(counts: bool, now_ms: u64) -> UsageTable {
         UsageTable {
-            buckets: (0..LEAST_BUCKETS).map(|_| Bucket::default()).collect(),
+            buckets: (0..MIN_BUCKETS).map(|_| Bucket::default()).collect(),
             counts,
             starts: std::array::from_fn(|_| AtomicU64::new(now_ms)),
             current: AtomicU8::new(0),
@@ -57,7 +57,7 @@ impl UsageTable {
 
     /// Returns a larger copy of the table, if `keys` keys need one and `most_bytes` allows it. An entry has too few hash bits to
     /// determine its new bucket, so it is copied into every candidate.
-    pub(crate) fn grown(&self, keys: u64, most_bytes: u64) -> Option<UsageTable> {
+    pub(crate) fn grown_copy(&self, keys: u64, most_bytes: u64) -> Option<UsageTable> {
         let needed = (keys / WAYS as u64 * 3 / 2).next_power_of_two();
         let allowed = 1u64 << (most_bytes / size_of::<Bucket>() as u64).checked_ilog2()?;
         let count = usize::try_from(needed.min(allowed)).ok()?;
@@ -81,13 +81,13 @@ impl UsageTable {
     }
 
     /// Records a use of the key with this hash.
-    pub(crate) fn note(&self, hash: u64, writes: bool, log_factor: u64) {
+    pub(crate) fn record_access(&self, hash: u64, writes: bool, log_factor: u64) {
         let state = if self.counts {
             // If a key's first access is a read, start its LFU counter one below the initial count, since the key may not exist.
             // If the client then creates the key, the write raises the counter to the initial count. The failed read thus gives
             // the key no advantage over other new keys.
             let first = INITIAL_COUNT - u8::from(!writes);
-            self.state(hash).map_or(first, |count| {
+            self.counter_or_period(hash).map_or(first, |count| {
                 let odds = u64::from(count.saturating_sub(INITIAL_COUNT)) * log_factor + 1;
                 let seed = hash.wrapping_add(self.draws.mine().fetch_add(1, Relaxed));
                 count.saturating_add(u8::from(Rng::new(seed).below(odds) == 0))
@@ -107,7 +107,7 @@ impl UsageTable {
         let warmth = |entry: &&AtomicU16| match entry.load(Relaxed).to_be_bytes() {
             [0, _] => None,
             [_, count] if self.counts => Some(u64::from(count)),
-            [_, period] => Some(self.start_of(period)),
+            [_, period] => Some(self.period_start_ms(period)),
         };
         let new = u16::from_be_bytes([tag(hash), state]);
         let entry = self
@@ -126,12 +126,12 @@ impl UsageTable {
     }
 
     /// Returns a key's LFU counter or LRU period.
-    pub(crate) fn state(&self, hash: u64) -> Option<u8> {
+    pub(crate) fn counter_or_period(&self, hash: u64) -> Option<u8> {
         self.entry(hash).map(|entry| entry.load(Relaxed) as u8)
     }
 
     /// Returns the start of an LRU time period, in milliseconds since the epoch.
-    pub(crate) fn start_of(&self, period: u8) -> u64 {
+    pub(crate) fn period_start_ms(&self, period: u8) -> u64 {
         self.starts[usize::from(period)].load(Relaxed)
     }
 
@@ -149,7 +149,7 @@ impl UsageTable {
             }
         } else if !self.is_current_used.load(Relaxed) {
             start.store(now_ms, Relaxed);
-        } else if elapsed >= 10 + (self.buckets.len() / LEAST_BUCKETS) as u64 {
+        } else if elapsed >= 10 + (self.buckets.len() / MIN_BUCKETS) as u64 {
             // For LRU, the table records only the time period in which a key was last accessed. Starting a period may require a
             // table scan to merge old ones, so a larger table starts them less often.
             self.begin_period(now_ms);
@@ -159,7 +159,7 @@ impl UsageTable {
     fn begin_period(&self, now_ms: u64) {
         let mut periods = self.periods.lock();
         if periods.len() == PERIODS {
-            self.merge(&mut periods, now_ms);
+            self.merge_periods(&mut periods, now_ms);
         }
         if let Some(free) = (0..=u8::MAX).find(|it| !periods.contains(it)) {
             periods.push(free);
@@ -171,9 +171,9 @@ impl UsageTable {
 
     /// For LRU, a key's last access is stored as the one-byte number of a time period. This frees numbers for reuse by merging
     /// adjacent periods, starting with those that are shortest relative to their age. The current period is kept.
-    fn merge(&self, periods: &mut Vec<u8>, now_ms: u64) {
+    fn merge_periods(&self, periods: &mut Vec<u8>, now_ms: u64) {
         let mut merged: [u8; PERIODS] = std::array::from_fn(|period| period as u8);
-        let age = |period: u8| u128::from(now_ms.saturating_sub(self.start_of(period))) + 1;
+        let age = |period: u8| u128::from(now_ms.saturating_sub(self.period_start_ms(period))) + 1;
         while periods.len() > KEPT_PERIODS {
             let span = |at: &usize| age(periods[at - 1]) * 1024 / age(periods[at + 1]);
             let at = (1..periods.len() - 1).min_by_key(span).unwrap_or(1);
@@ -232,12 +232,13 @@ mod tests {
         let table = UsageTable::new(false, 0);
         for second in 0..3_000 {
             table.advance(second * 1000, 1);
-            table.note(hash(second), true, 10);
+            table.record_access(hash(second), true, 10);
         }
-        assert!(table.grown(1_000_000, 128 << 10).is_none());
-        let table = table.grown(100_000, u64::MAX).unwrap();
+        assert!(table.grown_copy(1_000_000, 128 << 10).is_none());
+        let table = table.grown_copy(100_000, u64::MAX).unwrap();
         let is_wrong = |second: &u64| {
-            let shown = table.start_of(table.state(hash(*second)).unwrap()) / 1000;
+            let shown =
+                table.period_start_ms(table.counter_or_period(hash(*second)).unwrap()) / 1000;
             shown.abs_diff(*second) > (3_000 - second) / 5
         };
         assert!((0..3_000).filter(is_wrong).count() < 10);
@@ -246,12 +247,12 @@ mod tests {
     #[test]
     fn lfu_counter_of_a_hot_key_survives_many_cold_keys_and_decays_over_time() {
         let table = UsageTable::new(true, 0);
-        (0..10_000).for_each(|_| table.note(hash(0), true, 10));
-        (1..200_000).for_each(|key| table.note(hash(key), true, 10));
-        let count = table.state(hash(0)).unwrap();
+        (0..10_000).for_each(|_| table.record_access(hash(0), true, 10));
+        (1..200_000).for_each(|key| table.record_access(hash(key), true, 10));
+        let count = table.counter_or_period(hash(0)).unwrap();
         assert!((35..65).contains(&count), "{count}");
         table.advance(10 * MINUTE_MS, 2);
         table.advance(90 * MINUTE_MS, 0);
-        assert_eq!(table.state(hash(0)), Some(count - 5));
+        assert_eq!(table.counter_or_period(hash(0)), Some(count - 5));
     }
 }

@@ -11,7 +11,7 @@ use super::CheckpointState;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
 use crate::causality::{Cell, Stamp};
 use crate::replica::data_size::DataSize;
-use crate::replica::expiry_index::{ExpiryIndex, ExpirySum, end_of};
+use crate::replica::expiry_index::{ExpiryIndex, ExpirySum, head_deadline};
 use crate::replica::region::{RegionState, count_changes, leaf_of};
 use crate::ring::partition::Partitions;
 use crate::storage::tree::{BRANCHES, HashTree, LEAVES};
@@ -31,15 +31,15 @@ pub(crate) struct EntryWriter<'a>(pub(crate) &'a mut Vec<u8>);
 
 impl EntryWriter<'_> {
     /// Encodes a region's whole Merkle tree, counts, size and deadlines.
-    pub(crate) fn region(&mut self, state: &RegionState, partitions: Partitions) {
+    pub(crate) fn put_region(&mut self, state: &RegionState, partitions: Partitions) {
         let hashes = (0..BRANCHES).flat_map(|branch| state.tree.leaves(branch));
         hashes
             .enumerate()
-            .for_each(|(leaf, hash)| self.hash(leaf, hash));
-        self.numbers(COUNTS, state.tally().counts().map(u64::cast_signed));
-        self.size(&state.size);
+            .for_each(|(leaf, hash)| self.put_leaf_hash(leaf, hash));
+        self.put_numbers(COUNTS, state.key_counts().counts().map(u64::cast_signed));
+        self.put_size(&state.size);
         let sum = state.expiry_index.sum();
-        self.deadline_sum(sum.keys.cast_signed(), sum.ms.cast_signed());
+        self.put_deadline_sum(sum.keys.cast_signed(), sum.ms.cast_signed());
         let earliest = state
             .expiry_index
             .earliest_by_leaf(|token| leaf_of(partitions, token));
@@ -48,40 +48,41 @@ impl EntryWriter<'_> {
             .enumerate()
             .filter(|it| it.1 != u64::MAX)
         {
-            self.deadline(leaf, deadline);
+            self.put_leaf_deadline(leaf, deadline);
         }
         if state.has_pages {
-            self.pages(state.blob_leaves.iter().copied());
+            self.put_page_usage(state.blob_leaves.iter().copied());
         }
     }
 
     /// Encodes how a changed head row affects the counts and deadlines. `hash` is the value to XOR into its Merkle leaf.
     #[inline]
-    pub(crate) fn head(&mut self, leaf: usize, hash: u128, before: &Cell, after: &Cell) {
-        self.hash(leaf, hash);
+    pub(crate) fn put_head_change(&mut self, leaf: usize, hash: u128, before: &Cell, after: &Cell) {
+        self.put_leaf_hash(leaf, hash);
         let (counts, may_expire) = count_changes(before, after);
-        self.numbers(COUNTS, counts);
+        self.put_numbers(COUNTS, counts);
         if may_expire
-            && let (old, new) = (end_of(before), end_of(after))
+            && let (old, new) = (head_deadline(before), head_deadline(after))
             && old != new
         {
             let keys = i64::from(new.is_some()) - i64::from(old.is_some());
-            self.deadline_sum(keys, new.map_or(0, i128::from) - old.map_or(0, i128::from));
-            new.into_iter().for_each(|new| self.deadline(leaf, new));
+            self.put_deadline_sum(keys, new.map_or(0, i128::from) - old.map_or(0, i128::from));
+            new.into_iter()
+                .for_each(|new| self.put_leaf_deadline(leaf, new));
         }
     }
 
     #[inline]
-    pub(crate) fn size(&mut self, change: &DataSize) {
-        self.numbers(SIZE, change.sums());
+    pub(crate) fn put_size(&mut self, change: &DataSize) {
+        self.put_numbers(SIZE, change.sums());
     }
 
     /// Records that the region has paged values, and that rows in these Merkle leaves refer to blobs.
-    pub(crate) fn pages(&mut self, blob_leaves: impl IntoIterator<Item = usize>) {
+    pub(crate) fn put_page_usage(&mut self, blob_leaves: impl IntoIterator<Item = usize>) {
         self.0.put_u8(PAGES);
         blob_leaves
             .into_iter()
-            .for_each(|leaf| self.leaf(BLOB_LEAF, leaf));
+            .for_each(|leaf| self.put_leaf_header(BLOB_LEAF, leaf));
     }
 
     #[inline]
@@ -91,35 +92,35 @@ impl EntryWriter<'_> {
     }
 
     #[inline]
-    fn leaf(&mut self, entry: u8, leaf: usize) {
+    fn put_leaf_header(&mut self, entry: u8, leaf: usize) {
         let [high, low] = (leaf as u16).to_be_bytes();
         self.0.extend([entry, high, low]);
     }
 
     #[inline]
-    fn hash(&mut self, leaf: usize, hash: u128) {
+    fn put_leaf_hash(&mut self, leaf: usize, hash: u128) {
         if hash != 0 {
-            self.leaf(LEAF_HASH, leaf);
+            self.put_leaf_header(LEAF_HASH, leaf);
             self.0.put_u128(hash);
         }
     }
 
     #[inline]
-    fn numbers(&mut self, entry: u8, numbers: [i64; 4]) {
+    fn put_numbers(&mut self, entry: u8, numbers: [i64; 4]) {
         if numbers != [0; 4] {
             self.0.push(entry);
             numbers.into_iter().for_each(|it| put_signed(self.0, it));
         }
     }
 
-    fn deadline_sum(&mut self, keys: i64, ms: i128) {
+    fn put_deadline_sum(&mut self, keys: i64, ms: i128) {
         self.0.push(DEADLINE_SUM);
         put_signed(self.0, keys);
         self.0.put_i128(ms);
     }
 
-    fn deadline(&mut self, leaf: usize, ms: u64) {
-        self.leaf(LEAF_DEADLINE, leaf);
+    fn put_leaf_deadline(&mut self, leaf: usize, ms: u64) {
+        self.put_leaf_header(LEAF_DEADLINE, leaf);
         put_varint(self.0, ms);
     }
 }

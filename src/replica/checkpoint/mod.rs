@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::derived::{DerivedState, EntryWriter};
 use super::cache::row_cache::decode;
-use super::expiry_index::end_of;
+use super::expiry_index::head_deadline;
 use super::read::row_bounds;
 use super::region::{RegionState, tokens_of_leaf};
 use super::{Intake, Replica, ReplicaOpenError};
@@ -34,12 +34,12 @@ use crate::base::id::Region;
 use crate::causality::Cell;
 use crate::model::delta::put_region;
 use crate::model::{Fault, RowKey};
-use crate::storage::{Change, Scroll, Space, Ticket};
+use crate::storage::{Change, RowIterator, Space, Ticket};
 
 /// Regions per commit, so that clients' writes do not wait for a whole checkpoint.
 const REGIONS_PER_COMMIT: usize = 16;
 /// The number of rows that the cache warm-up reads each time it locks a region.
-const WARMED_AT_ONCE: usize = if cfg!(test) { 3 } else { 256 };
+const WARM_UP_BATCH_ROWS: usize = if cfg!(test) { 3 } else { 256 };
 
 /// Whether a region has a stored checkpoint, and whether that checkpoint is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -75,7 +75,7 @@ impl Replica {
 impl Checkpoints<'_> {
     /// Returns the minimum number of rows for which a region is worth a checkpoint. A smaller region is faster to scan at
     /// startup.
-    fn least_rows(&self) -> u64 {
+    fn min_region_rows(&self) -> u64 {
         self.replica.pages.sizes().long_rows as u64
     }
 
@@ -83,7 +83,7 @@ impl Checkpoints<'_> {
     pub(crate) fn is_due(&self) -> bool {
         let written_at = self.replica.checkpoint_progress.written_at.load(Relaxed);
         self.replica.committer.last().0.saturating_sub(written_at)
-            > self.least_rows().saturating_pow(2)
+            > self.min_region_rows().saturating_pow(2)
     }
 
     /// Checkpoints each changed region, and deletes the incremental records that the checkpoints cover. Blocks.
@@ -94,7 +94,7 @@ impl Checkpoints<'_> {
             regions,
             ..
         } = self.replica;
-        intake.check_takes(Intake::Removals)?;
+        intake.check_accepts(Intake::Removals)?;
         let (before, mut written) = (committer.current_batch(), 0);
         for region in regions.all().collect::<Vec<_>>() {
             written += usize::from(self.write_region(&mut regions.lock(region), region)?);
@@ -125,7 +125,8 @@ impl Checkpoints<'_> {
             CheckpointState::Absent => {
                 state.clear.is_none()
                     && !state.is_miscounted
-                    && state.tally().keys + state.size.stored_elements() >= self.least_rows()
+                    && state.key_counts().keys + state.size.stored_elements()
+                        >= self.min_region_rows()
                     && replica.overgrown.is_empty()
             }
             other => other == CheckpointState::Behind,
@@ -134,19 +135,19 @@ impl Checkpoints<'_> {
             let mut record = Vec::new();
             record.put_u64(self.fingerprint());
             let mut entries = EntryWriter(&mut record);
-            entries.region(state, replica.partitions);
+            entries.put_region(state, replica.partitions);
             entries.finish(replica.stamps.latest());
             let change = Change::put(Space::Clocks, key_of(region), record);
             replica
                 .intake
-                .submit([change], &region_notes::covered_note(region))?;
+                .submit([change], &region_notes::checkpointed_note(region))?;
             state.checkpoint = CheckpointState::Current;
         } else if !state.noted {
             return Ok(false);
         }
         replica
             .apply_path()
-            .write_record(state, region)
+            .write_region_record(state, region)
             .map(|_| true)
     }
 
@@ -176,7 +177,9 @@ impl Checkpoints<'_> {
             };
             let mut reader = Reader::new(record);
             if reader.u64().map_err(damaged)? != self.fingerprint() {
-                replica.committer.submit([removal(region)], &[])?;
+                replica
+                    .committer
+                    .submit([checkpoint_deletion(region)], &[])?;
                 continue;
             }
             let (mut derived, checkpoint) = match notes.remove(&region) {
@@ -206,10 +209,10 @@ impl Checkpoints<'_> {
     fn count_blobs(&self, state: &mut RegionState, region: Region) -> Result<(), ReplicaOpenError> {
         for leaf in std::mem::take(&mut state.blob_leaves) {
             let (first, end) = tokens_of_leaf(self.replica.partitions, region.partition, leaf);
-            for row in self.rows([first, end].map(|token| RowKey::bound(region.db, token))) {
+            for row in self.rows([first, end].map(|token| RowKey::token_bound(region.db, token))) {
                 let cell = decode(&row?.1)?;
                 if has_blob(&cell) {
-                    self.replica.pages.take_in(&cell);
+                    self.replica.pages.count_blob_references(&cell);
                     state.blob_leaves.insert(leaf);
                 }
             }
@@ -242,7 +245,7 @@ impl Checkpoints<'_> {
     /// because they may share an expiry index entry.
     fn warm_rows(&self, region: Region, from: &Bytes) -> Result<Option<Bytes>, Fault> {
         let (replica, reader) = (self.replica, self.replica.reader());
-        let Some(mut state) = reader.lock_stored(region)? else {
+        let Some(mut state) = reader.lock_and_commit(region)? else {
             return Ok(None);
         };
         let [_, end] = row_bounds(replica.partitions, region);
@@ -253,15 +256,15 @@ impl Checkpoints<'_> {
                 .store
                 .visit(Space::Data, &from, &end, &mut |row, raw| {
                     let token = RowKey::token_of(row);
-                    if count >= WARMED_AT_ONCE && token != last {
+                    if count >= WARM_UP_BATCH_ROWS && token != last {
                         next = Some(Bytes::copy_from_slice(row));
                         return ControlFlow::Break(());
                     }
                     (count, last) = (count + 1, token);
                     if RowKey::is_head(row) {
                         heads.push([row, raw].map(Bytes::copy_from_slice));
-                    } else if count > WARMED_AT_ONCE {
-                        seek = RowKey::head_of(row).map(|head| RowKey::after_key(&head));
+                    } else if count > WARM_UP_BATCH_ROWS {
+                        seek = RowKey::head_of(row).map(|head| RowKey::key_upper_bound(&head));
                         return ControlFlow::Break(());
                     }
                     ControlFlow::Continue(())
@@ -271,8 +274,8 @@ impl Checkpoints<'_> {
         for [row, raw] in heads {
             let cell = Arc::new(decode(&raw)?);
             replica.row_cache.warm(&row, &cell, &raw);
-            state.note_ended(&row, &cell);
-            if let Some(entry) = end_of(&cell).zip(RowKey::token_of(&row)) {
+            state.update_cleanup_list(&row, &cell);
+            if let Some(entry) = head_deadline(&cell).zip(RowKey::token_of(&row)) {
                 *deadlines.entry(entry).or_default() += 1;
             }
         }
@@ -285,14 +288,14 @@ impl Checkpoints<'_> {
         let (replica, reader) = (self.replica, self.replica.reader());
         let lock = || {
             reader
-                .lock_stored(region)
+                .lock_and_commit(region)
                 .map(|state| state.filter(|it| it.checkpoint != CheckpointState::Absent))
         };
         let rows = || self.rows(row_bounds(replica.partitions, region));
         let totals = |it: &RegionState| {
             (
                 it.tree.root(),
-                it.tally().counts(),
+                it.key_counts().counts(),
                 it.size,
                 it.expiry_index.sum(),
             )
@@ -300,17 +303,17 @@ impl Checkpoints<'_> {
         let Some((expected, snapshot)) = lock()?.map(|state| (totals(&state), rows())) else {
             return Ok(0);
         };
-        let (scanned, bytes) = self.derive(snapshot)?;
+        let (scanned, bytes) = self.derive_region_state(snapshot)?;
         if totals(&scanned) != expected
             && let Some(mut state) = lock()?
         {
             tracing::error!(
                 "The checkpoint of {region} does not match its rows and is rebuilt; please report this"
             );
-            let (scanned, _) = self.derive(rows())?;
-            replica.intake.submit([removal(region)], &[])?;
+            let (scanned, _) = self.derive_region_state(rows())?;
+            replica.intake.submit([checkpoint_deletion(region)], &[])?;
             state.reset_derived();
-            state.add_counts(scanned.tally().counts().map(u64::cast_signed));
+            state.add_counts(scanned.key_counts().counts().map(u64::cast_signed));
             (state.tree, state.size, state.expiry_index) =
                 (scanned.tree, scanned.size, scanned.expiry_index);
             state.checkpoint = CheckpointState::Absent;
@@ -318,25 +321,27 @@ impl Checkpoints<'_> {
         Ok(bytes)
     }
 
-    fn derive(&self, rows: Scroll) -> Result<(RegionState, usize), Fault> {
+    fn derive_region_state(&self, rows: RowIterator) -> Result<(RegionState, usize), Fault> {
         let (mut state, mut bytes) = (RegionState::default(), 0);
         for row in rows {
             let (row, raw) = row?;
             let cell = decode(&raw)?;
-            self.replica.apply_path().take_in(&mut state, &row, &cell);
+            self.replica
+                .apply_path()
+                .add_head_to_derived_state(&mut state, &row, &cell);
             state.size.count_element(&row, &Cell::default(), &cell);
             bytes += row.len() + raw.len();
         }
         Ok((state, bytes))
     }
 
-    fn rows(&self, [from, to]: [Bytes; 2]) -> Scroll {
-        self.replica.store.scroll(Space::Data, &from, &to)
+    fn rows(&self, [from, to]: [Bytes; 2]) -> RowIterator {
+        self.replica.store.iter_range(Space::Data, &from, &to)
     }
 }
 
 /// Returns the change that deletes a region's checkpoint.
-pub(super) fn removal(region: Region) -> Change {
+pub(super) fn checkpoint_deletion(region: Region) -> Change {
     Change::remove(Space::Clocks, key_of(region))
 }
 

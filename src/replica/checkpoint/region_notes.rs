@@ -21,8 +21,8 @@ use crate::model::delta::{put_region, read_region};
 use crate::replica::region::RegionState;
 
 /// Record type flags, stored in the two unused high bits of the partition number.
-const DERIVED: u16 = 1 << 15;
-const COVERED: u16 = 1 << 14;
+const DERIVED_FLAG: u16 = 1 << 15;
+const CHECKPOINTED_FLAG: u16 = 1 << 14;
 
 /// Appends the dots that a region's clock gained, if there are any.
 #[inline]
@@ -43,7 +43,7 @@ pub(crate) fn cancel_notes(region: Region) -> Vec<u8> {
 
 /// Starts a log record of changes to a region's Merkle tree and counts. Returns `None` if the region has no checkpoint.
 #[inline]
-pub(crate) fn note_derived<'a>(
+pub(crate) fn begin_derived_note<'a>(
     state: &mut RegionState,
     mut region: Region,
     out: &'a mut Vec<u8>,
@@ -52,15 +52,15 @@ pub(crate) fn note_derived<'a>(
         return None;
     }
     state.checkpoint = CheckpointState::Behind;
-    region.partition.0 |= DERIVED;
+    region.partition.0 |= DERIVED_FLAG;
     put_region(region, out);
     Some(EntryWriter(out))
 }
 
 /// Returns a log record that marks a region's earlier changes as included in its checkpoint.
-pub(super) fn covered_note(mut region: Region) -> Vec<u8> {
+pub(super) fn checkpointed_note(mut region: Region) -> Vec<u8> {
     let mut out = Vec::new();
-    region.partition.0 |= COVERED;
+    region.partition.0 |= CHECKPOINTED_FLAG;
     put_region(region, &mut out);
     out
 }
@@ -78,11 +78,11 @@ impl ReplayedNotes {
         let mut reader = Reader::new(raw);
         while reader.remaining() > 0 {
             let mut region = read_region(&mut reader)?;
-            let flags = region.partition.0 & (DERIVED | COVERED);
+            let flags = region.partition.0 & (DERIVED_FLAG | CHECKPOINTED_FLAG);
             region.partition.0 ^= flags;
             match flags {
-                DERIVED => self.derived.entry(region).or_default().add(&mut reader)?,
-                COVERED => _ = self.derived.remove(&region),
+                DERIVED_FLAG => self.derived.entry(region).or_default().add(&mut reader)?,
+                CHECKPOINTED_FLAG => _ = self.derived.remove(&region),
                 _ => match read_dots::<SmallVec<[Dot; 4]>>(&mut reader)?[..] {
                     [] => _ = self.clocks.remove(&region),
                     [dot] => _ = self.clocks.entry(region).or_default().add(dot),

@@ -24,7 +24,7 @@ fn open(store: &Arc<MemoryStore>, actor: u64) -> Replica {
         },
     )
     .unwrap();
-    replica.identity().prove();
+    replica.identity().confirm_actor();
     replica
 }
 
@@ -47,7 +47,7 @@ fn set(replica: &Replica, key: u64, len: usize, deadline: Deadline) {
 
 fn length_of(replica: &Replica, key: u64) -> Option<usize> {
     replica
-        .view(REGION, 0, |view| view.text(&key.to_be_bytes()))
+        .view(REGION, 0, |view| view.string_bytes(&key.to_be_bytes()))
         .unwrap()
         .map(|it| it.len())
 }
@@ -61,7 +61,7 @@ fn totals(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     let state = replica.regions.lock(REGION);
     (
         state.tree.branches(),
-        state.tally().counts(),
+        state.key_counts().counts(),
         state.size,
         state.expiry_index.sum(),
     )
@@ -131,7 +131,7 @@ fn startup_trusts_the_checkpoint_and_the_scrub_corrects_a_wrong_key_count() {
     store
         .write(vec![Change::remove(Space::Data, row)], Durability::Synced)
         .unwrap();
-    let keys = |replica: &Replica| replica.regions.lock(REGION).tally().keys;
+    let keys = |replica: &Replica| replica.regions.lock(REGION).key_counts().keys;
     let replica = open(&store, 2);
     assert_eq!(keys(&replica), 10);
     replica.checkpoints().verify(REGION).unwrap();
@@ -152,7 +152,7 @@ fn keys_restored_from_a_checkpoint_expire_before_the_cache_is_warmed() {
     );
     let mut expired = std::collections::BTreeSet::new();
     for _ in 0..10 {
-        for found in replica.reclaimer().expired(REGION, 107, 100).unwrap() {
+        for found in replica.reclaimer().expired_keys(REGION, 107, 100).unwrap() {
             change(&replica, |draft| draft.remove(&found.key).map(drop));
             expired.insert(found.key);
         }
@@ -171,7 +171,10 @@ fn warm_up_after_a_restart_fills_the_row_cache_and_expiry_index() {
     assert_eq!(replica.row_cache.misses(), 0);
     let index = &replica.regions.lock(REGION).expiry_index;
     assert_eq!(
-        (index.due(107, 100).len(), index.due_leaves(107).len()),
+        (
+            index.expired_tokens(107, 100).len(),
+            index.due_leaves(107).len()
+        ),
         (7, 0)
     );
 }
@@ -188,7 +191,7 @@ fn a_checkpoint_with_another_hash_seed_is_ignored() {
     .unwrap();
     let state = replica.regions.lock(REGION);
     assert_eq!(
-        (state.checkpoint, state.tally().keys),
+        (state.checkpoint, state.key_counts().keys),
         (CheckpointState::Absent, 10)
     );
 }

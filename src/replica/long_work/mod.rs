@@ -28,7 +28,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 pub(super) use self::reservation::Access;
-pub(crate) use self::reservation::{Demand, Length};
+pub(crate) use self::reservation::{AccessRequest, ExpectedDuration};
 use crate::base::id::{Partition, Region};
 use crate::base::timeouts::storage::LONG_WORK_RECHECK;
 use crate::memory::{CHANGED_ROW_BYTES, Growth, HEADROOM, NoHeadroom};
@@ -37,7 +37,7 @@ use crate::model::{Fault, KeySet};
 /// Processing this many bytes counts as the work of one row.
 pub(crate) const ROW_BYTES: usize = 1_024;
 /// An operation on fewer rows is never refused for lack of memory.
-const MEASURED_ROWS: usize = 32;
+const MEMORY_CHECK_MIN_ROWS: usize = 32;
 
 /// Called on the thread of an operation that has become long-running. The returned guard is dropped when the operation ends.
 pub(crate) type OnLongWork = Box<dyn Fn(Region) -> Box<dyn Send> + Send + Sync>;
@@ -55,21 +55,21 @@ pub(crate) struct LongWork {
 
 /// Tracks the rows and memory used by the operation that holds a region's lock or a reservation.
 #[derive(Default)]
-pub(super) struct Effort {
+pub(super) struct WorkMeter {
     region: Option<Region>,
     rows: Cell<usize>,
     /// Whether to abort the operation once it becomes long-running, so that it can restart with a reservation of its keys instead
     /// of the region's lock.
     stops: bool,
-    stopped: Cell<Option<Stop>>,
-    long: RefCell<Option<Held>>,
+    stopped: Cell<Option<InterruptReason>>,
+    long: RefCell<Option<HeldKeysGuard>>,
     /// Whether to stop the operation if it needs too much memory.
     may_refuse: bool,
     growth: Option<RefCell<Growth>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(super) enum InterruptReason {
     /// The operation is long-running, and must restart with a reservation of its keys.
     Long,
     /// The operation accessed a key that it neither declared nor holds, and must restart with exclusive access to the whole
@@ -80,7 +80,7 @@ pub(super) enum Stop {
 }
 
 /// A guard that keeps keys registered as held by a long-running operation.
-pub(super) struct Held {
+pub(super) struct HeldKeysGuard {
     all: Arc<LongWork>,
     region: Region,
     keys: Arc<KeySet>,
@@ -113,7 +113,7 @@ impl LongWork {
     /// Returns whether a long-running operation holds any of these keys. `keys` is called only if the region has such an
     /// operation.
     #[inline]
-    pub(crate) fn holds(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
+    pub(crate) fn holds_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         self.count.load(Ordering::Relaxed) > 0 && self.holds_any(region, keys)
     }
 
@@ -126,13 +126,13 @@ impl LongWork {
     }
 
     /// Returns whether a long-running operation holds keys of a partition, in any database.
-    pub(crate) fn holds_in(&self, partition: Partition) -> bool {
+    pub(crate) fn holds_keys_in_partition(&self, partition: Partition) -> bool {
         let held = self.held.lock();
         held.iter().any(|(at, _)| at.partition == partition)
     }
 
     /// Returns whether a long-running operation holds all keys of a region.
-    pub(super) fn holds_whole(&self, region: Region) -> bool {
+    pub(super) fn holds_whole_region(&self, region: Region) -> bool {
         let is_whole =
             |(at, keys): &(Region, Arc<KeySet>)| *at == region && **keys == KeySet::all();
         self.count.load(Ordering::Relaxed) > 0 && self.held.lock().iter().any(is_whole)
@@ -150,17 +150,17 @@ impl LongWork {
     }
 
     /// Blocks until the keys are free.
-    pub(super) fn block(&self, region: Region, keys: &KeySet) {
+    pub(super) fn block_until_free(&self, region: Region, keys: &KeySet) {
         let mut held = self.held.lock();
         self.ended_for_threads
             .wait_while(&mut held, |held| overlaps(held, region, keys));
     }
 
     /// Registers keys as held. The caller must hold their region's lock.
-    pub(super) fn hold(self: &Arc<Self>, region: Region, keys: Arc<KeySet>) -> Held {
+    pub(super) fn hold(self: &Arc<Self>, region: Region, keys: Arc<KeySet>) -> HeldKeysGuard {
         self.held.lock().push((region, keys.clone()));
         self.count.fetch_add(1, Ordering::Relaxed);
-        Held {
+        HeldKeysGuard {
             all: self.clone(),
             region,
             keys,
@@ -174,7 +174,7 @@ fn overlaps(held: &[(Region, Arc<KeySet>)], region: Region, keys: &KeySet) -> bo
         .any(|(at, held)| *at == region && held.overlaps(keys))
 }
 
-impl Effort {
+impl WorkMeter {
     /// Starts counting the rows that an operation accesses, to detect that it is long-running. Call it after locking the region.
     #[inline]
     pub(crate) fn begin(&mut self, region: Region) {
@@ -207,7 +207,7 @@ impl Effort {
     /// Claims the memory needed to commit `rows` rows. Fails if the operation must stop.
     #[inline]
     pub(crate) fn prepare_commit(&self, rows: usize) -> Result<(), Fault> {
-        self.grow(|growth| growth.claim(rows.saturating_mul(CHANGED_ROW_BYTES)))
+        self.claim_memory(|growth| growth.claim(rows.saturating_mul(CHANGED_ROW_BYTES)))
     }
 
     /// Marks the start of the commit. The operation is about to change rows, so it can no longer be aborted for running too long
@@ -218,10 +218,13 @@ impl Effort {
     }
 
     #[inline]
-    fn grow(&self, by: impl FnOnce(&mut Growth) -> Result<(), NoHeadroom>) -> Result<(), Fault> {
+    fn claim_memory(
+        &self,
+        by: impl FnOnce(&mut Growth) -> Result<(), NoHeadroom>,
+    ) -> Result<(), Fault> {
         match &self.growth {
-            Some(growth) if self.may_refuse && self.rows.get() >= MEASURED_ROWS => {
-                by(&mut growth.borrow_mut()).map_err(|_| self.stop(Stop::NoMemory))
+            Some(growth) if self.may_refuse && self.rows.get() >= MEMORY_CHECK_MIN_ROWS => {
+                by(&mut growth.borrow_mut()).map_err(|_| self.stop(InterruptReason::NoMemory))
             }
             _ => Ok(()),
         }
@@ -229,13 +232,13 @@ impl Effort {
 
     /// Returns why the operation was stopped, if it was. Callers must check this, because a command may ignore the error.
     #[inline]
-    pub(crate) fn stopped(&self) -> Option<Stop> {
+    pub(crate) fn stop_reason(&self) -> Option<InterruptReason> {
         self.stopped.get()
     }
 
     /// Marks the operation as stopped, and returns the error that aborts its command.
     #[cold]
-    pub(crate) fn stop(&self, why: Stop) -> Fault {
+    pub(crate) fn stop(&self, why: InterruptReason) -> Fault {
         self.stopped.set(self.stopped.get().or(Some(why)));
         Fault::Stopped
     }
@@ -243,19 +246,19 @@ impl Effort {
     /// Adds `rows` to the number of rows that the operation has accessed. Fails if memory is exhausted, or if the operation has
     /// become long-running and must restart with a reservation of its keys.
     #[inline]
-    pub(crate) fn spend(&self, rows: usize, all: &Arc<LongWork>) -> Result<(), Fault> {
+    pub(crate) fn charge_rows(&self, rows: usize, all: &Arc<LongWork>) -> Result<(), Fault> {
         self.rows.set(self.rows.get().saturating_add(rows));
-        self.grow(Growth::measure)?;
+        self.claim_memory(Growth::measure)?;
         if all.is_long(self.rows.get()) {
-            return self.be_long(all);
+            return self.become_long_running(all);
         }
         Ok(())
     }
 
     #[cold]
-    fn be_long(&self, all: &Arc<LongWork>) -> Result<(), Fault> {
+    fn become_long_running(&self, all: &Arc<LongWork>) -> Result<(), Fault> {
         if self.stops {
-            return Err(self.stop(Stop::Long));
+            return Err(self.stop(InterruptReason::Long));
         }
         self.hold_region(all, true);
         Ok(())
@@ -268,7 +271,7 @@ impl Effort {
         if let Some(region) = self.region.filter(|_| long.is_none()) {
             let held = long.insert(all.hold(region, Arc::new(KeySet::all())));
             if announces {
-                held.announce();
+                held.report_long_running();
             }
         }
     }
@@ -278,10 +281,10 @@ impl Effort {
     }
 }
 
-impl Held {
+impl HeldKeysGuard {
     /// Reports that the operation has become long-running, by calling [`OnLongWork`] on the operation's thread. May block
     /// briefly.
-    pub(crate) fn announce(&mut self) {
+    pub(crate) fn report_long_running(&mut self) {
         self.announcement = self
             .all
             .on_begin
@@ -290,7 +293,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for HeldKeysGuard {
     fn drop(&mut self) {
         let is_own = |(_, keys): &(Region, Arc<KeySet>)| Arc::ptr_eq(keys, &self.keys);
         self.all.held.lock().retain(|held| !is_own(held));
@@ -300,7 +303,7 @@ impl Drop for Held {
     }
 }
 
-impl fmt::Debug for Effort {
+impl fmt::Debug for WorkMeter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} rows", self.rows.get())
     }

@@ -17,26 +17,26 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use super::Held;
+use super::HeldKeysGuard;
 use crate::base::id::Region;
 use crate::model::{Fault, KeySet};
-use crate::replica::region::{RegionState, ReservedKeys, Tally};
-use crate::replica::region_table::{Locked, RegionTable};
+use crate::replica::region::{KeyCounts, RegionState, ReservedKeys};
+use crate::replica::region_table::{LockedRegion, RegionTable};
 
 /// The keys that a command declares, and its expected duration.
 #[derive(Clone, Copy)]
-pub(crate) struct Demand<'a> {
+pub(crate) struct AccessRequest<'a> {
     /// Computes the command's declared keys. It is called only if this command or another needs a key reservation. A command that
     /// then accesses an undeclared key restarts, and reserves all keys of the region.
     pub(crate) keys: &'a dyn Fn() -> KeySet,
-    pub(crate) length: Length,
+    pub(crate) length: ExpectedDuration,
     /// Whether the operation may be refused for lack of memory, as client commands may.
     pub(crate) may_refuse: bool,
 }
 
 /// An operation's expected duration, which decides whether it locks the region or reserves its keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Length {
+pub(crate) enum ExpectedDuration {
     /// The duration is unknown. The operation starts under the region's lock, and restarts with a key reservation if it runs
     /// long.
     Unknown,
@@ -46,19 +46,19 @@ pub(crate) enum Length {
     Any,
 }
 
-impl Demand<'static> {
+impl AccessRequest<'static> {
     /// Describes an operation that may access any key of a region. It holds the region's lock until it ends, and is never
     /// interrupted for running long or for lack of memory.
-    pub(crate) const WHOLE: Self = Demand {
+    pub(crate) const WHOLE_REGION: Self = AccessRequest {
         keys: &KeySet::all,
-        length: Length::Any,
+        length: ExpectedDuration::Any,
         may_refuse: false,
     };
 }
 
 /// Access to a region's state, through its lock or a reservation of keys.
 pub(in crate::replica) enum Access<'a> {
-    Locked(Locked<'a>),
+    Locked(LockedRegion<'a>),
     Reserved(Box<Reservation<'a>>),
 }
 
@@ -68,10 +68,10 @@ pub(in crate::replica) struct Reservation<'a> {
     region: Region,
     state: RegionState,
     /// The region's key counts when the reservation began.
-    counts: Tally,
+    counts: KeyCounts,
     /// The highest dot counter reserved for the operation.
     dots_until: u64,
-    _held: Held,
+    _held: HeldKeysGuard,
 }
 
 impl Access<'_> {
@@ -82,17 +82,17 @@ impl Access<'_> {
         keys: KeySet,
     ) -> Result<Access<'_>, Fault> {
         let keys = Arc::new(keys);
-        let mut whole = regions.lock_soon(region)?;
+        let mut whole = regions.lock_unless_busy(region)?;
         let mut state = whole.split_off(&keys);
         state.fence = Some(ReservedKeys::Within(keys.clone()));
         whole.fence = Some(ReservedKeys::Around(keys.clone()));
         let mut held = regions.long_work().hold(region, keys);
         drop(whole);
-        held.announce();
+        held.report_long_running();
         Ok(Access::Reserved(Box::new(Reservation {
             regions,
             region,
-            counts: state.tally(),
+            counts: state.key_counts(),
             dots_until: state.counter,
             state,
             _held: held,
@@ -102,26 +102,26 @@ impl Access<'_> {
     /// Claims the dot counters up to `last`, which a draft has used. Returns false if another command has issued dots meanwhile
     /// or the actor has changed. This call then reserves a new range, with which the caller must evaluate the command again.
     #[inline]
-    pub(crate) fn take_dots(&mut self, last: u64) -> bool {
+    pub(crate) fn try_claim_dots(&mut self, last: u64) -> bool {
         match self {
             Access::Locked(_) => true,
-            Access::Reserved(reservation) => reservation.take_dots(last),
+            Access::Reserved(reservation) => reservation.try_claim_dots(last),
         }
     }
 }
 
 impl Reservation<'_> {
-    fn take_dots(&mut self, last: u64) -> bool {
+    fn try_claim_dots(&mut self, last: u64) -> bool {
         if last <= self.dots_until {
             return true;
         }
-        let mut whole = self.regions.lock_beside(self.region);
+        let mut whole = self.regions.lock_ignoring_reservation(self.region);
         if (whole.actor, whole.counter) == (self.state.actor, self.dots_until) {
             (whole.counter, self.dots_until) = (last, last);
             return true;
         }
         let count = last - self.state.counter;
-        self.state.count_on_from(&whole);
+        self.state.copy_dot_counter_from(&whole);
         whole.counter += count;
         self.dots_until = whole.counter;
         false
@@ -130,8 +130,8 @@ impl Reservation<'_> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        let mut whole = self.regions.lock_beside(self.region);
-        whole.rejoin(&mut self.state, &self.counts);
+        let mut whole = self.regions.lock_ignoring_reservation(self.region);
+        whole.merge_back(&mut self.state, &self.counts);
         whole.fence = None;
     }
 }

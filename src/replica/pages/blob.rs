@@ -103,7 +103,7 @@ impl BlobTable {
     }
 
     /// Increments the reference count of each blob that a stored cell refers to.
-    pub(crate) fn add_named(&mut self, stored: &Cell, store: &Arc<BlobStore>) {
+    pub(crate) fn add_references(&mut self, stored: &Cell, store: &Arc<BlobStore>) {
         let texts = stored.texts().filter_map(Text::paged);
         for extent in texts.flat_map(|paged| &paged.extents) {
             let (id, len) = (extent.blob, extent.len);
@@ -137,7 +137,7 @@ impl BlobTable {
 impl NewBlob {
     pub(super) fn begin(store: &Arc<BlobStore>, id: u64, len: usize) -> Result<NewBlob, Fault> {
         Ok(NewBlob {
-            writer: store.files.create(id, len).map_err(unwritten)?,
+            writer: store.files.create(id, len).map_err(write_fault)?,
             written: 0,
             blob: Blob {
                 id,
@@ -150,7 +150,7 @@ impl NewBlob {
     /// Appends `bytes` to the blob. Blocks the thread on disk I/O.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         self.written += bytes.len();
-        self.writer.write(bytes).map_err(unwritten)
+        self.writer.write(bytes).map_err(write_fault)
     }
 
     /// Syncs the blob, and returns it as a value that a row can store without copying. Blocks.
@@ -164,11 +164,11 @@ impl NewBlob {
                 "a large value has an unexpected length".into(),
             ));
         }
-        self.writer.finish().map_err(unwritten)?;
+        self.writer.finish().map_err(write_fault)?;
         Ok(Arc::new(self.blob))
     }
 }
 
-fn unwritten(error: StoreError) -> Fault {
+fn write_fault(error: StoreError) -> Fault {
     Fault::NoWrites(error.to_string())
 }

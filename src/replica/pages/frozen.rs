@@ -8,16 +8,16 @@ use bytes::Bytes;
 use super::blob::BlobTable;
 use super::layout::{self, PageRows, PageSource};
 use super::store_fault;
-use crate::causality::text::{Paged, TextError, TextSource};
+use crate::causality::text::{PagedText, TextError, TextSource};
 use crate::causality::{Cell, Text};
 use crate::model::Fault;
-use crate::model::text::load_open;
-use crate::storage::{Damage, Frozen};
+use crate::model::text::load_unbudgeted;
+use crate::storage::{Damage, KeyspaceSnapshot};
 
 /// A snapshot of a region's paged values, taken under its lock.
 pub(in crate::replica) struct FrozenPages {
     /// A snapshot of the store's pages; `None` if only blobs will be read.
-    pub(super) stored: Option<Arc<dyn Frozen>>,
+    pub(super) stored: Option<Arc<dyn KeyspaceSnapshot>>,
     pub(super) pending: PageRows,
     pub(super) blobs: BlobTable,
     pub(super) damage: Arc<Damage>,
@@ -25,12 +25,12 @@ pub(in crate::replica) struct FrozenPages {
 
 struct FrozenText {
     pages: Arc<FrozenPages>,
-    paged: Paged,
+    paged: PagedText,
 }
 
 impl FrozenPages {
     /// Returns a handle that reads a value from this snapshot.
-    pub(crate) fn open(self: &Arc<Self>, paged: &Paged) -> Text {
+    pub(crate) fn open(self: &Arc<Self>, paged: &PagedText) -> Text {
         Text::open(Arc::new(FrozenText {
             pages: self.clone(),
             paged: paged.clone(),
@@ -38,7 +38,7 @@ impl FrozenPages {
     }
 
     /// Loads a cell's paged values into memory. Values of at least `open_from` bytes become read handles instead.
-    pub(crate) fn resolve(
+    pub(crate) fn load_or_open_values(
         self: &Arc<Self>,
         cell: &mut Cell,
         open_from: usize,
@@ -46,7 +46,7 @@ impl FrozenPages {
         for text in cell.texts_mut() {
             if let Some(open) = text.paged().map(|paged| self.open(paged)) {
                 *text = if open.len() < open_from {
-                    load_open(&open)?.into()
+                    load_unbudgeted(&open)?.into()
                 } else {
                     open
                 };
@@ -58,13 +58,13 @@ impl FrozenPages {
 
 /// Loads a cell's paged values into memory, reading directly from `store`.
 pub fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
-    if !cell.has_large() {
+    if !cell.has_large_value() {
         return Ok(());
     }
     let mut blobs = BlobTable::default();
-    blobs.add_named(cell, &super::blob::BlobStore::of(store));
+    blobs.add_references(cell, &super::blob::BlobStore::of(store));
     let stored = store
-        .freeze(crate::storage::Space::Pages)
+        .snapshot_keyspace(crate::storage::Space::Pages)
         .map_err(store_fault)?;
     let (stored, pending) = (Some(stored), PageRows::new());
     Arc::new(FrozenPages {
@@ -73,7 +73,7 @@ pub fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result
         blobs,
         damage: store.damage(),
     })
-    .resolve(cell, usize::MAX)
+    .load_or_open_values(cell, usize::MAX)
 }
 
 impl PageSource for FrozenPages {
@@ -89,7 +89,7 @@ impl PageSource for FrozenPages {
         let stored = self.stored.as_ref().map(|stored| stored.range(from, to));
         let stored = stored.transpose().map_err(store_fault)?.unwrap_or_default();
         let pending = self.pending.range::<Bytes, _>(from..to);
-        Ok(layout::merged(stored, pending))
+        Ok(layout::merge_pending(stored, pending))
     }
 
     fn damage(&self) -> &Damage {

@@ -16,16 +16,16 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes};
 
 use super::blob::BlobTable;
-use crate::causality::text::{Paged, TextSource, lay_over};
+use crate::causality::text::{PagedText, TextSource, copy_overlap};
 use crate::model::Fault;
-use crate::model::row::after;
+use crate::model::row::next_row_key;
 use crate::storage::{Damage, DamagedPart};
 
 pub(super) const PAGE_BYTES: usize = 32 << 10;
 pub(super) const SECTOR_BYTES: usize = 512;
 
-const ROWS: u8 = 0;
-const DELETED: u8 = 1;
+const PAGE_PREFIX: u8 = 0;
+const DELETION_MARKER_PREFIX: u8 = 1;
 
 /// Page rows to write (`Some`) or delete (`None`).
 pub(super) type PageRows = BTreeMap<Bytes, Option<Bytes>>;
@@ -54,16 +54,22 @@ pub(super) fn sector_key(id: u64, offset: usize) -> Bytes {
 
 /// Returns the key range of all pages and sectors of a value.
 pub(super) fn all_keys(id: u64) -> Range<Bytes> {
-    page_key(id, 0)..[&[ROWS][..], &id.to_be_bytes(), &[u8::MAX]].concat().into()
+    page_key(id, 0)
+        ..[&[PAGE_PREFIX][..], &id.to_be_bytes(), &[u8::MAX]]
+            .concat()
+            .into()
 }
 
 /// Returns the key of a value's deletion marker.
 pub(super) fn deleted_key(id: u64) -> Bytes {
-    [&[DELETED][..], &id.to_be_bytes()].concat().into()
+    [&[DELETION_MARKER_PREFIX][..], &id.to_be_bytes()]
+        .concat()
+        .into()
 }
 
 /// The key range of all deletion markers. Each marks a deleted large value whose pages have yet to be removed.
-pub(super) const DELETED_KEYS: Range<&[u8]> = &[DELETED]..&[DELETED + 1];
+pub(super) const DELETED_KEYS: Range<&[u8]> =
+    &[DELETION_MARKER_PREFIX]..&[DELETION_MARKER_PREFIX + 1];
 
 /// Returns the value id in a deletion marker's key.
 pub(super) fn deleted_id(key: &[u8]) -> Option<u64> {
@@ -72,7 +78,7 @@ pub(super) fn deleted_id(key: &[u8]) -> Option<u64> {
 
 fn key(id: u64, offset: usize, within: u8) -> Bytes {
     let mut key = Vec::with_capacity(14);
-    key.put_u8(ROWS);
+    key.put_u8(PAGE_PREFIX);
     key.put_u64(id);
     key.put_u32((offset / PAGE_BYTES) as u32);
     key.put_u8(within);
@@ -89,10 +95,10 @@ fn offset_of(key: &[u8]) -> Option<usize> {
 /// Reads a non-empty range of a value. Bytes past its end read as zeros.
 pub(super) fn read(
     source: &impl PageSource,
-    paged: &Paged,
+    paged: &PagedText,
     range: Range<usize>,
 ) -> Result<Bytes, Fault> {
-    let rows = rows_over(source, paged, &range)?;
+    let rows = overlapping_rows(source, paged, &range)?;
     let covers = |(offset, bytes): &(usize, Bytes)| {
         *offset <= range.start && range.end <= offset + bytes.len()
     };
@@ -123,7 +129,7 @@ pub(super) fn read(
     }
     let mut out = vec![0; range.len()];
     for (offset, bytes) in layers {
-        lay_over(&mut out, range.start, (offset, &bytes));
+        copy_overlap(&mut out, range.start, (offset, &bytes));
     }
     Ok(out.into())
 }
@@ -142,15 +148,15 @@ fn covered_until(layers: &[(usize, Bytes)], start: usize) -> usize {
 
 /// Returns the pages and sectors that may overlap `range`, with their offsets; later ones override earlier ones. Uses point
 /// lookups when there are few keys, because they are much cheaper than a range scan.
-fn rows_over(
+fn overlapping_rows(
     source: &impl PageSource,
-    paged: &Paged,
+    paged: &PagedText,
     range: &Range<usize>,
 ) -> Result<Vec<(usize, Bytes)>, Fault> {
-    let Paged { id, .. } = *paged;
+    let PagedText { id, .. } = *paged;
     let sector = range.start - range.start % SECTOR_BYTES;
     if paged.has_sectors && range.end > sector + SECTOR_BYTES {
-        let to = after(&sector_key(id, range.end - 1));
+        let to = next_row_key(&sector_key(id, range.end - 1));
         let rows = source.range(&page_key(id, range.start), &to)?;
         let placed = |(key, bytes): (Bytes, Bytes)| Some((offset_of(&key)?, bytes));
         return Ok(rows.into_iter().filter_map(placed).collect());
@@ -172,7 +178,7 @@ fn rows_over(
 }
 
 /// Overlays the `later` writes and deletions on the stored rows. Both inputs must be sorted.
-pub(super) fn merged<'a>(
+pub(super) fn merge_pending<'a>(
     stored: Vec<(Bytes, Bytes)>,
     later: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
 ) -> Vec<(Bytes, Bytes)> {

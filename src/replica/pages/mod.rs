@@ -38,9 +38,9 @@ pub(super) use self::paging::PageChanges;
 use self::reclaim::Garbage;
 use crate::base::kind::{Kind, Tag};
 use crate::causality::Text;
-use crate::causality::text::{LargeText, Paged};
+use crate::causality::text::{LargeText, PagedText};
 use crate::memory::Budget;
-use crate::model::text::{load_open, parts_of};
+use crate::model::text::{load_unbudgeted, split_range};
 use crate::model::{Fault, RowKey, TextSizes};
 use crate::storage::{Committer, Damage, DamagedPart, Space, Store, StoreError, Ticket};
 
@@ -68,7 +68,7 @@ struct Pending {
 
 /// A guard for a blob file that was written in advance for the large value `bytes`. While the guard lives, storing that value
 /// reuses the file.
-pub(crate) struct Prepared {
+pub(crate) struct PreparedBlob {
     pages: Arc<Pages>,
     bytes: Bytes,
 }
@@ -125,46 +125,47 @@ impl Pages {
         NewBlob::begin(&self.blob_store, self.new_id(), len)
     }
 
-    /// Returns whether `bytes` is large enough for a blob and has none yet. If so, call `prepare` first, to avoid writing the
+    /// Returns whether `bytes` is large enough for a blob and has none yet. If so, call `prepare_blob` first, to avoid writing the
     /// blob under the region's lock.
     #[inline]
-    pub(crate) fn needs_preparing(&self, bytes: &Bytes) -> bool {
-        bytes.len() >= self.sizes.blob && !self.prepared.lock().contains_key(&place(bytes))
+    pub(crate) fn needs_new_blob(&self, bytes: &Bytes) -> bool {
+        bytes.len() >= self.sizes.blob
+            && !self.prepared.lock().contains_key(&buffer_identity(bytes))
     }
 
     /// Writes the blob for bytes that a command is about to store. Blocks.
-    pub(crate) fn prepare(self: &Arc<Self>, bytes: Bytes) -> Result<Prepared, Fault> {
+    pub(crate) fn prepare_blob(self: &Arc<Self>, bytes: Bytes) -> Result<PreparedBlob, Fault> {
         let blob = self.blob_of(&bytes.clone().into())?;
-        self.prepared.lock().insert(place(&bytes), blob);
+        self.prepared.lock().insert(buffer_identity(&bytes), blob);
         let pages = self.clone();
-        Ok(Prepared { pages, bytes })
+        Ok(PreparedBlob { pages, bytes })
     }
 
     /// Converts part of a new value for sending in a delta: into a blob, which peers fetch from disk, if it is large enough, and
     /// otherwise into bytes in memory. Returns `None` if no conversion is needed.
-    pub(super) fn to_send(&self, piece: &Text) -> Result<Option<Text>, Fault> {
+    pub(super) fn sendable_form(&self, piece: &Text) -> Result<Option<Text>, Fault> {
         match piece.large() {
             _ if piece.len() >= self.sizes.blob => Ok(Some(Text::open(self.blob_of(piece)?))),
-            Some(LargeText::Open(_)) => Ok(Some(load_open(piece)?.into())),
+            Some(LargeText::Open(_)) => Ok(Some(load_unbudgeted(piece)?.into())),
             _ => Ok(None),
         }
     }
 
     /// Reads a range of a value. The caller must hold the region's lock.
-    pub(super) fn read(&self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
+    pub(super) fn read(&self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
         layout::read(self, paged, range)
     }
 
     /// Returns a snapshot handle for one value, which keeps only that value's blobs alive. The caller must hold the region's
     /// lock.
-    pub(super) fn open(&self, paged: &Paged) -> Result<Text, Fault> {
+    pub(super) fn open(&self, paged: &PagedText) -> Result<Text, Fault> {
         let (all, mut blobs) = (self.blobs(), BlobTable::default());
         for extent in &paged.extents {
             blobs.add(all.get(extent.blob)?);
         }
         let pending = self.pending_in(&layout::all_keys(paged.id));
         let has_rows = paged.has_pages || paged.has_sectors;
-        let stored = has_rows.then(|| self.store.freeze(Space::Pages));
+        let stored = has_rows.then(|| self.store.snapshot_keyspace(Space::Pages));
         let frozen = FrozenPages {
             stored: stored.transpose().map_err(store_fault)?,
             pending,
@@ -175,10 +176,14 @@ impl Pages {
     }
 
     /// Returns a snapshot of all paged values of a region whose lock the caller holds.
-    pub(super) fn freeze(&self) -> Result<Arc<FrozenPages>, Fault> {
+    pub(super) fn snapshot(&self) -> Result<Arc<FrozenPages>, Fault> {
         let pending = self.pending_in(&(Bytes::new()..Bytes::from_static(&[u8::MAX])));
         Ok(Arc::new(FrozenPages {
-            stored: Some(self.store.freeze(Space::Pages).map_err(store_fault)?),
+            stored: Some(
+                self.store
+                    .snapshot_keyspace(Space::Pages)
+                    .map_err(store_fault)?,
+            ),
             pending,
             blobs: self.blobs(),
             damage: self.damage.clone(),
@@ -187,13 +192,13 @@ impl Pages {
 
     /// Updates the in-memory state for page changes that were submitted with `ticket`.
     #[inline]
-    pub(super) fn submitted(&self, changes: PageChanges, ticket: Ticket) {
+    pub(super) fn record_submitted(&self, changes: PageChanges, ticket: Ticket) {
         if changes.is_empty() {
             return;
         }
         let committed = self.committer.committed();
         let mut pending = self.pending.lock();
-        pending.forget_until(committed);
+        pending.drop_committed(committed);
         if ticket > committed {
             for (key, row) in changes.rows {
                 pending.order.push_back((ticket, key.clone()));
@@ -207,7 +212,7 @@ impl Pages {
         let released: Vec<_> = released.filter_map(|id| blobs.release(id)).collect();
         drop(blobs);
         if !released.is_empty() || !changes.deleted.is_empty() {
-            self.garbage.lock().note(released, changes.deleted, ticket);
+            self.garbage.lock().add(released, changes.deleted, ticket);
         }
     }
 
@@ -218,14 +223,14 @@ impl Pages {
     /// Returns a blob with the bytes of `text`. Blocks to write one if none exists.
     fn blob_of(&self, text: &Text) -> Result<Arc<Blob>, Fault> {
         let known = match text {
-            Text::Whole(bytes) => self.prepared.lock().get(&place(bytes)).cloned(),
+            Text::Whole(bytes) => self.prepared.lock().get(&buffer_identity(bytes)).cloned(),
             large => Blob::of(large, &self.blob_store),
         };
         if let Some(blob) = known {
             return Ok(blob);
         }
         let mut blob = self.new_blob(text.len())?;
-        for part in parts_of(0..text.len(), self.sizes.part) {
+        for part in split_range(0..text.len(), self.sizes.part) {
             blob.write(&text.read(part)?)?;
         }
         blob.finish_blob()
@@ -234,7 +239,7 @@ impl Pages {
     /// Returns the possibly uncommitted pages of a range. Call it before reading the store, so that a page committed in between
     /// is not missed.
     fn pending_in(&self, keys: &Range<Bytes>) -> PageRows {
-        let latest = self.latest();
+        let latest = self.latest_readable_ticket();
         let pending = self.pending.lock();
         let rows = pending.rows.range::<Bytes, _>(&keys.start..&keys.end);
         rows.filter(|(_, (_, ticket))| *ticket <= latest)
@@ -243,7 +248,7 @@ impl Pages {
     }
 
     /// Returns the ticket of the latest write that reads may see. After a commit failure, only committed writes are visible.
-    fn latest(&self) -> Ticket {
+    fn latest_readable_ticket(&self) -> Ticket {
         if self.committer.has_failed() {
             self.committer.committed()
         } else {
@@ -255,7 +260,7 @@ impl Pages {
 impl PageSource for Pages {
     fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Fault> {
         let pending = self.pending.lock().rows.get(key).cloned();
-        match pending.filter(|(_, ticket)| *ticket <= self.latest()) {
+        match pending.filter(|(_, ticket)| *ticket <= self.latest_readable_ticket()) {
             Some((row, _)) => Ok(row),
             None => self.store.get(Space::Pages, key).map_err(store_fault),
         }
@@ -264,7 +269,10 @@ impl PageSource for Pages {
     fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault> {
         let pending = self.pending_in(&(from.clone()..to.clone()));
         let stored = self.store.range(Space::Pages, from, to, usize::MAX);
-        Ok(layout::merged(stored.map_err(store_fault)?, pending.iter()))
+        Ok(layout::merge_pending(
+            stored.map_err(store_fault)?,
+            pending.iter(),
+        ))
     }
 
     fn damage(&self) -> &Damage {
@@ -277,7 +285,7 @@ impl PageSource for Pages {
 }
 
 impl Pending {
-    fn forget_until(&mut self, committed: Ticket) {
+    fn drop_committed(&mut self, committed: Ticket) {
         while let Some((ticket, key)) = self.order.front().filter(|(it, _)| *it <= committed) {
             if self.rows.get(key).is_some_and(|(_, last)| last == ticket) {
                 self.rows.remove(key);
@@ -287,9 +295,12 @@ impl Pending {
     }
 }
 
-impl Drop for Prepared {
+impl Drop for PreparedBlob {
     fn drop(&mut self) {
-        self.pages.prepared.lock().remove(&place(&self.bytes));
+        self.pages
+            .prepared
+            .lock()
+            .remove(&buffer_identity(&self.bytes));
     }
 }
 
@@ -302,11 +313,11 @@ pub(super) fn may_be_paged(row: &[u8]) -> bool {
         Kind::Stream.tag(),
         Kind::Json.tag(),
     ];
-    RowKey::split(row).is_some_and(|(tag, _)| holders.contains(&tag))
+    RowKey::tag_and_element(row).is_some_and(|(tag, _)| holders.contains(&tag))
 }
 
 /// Returns a buffer's address and length, which identify it for as long as it is alive.
-fn place(bytes: &Bytes) -> (usize, usize) {
+fn buffer_identity(bytes: &Bytes) -> (usize, usize) {
     (bytes.as_ptr().addr(), bytes.len())
 }
 

@@ -10,17 +10,17 @@ use super::layout::{
     self, PAGE_BYTES, PageRows, PageSource, SECTOR_BYTES, deleted_key, page_key, sector_key,
 };
 use super::{Pages, may_be_paged};
-use crate::causality::text::{Extent, LargeText, Paged, Patch, lay_over};
+use crate::causality::text::{Extent, LargeText, PagedText, Patch, copy_overlap};
 use crate::causality::{Cell, Dot, Text};
 use crate::model::Fault;
-use crate::model::text::load_open;
+use crate::model::text::load_unbudgeted;
 use crate::storage::{Change, Damage, Space};
 
 /// If a deleted value has at most this many pages and no sectors, its pages are removed in the same write batch. Otherwise they
 /// are removed later, in the background.
-const REMOVED_AT_ONCE: usize = 128;
+const MAX_PAGES_REMOVED_INLINE: usize = 128;
 
-/// The page and blob changes of one batch. They take effect in [`Pages::submitted`].
+/// The page and blob changes of one batch. They take effect in [`Pages::record_submitted`].
 #[derive(Default)]
 pub(in crate::replica) struct PageChanges {
     pub(super) rows: PageRows,
@@ -49,10 +49,11 @@ impl PageChanges {
         all.for_each(|paged| self.free(paged));
     }
 
-    fn free(&mut self, paged: &Paged) {
+    fn free(&mut self, paged: &PagedText) {
         self.released
             .extend(paged.extents.iter().map(|extent| extent.blob));
-        if paged.has_sectors || paged.has_pages && paged.len > REMOVED_AT_ONCE * PAGE_BYTES {
+        if paged.has_sectors || paged.has_pages && paged.len > MAX_PAGES_REMOVED_INLINE * PAGE_BYTES
+        {
             self.rows.insert(deleted_key(paged.id), Some(Bytes::new()));
             self.deleted.push(paged.id);
         } else if paged.has_pages {
@@ -72,7 +73,7 @@ struct Writer<'a> {
 impl Pages {
     /// Returns whether a cell has a large value, which [`Pages::store_cell`] must process.
     #[inline]
-    pub(in crate::replica) fn concerns(&self, cell: &Cell) -> bool {
+    pub(in crate::replica) fn needs_paging(&self, cell: &Cell) -> bool {
         let is_large = |text: &Text| text.large().is_some() || text.len() > self.sizes.paged;
         cell.texts().any(is_large)
     }
@@ -92,14 +93,14 @@ impl Pages {
         };
         for (dot, text) in Arc::make_mut(cell).dots_and_texts_mut() {
             if let Some(kept) = stored.text_of(dot).filter(|kept| kept.paged().is_some()) {
-                if !text.is_at_hand() || self.damaged_parts(kept).is_empty() {
+                if !text.is_readable() || self.damaged_parts(kept).is_empty() {
                     *text = kept.clone();
                     continue;
                 }
                 // The new bytes repair a damaged copy of this version, so free the old pages.
                 going.push(dot);
             }
-            let mut paged = Paged::new(self.new_id());
+            let mut paged = PagedText::new(self.new_id());
             match (text.large(), may_be_paged(row)) {
                 (None, false) => continue,
                 (None, true) if text.len() <= self.sizes.paged => continue,
@@ -130,7 +131,7 @@ impl Pages {
 impl Writer<'_> {
     fn patch(
         &mut self,
-        paged: &mut Paged,
+        paged: &mut PagedText,
         base: Option<&Text>,
         patch: &Patch,
     ) -> Result<(), Fault> {
@@ -148,7 +149,7 @@ impl Writer<'_> {
     }
 
     /// Writes `text` into a paged value at `offset`.
-    fn write(&mut self, paged: &mut Paged, offset: usize, text: &Text) -> Result<(), Fault> {
+    fn write(&mut self, paged: &mut PagedText, offset: usize, text: &Text) -> Result<(), Fault> {
         let len = text.len();
         paged.is_dense &= offset <= paged.len;
         // Store large data as a blob only when appending. Reads prefer pages to blobs, so within the existing value an old page
@@ -164,7 +165,7 @@ impl Writer<'_> {
             self.changes.adopted.push(blob);
             return Ok(());
         }
-        let (mut left, mut at) = (load_open(text)?, offset);
+        let (mut left, mut at) = (load_unbudgeted(text)?, offset);
         while !left.is_empty() {
             let replaces_page = at.is_multiple_of(PAGE_BYTES)
                 && (left.len() >= PAGE_BYTES || at + left.len() >= paged.len);
@@ -185,7 +186,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn write_page(&mut self, paged: &mut Paged, page: usize, bytes: Bytes) {
+    fn write_page(&mut self, paged: &mut PagedText, page: usize, bytes: Bytes) {
         if paged.has_sectors {
             let sectors = (page..paged.len.min(page + PAGE_BYTES)).step_by(SECTOR_BYTES);
             let removed = sectors.map(|sector| (sector_key(paged.id, sector), None));
@@ -197,7 +198,12 @@ impl Writer<'_> {
         paged.has_pages = true;
     }
 
-    fn write_sector(&mut self, paged: &mut Paged, at: usize, bytes: Bytes) -> Result<(), Fault> {
+    fn write_sector(
+        &mut self,
+        paged: &mut PagedText,
+        at: usize,
+        bytes: Bytes,
+    ) -> Result<(), Fault> {
         let sector = at - at % SECTOR_BYTES;
         let had = paged.len.clamp(sector, sector + SECTOR_BYTES);
         let end = had.max(at + bytes.len());
@@ -209,7 +215,7 @@ impl Writer<'_> {
                 row.extend_from_slice(&layout::read(self, paged, sector..had)?);
             }
             row.resize(end - sector, 0);
-            lay_over(&mut row, sector, (at, &bytes));
+            copy_overlap(&mut row, sector, (at, &bytes));
             row.into()
         };
         self.changes
@@ -230,7 +236,7 @@ impl PageSource for Writer<'_> {
 
     fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault> {
         let own = self.changes.rows.range::<Bytes, _>(from..to);
-        Ok(layout::merged(self.pages.range(from, to)?, own))
+        Ok(layout::merge_pending(self.pages.range(from, to)?, own))
     }
 
     fn damage(&self) -> &Damage {

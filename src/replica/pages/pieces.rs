@@ -7,24 +7,24 @@ use super::blob::Blob;
 use super::{Pages, may_be_paged};
 use crate::causality::Text;
 use crate::causality::text::LargeText;
-use crate::model::intent::{Intent, reference, replace_pieces};
+use crate::model::intent::{Intent, replace_pieces, value_placeholder};
 use crate::model::{Delta, Fault};
 use crate::storage::Ticket;
 
 impl Pages {
     /// Encodes the deltas and their large values as the payload of an intent. Blocks if it must write a blob.
-    pub(crate) fn pieces_of(&self, deltas: &mut [Delta]) -> Result<Vec<Text>, Fault> {
+    pub(crate) fn encode_intent_payload(&self, deltas: &mut [Delta]) -> Result<Vec<Text>, Fault> {
         for delta in &mut *deltas {
             replace_pieces(delta, |row, piece| {
                 let is_large = piece.large().is_some() || piece.len() > self.sizes.paged;
                 if is_large && may_be_paged(row) {
-                    self.to_send(piece)
+                    self.sendable_form(piece)
                 } else {
                     Ok(None)
                 }
             })?;
         }
-        let mut pieces = Intent::pieces_of(deltas)?;
+        let mut pieces = Intent::encode_deltas(deltas)?;
         if let Some(body) = pieces
             .last_mut()
             .filter(|body| body.len() > self.sizes.message)
@@ -35,11 +35,14 @@ impl Pages {
     }
 
     /// Takes a reference to each blob in an intent's payload, and returns the payload with blobs replaced by ids, for storing.
-    pub(in crate::replica) fn keep_pieces(&self, pieces: &[Text]) -> Result<Vec<Text>, Fault> {
+    pub(in crate::replica) fn retain_intent_blobs(
+        &self,
+        pieces: &[Text],
+    ) -> Result<Vec<Text>, Fault> {
         let keep = |piece: &Text| match Blob::of(piece, &self.blob_store) {
             Some(blob) => {
                 self.blobs.lock().add(blob.clone());
-                Ok(reference(blob.id, blob.len))
+                Ok(value_placeholder(blob.id, blob.len))
             }
             None if piece.large().is_none() => Ok(piece.clone()),
             None => Err(Fault::Store(
@@ -51,7 +54,7 @@ impl Pages {
 
     /// Replaces the blob ids in a stored intent's `pieces` with open handles, and increments the blobs' reference counts so that
     /// their files are kept.
-    pub(in crate::replica) fn open_pieces(&self, pieces: &mut [Text]) {
+    pub(in crate::replica) fn open_intent_blobs(&self, pieces: &mut [Text]) {
         let mut blobs = self.blobs.lock();
         for piece in pieces {
             if let Some(LargeText::Lent(named)) = piece.large() {
@@ -70,13 +73,13 @@ impl Pages {
     }
 
     /// Releases the blobs of an intent whose deletion was submitted with `ticket`.
-    pub(in crate::replica) fn release_pieces(&self, pieces: &[Text], ticket: Ticket) {
+    pub(in crate::replica) fn release_intent_blobs(&self, pieces: &[Text], ticket: Ticket) {
         for blob in pieces
             .iter()
             .filter_map(|piece| Blob::of(piece, &self.blob_store))
         {
             self.blobs.lock().release(blob.id);
-            self.garbage.lock().note(vec![blob], Vec::new(), ticket);
+            self.garbage.lock().add(vec![blob], Vec::new(), ticket);
         }
     }
 }

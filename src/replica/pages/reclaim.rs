@@ -11,11 +11,12 @@ use super::layout::{DELETED_KEYS, all_keys, deleted_id, deleted_key};
 use super::{Pages, store_fault};
 use crate::causality::Cell;
 use crate::model::Fault;
-use crate::model::row::after;
+use crate::model::row::next_row_key;
 use crate::storage::{Change, Space, StoreError, Ticket};
 
 /// The maximum (rows, bytes) of pages removed in one batch.
-const TURN: (usize, usize) = (2_000, 4 << 20);
+const RECLAIM_BATCH_ROWS: usize = 2_000;
+const RECLAIM_BATCH_BYTES: usize = 4 << 20;
 
 /// Deleted values that still occupy disk space.
 #[derive(Default)]
@@ -34,7 +35,7 @@ struct DeletedText {
 }
 
 impl Garbage {
-    pub(crate) fn note(&mut self, blobs: Vec<Arc<Blob>>, texts: Vec<u64>, ticket: Ticket) {
+    pub(crate) fn add(&mut self, blobs: Vec<Arc<Blob>>, texts: Vec<u64>, ticket: Ticket) {
         self.blobs
             .extend(blobs.into_iter().map(|blob| (ticket, blob)));
         self.texts.extend(texts.into_iter().map(|id| DeletedText {
@@ -47,8 +48,8 @@ impl Garbage {
 
 impl Pages {
     /// Counts the blob references of a row during the startup scan.
-    pub(in crate::replica) fn take_in(&self, stored: &Cell) {
-        self.blobs.lock().add_named(stored, &self.blob_store);
+    pub(in crate::replica) fn count_blob_references(&self, stored: &Cell) {
+        self.blobs.lock().add_references(stored, &self.blob_store);
     }
 
     /// Queues unreferenced blobs and partly removed values for deletion. Call it after the startup scan.
@@ -69,7 +70,7 @@ impl Pages {
         let ids = deleted.iter().filter_map(|(key, _)| deleted_id(key));
         self.garbage
             .lock()
-            .note(Vec::new(), ids.collect(), Ticket(0));
+            .add(Vec::new(), ids.collect(), Ticket(0));
         Ok(())
     }
 
@@ -84,7 +85,7 @@ impl Pages {
     /// Deletes unused blobs and one batch of the pages of deleted values. Returns whether more pages remain. Blocks.
     pub(crate) fn reclaim(&self) -> Result<bool, Fault> {
         let committed = self.committer.committed();
-        self.pending.lock().forget_until(committed);
+        self.pending.lock().drop_committed(committed);
         let is_due = |(ticket, _): &(Ticket, _)| *ticket <= committed;
         if self.garbage.lock().blobs.iter().any(is_due) {
             // Sync first, so that a power failure cannot restore a row whose blob is deleted.
@@ -107,12 +108,12 @@ impl Pages {
         while !has_more && let Some(mut text) = self.next_deleted(committed) {
             let (from, to) = (text.from.clone(), all_keys(text.id).end);
             let visited = self.store.visit(Space::Pages, &from, &to, &mut |key, row| {
-                has_more = removed.len() >= TURN.0 || bytes >= TURN.1;
+                has_more = removed.len() >= RECLAIM_BATCH_ROWS || bytes >= RECLAIM_BATCH_BYTES;
                 if has_more {
                     return ControlFlow::Break(());
                 }
                 removed.push(Change::remove(Space::Pages, Bytes::copy_from_slice(key)));
-                (text.from, bytes) = (after(key), bytes + row.len());
+                (text.from, bytes) = (next_row_key(key), bytes + row.len());
                 ControlFlow::Continue(())
             });
             visited.map_err(store_fault)?;

@@ -9,8 +9,8 @@ use super::layout::{PAGE_BYTES, SECTOR_BYTES};
 use crate::base::kind::Kind;
 use crate::causality::Text;
 use crate::causality::expiry::Deadline;
-use crate::causality::text::lay_over;
-use crate::model::text::load_open;
+use crate::causality::text::copy_overlap;
+use crate::model::text::load_unbudgeted;
 use crate::model::{Delta, Draft, Fault, KeyReader, ReadText, RowKey, TextSizes, Ttl};
 use crate::replica::tests::{REGION, options};
 use crate::replica::{Options, Replica};
@@ -34,7 +34,7 @@ fn open_with(store: &Arc<MemoryStore>, actor: u64, paged: usize) -> Replica {
         ..options(actor)
     };
     let replica = Replica::open(store.clone(), options).unwrap();
-    replica.identity().prove();
+    replica.identity().confirm_actor();
     replica
 }
 
@@ -62,13 +62,15 @@ fn set(replica: &Replica, bytes: Bytes) -> Delta {
 
 fn write(replica: &Replica, offset: usize, bytes: Bytes) -> Delta {
     run(replica, |draft| {
-        draft.write_into(KEY, &[(offset, bytes)]).map(drop)
+        draft.write_ranges(KEY, &[(offset, bytes)]).map(drop)
     })
     .unwrap()
 }
 
 fn get(replica: &Replica) -> Option<Bytes> {
-    replica.view(REGION, 0, |view| view.text(KEY)).unwrap()
+    replica
+        .view(REGION, 0, |view| view.string_bytes(KEY))
+        .unwrap()
 }
 
 fn opened(replica: &Replica) -> Text {
@@ -136,9 +138,12 @@ fn perform(replica: &Replica, model: &mut Vec<u8>, deed: &Deed, salt: usize) -> 
     let write_into = |draft: &mut Draft, model: &mut Vec<u8>, offset: Option<usize>, len| {
         let (offset, bytes) = (offset.unwrap_or(model.len()), noise(len, salt + len));
         model.resize(model.len().max(offset + len), 0);
-        lay_over(model, 0, (offset, &bytes));
-        draft.write_into(KEY, &[(offset, bytes)])?;
-        assert!(draft.text(KEY)?.unwrap() == *model, "within the draft");
+        copy_overlap(model, 0, (offset, &bytes));
+        draft.write_ranges(KEY, &[(offset, bytes)])?;
+        assert!(
+            draft.string_bytes(KEY)?.unwrap() == *model,
+            "within the draft"
+        );
         Ok(())
     };
     run(replica, |draft| match *deed {
@@ -193,7 +198,7 @@ proptest! {
         }
         left_over(&replica);
         for (text, then) in readers.drain(..) {
-            prop_assert!(load_open(&text).unwrap() == then);
+            prop_assert!(load_unbudgeted(&text).unwrap() == then);
         }
         prop_assert_eq!([left_over(&replica), left_over(&peer)], [(0, 0); 2]);
     }
@@ -211,7 +216,7 @@ fn one_byte_write_stores_one_sector_and_replicates_a_small_delta() {
         rows.iter().map(|(_, row)| row.len()).collect::<Vec<_>>(),
         [SECTOR_BYTES]
     );
-    assert!(delta.weight() < 200, "{}", delta.weight());
+    assert!(delta.approx_bytes() < 200, "{}", delta.approx_bytes());
 }
 
 #[test]
@@ -239,7 +244,7 @@ fn concurrent_patches_become_siblings_with_complete_values() {
         Err(Fault::NoBase(_))
     ));
     let row = RowKey::head(REGION.db, KEY);
-    let answer = one.anti_entropy().answer(REGION, &row, &[]).unwrap();
+    let answer = one.anti_entropy().compare_dots(REGION, &row, &[]).unwrap();
     other
         .apply(&Delta::of_row(REGION, row, answer.change), 0, false)
         .unwrap();
@@ -293,7 +298,7 @@ fn flush_delete_and_region_drop_free_pages_and_blobs() {
     let fill = |replica: &Replica| {
         set(replica, noise(BLOB, 0));
         run(replica, |draft| {
-            draft.begin(b"h", Kind::Hash)?;
+            draft.prepare_write(b"h", Kind::Hash)?;
             (0..9u8).try_for_each(|field| {
                 draft
                     .put_element(b"h", Kind::Hash, &[field], noise(2_000, 0), FOR_EVER)
@@ -302,7 +307,7 @@ fn flush_delete_and_region_drop_free_pages_and_blobs() {
         });
         assert_eq!(left_over(replica), (9, 1));
         let field = replica.view(REGION, 0, |view| {
-            let held = view.open(b"h", Kind::Hash)?.unwrap();
+            let held = view.open_collection(b"h", Kind::Hash)?.unwrap();
             view.element(b"h", held, &[3])
         });
         assert_eq!(field.unwrap().unwrap().text(0), noise(2_000, 0));

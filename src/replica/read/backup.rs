@@ -2,23 +2,23 @@
 //!
 //! A copy holds the region's clock, range tombstone and replicated rows. Restoring it works like anti-entropy with a file as the
 //! peer ([`AntiEntropy::restore_rows`](crate::replica::sync::AntiEntropy::restore_rows), then
-//! [`AntiEntropy::join_copy`](crate::replica::sync::AntiEntropy::join_copy)), so siblings and counters are restored exactly.
+//! [`AntiEntropy::merge_copy_clock`](crate::replica::sync::AntiEntropy::merge_copy_clock)), so siblings and counters are restored exactly.
 
 use bytes::Bytes;
 
 use super::RowReader;
-use super::shown::Hiding;
+use super::shown::TombstoneFilter;
 use crate::base::id::Region;
 use crate::causality::Cell;
 use crate::model::Fault;
 use crate::replica::read::row_bounds;
 use crate::replica::region::RegionState;
-use crate::replica::region_table::Locked;
+use crate::replica::region_table::LockedRegion;
 use crate::replica::{Snapshot, Tap};
 use crate::storage::Space;
 
 /// A point-in-time copy of a region.
-pub struct Copied {
+pub struct RegionCopy {
     /// The region's clock and range tombstone, without Merkle hashes.
     pub known: Snapshot,
     /// The rows in ascending order, read lazily. Values of blob size are read handles; smaller ones are loaded into memory.
@@ -38,15 +38,15 @@ impl RowReader<'_> {
     ) -> Result<bool, Fault> {
         let seen = self
             .regions
-            .existing(region)
+            .lock_existing(region)
             .is_some_and(|state| said.dots().all(|dot| state.clock.contains(dot)));
         Ok(seen && self.cell(region, row)?.versions().is_empty())
     }
 
     /// Returns a point-in-time copy of a region, or `None` if the region has no history. Blocks to commit pending writes. The
     /// store retains the copied data until the copy is dropped.
-    pub fn copy_region(&self, region: Region) -> Result<Option<Copied>, Fault> {
-        let Some(state) = self.lock_stored(region)? else {
+    pub fn copy_region(&self, region: Region) -> Result<Option<RegionCopy>, Fault> {
+        let Some(state) = self.lock_and_commit(region)? else {
             return Ok(None);
         };
         let (clock, clear) = (state.clock.clone(), state.clear.clone());
@@ -56,7 +56,7 @@ impl RowReader<'_> {
             clear,
             branches: Vec::new(),
         };
-        Ok(Some(Copied {
+        Ok(Some(RegionCopy {
             known,
             rows: self.copy_rows(region, &state, self.pages.sizes().blob)?,
         }))
@@ -69,13 +69,13 @@ impl RowReader<'_> {
         region: Region,
         tap: Option<&Tap>,
     ) -> Result<Option<[CopiedRows; 2]>, Fault> {
-        let Some(state) = self.lock_stored(region)? else {
+        let Some(state) = self.lock_and_commit(region)? else {
             return Ok(None);
         };
         if let Some(tap) = tap {
             // Discard the changes recorded so far, because the snapshots include them. If the recorder has failed, the next
-            // `take` returns the same error.
-            let _ = tap.take(region);
+            // `take_dirty_keys` returns the same error.
+            let _ = tap.take_dirty_keys(region);
         }
         Ok(Some([
             self.copy_rows(region, &state, usize::MAX)?,
@@ -84,14 +84,14 @@ impl RowReader<'_> {
     }
 
     /// Locks a region and commits its pending writes. Returns `None` if the region has no history.
-    pub(in crate::replica) fn lock_stored(
+    pub(in crate::replica) fn lock_and_commit(
         &self,
         region: Region,
-    ) -> Result<Option<Locked<'_>>, Fault> {
+    ) -> Result<Option<LockedRegion<'_>>, Fault> {
         // Commit pending writes before locking the region, so that few remain to be committed while the lock blocks its commands.
         self.committer.commit_pending();
-        self.intake.check_sound()?;
-        let Some(state) = self.regions.existing(region) else {
+        self.intake.check_operational()?;
+        let Some(state) = self.regions.lock_existing(region) else {
             return Ok(None);
         };
         if state.clock.is_empty() && state.clear.is_none() {
@@ -99,7 +99,7 @@ impl RowReader<'_> {
         }
         while self.committer.committed() < state.last {
             self.committer.commit_pending();
-            self.intake.check_sound()?;
+            self.intake.check_operational()?;
         }
         Ok(Some(state))
     }
@@ -110,16 +110,16 @@ impl RowReader<'_> {
         state: &RegionState,
         open_from: usize,
     ) -> Result<CopiedRows, Fault> {
-        let pages = state.has_pages.then(|| self.pages.freeze()).transpose()?;
+        let pages = state.has_pages.then(|| self.pages.snapshot()).transpose()?;
         let [from, to] = row_bounds(self.partitions, region);
-        let stored = self.store.scroll(Space::Data, &from, &to);
+        let stored = self.store.iter_range(Space::Data, &from, &to);
         let clear = state.clear.clone();
-        let mut hiding = Hiding::default();
+        let mut hiding = TombstoneFilter::default();
         let rows = stored.filter_map(move |read| {
             let shown = read.map_err(Fault::from).and_then(|(row, raw)| {
-                let mut cell = hiding.shown(&row, &raw, clear.as_ref())?;
+                let mut cell = hiding.decode_visible(&row, &raw, clear.as_ref())?;
                 if let Some((pages, cell)) = pages.as_ref().zip(cell.as_mut()) {
-                    pages.resolve(cell, open_from)?;
+                    pages.load_or_open_values(cell, open_from)?;
                 }
                 Ok(cell.map(|cell| (Bytes::copy_from_slice(&row), cell)))
             });

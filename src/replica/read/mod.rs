@@ -15,7 +15,7 @@ use crate::causality::{Cell, Clock};
 use crate::model::{Fault, KeySet, RowKey, RowSource};
 use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::cache::row_cache::RowCache;
-use crate::replica::region::{RegionState, span};
+use crate::replica::region::{RegionState, token_span};
 use crate::replica::region_table::RegionTable;
 use crate::replica::{IntakeGate, LongWork, Pages, Replica};
 use crate::ring::partition::Partitions;
@@ -61,12 +61,16 @@ impl<'a> RowReader<'a> {
     }
 
     /// Returns the dots that range tombstones hide in a row: the region's tombstone and, for a collection element, the key's.
-    pub(super) fn hides(&self, state: &RegionState, row: &Bytes) -> Result<Option<Clock>, Fault> {
+    pub(super) fn hidden_dots(
+        &self,
+        state: &RegionState,
+        row: &Bytes,
+    ) -> Result<Option<Clock>, Fault> {
         let of_key = if !RowKey::is_head(row)
             && let Some(head) = RowKey::head_of(row)
         {
-            let head = self.rows(state).head(&head)?;
-            head.hides().map(std::borrow::Cow::into_owned)
+            let head = self.rows(state).read_row(&head)?;
+            head.hidden_dots().map(std::borrow::Cow::into_owned)
         } else {
             None
         };
@@ -81,10 +85,13 @@ impl<'a> RowReader<'a> {
 
     /// Returns the local versions of a row.
     pub fn cell(&self, region: Region, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        match self.regions.existing_for(region, &|| KeySet::of_row(row))? {
+        match self
+            .regions
+            .lock_existing_for_keys(region, &|| KeySet::of_row(row))?
+        {
             Some(state) => {
-                self.intake.check_stored(&state)?;
-                self.rows(&state).head(row)
+                self.intake.check_tombstone_stored(&state)?;
+                self.rows(&state).read_row(row)
             }
             None => Ok(Arc::default()),
         }
@@ -93,6 +100,6 @@ impl<'a> RowReader<'a> {
 
 /// Returns the half-open range of a region's row keys.
 pub(super) fn row_bounds(partitions: Partitions, region: Region) -> [Bytes; 2] {
-    let (first, width) = span(partitions, region.partition);
-    [first, first + width].map(|token| RowKey::bound(region.db, token))
+    let (first, width) = token_span(partitions, region.partition);
+    [first, first + width].map(|token| RowKey::token_bound(region.db, token))
 }

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use super::RowReader;
 use crate::base::id::{Db, Region};
 use crate::model::{Delta, RowKey};
-use crate::replica::cache::row_cache::AT_ONCE;
+use crate::replica::cache::row_cache::PREFETCH_BATCH_ROWS;
 use crate::replica::region::leaf_of;
 use crate::ring::slot::Token;
 
@@ -24,7 +24,8 @@ impl RowReader<'_> {
     pub(crate) fn prefetch<'k>(&self, db: Db, keys: impl IntoIterator<Item = &'k Bytes>) {
         let mut keys = keys.into_iter().map(|key| (Token::of(key), &key[..]));
         loop {
-            let some: SmallVec<[_; AT_ONCE]> = keys.by_ref().take(AT_ONCE).collect();
+            let some: SmallVec<[_; PREFETCH_BATCH_ROWS]> =
+                keys.by_ref().take(PREFETCH_BATCH_ROWS).collect();
             if some.is_empty() {
                 return;
             }
@@ -36,9 +37,12 @@ impl RowReader<'_> {
     /// writing the keys will update.
     pub(crate) fn prefetch_keys(&self, db: Db, keys: &[(Token, &[u8])], writes: bool) {
         let mut row = Vec::with_capacity(128);
-        for some in keys.chunks(AT_ONCE) {
+        for some in keys.chunks(PREFETCH_BATCH_ROWS) {
             let stats = self.row_cache.access_stats();
-            black_box(some.iter().fold(0, |seen, it| seen ^ stats.touch(db, it.1)));
+            black_box(
+                some.iter()
+                    .fold(0, |seen, it| seen ^ stats.prefetch(db, it.1)),
+            );
             self.row_cache.prefetch(some.iter().map(|(token, key)| {
                 row.clear();
                 RowKey::put_head_at(db, *token, key, &mut row);
@@ -55,7 +59,7 @@ impl RowReader<'_> {
         let rows = deltas.filter_map(|delta| Some((delta.region.db, &delta.rows.first()?.0)));
         let hashes = rows
             .clone()
-            .filter_map(|(_, row)| Some(self.row_cache.hash(RowKey::kin(row)?)));
+            .filter_map(|(_, row)| Some(self.row_cache.hash(RowKey::collection_prefix(row)?)));
         self.row_cache.prefetch(hashes);
         self.prefetch_trees(rows.filter_map(|(db, row)| Some((db, RowKey::token_of(row)?))));
     }
@@ -64,11 +68,13 @@ impl RowReader<'_> {
     fn prefetch_trees(&self, keys: impl Iterator<Item = (Db, Token)>) {
         let locked = |(db, token)| {
             let partition = self.partitions.of_token(token);
-            let state = self.regions.peek(Region { db, partition })?;
+            let state = self.regions.try_lock_existing(Region { db, partition })?;
             Some((state, leaf_of(self.partitions, token)))
         };
-        let states: SmallVec<[_; AT_ONCE]> = keys.filter_map(locked).collect();
-        let hashes = states.iter().map(|(state, leaf)| state.tree.touch(*leaf));
+        let states: SmallVec<[_; PREFETCH_BATCH_ROWS]> = keys.filter_map(locked).collect();
+        let hashes = states
+            .iter()
+            .map(|(state, leaf)| state.tree.prefetch(*leaf));
         black_box(hashes.fold(0, |seen, hash| seen ^ hash));
     }
 }

@@ -31,17 +31,17 @@ impl RowReader<'_> {
         region: Region,
         rows: &mut LeafRows,
     ) -> Result<(), Fault> {
-        for (row, cell) in rows.iter_mut().filter(|(_, cell)| cell.has_large()) {
+        for (row, cell) in rows.iter_mut().filter(|(_, cell)| cell.has_large_value()) {
             *cell = self.sendable_cell(region, row)?;
         }
         Ok(())
     }
 
     fn sendable_cell(&self, region: Region, row: &Bytes) -> Result<Cell, Fault> {
-        let Some(state) = self.lock_stored(region)? else {
+        let Some(state) = self.lock_and_commit(region)? else {
             return Ok(Cell::default());
         };
-        let mut versions = self.rows(&state).head(row)?.versions().to_vec();
+        let mut versions = self.rows(&state).read_row(row)?.versions().to_vec();
         self.make_sendable(&state, &mut versions)?;
         Ok(Cell::of(versions))
     }

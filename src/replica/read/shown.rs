@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::RowReader;
-use super::walk::MANY_ROWS;
+use super::walk::SKIPPED_ROWS_BEFORE_SEEK;
 use crate::base::id::Region;
 use crate::base::kind::RowRole;
 use crate::causality::{Cell, Clock};
@@ -25,9 +25,9 @@ impl RowReader<'_> {
     ) -> Result<Option<Bytes>, Fault> {
         let clear = self
             .regions
-            .existing(region)
+            .lock_existing(region)
             .and_then(|state| state.clear.clone());
-        let mut hiding = self.hiding_at(from, clear.as_ref())?;
+        let mut hiding = self.tombstone_filter_at(from, clear.as_ref())?;
         let mut left = most;
         let mut from = Some(Bytes::copy_from_slice(from));
         while let Some(first) = from.take().filter(|first| first[..] < *to) {
@@ -40,8 +40,8 @@ impl RowReader<'_> {
                     // After skipping many index rows, seek to the next key. This misses no other rows, because index rows sort
                     // last within their key.
                     from = RowKey::head_of(row)
-                        .filter(|_| passed >= MANY_ROWS)
-                        .map(|head| RowKey::after_key(&head));
+                        .filter(|_| passed >= SKIPPED_ROWS_BEFORE_SEEK)
+                        .map(|head| RowKey::key_upper_bound(&head));
                     return if from.is_some() {
                         ControlFlow::Break(())
                     } else {
@@ -49,7 +49,7 @@ impl RowReader<'_> {
                     };
                 }
                 passed = 0;
-                let step = match hiding.shown(row, raw, clear.as_ref()) {
+                let step = match hiding.decode_visible(row, raw, clear.as_ref()) {
                     _ if left == 0 => ControlFlow::Break(()),
                     Ok(Some(cell)) => each(row, cell),
                     Ok(None) => ControlFlow::Continue(()),
@@ -73,28 +73,32 @@ impl RowReader<'_> {
     }
 
     /// Loads the range tombstones of the key that contains `from`, for a scan that starts in the middle of that key.
-    fn hiding_at(&self, from: &[u8], clear: Option<&Clock>) -> Result<Hiding, Fault> {
-        let mut hiding = Hiding::default();
+    fn tombstone_filter_at(
+        &self,
+        from: &[u8],
+        clear: Option<&Clock>,
+    ) -> Result<TombstoneFilter, Fault> {
+        let mut hiding = TombstoneFilter::default();
         if let Some(head) = RowKey::head_of(from)
             && let Some(raw) = self.store.get(Space::Data, &head)?
         {
-            hiding.shown(&head, &raw, clear)?;
+            hiding.decode_visible(&head, &raw, clear)?;
         }
         Ok(hiding)
     }
 }
 
 fn is_index(row: &[u8]) -> bool {
-    RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index)
+    RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index)
 }
 
 /// The prefix of the key being scanned, and the dots that its range tombstones hide.
 #[derive(Debug, Default)]
-pub(crate) struct Hiding(Option<(Vec<u8>, Clock)>);
+pub(crate) struct TombstoneFilter(Option<(Vec<u8>, Clock)>);
 
-impl Hiding {
+impl TombstoneFilter {
     /// Decodes a stored row as peers see it, or returns `None` if no version is visible. `clear` is the region's range tombstone.
-    pub(crate) fn shown(
+    pub(crate) fn decode_visible(
         &mut self,
         row: &[u8],
         raw: &[u8],
@@ -102,12 +106,12 @@ impl Hiding {
     ) -> Result<Option<Cell>, Fault> {
         let mut cell = decode(raw)?;
         cell.retain(|version| !clear.is_some_and(|clear| clear.contains(version.dot)));
-        Ok((!cell.is_blank() && self.lets_pass(row, &mut cell)).then_some(cell))
+        Ok((!cell.is_blank() && self.retain_visible(row, &mut cell)).then_some(cell))
     }
 
     /// Removes hidden versions from a cell. Returns whether anything is left to replicate.
-    pub(crate) fn lets_pass(&mut self, row: &[u8], cell: &mut Cell) -> bool {
-        let Some((tag, _)) = RowKey::split(row) else {
+    pub(crate) fn retain_visible(&mut self, row: &[u8], cell: &mut Cell) -> bool {
+        let Some((tag, _)) = RowKey::tag_and_element(row) else {
             return false;
         };
         match (tag.role(), &self.0) {
@@ -116,7 +120,7 @@ impl Hiding {
                     .split_last()
                     .map(|(_, key)| key.to_vec())
                     .unwrap_or_default();
-                self.0 = cell.hides().map(|hides| (key, hides.into_owned()));
+                self.0 = cell.hidden_dots().map(|hides| (key, hides.into_owned()));
                 cell.set_summary(None);
             }
             (RowRole::Index, _) => return false,

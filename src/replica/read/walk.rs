@@ -12,14 +12,14 @@ use crate::causality::{Cell, Clock};
 use crate::model::key_reader::kind_of_head;
 use crate::model::{Fault, RowKey, RowSource};
 use crate::replica::cache::row_cache::{decode, without_hidden};
-use crate::replica::expiry_index::end_of;
+use crate::replica::expiry_index::head_deadline;
 use crate::replica::read::row_bounds;
-use crate::replica::region::{RegionState, span, tokens_of_leaf};
+use crate::replica::region::{RegionState, token_span, tokens_of_leaf};
 use crate::ring::slot::Token;
 use crate::storage::Space;
 
 /// After skipping this many rows of one key, a scan seeks to the next key.
-pub(super) const MANY_ROWS: usize = 64;
+pub(super) const SKIPPED_ROWS_BEFORE_SEEK: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScannedKey {
@@ -38,11 +38,11 @@ impl RowReader<'_> {
         now: u64,
         of: Option<Kind>,
     ) -> Result<(Vec<ScannedKey>, Option<u64>), Fault> {
-        self.scan_in(region, None, from, (count, of), now)
+        self.scan_with_state(region, None, from, (count, of), now)
     }
 
     /// Like [`RowReader::scan`]. `held` is the region's state, if the caller holds its lock.
-    pub(in crate::replica) fn scan_in(
+    pub(in crate::replica) fn scan_with_state(
         &self,
         region: Region,
         held: Option<&RegionState>,
@@ -52,7 +52,7 @@ impl RowReader<'_> {
     ) -> Result<(Vec<ScannedKey>, Option<u64>), Fault> {
         let mut keys: Vec<ScannedKey> = Vec::new();
         let mut next = None;
-        self.walk_in(region, held, from..u64::MAX, |token, key, cell| {
+        self.walk_heads_with_state(region, held, from..u64::MAX, |token, key, cell| {
             let may_follow =
                 |last: &ScannedKey| Token::ORDER.may_split(last.token.raw(), token.raw());
             if keys.len() >= count && keys.last().is_some_and(may_follow) {
@@ -74,8 +74,11 @@ impl RowReader<'_> {
         period: Range<u64>,
     ) -> Result<Vec<Bytes>, Fault> {
         let (mut spans, mut keys) = (Vec::new(), Vec::new());
-        if let Some(state) = self.regions.existing(region) {
-            let tokens = state.expiry_index.within(period.clone()).into_iter();
+        if let Some(state) = self.regions.lock_existing(region) {
+            let tokens = state
+                .expiry_index
+                .tokens_expiring_in(period.clone())
+                .into_iter();
             spans.extend(tokens.map(|token| (token.raw(), token.raw() + 1)));
             if self.row_cache.is_cold() {
                 let leaves = state.expiry_index.due_leaves(period.end).into_iter();
@@ -89,8 +92,8 @@ impl RowReader<'_> {
             self.committer.commit_pending();
         }
         for (from, to) in spans {
-            self.walk(region, from, to, |_, key, cell| {
-                if to == from + 1 || end_of(cell).is_some_and(|end| period.contains(&end)) {
+            self.walk_heads(region, from, to, |_, key, cell| {
+                if to == from + 1 || head_deadline(cell).is_some_and(|end| period.contains(&end)) {
                     keys.push(key);
                 }
                 ControlFlow::Continue(())
@@ -106,7 +109,7 @@ impl RowReader<'_> {
         mut each: impl FnMut(&[u8], &Cell),
     ) -> Result<(), Fault> {
         self.committer.commit_pending();
-        self.walk(region, 0, u64::MAX, |_, key, cell| {
+        self.walk_heads(region, 0, u64::MAX, |_, key, cell| {
             each(&key, cell);
             ControlFlow::Continue(())
         })
@@ -128,35 +131,35 @@ impl RowReader<'_> {
 
     /// Calls `each` with the visible head rows whose tokens are in `[from, to)`, until it breaks. Skips element rows, and seeks
     /// past large collections.
-    pub(in crate::replica) fn walk(
+    pub(in crate::replica) fn walk_heads(
         &self,
         region: Region,
         from: u64,
         to: u64,
         each: impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
-        self.walk_in(region, None, from..to, each)
+        self.walk_heads_with_state(region, None, from..to, each)
     }
 
-    fn walk_in(
+    fn walk_heads_with_state(
         &self,
         region: Region,
         held: Option<&RegionState>,
         tokens: Range<u64>,
         mut each: impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
-        let (start, width) = span(self.partitions, region.partition);
-        let bound = |token| RowKey::bound(region.db, token);
+        let (start, width) = token_span(self.partitions, region.partition);
+        let bound = |token| RowKey::token_bound(region.db, token);
         let mut from = Some(bound(tokens.start.max(start)));
         let end = bound(tokens.end.min(start + width));
         while let Some(first) = from.take() {
-            from = self.walk_until_many(region, held, &first, &end, &mut each)?;
+            from = self.walk_until_large_key(region, held, &first, &end, &mut each)?;
         }
         Ok(())
     }
 
     /// Walks head rows until it meets a key with many rows; returns the row key to resume at.
-    fn walk_until_many(
+    fn walk_until_large_key(
         &self,
         region: Region,
         held: Option<&RegionState>,
@@ -167,10 +170,10 @@ impl RowReader<'_> {
         let clear = match held {
             Some(state) => state.clear.clone(),
             None => {
-                let Some(state) = self.regions.existing(region) else {
+                let Some(state) = self.regions.lock_existing(region) else {
                     return Ok(None);
                 };
-                self.intake.check_stored(&state)?;
+                self.intake.check_tombstone_stored(&state)?;
                 state.clear.clone()
             }
         };
@@ -181,8 +184,8 @@ impl RowReader<'_> {
             if !RowKey::is_head(row) {
                 passed += 1;
                 next = RowKey::head_of(row)
-                    .filter(|_| passed >= MANY_ROWS)
-                    .map(|head| RowKey::after_key(&head));
+                    .filter(|_| passed >= SKIPPED_ROWS_BEFORE_SEEK)
+                    .map(|head| RowKey::key_upper_bound(&head));
                 return if next.is_some() {
                     ControlFlow::Break(())
                 } else {
@@ -190,7 +193,7 @@ impl RowReader<'_> {
                 };
             }
             passed = 0;
-            match self.scanned(region, held, row, raw, clear.as_ref()) {
+            match self.decode_scanned_head(region, held, row, raw, clear.as_ref()) {
                 Ok((parts, cell)) => each(parts.token, parts.key, &cell),
                 Err(error) => {
                     failed = Some(error);
@@ -202,7 +205,7 @@ impl RowReader<'_> {
     }
 
     /// Decodes a scanned head row, omitting versions that the range tombstone `clear` hides.
-    fn scanned(
+    fn decode_scanned_head(
         &self,
         region: Region,
         held: Option<&RegionState>,
@@ -218,7 +221,7 @@ impl RowReader<'_> {
             // The stored key summary may still count elements that the range tombstone hides, so use the normal read path
             // instead.
             (Some(_), Some(_)) => match held {
-                Some(state) => Ok((parts, self.rows(state).head(&row)?)),
+                Some(state) => Ok((parts, self.rows(state).read_row(&row)?)),
                 None => Ok((parts, self.cell(region, &row)?)),
             },
             (clear, _) => Ok((parts, without_hidden(cell, clear))),

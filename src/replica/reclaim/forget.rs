@@ -27,12 +27,12 @@ use crate::storage::{Change, Space, Ticket};
 pub(in crate::replica) struct Pins(Mutex<BTreeMap<Region, usize>>);
 
 /// A guard that keeps a region from being dropped.
-pub struct Pinned {
+pub struct RegionPin {
     replica: Arc<Replica>,
     region: Region,
 }
 
-impl Drop for Pinned {
+impl Drop for RegionPin {
     fn drop(&mut self) {
         let mut pins = self.replica.pins.0.lock();
         if let Some(left) = pins.get_mut(&self.region) {
@@ -46,9 +46,9 @@ impl Drop for Pinned {
 
 impl Replica {
     /// Keeps a region from being dropped. Call it before fetching its rows from peers.
-    pub fn pin(self: &Arc<Self>, region: Region) -> Pinned {
+    pub fn pin(self: &Arc<Self>, region: Region) -> RegionPin {
         *self.pins.0.lock().entry(region).or_default() += 1;
-        Pinned {
+        RegionPin {
             replica: self.clone(),
             region,
         }
@@ -57,13 +57,13 @@ impl Replica {
 
 impl Reclaimer<'_> {
     /// Returns the regions for which this node holds data without owning them, as a stand-in does.
-    pub fn regions_outside(&self, owns: impl Fn(Region) -> bool) -> Vec<Region> {
+    pub fn unowned_regions(&self, owns: impl Fn(Region) -> bool) -> Vec<Region> {
         let holds = |state: &RegionState| !state.clock.is_empty() || state.clear.is_some();
         let outside = self.regions.all().filter(|region| !owns(*region));
         outside
             .filter(|region| {
                 self.regions
-                    .existing(*region)
+                    .lock_existing(*region)
                     .is_some_and(|state| holds(&state))
             })
             .collect()
@@ -71,9 +71,9 @@ impl Reclaimer<'_> {
 
     /// Returns a region's Merkle root and a hash of its clock and range tombstone, for detecting changes during a handoff.
     pub fn digest(&self, region: Region) -> (u128, u64) {
-        self.regions.existing(region).map_or_else(
-            || RegionState::default().digest_of_all(),
-            |state| state.digest_of_all(),
+        self.regions.lock_existing(region).map_or_else(
+            || RegionState::default().root_and_clock_hash(),
+            |state| state.root_and_clock_hash(),
         )
     }
 
@@ -86,27 +86,27 @@ impl Reclaimer<'_> {
         expected: (u128, u64),
         wanted: impl FnOnce() -> bool,
     ) -> Result<Option<Ticket>, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.regions.existing(region) else {
+        self.intake.check_accepts(Intake::Removals)?;
+        let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(None);
         };
         let wanted = wanted() || self.pins.0.lock().contains_key(&region);
         if wanted
-            || state.digest_of_all() != expected
+            || state.root_and_clock_hash() != expected
             || (state.clock.is_empty() && state.clear.is_none())
         {
             return Ok(None);
         }
-        self.observer.note_region(region);
+        self.observer.notify_region_cleared(region);
         let rows = self.reader.stored_rows(region)?;
         let mut pages = PageChanges::default();
         for row in rows
             .iter()
             .filter(|row| state.has_pages && may_be_paged(row))
         {
-            pages.free_all(&*self.reader.rows(&state).with_hidden(row)?);
+            pages.free_all(&*self.reader.rows(&state).read_including_hidden(row)?);
         }
-        let after = state.forgotten();
+        let after = state.state_after_drop();
         enforce!(
             after.clock.is_empty() && after.clear.is_none(),
             "{region} dropped its rows but kept its clock"
@@ -115,16 +115,16 @@ impl Reclaimer<'_> {
             after.dot(after.counter) == state.dot(state.counter),
             "{region} lost its write counter when its rows were dropped, and could reuse version numbers"
         );
-        let record = Change::put(Space::Clocks, record_key(region), after.record());
+        let record = Change::put(Space::Clocks, record_key(region), after.to_record());
         let removed = rows
             .iter()
             .map(|row| Change::remove(Space::Data, row.clone()))
             .chain(pages.changes());
         let ticket = self.intake.submit(
-            removed.chain([record, checkpoint::removal(region)]),
+            removed.chain([record, checkpoint::checkpoint_deletion(region)]),
             &cancel_notes(region),
         )?;
-        self.pages.submitted(pages, ticket);
+        self.pages.record_submitted(pages, ticket);
         *state = after;
         state.last = ticket;
         // Cache the rows as blank instead of evicting them: a miss would find them in the store

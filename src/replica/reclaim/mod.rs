@@ -29,7 +29,7 @@ pub struct Reclaimer<'a> {
     intake: &'a IntakeGate,
     pins: &'a forget::Pins,
     observer: &'a ObserverSlot,
-    overgrown: &'a value_space::Overgrown,
+    overgrown: &'a value_space::OversizedRows,
 }
 
 impl Replica {

@@ -11,23 +11,33 @@ use bytes::Bytes;
 use super::Reclaimer;
 use crate::base::id::Region;
 use crate::model::{Fault, RowKey};
-use crate::replica::expiry_index::{DEADLINE_BYTES, end_of};
+use crate::replica::expiry_index::{DEADLINE_BYTES, head_deadline};
 use crate::replica::region::{leaf_of, tokens_of_leaf};
 use crate::ring::slot::Token;
 
 /// The expiry indexes may use `1 / ONE_IN` as much memory as the row cache, in addition to it.
-const ONE_IN: u64 = 8;
+const CACHE_TO_EXPIRY_INDEX_RATIO: u64 = 8;
 /// The number of keys per region that one pass scans to find expired keys that were evicted from the expiry index.
-const VISITED_KEYS: usize = if cfg!(test) { 3 } else { 8_192 };
+const SCANNED_KEYS_PER_PASS: usize = if cfg!(test) { 3 } else { 8_192 };
 /// Each region lists in memory the keys whose range tombstones await cleanup. The first number is how many entries are kept when
 /// memory is short; the second is how many are later reloaded from the store at a time.
-const LISTED: (usize, usize) = if cfg!(test) { (1, 2) } else { (64, 1_024) };
+const CLEANUP_KEYS_KEPT: usize = if cfg!(test) { 1 } else { 64 };
+const CLEANUP_KEYS_PER_RELOAD: usize = if cfg!(test) { 2 } else { 1_024 };
 
 impl Reclaimer<'_> {
     /// Trims the expiry indexes if together they exceed their memory budget, a fraction of `cache_bytes`.
     pub(crate) fn spill_deadlines(&self, cache_bytes: u64) {
-        let most = usize::try_from(cache_bytes / ONE_IN / DEADLINE_BYTES).unwrap_or(usize::MAX);
-        let entries = |region| Some((region, self.regions.peek(region)?.expiry_index.entries()));
+        let most = usize::try_from(cache_bytes / CACHE_TO_EXPIRY_INDEX_RATIO / DEADLINE_BYTES)
+            .unwrap_or(usize::MAX);
+        let entries = |region| {
+            Some((
+                region,
+                self.regions
+                    .try_lock_existing(region)?
+                    .expiry_index
+                    .entry_count(),
+            ))
+        };
         let mut regions: Vec<(Region, usize)> = self.regions.all().filter_map(entries).collect();
         // Starting with the smallest, each region keeps at most an equal share of the remaining budget.
         regions.sort_by_key(|(_, entries)| *entries);
@@ -36,7 +46,7 @@ impl Reclaimer<'_> {
             let kept = entries.min(left / (regions.len() - at));
             left -= kept;
             if kept < entries
-                && let Some(mut state) = self.regions.peek(region)
+                && let Some(mut state) = self.regions.try_lock_existing(region)
             {
                 let leaf = |token| leaf_of(self.partitions, token);
                 state.expiry_index.spill(kept, leaf);
@@ -46,33 +56,34 @@ impl Reclaimer<'_> {
 
     /// Returns the hashes of about `limit` expired keys that were evicted from the expiry index, by scanning the Merkle leaves
     /// whose earliest deadline has passed.
-    pub(super) fn due_among_spilled(
+    pub(super) fn find_spilled_expired(
         &self,
         region: Region,
         now: u64,
         limit: usize,
     ) -> Result<BTreeSet<Token>, Fault> {
-        let state = self.regions.existing(region);
+        let state = self.regions.lock_existing(region);
         let leaves = state.map(|state| state.expiry_index.due_leaves(now));
         let (mut due, mut visited) = (BTreeSet::new(), 0);
-        let is_enough = |due: &BTreeSet<_>, visited| due.len() >= limit || visited >= VISITED_KEYS;
+        let is_enough =
+            |due: &BTreeSet<_>, visited| due.len() >= limit || visited >= SCANNED_KEYS_PER_PASS;
         for leaf in leaves.unwrap_or_default() {
             if is_enough(&due, visited) {
                 break;
             }
-            let from = self.regions.lock(region).expiry_index.begin_visit(leaf);
+            let from = self.regions.lock(region).expiry_index.begin_leaf_scan(leaf);
             // Commit pending writes first. The scan reads only the store, so it would miss an uncommitted key whose entry was
             // dropped from the expiry index.
             self.committer.commit_pending();
             let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf);
             let (mut earliest, mut last, mut next) = (u64::MAX, None, None);
             self.reader
-                .walk(region, first.max(from), end, |token, _, cell| {
+                .walk_heads(region, first.max(from), end, |token, _, cell| {
                     if last.replace(token) != Some(token) && is_enough(&due, visited) {
                         next = Some(token.raw());
                         return ControlFlow::Break(());
                     }
-                    let end = end_of(cell).unwrap_or(u64::MAX);
+                    let end = head_deadline(cell).unwrap_or(u64::MAX);
                     // Include already expired keys in the leaf's earliest deadline, so that the leaf is scanned again if deleting
                     // them fails.
                     earliest = earliest.min(end);
@@ -81,22 +92,22 @@ impl Reclaimer<'_> {
                     ControlFlow::Continue(())
                 })?;
             let mut state = self.regions.lock(region);
-            state.expiry_index.end_visit(leaf, earliest, next);
+            state.expiry_index.end_leaf_scan(leaf, earliest, next);
         }
         Ok(due)
     }
 
     /// Frees memory by shrinking each region's cache for rank lookups and its list of keys with range tombstones. Call it when
     /// the row cache cannot shrink further.
-    pub(crate) fn shed(&self) {
+    pub(crate) fn shrink_region_caches(&self) {
         for mut state in self
             .regions
             .all()
-            .filter_map(|region| self.regions.peek(region))
+            .filter_map(|region| self.regions.try_lock_existing(region))
         {
             // Keep the rank counts of the most recently used collection, because a query may still be building them.
-            state.ranks.get_mut().keep(1);
-            while state.ended.len() > LISTED.0 {
+            state.ranks.get_mut().retain_most_recent(1);
+            while state.ended.len() > CLEANUP_KEYS_KEPT {
                 state.ended.pop_last();
                 state.has_unlisted = true;
             }
@@ -105,9 +116,9 @@ impl Reclaimer<'_> {
 
     /// Each region lists in memory the keys whose range tombstones await cleanup. Finds one region whose list was truncated to
     /// save memory and is now empty, and refills the list from the store. Blocks on the disk.
-    pub(crate) fn relist(&self) -> Result<(), Fault> {
+    pub(crate) fn reload_cleanup_keys(&self) -> Result<(), Fault> {
         let is_next = |region: &Region| {
-            let state = self.regions.peek(*region);
+            let state = self.regions.try_lock_existing(*region);
             state.is_some_and(|mut it| it.ended.is_empty() && std::mem::take(&mut it.has_unlisted))
         };
         let Some(region) = self.regions.all().find(is_next) else {
@@ -115,16 +126,19 @@ impl Reclaimer<'_> {
         };
         self.committer.commit_pending();
         let mut found: Vec<Bytes> = Vec::new();
-        let walked = self.reader.walk(region, 0, u64::MAX, |_, key, cell| {
-            found.extend(cell.is_ended().then(|| RowKey::head(region.db, &key)));
-            if found.len() < LISTED.1 {
+        let walked = self.reader.walk_heads(region, 0, u64::MAX, |_, key, cell| {
+            found.extend(
+                cell.needs_collection_cleanup()
+                    .then(|| RowKey::head(region.db, &key)),
+            );
+            if found.len() < CLEANUP_KEYS_PER_RELOAD {
                 ControlFlow::Continue(())
             } else {
                 ControlFlow::Break(())
             }
         });
         let mut state = self.regions.lock(region);
-        state.has_unlisted |= walked.is_err() || found.len() >= LISTED.1;
+        state.has_unlisted |= walked.is_err() || found.len() >= CLEANUP_KEYS_PER_RELOAD;
         // Copy the row keys, because a slice could keep a larger buffer alive.
         let found = found.iter().map(|row| Bytes::copy_from_slice(row));
         state.ended.extend(found);

@@ -10,8 +10,8 @@ use super::Reclaimer;
 use crate::base::id::Region;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::{Cell, Clock, Dot, KeySummary, KindSummary};
-use crate::model::key_reader::{PAGE, kind_of_head};
-use crate::model::row::after;
+use crate::model::key_reader::{PAGE_ROWS, kind_of_head};
+use crate::model::row::next_row_key;
 use crate::model::{Fault, KeyReader, RowKey, RowSource};
 use crate::replica::cache::row_cache::decode;
 use crate::replica::read::row_bounds;
@@ -21,7 +21,7 @@ use crate::storage::{Space, Ticket};
 
 /// An expired key, or a key with expired fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Expired {
+pub struct ExpiredKey {
     pub key: Bytes,
     /// The expired fields; empty if the whole key has expired.
     pub(crate) fields: BTreeSet<Bytes>,
@@ -30,13 +30,18 @@ pub struct Expired {
 impl Reclaimer<'_> {
     /// Returns about `limit` keys that have expired or have expired fields, choosing the earliest deadlines. Uses the expiry
     /// index, and scans only for keys that were evicted from that index.
-    pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Expired>, Fault> {
+    pub fn expired_keys(
+        &self,
+        region: Region,
+        now: u64,
+        limit: usize,
+    ) -> Result<Vec<ExpiredKey>, Fault> {
         let mut due = self
             .regions
-            .existing(region)
-            .map(|state| state.expiry_index.due(now, limit))
+            .lock_existing(region)
+            .map(|state| state.expiry_index.expired_tokens(now, limit))
             .unwrap_or_default();
-        due.append(&mut self.due_among_spilled(region, now, limit)?);
+        due.append(&mut self.find_spilled_expired(region, now, limit)?);
         if due.is_empty() {
             return Ok(Vec::new());
         }
@@ -46,10 +51,10 @@ impl Reclaimer<'_> {
         let mut doubtful = Vec::new();
         for token in due {
             self.reader
-                .walk(region, token.raw(), token.raw() + 1, |_, key, cell| {
+                .walk_heads(region, token.raw(), token.raw() + 1, |_, key, cell| {
                     let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
                     if kind_of_head(cell, now).is_none() && kind_of_head(cell, 0).is_some() {
-                        keys.push(Expired {
+                        keys.push(ExpiredKey {
                             key,
                             fields: BTreeSet::new(),
                         });
@@ -64,17 +69,17 @@ impl Reclaimer<'_> {
         }
         let mut field_count = 0;
         for key in doubtful {
-            if field_count >= limit.max(PAGE) {
+            if field_count >= limit.max(PAGE_ROWS) {
                 break;
             }
             if self.has_expired_fields(region, &key, now)? {
-                let state = self.regions.lock_soon(region)?;
-                self.intake.check_stored(&state)?;
+                let state = self.regions.lock_unless_busy(region)?;
+                self.intake.check_tombstone_stored(&state)?;
                 let mut rows = self.reader.rows(&state);
                 let mut view = view_of(&mut rows, self.sealer, region.db, now);
-                let fields = view.ended(&key, Kind::Hash, PAGE as u64)?;
+                let fields = view.expired_fields(&key, Kind::Hash, PAGE_ROWS as u64)?;
                 field_count += fields.len();
-                keys.push(Expired {
+                keys.push(ExpiredKey {
                     key,
                     fields: fields.into_iter().collect(),
                 });
@@ -85,14 +90,14 @@ impl Reclaimer<'_> {
 
     /// Returns whether a hash has expired fields. If not, stores the next field deadline in its key summary.
     fn has_expired_fields(&self, region: Region, key: &[u8], now: u64) -> Result<bool, Fault> {
-        let Some(mut state) = self.regions.existing(region) else {
+        let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(false);
         };
         let head = RowKey::head(region.db, key);
         let mut rows = self.reader.rows(&state);
-        let before = rows.head(&head)?;
+        let before = rows.read_row(&head)?;
         let from = RowKey::element(&head, Tag::HASH_ENDS, b"");
-        let to = RowKey::after_tag(&head, Tag::HASH_ENDS);
+        let to = RowKey::tag_upper_bound(&head, Tag::HASH_ENDS);
         let (first, more) = rows.range(&from, &to, 1)?;
         let first = match (first.into_iter().next(), more) {
             (Some((row, _)), _) => RowKey::element_of(&row)
@@ -110,24 +115,24 @@ impl Reclaimer<'_> {
         else {
             return Ok(false);
         };
-        summary.part_mut(Kind::Hash).next_end = first.unwrap_or(u64::MAX);
+        summary.kind_summary_mut(Kind::Hash).next_end = first.unwrap_or(u64::MAX);
         let after = before.with_summary(summary);
         self.apply_path
-            .move_deadline(&mut state, &head, token, (&before, after))?;
+            .store_field_deadline(&mut state, &head, token, (&before, after))?;
         Ok(false)
     }
 
     /// Returns the commit ticket to wait for before purging the rows that the region's range tombstone hides; by then all of them
     /// are in the store. Returns `None` if no purge is due.
-    pub(crate) fn hidden_until(&self, region: Region) -> Option<Ticket> {
+    pub(crate) fn pending_purge_ticket(&self, region: Region) -> Option<Ticket> {
         self.regions
-            .existing(region)
+            .lock_existing(region)
             .and_then(|state| state.hidden_until)
     }
 
     /// Scans up to `limit` rows starting at `from`, and deletes the versions that the region's range tombstone hides. Returns the
     /// row at which to resume, or `None` when done. Counts and digest already exclude those versions: see rule 9 (digests).
-    /// `found` is the result of [`Reclaimer::hidden_until`] before the first batch; if it has changed, a later flush needs
+    /// `found` is the result of [`Reclaimer::pending_purge_ticket`] before the first batch; if it has changed, a later flush needs
     /// another purge.
     pub(crate) fn purge(
         &self,
@@ -136,11 +141,11 @@ impl Reclaimer<'_> {
         from: &Bytes,
         limit: usize,
     ) -> Result<Option<Bytes>, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         let [start, end] = row_bounds(self.partitions, region);
         let first = if from.is_empty() { start } else { from.clone() };
         let page = self.store.page(Space::Data, &first..&end, false, limit)?;
-        let Some(mut state) = self.regions.existing(region) else {
+        let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(None);
         };
         let Some(clear) = state.clear.clone() else {
@@ -152,20 +157,20 @@ impl Reclaimer<'_> {
                 .summary()
                 .is_some_and(|summary| summary.under != state.under);
             if doubtful || cell.dots().any(|dot| clear.contains(dot)) {
-                self.rewrite(&mut state, region, row, &clear)?;
+                self.purge_row(&mut state, region, row, &clear)?;
             }
         }
         if page.stopped_at.is_none() {
             state.hidden_until = state.hidden_until.filter(|until| *until != found);
         }
-        Ok(page.stopped_at.map(|row| after(&row)))
+        Ok(page.stopped_at.map(|row| next_row_key(&row)))
     }
 
     /// Removes a region's range tombstone, if the clock covers it and no hidden rows remain. Call it after the deletions of
     /// [`Reclaimer::purge`] are committed.
-    pub(crate) fn drop_clear(&self, region: Region) -> Result<(), Fault> {
-        self.intake.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.regions.existing(region) else {
+    pub(crate) fn drop_range_tombstone(&self, region: Region) -> Result<(), Fault> {
+        self.intake.check_accepts(Intake::Removals)?;
+        let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(());
         };
         let covered = state
@@ -173,21 +178,21 @@ impl Reclaimer<'_> {
             .as_ref()
             .is_some_and(|clear| state.clock.covers(clear));
         if covered && state.hidden_until.is_none() {
-            state.set_clear(None);
-            self.apply_path.write_record(&mut state, region)?;
+            state.set_range_tombstone(None);
+            self.apply_path.write_region_record(&mut state, region)?;
         }
         Ok(())
     }
 
     /// Returns the head rows of keys whose range tombstones still need cleaning up.
-    pub fn ended(&self, region: Region) -> Vec<Bytes> {
-        let Some(mut state) = self.regions.existing(region) else {
+    pub fn keys_to_clean_up(&self, region: Region) -> Vec<Bytes> {
+        let Some(mut state) = self.regions.lock_existing(region) else {
             return Vec::new();
         };
         // Keys deleted by the region's range tombstone need no further cleanup.
         let left = |head: &Bytes| {
-            let cell = self.reader.rows(&state).head(head);
-            cell.map_or(true, |cell| cell.is_ended())
+            let cell = self.reader.rows(&state).read_row(head);
+            cell.map_or(true, |cell| cell.needs_collection_cleanup())
         };
         let ended: BTreeSet<Bytes> = state
             .ended
@@ -208,32 +213,36 @@ impl Reclaimer<'_> {
         from: &Bytes,
         limit: usize,
     ) -> Result<Option<Bytes>, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         let first = if from.is_empty() {
-            after(head)
+            next_row_key(head)
         } else {
             from.clone()
         };
-        let end = RowKey::after_key(head);
+        let end = RowKey::key_upper_bound(head);
         let page = self.store.page(Space::Data, &first..&end, false, limit)?;
-        let Some(mut state) = self.regions.existing(region) else {
+        let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(None);
         };
-        let cell = self.reader.rows(&state).head(head)?;
+        let cell = self.reader.rows(&state).read_row(head)?;
         let Some(hidden) = cell.summary().and_then(|summary| summary.hidden.clone()) else {
             return Ok(None);
         };
         for (row, raw) in &page.rows {
-            let is_kept = RowKey::split(row).is_some_and(|(tag, _)| tag == Tag::SEEN);
+            let is_kept = RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag == Tag::SEEN);
             if !is_kept && decode(raw)?.dots().any(|dot| hidden.contains(dot)) {
-                self.rewrite(&mut state, region, row, &hidden)?;
+                self.purge_row(&mut state, region, row, &hidden)?;
             }
         }
-        Ok(page.stopped_at.map(|row| after(&row)))
+        Ok(page.stopped_at.map(|row| next_row_key(&row)))
     }
 
     /// Returns the dots that a key's range tombstones have deleted, and whose versions still need purging.
-    pub(crate) fn hidden_in(&self, region: Region, head: &Bytes) -> Result<Option<Clock>, Fault> {
+    pub(crate) fn unpurged_dots(
+        &self,
+        region: Region,
+        head: &Bytes,
+    ) -> Result<Option<Clock>, Fault> {
         Ok(self
             .reader
             .cell(region, head)?
@@ -243,17 +252,17 @@ impl Reclaimer<'_> {
 
     /// Updates a key's summary after the versions with the dots in `hidden` were purged from the store. If a range tombstone has
     /// hidden more versions meanwhile, the key stays marked for purging.
-    pub(crate) fn purged_key(
+    pub(crate) fn finish_key_purge(
         &self,
         region: Region,
         head: &Bytes,
         hidden: &Clock,
     ) -> Result<(), Fault> {
-        self.intake.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.regions.existing(region) else {
+        self.intake.check_accepts(Intake::Removals)?;
+        let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(());
         };
-        let before = self.reader.rows(&state).head(head)?;
+        let before = self.reader.rows(&state).read_row(head)?;
         let Some(summary) = before
             .summary()
             .filter(|summary| summary.hidden.as_ref() == Some(hidden))
@@ -270,59 +279,63 @@ impl Reclaimer<'_> {
 
     /// Returns a key's range tombstones, each with its own dot, as candidates for removal. Returns none while rows that they hide
     /// are still stored, since those rows would reappear.
-    pub(crate) fn cleared(&self, region: Region, head: &Bytes) -> Result<Vec<(Dot, Clock)>, Fault> {
+    pub(crate) fn purged_tombstones(
+        &self,
+        region: Region,
+        head: &Bytes,
+    ) -> Result<Vec<(Dot, Clock)>, Fault> {
         let cell = self.reader.cell(region, head)?;
         let hidden = cell
             .summary()
             .is_some_and(|summary| summary.hidden.is_some());
         Ok(cell
-            .cleared()
+            .range_tombstones()
             .filter(|_| !hidden)
             .map(|(dot, clock)| (dot, clock.clone()))
             .collect())
     }
 
     /// Returns whether a region's clock contains every dot of `clear`.
-    pub fn covers(&self, region: Region, clear: &Clock) -> bool {
+    pub fn clock_covers(&self, region: Region, clear: &Clock) -> bool {
         self.regions
-            .existing(region)
+            .lock_existing(region)
             .is_some_and(|state| state.clock.covers(clear))
     }
 
     /// Rewrites a row without the versions in `hidden`.
-    fn rewrite(
+    fn purge_row(
         &self,
         state: &mut RegionState,
         region: Region,
         row: &Bytes,
         hidden: &Clock,
     ) -> Result<(), Fault> {
-        if RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
-            return self.rewrite_index(state, row, hidden);
+        if RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
+            return self.purge_index_row(state, row, hidden);
         }
-        let cell = self.reader.rows(state).head(row)?;
+        let cell = self.reader.rows(state).read_row(row)?;
         self.apply_path
             .rewrite_row(state, region, row.clone(), (cell.clone(), cell))
     }
 
     /// Stores an index row without the versions in `hidden`. Index rows are local to this replica.
-    fn rewrite_index(
+    fn purge_index_row(
         &self,
         state: &mut RegionState,
         row: &Bytes,
         hidden: &Clock,
     ) -> Result<(), Fault> {
-        let mut cell = Cell::clone(&*self.reader.rows(state).head(row)?);
+        let mut cell = Cell::clone(&*self.reader.rows(state).read_row(row)?);
         cell.retain(|version| !hidden.contains(version.dot));
         self.apply_path
             .store_rows(state, [(row.clone(), Arc::new(cell))])
     }
 
     /// Returns whether a deleted collection, whose rows are already purged, still records the totals that its counters had at
-    /// deletion. [`Replica::take_off`](crate::replica::Replica::take_off) subtracts these totals, so that only increments
+    /// deletion. [`Replica::subtract_cancelled_sums`](crate::replica::Replica::subtract_cancelled_sums) subtracts these totals, so that only increments
     /// concurrent with the deletion survive. It may do so once all owners have the range tombstone and this replica has all their
     /// earlier writes.
-    pub(crate) fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
+    pub(crate) fn has_cancelled_sums(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.reader.cell(region, head)?;
         Ok(cell
             .summary()

@@ -11,14 +11,14 @@ use crate::replica::Intake;
 
 /// Rows in which the startup scan found large values stored inline. These values are moved into pages in the background.
 #[derive(Default)]
-pub(in crate::replica) struct Overgrown(Mutex<Vec<(Region, Bytes)>>);
+pub(in crate::replica) struct OversizedRows(Mutex<Vec<(Region, Bytes)>>);
 
-impl Overgrown {
+impl OversizedRows {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }
 
-    pub(crate) fn note(&self, region: Region, row: Bytes) {
+    pub(crate) fn add(&self, region: Region, row: Bytes) {
         self.0.lock().push((region, row));
     }
 }
@@ -31,20 +31,20 @@ impl Reclaimer<'_> {
 
     /// Runs one batch of space reclamation. Returns whether another should follow immediately. Blocks.
     pub(crate) fn reclaim_space(&self) -> Result<bool, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         if self.pages.reclaim()? {
             return Ok(true);
         }
         // Move values into pages only while the disk is healthy and not full, because a move temporarily doubles the value's disk
         // usage.
-        let is_healthy = self.intake.check_healthy().is_ok();
+        let is_healthy = self.intake.check_unrestricted().is_ok();
         let Some((region, row)) = is_healthy.then(|| self.overgrown.0.lock().pop()).flatten()
         else {
             return Ok(false);
         };
         let mut state = self.regions.lock(region);
-        let cell = self.reader.rows(&state).head(&row)?;
-        if self.pages.concerns(&cell) {
+        let cell = self.reader.rows(&state).read_row(&row)?;
+        if self.pages.needs_paging(&cell) {
             self.apply_path
                 .rewrite_row(&mut state, region, row, (cell.clone(), cell))?;
         }

@@ -14,7 +14,7 @@ use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
 use crate::base::rng::Rng;
 use crate::causality::Cell;
-use crate::causality::expiry::of_whole;
+use crate::causality::expiry::key_level_deadline;
 use crate::model::key_reader::{kind_of_head, written_ms};
 use crate::model::{RowKey, Visible};
 use crate::replica::Replica;
@@ -23,11 +23,12 @@ use crate::replica::data_size::DataSize;
 use crate::replica::region::RegionState;
 
 /// The minimum number of consecutive keys that eviction samples from a region, to amortize the cost of the seek.
-const RUN: u64 = 16;
+const MIN_CONSECUTIVE_KEYS: u64 = 16;
 /// The (minimum, maximum) number of keys read for one sample.
-const SAMPLE: (u64, u64) = (128, 16_384);
+const MIN_SAMPLE_KEYS: u64 = 128;
+const MAX_SAMPLE_KEYS: u64 = 16_384;
 /// The maximum number of keys chosen for eviction at once.
-const MOST_VICTIMS: u64 = 1024;
+const MAX_VICTIMS: u64 = 1024;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RegionSize {
@@ -43,7 +44,7 @@ impl RegionSize {
     }
 
     /// Returns an upper bound on the number of keys that `policy` may evict.
-    pub(crate) fn eligible(&self, policy: EvictionPolicy) -> u64 {
+    pub(crate) fn max_evictable_keys(&self, policy: EvictionPolicy) -> u64 {
         if policy.is_volatile {
             self.expiring
         } else {
@@ -77,16 +78,19 @@ impl Reclaimer<'_> {
     /// Returns a region's size, or `None` if the region is locked. With `waits`, first waits briefly for the lock.
     pub(crate) fn size(&self, region: Region, waits: bool) -> Option<RegionSize> {
         let size = |state: &RegionState| {
-            let tally = state.tally();
+            let tally = state.key_counts();
             RegionSize {
                 keys: tally.keys,
                 expiring: tally.expiring,
                 data: state.size,
             }
         };
-        match self.regions.peek(region) {
+        match self.regions.try_lock_existing(region) {
             Some(state) => Some(size(&state)),
-            None if waits => self.regions.lock_briefly(region).map(|state| size(&state)),
+            None if waits => self
+                .regions
+                .lock_with_timeout(region)
+                .map(|state| size(&state)),
             None => None,
         }
     }
@@ -112,22 +116,25 @@ impl VictimPicker {
         now: u64,
     ) -> Option<Vec<Victim>> {
         let (policy, samples) = (rules.policy?, rules.samples.clamp(1, 64));
-        regions.retain(|(_, size)| size.eligible(policy) > 0);
+        regions.retain(|(_, size)| size.max_evictable_keys(policy) > 0);
         let sum =
             |of: &dyn Fn(&RegionSize) -> u64| regions.iter().map(|(_, size)| of(size)).sum::<u64>();
-        let (keys, eligible) = (sum(&|it| it.keys), sum(&|it| it.eligible(policy)));
+        let (keys, eligible) = (sum(&|it| it.keys), sum(&|it| it.max_evictable_keys(policy)));
         let average = sum(&RegionSize::bytes).checked_div(keys)?.max(1);
-        let count = bytes.div_ceil(average).min(MOST_VICTIMS);
-        let to_read = ((count * samples).max(SAMPLE.0) * keys / eligible).min(SAMPLE.1);
+        let count = bytes.div_ceil(average).min(MAX_VICTIMS);
+        let to_read =
+            ((count * samples).max(MIN_SAMPLE_KEYS) * keys / eligible).min(MAX_SAMPLE_KEYS);
         // Commit pending writes first: sampling reads the store directly, and would miss keys that the counts above include.
         replica.committer.commit_pending();
         let mut sample = Vec::new();
         for (region, size) in &regions {
             let share = to_read as f64 * size.keys as f64 / keys as f64;
-            let run = (share.ceil() as u64).max(RUN).min(size.keys);
+            let run = (share.ceil() as u64)
+                .max(MIN_CONSECUTIVE_KEYS)
+                .min(size.keys);
             if self.rng.chance(share / run as f64) {
                 self.keys_read_without_victim += run;
-                sample.extend(self.read_run(replica, (*region, size), run, rules, now));
+                sample.extend(self.sample_region(replica, (*region, size), run, rules, now));
             }
         }
         if sample.is_empty() {
@@ -138,7 +145,7 @@ impl VictimPicker {
         }
         self.keys_read_without_victim = 0;
         sample.sort_unstable_by_key(|victim| victim.rank);
-        sample.truncate((sample.len() as u64).div_ceil(samples).min(MOST_VICTIMS) as usize);
+        sample.truncate((sample.len() as u64).div_ceil(samples).min(MAX_VICTIMS) as usize);
         let mut chosen = 0;
         sample.retain(|victim| {
             let is_needed = chosen < bytes;
@@ -150,7 +157,7 @@ impl VictimPicker {
 
     /// Samples a region's keys, continuing where the last sample ended. Returns the evictable ones with their eviction
     /// priorities.
-    fn read_run(
+    fn sample_region(
         &mut self,
         replica: &Replica,
         (region, size): (Region, &RegionSize),
@@ -161,24 +168,30 @@ impl VictimPicker {
         let (mut found, db) = (Vec::new(), region.db);
         let cursor = self.cursors.entry(region).or_default();
         for (from, to) in [(*cursor, u64::MAX), (0, *cursor)] {
-            let walked = replica.reader().walk(region, from, to, |token, key, head| {
-                *cursor = token.raw() + 1;
-                left -= u64::from(kind_of_head(head, 0).is_some());
-                if let Some(rank) = rank(replica, (db, &key, head), rules, now, &mut self.rng) {
-                    found.push(Victim {
-                        db,
-                        bytes: size.data.of_key(&RowKey::head_at(db, token, &key), head),
-                        key,
-                        written_ms: written_ms(head).unwrap_or(0),
-                        rank,
-                    });
-                }
-                if left == 0 {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
-                }
-            });
+            let walked = replica
+                .reader()
+                .walk_heads(region, from, to, |token, key, head| {
+                    *cursor = token.raw() + 1;
+                    left -= u64::from(kind_of_head(head, 0).is_some());
+                    if let Some(rank) =
+                        eviction_priority(replica, (db, &key, head), rules, now, &mut self.rng)
+                    {
+                        found.push(Victim {
+                            db,
+                            bytes: size
+                                .data
+                                .estimate_key_bytes(&RowKey::head_at(db, token, &key), head),
+                            key,
+                            written_ms: written_ms(head).unwrap_or(0),
+                            rank,
+                        });
+                    }
+                    if left == 0 {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                });
             if let Err(fault) = walked {
                 tracing::debug!(%region, %fault, "could not sample keys for eviction");
             }
@@ -191,7 +204,7 @@ impl VictimPicker {
 }
 
 /// Returns a key's place in the order of eviction; `None` if it must stay. Expired keys come first.
-fn rank(
+fn eviction_priority(
     replica: &Replica,
     (db, key, head): (Db, &Bytes, &Cell),
     rules: &EvictionRules,
@@ -201,14 +214,17 @@ fn rank(
     let deadline = match kind_of_head(head, now) {
         None => return kind_of_head(head, 0).map(|_| (0, 0)),
         Some(Kind::Text) => Visible::of(head.versions(), now)?.deadline().ms(),
-        Some(_) => of_whole(head.versions()).ms(),
+        Some(_) => key_level_deadline(head.versions()).ms(),
     };
     let policy = rules
         .policy
         .filter(|it| !it.is_volatile || deadline.is_some())?;
-    let (written, usage) = (written_ms(head)?, replica.access_stats().of(db, key, now));
+    let (written, usage) = (
+        written_ms(head)?,
+        replica.access_stats().usage_of(db, key, now),
+    );
     Some(match policy.order {
-        EvictionOrder::Lru => (0, usage.used_ms(written)),
+        EvictionOrder::Lru => (0, usage.last_access_ms(written)),
         EvictionOrder::Lfu => {
             // After a restart or a failover, a key's last write is its only known access. So use at least the LFU counter of a
             // key created at that time.
@@ -216,7 +232,7 @@ fn rank(
                 .saturating_sub(decay_in(now.saturating_sub(written), rules.decay_minutes));
             (
                 usage.frequency.unwrap_or(0).max(least),
-                usage.used_ms(written),
+                usage.last_access_ms(written),
             )
         }
         EvictionOrder::Lrm => (0, written),

@@ -7,30 +7,30 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{MOST_RESERVED, StepEvaluator};
+use super::{MAX_RESERVED_REGIONS, StepEvaluator};
 use crate::base::id::{Db, Region};
 use crate::base::type_settings::TypeSettings;
-use crate::causality::text::Paged;
+use crate::causality::text::PagedText;
 use crate::causality::{Cell, Clock, Moment, Text};
 use crate::memory::Budget;
 use crate::model::compact::CompactLimits;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
 use crate::model::key_list::{Flush, KeyPage, PageRequest};
-use crate::model::key_reader::{PAGE, RowPage};
+use crate::model::key_reader::{PAGE_ROWS, RowPage};
 use crate::model::view::{CellScroll, KeyUsage, SharedFeatures};
 use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
 use crate::replica::cache::region_rows::RegionRows;
-use crate::replica::long_work::{Access, Effort, ROW_BYTES, Stop};
+use crate::replica::long_work::{Access, InterruptReason, ROW_BYTES, WorkMeter};
 use crate::replica::region::RegionState;
-use crate::replica::{Demand, Length};
+use crate::replica::{AccessRequest, ExpectedDuration};
 use crate::ring::Token;
 
 /// The regions that a step holds. It holds either locks or key reservations, never both, because ending a reservation needs its
 /// region's lock.
 pub(super) struct HeldRegions<'a> {
     evaluator: &'a StepEvaluator<'a>,
-    demand: Demand<'a>,
+    demand: AccessRequest<'a>,
     pub(crate) states: BTreeMap<Region, Access<'a>>,
     entered: Vec<Region>,
     /// Collects the keys that are read.
@@ -38,7 +38,7 @@ pub(super) struct HeldRegions<'a> {
     /// How many of the regions in `entered`, from the first on, are already registered as held by a long-running operation.
     noted: usize,
     /// The rows and memory used by the whole step.
-    pub(crate) effort: Effort,
+    pub(crate) effort: WorkMeter,
     /// A region that could not be locked, which forces the step to restart.
     pub(crate) contended: Option<Region>,
     /// Whether the step reads a whole database. A reservation would not keep other commands from adding keys to it.
@@ -50,16 +50,19 @@ pub(super) struct HeldRegions<'a> {
 impl<'a> HeldRegions<'a> {
     pub(crate) fn new(
         evaluator: &'a StepEvaluator<'a>,
-        demand: Demand<'a>,
+        demand: AccessRequest<'a>,
         used: Option<&'a RefCell<Vec<KeyId>>>,
     ) -> Self {
-        let mut effort = Effort::default();
-        effort.allow_stops(demand.length == Length::Unknown, demand.may_refuse);
+        let mut effort = WorkMeter::default();
+        effort.allow_stops(
+            demand.length == ExpectedDuration::Unknown,
+            demand.may_refuse,
+        );
         HeldRegions {
             evaluator,
             // Check memory once for the whole step, not per region. Usage is measured per thread, so each region would also count
             // the other regions' allocations.
-            demand: Demand {
+            demand: AccessRequest {
                 may_refuse: false,
                 ..demand
             },
@@ -83,57 +86,61 @@ impl<'a> HeldRegions<'a> {
             self.contended.get_or_insert(region);
             return Err(Fault::Stopped);
         };
-        self.evaluator.intake.check_stored(&state)?;
+        self.evaluator.intake.check_tombstone_stored(&state)?;
         self.states.insert(region, state);
         self.entered.push(region);
         Ok(())
     }
 
     fn acquire(&self, region: Region) -> Option<Access<'a>> {
-        let (evaluator, Demand { keys, length, .. }) = (self.evaluator, self.demand);
+        let (evaluator, AccessRequest { keys, length, .. }) = (self.evaluator, self.demand);
         let in_order = self
             .states
             .last_key_value()
             .is_none_or(|(last, _)| *last < region);
-        if self.states.is_empty() || length == Length::Long {
+        if self.states.is_empty() || length == ExpectedDuration::Long {
             // The `BUSY` error for a region held by a slow script can be dropped here. The step waits for the region before it
             // restarts, and gets the same error then.
-            return in_order.then(|| evaluator.regions.access(region, self.demand).ok())?;
+            return in_order.then(|| evaluator.regions.acquire_access(region, self.demand).ok())?;
         }
-        let mut state = evaluator.regions.lock_further(region, keys, in_order)?;
-        state.effort.allow_stops(length == Length::Unknown, false);
+        let mut state = evaluator
+            .regions
+            .try_lock_additional(region, keys, in_order)?;
+        state
+            .effort
+            .allow_stops(length == ExpectedDuration::Unknown, false);
         Some(Access::Locked(state))
     }
 
     /// Returns why the step's evaluation was interrupted, for example for lack of memory; `None` if it was not. Failure to get a
     /// lock is not reported here.
-    pub(crate) fn stopped(&self) -> Option<Stop> {
+    pub(crate) fn stop_reason(&self) -> Option<InterruptReason> {
         let of_regions = || {
             self.states
                 .values()
-                .find_map(|state| state.effort.stopped())
+                .find_map(|state| state.effort.stop_reason())
         };
-        self.effort.stopped().or_else(of_regions)
+        self.effort.stop_reason().or_else(of_regions)
     }
 
     /// Allocates the dots that the draft used in each region. Returns false if a concurrent command took some of them while the
     /// region was unlocked. This call then reserves new dots, and the caller must evaluate the draft again to use them.
-    pub(crate) fn take_dots(&mut self, changes: &BTreeMap<Region, RegionChanges>) -> bool {
+    pub(crate) fn try_claim_dots(&mut self, changes: &BTreeMap<Region, RegionChanges>) -> bool {
         let mut has_all = true;
         for (region, state) in &mut self.states {
             has_all &= changes
                 .get(region)
-                .is_none_or(|(_, last)| state.take_dots(*last));
+                .is_none_or(|(_, last)| state.try_claim_dots(*last));
         }
         has_all
     }
 
     /// Adds `rows` to the number of rows that the step has processed in all its regions. Once that makes it long-running,
     /// registers its regions as held, so that other requests wait asynchronously instead of blocking their threads.
-    pub(crate) fn spend(&mut self, rows: usize) -> Result<(), Fault> {
+    pub(crate) fn charge_rows(&mut self, rows: usize) -> Result<(), Fault> {
         let long_work = self.evaluator.long_work;
-        self.effort.spend(rows, long_work)?;
-        let share = self.effort.rows() / self.entered.len().clamp(1, MOST_RESERVED);
+        self.effort.charge_rows(rows, long_work)?;
+        let share = self.effort.rows() / self.entered.len().clamp(1, MAX_RESERVED_REGIONS);
         while long_work.is_long(share)
             && let Some(state) = self
                 .entered
@@ -159,7 +166,7 @@ impl<'a> HeldRegions<'a> {
     }
 
     /// Locks the regions of the flushed databases that have ever been used. Locking the others would allocate them.
-    pub(crate) fn hold_flushed(&mut self) -> Result<(), Fault> {
+    pub(crate) fn hold_flushed_databases(&mut self) -> Result<(), Fault> {
         loop {
             let (before, evaluator) = (self.states.len(), self.evaluator);
             for region in evaluator.regions.all() {
@@ -177,9 +184,9 @@ impl<'a> HeldRegions<'a> {
     /// Restarts the step unless it has its regions to itself: neither it nor a long command works on reserved keys.
     fn require_locks(&mut self) -> Result<(), Fault> {
         self.needs_locks = true;
-        let is_long = self.demand.length == Length::Long;
+        let is_long = self.demand.length == ExpectedDuration::Long;
         let mut states = self.states.iter();
-        match states.find(|(_, state)| is_long || state.reserved().is_some()) {
+        match states.find(|(_, state)| is_long || state.reserved_keys().is_some()) {
             Some((region, _)) => {
                 self.contended = Some(*region);
                 Err(Fault::Stopped)
@@ -193,10 +200,10 @@ impl<'a> HeldRegions<'a> {
         self.states.get(&region).ok_or(Fault::Stopped)
     }
 
-    fn rows_around(&mut self, row: &[u8]) -> Result<RegionRows<'_>, Fault> {
+    fn region_rows_for(&mut self, row: &[u8]) -> Result<RegionRows<'_>, Fault> {
         let evaluator = self.evaluator;
-        let region =
-            RowKey::region_of(row, evaluator.partitions).filter(|it| evaluator.regions.knows(*it));
+        let region = RowKey::region_of(row, evaluator.partitions)
+            .filter(|it| evaluator.regions.is_valid_region(*it));
         let region = region.ok_or_else(|| {
             Fault::Store("a row key is outside the configured databases or partitions".into())
         })?;
@@ -210,47 +217,51 @@ impl<'a> HeldRegions<'a> {
 }
 
 impl RowSource for HeldRegions<'_> {
-    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.spend(1)?;
-        self.rows_around(row)?.head(row)
+    fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        self.charge_rows(1)?;
+        self.region_rows_for(row)?.read_row(row)
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let page = self.rows_around(from)?.range(from, to, limit)?;
-        self.spend(page.0.len()).map(|()| page)
+        let page = self.region_rows_for(from)?.range(from, to, limit)?;
+        self.charge_rows(page.0.len()).map(|()| page)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let page = self.rows_around(from)?.range_back(from, to, limit)?;
-        self.spend(page.0.len()).map(|()| page)
+        let page = self.region_rows_for(from)?.range_back(from, to, limit)?;
+        self.charge_rows(page.0.len()).map(|()| page)
     }
 
-    fn outermost(&mut self, kin: &[u8], last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        self.rows_around(kin)?.outermost(kin, last)
+    fn cached_end_row(
+        &mut self,
+        kin: &[u8],
+        last: bool,
+    ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
+        self.region_rows_for(kin)?.cached_end_row(kin, last)
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        self.rows_around(row)?.rank(row)
+        self.region_rows_for(row)?.rank(row)
     }
 
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        self.rows_around(kin)?.at_rank(kin, rank)
+        self.region_rows_for(kin)?.at_rank(kin, rank)
     }
 
     fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.rows_around(from)?.scroll(from, to)
+        self.region_rows_for(from)?.scroll(from, to)
     }
 
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.rows_around(from)?.scroll_back(from, to)
+        self.region_rows_for(from)?.scroll_back(from, to)
     }
 
-    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
-        self.spend(1 + range.len() / ROW_BYTES)?;
+    fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
+        self.charge_rows(1 + range.len() / ROW_BYTES)?;
         self.evaluator.pages.read(paged, range)
     }
 
-    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
+    fn open_pages(&mut self, paged: &PagedText) -> Result<Text, Fault> {
         self.evaluator.pages.open(paged)
     }
 
@@ -268,7 +279,7 @@ impl RowSource for HeldRegions<'_> {
         state.map(|state| state.clock.clone()).unwrap_or_default()
     }
 
-    fn enter(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
+    fn lock_region(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
         let partitions = self.evaluator.partitions;
         Ok(self
             .state(region)?
@@ -290,14 +301,14 @@ impl RowSource for HeldRegions<'_> {
             let (db, partition) = (filter.db, evaluator.partitions.of_token(token));
             let (region, count) = (Region { db, partition }, request.count - found.len());
             let state: &RegionState = self.state(region)?;
-            let (keys, rest) = if state.tally().keys == 0 {
+            let (keys, rest) = if state.key_counts().keys == 0 {
                 (Vec::new(), None)
             } else {
-                let wanted = (count.min(PAGE), filter.kind);
+                let wanted = (count.min(PAGE_ROWS), filter.kind);
                 let reader = &evaluator.reader;
-                reader.scan_in(region, Some(state), from, wanted, now)?
+                reader.scan_with_state(region, Some(state), from, wanted, now)?
             };
-            self.spend(keys.len())?;
+            self.charge_rows(keys.len())?;
             let keys = keys.into_iter().filter(|it| filter.admits_name(&it.key));
             found.extend(keys.map(|it| (it.token.raw(), it.key)));
             next = rest.or_else(|| evaluator.partitions.token_after(partition));
@@ -308,7 +319,7 @@ impl RowSource for HeldRegions<'_> {
     fn count_keys(&mut self, db: Db) -> Result<Option<u64>, Fault> {
         let is_held = self.hold_database(db)?;
         let states = self.states.iter().filter(|(region, _)| region.db == db);
-        Ok(is_held.then(|| states.map(|(_, state)| state.tally().keys).sum()))
+        Ok(is_held.then(|| states.map(|(_, state)| state.key_counts().keys).sum()))
     }
 
     fn flush(&mut self, db: Db) -> Result<Flush, Fault> {
@@ -319,12 +330,12 @@ impl RowSource for HeldRegions<'_> {
         Ok(Flush::AtCommit)
     }
 
-    fn entered(&self) -> &[Region] {
+    fn accessed_regions(&self) -> &[Region] {
         &self.entered
     }
 
-    fn chance(&mut self) -> u64 {
-        self.evaluator.row_cache.chance()
+    fn next_random(&mut self) -> u64 {
+        self.evaluator.row_cache.next_random()
     }
 
     fn shared_features(&self) -> SharedFeatures {
@@ -340,7 +351,10 @@ impl RowSource for HeldRegions<'_> {
     }
 
     fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
-        self.evaluator.row_cache.access_stats().of(db, key, now)
+        self.evaluator
+            .row_cache
+            .access_stats()
+            .usage_of(db, key, now)
     }
 
     fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {

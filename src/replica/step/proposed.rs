@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use super::{StepEvaluator, StepScope};
 use crate::base::id::Region;
 use crate::causality::{Dot, Moment};
-use crate::model::intent::{DotSource, KeyId, delta_of, mark};
+use crate::model::intent::{DotSource, KeyId, delta_of, issue_marker_dot};
 use crate::model::{Delta, Draft, Fault, KeySet};
 use crate::replica::Intake;
 use crate::replica::cache::region_rows::RegionRows;
@@ -22,22 +22,22 @@ impl StepEvaluator<'_> {
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
     ) -> Result<(T, Vec<(Dot, Delta)>), E> {
         let (db, databases, now) = (scope.db, scope.databases, scope.now);
-        self.holding(scope, Some(used), |held| {
+        self.with_regions_held(scope, Some(used), |held| {
             loop {
                 let (answer, mut changes) =
                     self.evaluate(held, (db, databases, now()), &mut change)?;
                 if changes.is_empty() {
                     return Ok((answer, Vec::new()));
                 }
-                self.admit_step(held, &changes)?;
+                self.check_may_commit(held, &changes)?;
                 for (region, state) in &held.states {
                     let unchanged = || (Default::default(), state.counter);
-                    mark(
+                    issue_marker_dot(
                         state.dot(0).actor,
                         changes.entry(*region).or_insert_with(unchanged),
                     );
                 }
-                if !held.take_dots(&changes) {
+                if !held.try_claim_dots(&changes) {
                     continue;
                 }
                 let mut deltas = Vec::with_capacity(changes.len());
@@ -45,7 +45,7 @@ impl StepEvaluator<'_> {
                     held.states.iter_mut().zip(changes.values())
                 {
                     let delta = delta_of(*region, state.dot(state.counter + 1), changed);
-                    deltas.push((self.issue_until(state, *counter)?, delta));
+                    deltas.push((self.issue_dots_up_to(state, *counter)?, delta));
                 }
                 return Ok((answer, deltas));
             }
@@ -58,19 +58,19 @@ impl StepEvaluator<'_> {
         key: KeyId,
         read: impl FnOnce(&mut RegionRows) -> Result<T, Fault>,
     ) -> Result<T, Fault> {
-        self.intake.check_sound()?;
+        self.intake.check_operational()?;
         let state = self
             .regions
-            .lock_for(key.region(self.partitions), &|| KeySet::from_iter([key.1]))?;
+            .lock_for_keys(key.region(self.partitions), &|| KeySet::from_iter([key.1]))?;
         read(&mut self.reader.rows(&state))
     }
 
     /// Issues `count` dots of a region to a draft on another node.
     pub(crate) fn reserve_dots(&self, region: Region, count: u64) -> Result<DotSource, Fault> {
-        let mut state = self.regions.lock_for(region, &KeySet::default)?;
+        let mut state = self.regions.lock_for_keys(region, &KeySet::default)?;
         let last = state.dot(state.counter);
         if count > 0 {
-            self.issue_until(&mut state, last.counter.saturating_add(count))?;
+            self.issue_dots_up_to(&mut state, last.counter.saturating_add(count))?;
         }
         Ok(DotSource {
             last,
@@ -81,8 +81,8 @@ impl StepEvaluator<'_> {
 
     /// Makes this node start new running sums for a region's counters, because a step of unknown outcome may have changed the
     /// current ones. See rule 3 (counters).
-    pub(crate) fn close_shares(&self, region: Region) {
-        if let Some(mut state) = self.regions.existing_beside(region) {
+    pub(crate) fn start_new_counter_shares(&self, region: Region) {
+        if let Some(mut state) = self.regions.lock_existing_ignoring_reservation(region) {
             (state.forgot, state.noted) = (state.counter, true);
         }
     }
@@ -92,10 +92,10 @@ impl StepEvaluator<'_> {
         self.stamps.tick(now)
     }
 
-    fn issue_until(&self, state: &mut RegionState, counter: u64) -> Result<Dot, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+    fn issue_dots_up_to(&self, state: &mut RegionState, counter: u64) -> Result<Dot, Fault> {
+        self.intake.check_accepts(Intake::Removals)?;
         let last = state.dot(counter);
-        self.identity.cover(last.actor, counter)?;
+        self.identity.check_may_issue_dots(last.actor, counter)?;
         // Mark the region as changed, so that the next checkpoint stores its dot counter. These dots must not be reused even if
         // the step aborts, in which case the clock does not record them.
         (state.counter, state.noted) = (counter, true);

@@ -15,16 +15,16 @@ use super::in_flight::SyncsInFlight;
 use super::region_snapshot::Snapshot;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::invariant::enforce;
-use crate::causality::{Cell, Dot, Known, RowAnswer, RowChange};
+use crate::causality::{Cell, Dot, KnownDots, RowAnswer, RowChange};
 use crate::model::{Fault, KeySet, RowSource};
 use crate::replica::Intake;
-use crate::replica::doubt::{clock_names_unissued, peer_names_unissued};
+use crate::replica::doubt::{clock_has_unissued_dot, peer_has_unissued_dot};
 use crate::replica::read::row_bounds;
 use crate::storage::Ticket;
 use crate::storage::tree::BRANCHES;
 
 /// The maximum number of local rows that anti-entropy deletes in one batch, after finding that the peer has deleted them.
-const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
+const DELETE_BATCH_ROWS: usize = if cfg!(test) { 2 } else { 1 << 10 };
 
 /// The rows of some Merkle leaves, in ascending order.
 pub type LeafRows = Vec<(Bytes, Cell)>;
@@ -32,7 +32,7 @@ pub type LeafRows = Vec<(Bytes, Cell)>;
 impl AntiEntropy<'_> {
     /// Returns a region's clock and Merkle branches, and the commit ticket after which all writes in that clock are stored.
     pub fn snapshot(&self, region: Region) -> Result<(Snapshot, Ticket), Fault> {
-        self.intake.check_sound()?;
+        self.intake.check_operational()?;
         let state = self.regions.lock(region);
         let snapshot = Snapshot {
             incarnation: state.incarnation,
@@ -50,7 +50,7 @@ impl AntiEntropy<'_> {
         let digest = |region| {
             let state = self
                 .regions
-                .existing(region)
+                .lock_existing(region)
                 .filter(|state| !state.clock.is_empty() || state.clear.is_some())?;
             let mut clock = Vec::new();
             state.clock.put(&mut clock);
@@ -60,23 +60,23 @@ impl AntiEntropy<'_> {
     }
 
     /// Returns the current branch hashes of a region's Merkle tree.
-    pub fn branches(&self, region: Region) -> Vec<u128> {
+    pub fn branch_hashes(&self, region: Region) -> Vec<u128> {
         self.regions
-            .existing(region)
+            .lock_existing(region)
             .map_or_else(|| vec![0; BRANCHES], |state| state.tree.branches().to_vec())
     }
 
     /// Returns the current leaf hashes under one Merkle branch.
-    pub fn leaves(&self, region: Region, branch: usize) -> Vec<u128> {
+    pub fn leaf_hashes(&self, region: Region, branch: usize) -> Vec<u128> {
         self.regions
-            .existing(region)
+            .lock_existing(region)
             .map(|state| state.tree.leaves(branch).to_vec())
             .unwrap_or_default()
     }
 
     /// Returns a number that changes when the region is dropped or reopened.
     pub fn incarnation(&self, region: Region) -> u64 {
-        self.regions.existing(region).map_or_else(
+        self.regions.lock_existing(region).map_or_else(
             || self.identity.incarnation().nonce,
             |state| state.incarnation,
         )
@@ -88,14 +88,14 @@ impl AntiEntropy<'_> {
         &self,
         region: Region,
         rows: &[(Bytes, Cell)],
-        peer: Known<'_>,
+        peer: KnownDots<'_>,
     ) -> Result<u64, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         let mut changed = 0;
         for (row, theirs) in rows {
             let mut state = self.regions.lock(region);
             self.identity
-                .refuse_unissued(&state, || peer_names_unissued(&state, theirs, peer))?;
+                .reject_unissued_dot(&state, || peer_has_unissued_dot(&state, theirs, peer))?;
             changed += u64::from(
                 self.apply_path
                     .merge_locked(&mut state, region, row, theirs, peer)?
@@ -106,44 +106,46 @@ impl AntiEntropy<'_> {
     }
 
     /// Merges the clock that a peer had at the start of a sync into the local clock. Call it after every differing row has been
-    /// merged and the pull has been [verified](super::pulling::Pulling::note_proven). `mine` is the region's local incarnation at
+    /// merged and the pull has been [verified](super::pulling::PullGuard::mark_verified). `mine` is the region's local incarnation at
     /// the start of the sync, and `theirs` is its current incarnation at the peer. Returns `None` without merging if either side
     /// has since dropped, lost or reopened the region, or if a row must be compared again (see [`SyncsInFlight`]).
-    pub fn join(
+    pub fn merge_peer_clock(
         &self,
         region: Region,
         peer: &Snapshot,
         mine: u64,
         theirs: u64,
     ) -> Result<Option<Ticket>, Fault> {
-        self.join_if(region, peer, (mine, theirs), |pulls| pulls.is_proven(peer))
+        self.merge_clock_if_verified(region, peer, (mine, theirs), |pulls| {
+            pulls.is_verified(peer)
+        })
     }
 
     /// Merges the clock of a region's copy, such as a backup. Unlike [`AntiEntropy::join`], it needs no check for missed rows,
     /// because every row of the copy was merged.
-    pub fn join_copy(
+    pub fn merge_copy_clock(
         &self,
         region: Region,
         copy: &Snapshot,
         mine: u64,
     ) -> Result<Option<Ticket>, Fault> {
-        self.join_if(region, copy, (mine, copy.incarnation), |_| true)
+        self.merge_clock_if_verified(region, copy, (mine, copy.incarnation), |_| true)
     }
 
-    fn join_if(
+    fn merge_clock_if_verified(
         &self,
         region: Region,
         peer: &Snapshot,
         (mine, theirs): (u64, u64),
         is_proven: impl FnOnce(&SyncsInFlight) -> bool,
     ) -> Result<Option<Ticket>, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         let mut state = self.regions.lock(region);
         self.identity
-            .refuse_unissued(&state, || clock_names_unissued(&state, peer.known()))?;
+            .reject_unissued_dot(&state, || clock_has_unissued_dot(&state, peer.known_dots()))?;
         if state.incarnation != mine
             || peer.incarnation != theirs
-            || state.syncs_in_flight.has_doubts(peer)
+            || state.syncs_in_flight.has_rows_to_recheck(peer)
         {
             return Ok(None);
         }
@@ -154,52 +156,64 @@ impl AntiEntropy<'_> {
         if let Some(clear) = &peer.clear
             && !state.clock.covers(clear)
         {
-            self.apply_path.receive_clear(&mut state, region, clear)?;
+            self.apply_path
+                .apply_peer_tombstone(&mut state, region, clear)?;
         }
         if !state.clock.covers(&peer.clock) {
-            state.learn();
+            state.record_remote_change();
             self.apply_path.note_unseen_writes(region);
             let news = peer.clock.without(&state.clock);
             // These dots enter the clock without their versions, which are superseded. Tell the region's other running syncs,
             // because the peers that they pull from may still hold those versions.
-            state.syncs_in_flight.note_gone(&news);
+            state.syncs_in_flight.record_superseded(&news);
             state.clock.join(&peer.clock);
         }
-        self.apply_path.write_record(&mut state, region).map(Some)
+        self.apply_path
+            .write_region_record(&mut state, region)
+            .map(Some)
     }
 
     /// Compares a row with the dots that a peer holds for it, and returns the differences.
-    pub fn answer(&self, region: Region, row: &Bytes, theirs: &[Dot]) -> Result<RowAnswer, Fault> {
-        self.intake.check_sound()?;
-        let state = self.regions.lock_for(region, &|| KeySet::of_row(row))?;
+    pub fn compare_dots(
+        &self,
+        region: Region,
+        row: &Bytes,
+        theirs: &[Dot],
+    ) -> Result<RowAnswer, Fault> {
+        self.intake.check_operational()?;
+        let state = self
+            .regions
+            .lock_for_keys(region, &|| KeySet::of_row(row))?;
         self.identity
-            .refuse_unissued(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
-        let cell = self.reader.rows(&state).head(row)?;
-        let hides = self.reader.hides(&state, row)?;
-        let known = Known {
+            .reject_unissued_dot(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
+        let cell = self.reader.rows(&state).read_row(row)?;
+        let hides = self.reader.hidden_dots(&state, row)?;
+        let known = KnownDots {
             clock: &state.clock,
             clear: hides.as_ref(),
         };
-        let mut answer = cell.answer(known, theirs);
+        let mut answer = cell.compare_dots(known, theirs);
         self.reader.make_sendable(&state, &mut answer.change.new)?;
         Ok(answer)
     }
 
     /// Returns the changes that a peer lacks for a row, given its `answer`, which must already be applied.
-    pub fn reply(
+    pub fn change_for_peer(
         &self,
         region: Region,
         row: &Bytes,
         answer: &RowAnswer,
     ) -> Result<RowChange, Fault> {
-        let state = self.regions.lock_for(region, &|| KeySet::of_row(row))?;
-        let cell = self.reader.rows(&state).head(row)?;
-        let hides = self.reader.hides(&state, row)?;
-        let known = Known {
+        let state = self
+            .regions
+            .lock_for_keys(region, &|| KeySet::of_row(row))?;
+        let cell = self.reader.rows(&state).read_row(row)?;
+        let hides = self.reader.hidden_dots(&state, row)?;
+        let known = KnownDots {
             clock: &state.clock,
             clear: hides.as_ref(),
         };
-        let mut change = cell.reply(known, answer);
+        let mut change = cell.change_for_peer(known, answer);
         self.reader.make_sendable(&state, &mut change.new)?;
         Ok(change)
     }
@@ -212,7 +226,7 @@ impl AntiEntropy<'_> {
         region: Region,
         from: &Bytes,
         rows: LeafRows,
-        known: Known,
+        known: KnownDots,
     ) -> Result<Bytes, Fault> {
         let [start, end] = row_bounds(self.partitions, region);
         let to = rows
@@ -223,7 +237,7 @@ impl AntiEntropy<'_> {
         while let Some(from) = next {
             let is_named = |row: &[u8]| named.contains_key(row);
             let (gone, rest) =
-                self.deleted_by(known, region, (&from, &to), usize::MAX, is_named)?;
+                self.rows_deleted_by_peer(known, region, (&from, &to), usize::MAX, is_named)?;
             next = rest;
             self.merge_rows(region, &gone, known)?;
         }
@@ -233,9 +247,9 @@ impl AntiEntropy<'_> {
 
     /// Finds the local rows that the peer has deleted: it has seen one of their versions, but does not hold the row. Scans up to
     /// `most` rows. Returns an empty cell for each deleted row, to be merged, and the row at which to resume.
-    pub(super) fn deleted_by(
+    pub(super) fn rows_deleted_by_peer(
         &self,
-        peer: Known,
+        peer: KnownDots,
         region: Region,
         range: (&[u8], &[u8]),
         most: usize,
@@ -243,7 +257,7 @@ impl AntiEntropy<'_> {
     ) -> Result<(LeafRows, Option<Bytes>), Fault> {
         let mut gone = LeafRows::new();
         let rest = self.reader.each_row(region, range, most, |row, cell| {
-            if gone.len() >= GONE {
+            if gone.len() >= DELETE_BATCH_ROWS {
                 return ControlFlow::Break(());
             }
             if !peer_holds(row) && cell.dots().any(|dot| peer.contains(dot)) {

@@ -16,7 +16,7 @@ use crate::replica::read::row_bounds;
 use crate::storage::{DamagedPart, Space};
 
 /// The number of row bytes read per batch of a search for large values.
-const STEP_BYTES: usize = 256 << 10;
+const SEARCH_BATCH_BYTES: usize = 256 << 10;
 
 /// One batch of results from a search for large values.
 #[derive(Default)]
@@ -32,19 +32,23 @@ impl AntiEntropy<'_> {
     /// Searches a region for large values, beginning at the row `from`. Blocks.
     pub(crate) fn large_rows(&self, region: Region, from: Bytes) -> Result<LargeRows, Fault> {
         let (mut found, mut fault) = (LargeRows::default(), None);
-        if !self.regions.existing(region).is_some_and(|it| it.has_pages) {
+        if !self
+            .regions
+            .lock_existing(region)
+            .is_some_and(|it| it.has_pages)
+        {
             return Ok(found);
         }
         let [start, to] = row_bounds(self.partitions, region);
         let from = from.max(start);
         self.store.visit(Space::Data, &from, &to, &mut |row, raw| {
-            if found.bytes >= STEP_BYTES {
+            if found.bytes >= SEARCH_BATCH_BYTES {
                 found.next = Some(Bytes::copy_from_slice(row));
                 return ControlFlow::Break(());
             }
             found.bytes += row.len() + raw.len();
             match may_be_paged(row).then(|| decode(raw)) {
-                Some(Ok(cell)) if cell.has_large() => {
+                Some(Ok(cell)) if cell.has_large_value() => {
                     let parts = cell.texts().flat_map(|text| self.pages.damaged_parts(text));
                     found
                         .rows
@@ -62,7 +66,7 @@ impl AntiEntropy<'_> {
     pub(crate) fn open_large(&self, region: Region, row: &Bytes) -> Result<Vec<Text>, Fault> {
         let state = self.regions.lock(region);
         let mut rows = self.reader.rows(&state);
-        let cell = rows.head(row)?;
+        let cell = rows.read_row(row)?;
         let large = cell.texts().filter(|text| text.paged().is_some());
         large.map(|text| rows.open_text(text)).collect()
     }
@@ -74,9 +78,9 @@ impl AntiEntropy<'_> {
         row: Bytes,
         copies: &[Version],
     ) -> Result<bool, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
+        self.intake.check_accepts(Intake::Removals)?;
         let mut state = self.regions.lock(region);
-        let before = self.reader.rows(&state).head(&row)?;
+        let before = self.reader.rows(&state).read_row(&row)?;
         let mut after = Cell::clone(&before);
         let (mut damaged, mut replaced) = (0, 0);
         for (dot, text) in after.dots_and_texts_mut() {
@@ -86,7 +90,7 @@ impl AntiEntropy<'_> {
             damaged += 1;
             let copy = copies.iter().find(|copy| copy.dot == dot);
             if let Some(copy) = copy.and_then(|copy| copy.payload.text())
-                && copy.is_at_hand()
+                && copy.is_readable()
                 && copy.len() == text.len()
             {
                 *text = copy.clone();

@@ -14,10 +14,10 @@ use super::region_snapshot::Snapshot;
 use crate::causality::{Clock, Dot};
 
 /// The maximum number of concurrently changed rows that anti-entropy compares again. With more, the sync restarts.
-const MOST: usize = 1_000;
+const MAX_RECHECKED_ROWS: usize = 1_000;
 
 /// The most intervals in [`ScatteredDots::recent`].
-const RECENT: usize = if cfg!(test) { 4 } else { 4_096 };
+const MAX_RECENT_INTERVALS: usize = if cfg!(test) { 4 } else { 4_096 };
 
 /// A set of dots that arrive in no order, as when clients overwrite the fields of a large hash. In a single clock, each new dot
 /// would move half of all intervals.
@@ -30,7 +30,7 @@ pub(super) struct ScatteredDots {
 impl ScatteredDots {
     fn join(&mut self, dots: &Clock) {
         self.recent.join(dots);
-        if self.recent.len_intervals() > RECENT {
+        if self.recent.len_intervals() > MAX_RECENT_INTERVALS {
             self.older.join(&std::mem::take(&mut self.recent));
         }
     }
@@ -84,7 +84,7 @@ impl SyncsInFlight {
     }
 
     /// Removes and returns the rows that the sync from `peer` must compare again. Returns `None` if there were too many to track.
-    pub(super) fn take_doubtful(&mut self, peer: &Arc<Snapshot>) -> Option<BTreeSet<Bytes>> {
+    pub(super) fn take_rows_to_recheck(&mut self, peer: &Arc<Snapshot>) -> Option<BTreeSet<Bytes>> {
         match self.0.iter_mut().find(|pull| Arc::ptr_eq(&pull.peer, peer)) {
             Some(pull) => pull.doubtful.as_mut().map(std::mem::take),
             // The region was dropped during the sync. Nothing needs comparing, since merging the peer's clock will be refused
@@ -94,12 +94,12 @@ impl SyncsInFlight {
     }
 
     /// Returns the pull that began with this snapshot of a peer.
-    pub(super) fn of(&self, peer: &Arc<Snapshot>) -> Option<&Pull> {
+    pub(super) fn find_pull(&self, peer: &Arc<Snapshot>) -> Option<&Pull> {
         self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
     }
 
     /// Returns an empty record for each sync in progress. A reservation notes the versions that it removes there, since it works
-    /// without the region's lock. No sync begins or ends until [`SyncsInFlight::rejoin`] merges the records back.
+    /// without the region's lock. No sync begins or ends until [`SyncsInFlight::merge_back`] merges the records back.
     pub(crate) fn split_off(&self) -> SyncsInFlight {
         let blank = |pull: &Pull| Pull::new(pull.peer.clone(), Clock::new());
         SyncsInFlight(self.0.iter().map(blank).collect())
@@ -107,24 +107,25 @@ impl SyncsInFlight {
 
     /// Merges `part`, from [`SyncsInFlight::split_off`], back in when a reservation ends, so that the syncs in progress know
     /// which versions the reservation removed.
-    pub(crate) fn rejoin(&mut self, part: &mut SyncsInFlight) {
+    pub(crate) fn merge_back(&mut self, part: &mut SyncsInFlight) {
         for (pull, part) in self.0.iter_mut().zip(&mut part.0) {
             pull.gone.join(&part.gone.older);
             pull.gone.join(&part.gone.recent);
             let both = pull.doubtful.take().zip(part.doubtful.take());
             pull.doubtful = both.map(|(own, more)| &own | &more);
-            pull.doubtful.take_if(|rows| rows.len() > MOST);
+            pull.doubtful
+                .take_if(|rows| rows.len() > MAX_RECHECKED_ROWS);
         }
     }
 
     /// Records versions that were removed here, or superseded before they arrived.
-    pub(crate) fn note_gone(&mut self, dots: &Clock) {
+    pub(crate) fn record_superseded(&mut self, dots: &Clock) {
         self.0.iter_mut().for_each(|pull| pull.gone.join(dots));
     }
 
     /// Records that a pull deleted the local versions `dots` because its peer appeared not to hold them. `by` identifies the
     /// pull: it is the clock in that peer's snapshot.
-    pub(crate) fn note_dropped(&mut self, dots: &[Dot], by: &Clock) {
+    pub(crate) fn record_deleted_by_pull(&mut self, dots: &[Dot], by: &Clock) {
         for pull in self
             .0
             .iter_mut()
@@ -141,7 +142,7 @@ impl SyncsInFlight {
     /// Records that the versions `dots` have arrived in `row`. Each running pull whose peer had seen one of them must compare the
     /// row again, because that peer may have deleted the version. If a pull delivered the versions itself, pass its peer's clock
     /// as `by` to exempt it; the clock is matched by address, so a copy does not work.
-    pub(crate) fn note(&mut self, row: &Bytes, dots: &[Dot], by: Option<&Clock>) {
+    pub(crate) fn record_arrival(&mut self, row: &Bytes, dots: &[Dot], by: Option<&Clock>) {
         for Pull { peer, doubtful, .. } in &mut self.0 {
             let is_its_own = by.is_some_and(|by| std::ptr::eq(by, &peer.clock));
             if is_its_own || !dots.iter().any(|dot| peer.clock.contains(*dot)) {
@@ -150,12 +151,12 @@ impl SyncsInFlight {
             if let Some(rows) = doubtful {
                 rows.insert(row.clone());
             }
-            doubtful.take_if(|rows| rows.len() > MOST);
+            doubtful.take_if(|rows| rows.len() > MAX_RECHECKED_ROWS);
         }
     }
 
     /// Records that a row was just compared with the peer whose clock is `by`, and needs no further comparison.
-    pub(crate) fn note_compared(&mut self, row: &Bytes, by: &Clock) {
+    pub(crate) fn mark_compared(&mut self, row: &Bytes, by: &Clock) {
         for pull in self
             .0
             .iter_mut()
@@ -166,7 +167,7 @@ impl SyncsInFlight {
     }
 
     /// Records that the pull from `peer` is verified to be complete.
-    pub(super) fn note_proven(&mut self, peer: &Arc<Snapshot>) {
+    pub(super) fn mark_verified(&mut self, peer: &Arc<Snapshot>) {
         for pull in &mut self.0 {
             pull.is_proven |= Arc::ptr_eq(&pull.peer, peer);
         }
@@ -174,14 +175,14 @@ impl SyncsInFlight {
 
     /// Returns whether the running sync that pulls the peer's snapshot `peer` has verified that all expected versions have
     /// arrived.
-    pub(super) fn is_proven(&self, peer: &Snapshot) -> bool {
+    pub(super) fn is_verified(&self, peer: &Snapshot) -> bool {
         self.0
             .iter()
             .any(|pull| std::ptr::eq(&*pull.peer, peer) && pull.is_proven)
     }
 
     /// Returns whether the pull from `peer` must compare any row again.
-    pub(crate) fn has_doubts(&self, peer: &Snapshot) -> bool {
+    pub(crate) fn has_rows_to_recheck(&self, peer: &Snapshot) -> bool {
         let is_sure = |pull: &Pull| pull.doubtful.as_ref().is_some_and(BTreeSet::is_empty);
         self.0
             .iter()
@@ -220,13 +221,14 @@ mod tests {
         let mut syncs_in_flight = SyncsInFlight(vec![Pull::new(peer.clone(), Clock::new())]);
         let row = |at: usize| Bytes::from(at.to_string());
         let note = |syncs_in_flight: &mut SyncsInFlight, rows: std::ops::Range<usize>| {
-            rows.for_each(|at| syncs_in_flight.note(&row(at), &[dot], None));
+            rows.for_each(|at| syncs_in_flight.record_arrival(&row(at), &[dot], None));
         };
-        note(&mut syncs_in_flight, 0..MOST);
-        (0..MOST).for_each(|at| syncs_in_flight.note_compared(&row(at), &peer.clock));
-        assert!(!syncs_in_flight.has_doubts(&peer));
-        note(&mut syncs_in_flight, 0..MOST + 2);
-        (0..MOST + 2).for_each(|at| syncs_in_flight.note_compared(&row(at), &peer.clock));
-        assert!(syncs_in_flight.has_doubts(&peer));
+        note(&mut syncs_in_flight, 0..MAX_RECHECKED_ROWS);
+        (0..MAX_RECHECKED_ROWS).for_each(|at| syncs_in_flight.mark_compared(&row(at), &peer.clock));
+        assert!(!syncs_in_flight.has_rows_to_recheck(&peer));
+        note(&mut syncs_in_flight, 0..MAX_RECHECKED_ROWS + 2);
+        (0..MAX_RECHECKED_ROWS + 2)
+            .for_each(|at| syncs_in_flight.mark_compared(&row(at), &peer.clock));
+        assert!(syncs_in_flight.has_rows_to_recheck(&peer));
     }
 }

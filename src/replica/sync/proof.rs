@@ -19,17 +19,17 @@ use crate::model::Fault;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// The limits for one page of [`HeldVersions`]: at most `READ` rows are scanned, and at most `NAMED` are returned.
-const READ: usize = if cfg!(test) { 16 } else { 1 << 15 };
-const NAMED: usize = if cfg!(test) { 3 } else { 1 << 12 };
+const MAX_SCANNED_ROWS: usize = if cfg!(test) { 16 } else { 1 << 15 };
+const MAX_RETURNED_ROWS: usize = if cfg!(test) { 3 } else { 1 << 12 };
 
 /// The versions that a pull should have delivered and that the peer still holds, as (row key, dots).
-pub type DueRows = Vec<(Bytes, Vec<Dot>)>;
+pub type ExpectedRows = Vec<(Bytes, Vec<Dot>)>;
 
 /// One page of the versions that a peer holds and that a pull should have delivered.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HeldVersions {
     /// Each row's key and the dots of its versions, sorted by row key.
-    pub rows: DueRows,
+    pub rows: ExpectedRows,
     /// The row key at which the next request must resume the search; `None` if the search is complete.
     pub next: Option<Bytes>,
     /// The region's incarnation after the rows were read. It reveals whether the region was dropped or reopened during the sync.
@@ -42,16 +42,16 @@ pub(in crate::replica) struct MissedRows(AtomicU64);
 
 impl AntiEntropy<'_> {
     /// Lists the local versions whose dots are in `due`, within the given Merkle leaves and starting at row `from`.
-    pub fn held(
+    pub fn list_held_versions(
         &self,
         region: Region,
         leaves: &BTreeSet<u16>,
         from: &Bytes,
         due: &Clock,
     ) -> Result<HeldVersions, Fault> {
-        let mut rows = DueRows::new();
+        let mut rows = ExpectedRows::new();
         let mut next = None;
-        let mut left = READ;
+        let mut left = MAX_SCANNED_ROWS;
         for leaf in leaves {
             let key_range = self.key_range_of_leaf(region, *leaf);
             if key_range.to <= *from {
@@ -61,7 +61,7 @@ impl AntiEntropy<'_> {
             next = self
                 .reader
                 .each_row(region, (first, &key_range.to), left, |row, cell| {
-                    if rows.len() >= NAMED {
+                    if rows.len() >= MAX_RETURNED_ROWS {
                         return ControlFlow::Break(());
                     }
                     left = left.saturating_sub(1);
@@ -85,22 +85,22 @@ impl AntiEntropy<'_> {
     }
 
     /// Counts rows that a pull failed to transfer.
-    pub(crate) fn note_missed(&self, rows: usize) {
+    pub(crate) fn count_missed_rows(&self, rows: usize) {
         self.missed.0.fetch_add(rows as u64, Ordering::Relaxed);
         metrics::SYNC_MISSED_ROWS.add(rows as u64);
     }
 
     /// Returns how many rows anti-entropy pulls were found to have missed since the node started. In correct operation this is 0.
-    pub fn missed(&self) -> u64 {
+    pub fn missed_row_count(&self) -> u64 {
         self.missed.0.load(Ordering::Relaxed)
     }
 
     /// Returns the Merkle leaves whose current local hash differs from the given peer hash.
-    pub fn unlike(&self, region: Region, leaves: &[(u16, u128)]) -> BTreeSet<u16> {
+    pub fn differing_leaves(&self, region: Region, leaves: &[(u16, u128)]) -> BTreeSet<u16> {
         let is_same = |(leaf, hash): &(u16, u128)| {
             let branch = usize::from(*leaf) / LEAVES_PER_BRANCH;
             let at = usize::from(*leaf) % LEAVES_PER_BRANCH;
-            self.leaves(region, branch).get(at).unwrap_or(&0) == hash
+            self.leaf_hashes(region, branch).get(at).unwrap_or(&0) == hash
         };
         leaves
             .iter()

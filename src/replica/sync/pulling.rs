@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::in_flight::SyncsInFlight;
-use super::proof::DueRows;
+use super::proof::ExpectedRows;
 use super::region_snapshot::Snapshot;
 use crate::base::id::Region;
 use crate::causality::{Clock, Dot, Version};
@@ -14,7 +14,7 @@ use crate::model::{Fault, RowSource};
 use crate::replica::Replica;
 
 /// A guard that keeps an anti-entropy pull registered with its region.
-pub struct Pulling {
+pub struct PullGuard {
     replica: Arc<Replica>,
     region: Region,
     peer: Arc<Snapshot>,
@@ -23,12 +23,12 @@ pub struct Pulling {
 impl Replica {
     /// Registers an anti-entropy pull from `peer`, so that versions which reach the region during the pull are recorded. Call it
     /// before comparing any rows with the peer.
-    pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> Pulling {
+    pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> PullGuard {
         let mut state = self.regions.lock(region);
         let had = state.clock.clone();
         state.syncs_in_flight.begin(peer.clone(), had);
         drop(state);
-        Pulling {
+        PullGuard {
             replica: self.clone(),
             region,
             peer: peer.clone(),
@@ -36,33 +36,33 @@ impl Replica {
     }
 }
 
-impl Pulling {
-    fn with<T>(&self, work: impl FnOnce(&mut SyncsInFlight) -> T) -> T {
+impl PullGuard {
+    fn with_syncs<T>(&self, work: impl FnOnce(&mut SyncsInFlight) -> T) -> T {
         work(&mut self.replica.regions.lock(self.region).syncs_in_flight)
     }
 
     /// Records that the sync missed none of the peer's versions, which is required before the peer's clock is merged.
-    pub fn note_proven(&self) {
-        self.with(|syncs| syncs.note_proven(&self.peer));
+    pub fn mark_verified(&self) {
+        self.with_syncs(|syncs| syncs.mark_verified(&self.peer));
     }
 
     /// Returns whether this pull must compare any row with the peer's again, because a version that the peer may have deleted
     /// arrived during the pull.
-    pub(crate) fn is_doubtful(&self) -> bool {
-        self.with(|syncs| syncs.has_doubts(&self.peer))
+    pub(crate) fn has_rows_to_recheck(&self) -> bool {
+        self.with_syncs(|syncs| syncs.has_rows_to_recheck(&self.peer))
     }
 
     /// Returns and clears the set of rows that this pull must compare with the peer's again. Returns `None` if there were too
     /// many to track.
-    pub(crate) fn take_doubtful(&self) -> Option<BTreeSet<Bytes>> {
-        self.with(|syncs| syncs.take_doubtful(&self.peer))
+    pub(crate) fn take_rows_to_recheck(&self) -> Option<BTreeSet<Bytes>> {
+        self.with_syncs(|syncs| syncs.take_rows_to_recheck(&self.peer))
     }
 
     /// Returns the dots that must be checked with the peer to prove that this sync lost no version: those that only the peer had
     /// seen at the start, and those that the sync deleted because the peer appeared not to hold them.
-    pub fn due(&self) -> Clock {
-        self.with(|syncs| {
-            let pull = syncs.of(&self.peer)?;
+    pub fn dots_to_verify(&self) -> Clock {
+        self.with_syncs(|syncs| {
+            let pull = syncs.find_pull(&self.peer)?;
             let mut due = pull.peer.clock.without(&pull.had);
             due.join(&pull.dropped);
             Some(due)
@@ -71,35 +71,39 @@ impl Pulling {
     }
 
     /// Returns the rows in `held` for which the peer has a version that this replica neither holds nor knows to be superseded.
-    pub fn missing(&self, held: &DueRows) -> Result<Vec<Bytes>, Fault> {
+    pub fn missing_rows(&self, held: &ExpectedRows) -> Result<Vec<Bytes>, Fault> {
         let mut missing = Vec::new();
         for (row, dots) in held {
-            if !self.lacking(row, dots.iter().copied())?.is_empty() {
+            if !self.missing_dots(row, dots.iter().copied())?.is_empty() {
                 missing.push(row.clone());
             }
         }
         // Return an error if the store has failed meanwhile: rows that the loop found present may never reach the disk.
-        self.replica.intake.check_sound()?;
+        self.replica.intake.check_operational()?;
         Ok(missing)
     }
 
     /// Restores the peer's versions of a row that this pull missed or wrongly deleted, even if the local clock already contains
     /// their dots.
-    pub fn restore(&self, row: &Bytes, versions: &[Version]) -> Result<(), Fault> {
-        let lacking = self.lacking(row, versions.iter().map(|version| version.dot))?;
+    pub fn restore_versions(&self, row: &Bytes, versions: &[Version]) -> Result<(), Fault> {
+        let lacking = self.missing_dots(row, versions.iter().map(|version| version.dot))?;
         let versions = versions
             .iter()
             .filter(|version| lacking.contains(&version.dot));
         self.replica
             .apply_path()
-            .put_back(self.region, row, versions)
+            .restore_versions(self.region, row, versions)
     }
 
-    fn lacking(&self, row: &Bytes, dots: impl Iterator<Item = Dot>) -> Result<Vec<Dot>, Fault> {
+    fn missing_dots(
+        &self,
+        row: &Bytes,
+        dots: impl Iterator<Item = Dot>,
+    ) -> Result<Vec<Dot>, Fault> {
         let state = self.replica.regions.lock(self.region);
-        let cell = self.replica.reader().rows(&state).head(row)?;
-        let hides = self.replica.reader().hides(&state, row)?;
-        let Some(pull) = state.syncs_in_flight.of(&self.peer) else {
+        let cell = self.replica.reader().rows(&state).read_row(row)?;
+        let hides = self.replica.reader().hidden_dots(&state, row)?;
+        let Some(pull) = state.syncs_in_flight.find_pull(&self.peer) else {
             return Ok(Vec::new());
         };
         let is_here =
@@ -111,8 +115,8 @@ impl Pulling {
     }
 }
 
-impl Drop for Pulling {
+impl Drop for PullGuard {
     fn drop(&mut self) {
-        self.with(|syncs| syncs.end(&self.peer));
+        self.with_syncs(|syncs| syncs.end(&self.peer));
     }
 }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::AntiEntropy;
 use super::compare::LeafRows;
-use super::weight::{cost, weigh};
+use super::weight::{row_and_byte_counts, row_cost_bytes};
 use crate::base::id::Region;
 use crate::causality::Cell;
 use crate::model::{Fault, RowKey};
@@ -24,13 +24,13 @@ use crate::replica::region::{row_hash, tokens_of_leaf};
 use crate::replica::{Replica, Snapshot};
 
 /// A key range with up to this many rows is described row by row. Tests use a small value to reach every code path with few rows.
-const FEW: usize = if cfg!(test) { 4 } else { 32 };
+const MAX_LISTED_ROWS: usize = if cfg!(test) { 4 } else { 32 };
 /// The maximum number of subranges into which a key range is split.
-const CUTS: usize = if cfg!(test) { 2 } else { 8 };
+const MAX_SUBRANGES: usize = if cfg!(test) { 2 } else { 8 };
 /// The maximum number of rows read for one key range, which takes tens of milliseconds. Further rows are left to later requests.
-const READ: usize = if cfg!(test) { 16 } else { 1 << 15 };
+const MAX_ROWS_READ_PER_RANGE: usize = if cfg!(test) { 16 } else { 1 << 15 };
 /// The maximum size of a request in memory, including row keys. On the wire it is much smaller.
-const SAID: usize = 64 << 10;
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 
 /// A half-open range of row keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -50,14 +50,14 @@ pub enum RangeContents {
 
 /// A key range, and a description of the requesting node's rows in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Described {
+pub struct DescribedRange {
     pub(crate) key_range: KeyRange,
     pub said: RangeContents,
 }
 
 /// Returns the total number of rows that the range descriptions cover.
-pub fn described_row_count(key_ranges: &[Described]) -> usize {
-    let rows = |described: &Described| match &described.said {
+pub fn described_row_count(key_ranges: &[DescribedRange]) -> usize {
+    let rows = |described: &DescribedRange| match &described.said {
         RangeContents::Rows(hashes) => hashes.len(),
         RangeContents::Digest(rows, _) => *rows as usize,
     };
@@ -94,15 +94,15 @@ pub struct RangeFindings {
 
 impl RangeFindings {
     /// Returns the number of rows and their approximate size in bytes.
-    pub fn weight(&self) -> (usize, usize) {
-        weigh(&self.rows)
+    pub fn row_and_byte_counts(&self) -> (usize, usize) {
+        row_and_byte_counts(&self.rows)
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next {
+pub enum ComparisonAction {
     /// Send these ascending key ranges to the peer, and pass its response to [`Comparison::receive`].
-    Ask(Vec<Described>),
+    Ask(Vec<DescribedRange>),
     /// Merge these empty cells, one for each local row that the peer has deleted. The merge removes the local versions that the
     /// peer has seen.
     Merge(LeafRows),
@@ -114,25 +114,25 @@ pub enum Next {
 /// The ranges form one stack with the lowest on top, so each request lists them in ascending order, as the protocol requires.
 #[derive(Debug, Clone, Default)]
 pub struct Comparison {
-    left: Vec<Left>,
+    left: Vec<PendingRange>,
     /// The key ranges of the outstanding request.
-    asked: Vec<Piece>,
+    asked: Vec<DigestedRange>,
 }
 
 /// A key range that is still to be compared.
 #[derive(Debug, Clone)]
-enum Left {
+enum PendingRange {
     /// The local rows of this range are not read yet.
     Unread(KeyRange),
     /// The range must be sent again, because the peer's response ended before covering it.
-    Unsaid(Piece),
+    Unsaid(DigestedRange),
     /// The peer has no rows in this range.
     Gone(KeyRange),
 }
 
 /// A key range with the count and digest of its local rows.
 #[derive(Debug, Clone)]
-struct Piece {
+struct DigestedRange {
     key_range: KeyRange,
     rows: u64,
     digest: u128,
@@ -140,9 +140,9 @@ struct Piece {
     named: Option<Vec<(Bytes, u128)>>,
 }
 
-impl Piece {
+impl DigestedRange {
     /// Appends the adjacent range `next` if both list their rows individually. Returns whether it did.
-    fn join(&mut self, next: &mut Piece) -> bool {
+    fn try_append(&mut self, next: &mut DigestedRange) -> bool {
         match (&mut self.named, &mut next.named) {
             (Some(mine), Some(more)) if self.key_range.to == next.key_range.from => {
                 mine.append(more);
@@ -154,7 +154,7 @@ impl Piece {
     }
 
     /// Trims the range to start at `row`. Returns whether it is still non-empty.
-    fn go_on_at(&mut self, row: &Bytes) -> bool {
+    fn trim_start(&mut self, row: &Bytes) -> bool {
         if self.key_range.from < *row {
             self.key_range.from = row.clone();
             self.named
@@ -165,14 +165,14 @@ impl Piece {
     }
 
     /// Returns the number of rows read for this range; an empty range counts as one.
-    fn read(&self) -> usize {
+    fn rows_read(&self) -> usize {
         self.named
             .as_ref()
             .map_or(self.rows as usize, |named| named.len().max(1))
     }
 
     /// Returns the approximate memory usage in bytes.
-    fn weight(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         let names = self
             .named
             .iter()
@@ -181,12 +181,12 @@ impl Piece {
         self.key_range.to.len() + size_of::<u128>() + names.sum::<usize>()
     }
 
-    fn described(&self) -> Described {
+    fn describe(&self) -> DescribedRange {
         let said = match &self.named {
             Some(named) => RangeContents::Rows(named.iter().map(|(_, hash)| *hash).collect()),
             None => RangeContents::Digest(self.rows, self.digest),
         };
-        Described {
+        DescribedRange {
             key_range: self.key_range.clone(),
             said,
         }
@@ -196,7 +196,8 @@ impl Piece {
 impl Comparison {
     /// Starts comparing the rows in `key_ranges` with a peer's. The ranges must be in ascending order.
     pub fn of(key_ranges: impl IntoIterator<Item = KeyRange>) -> Comparison {
-        let mut left: Vec<Left> = key_ranges.into_iter().map(Left::Unread).collect();
+        let mut left: Vec<PendingRange> =
+            key_ranges.into_iter().map(PendingRange::Unread).collect();
         left.reverse();
         Comparison {
             left,
@@ -206,63 +207,77 @@ impl Comparison {
 
     /// Advances the comparison by reading local rows as needed, and returns what the caller must do next. Pending writes must be
     /// committed before the first call.
-    pub fn next(
+    pub fn next_action(
         &mut self,
         replica: &Replica,
         region: Region,
         theirs: &Snapshot,
-    ) -> Result<Next, Fault> {
+    ) -> Result<ComparisonAction, Fault> {
         let (mut said, mut read) = (0, 0);
-        while self.asked.is_empty() || (read < READ / 2 && said < SAID) {
+        while self.asked.is_empty()
+            || (read < MAX_ROWS_READ_PER_RANGE / 2 && said < MAX_REQUEST_BYTES)
+        {
             let pieces = match self.left.pop() {
-                None if self.asked.is_empty() => return Ok(Next::Done),
+                None if self.asked.is_empty() => return Ok(ComparisonAction::Done),
                 None => break,
-                Some(Left::Gone(key_range)) if self.asked.is_empty() => {
-                    return self.gone(replica, region, key_range, theirs);
+                Some(PendingRange::Gone(key_range)) if self.asked.is_empty() => {
+                    return self.find_peer_deletions(replica, region, key_range, theirs);
                 }
-                Some(gone @ Left::Gone(_)) => {
+                Some(gone @ PendingRange::Gone(_)) => {
                     self.left.push(gone);
                     break;
                 }
-                Some(Left::Unsaid(piece)) => vec![piece],
-                Some(Left::Unread(key_range)) => {
-                    let (pieces, rest) = replica.anti_entropy().cut(region, key_range)?;
+                Some(PendingRange::Unsaid(piece)) => vec![piece],
+                Some(PendingRange::Unread(key_range)) => {
+                    let (pieces, rest) = replica.anti_entropy().split_range(region, key_range)?;
                     // A scan that stopped early has reached the row limit, even if it read only hidden rows. Charge the whole
                     // limit to this request.
-                    read += if rest.is_some() { READ } else { 0 };
-                    self.left.extend(rest.map(Left::Unread));
+                    read += if rest.is_some() {
+                        MAX_ROWS_READ_PER_RANGE
+                    } else {
+                        0
+                    };
+                    self.left.extend(rest.map(PendingRange::Unread));
                     pieces
                 }
             };
             for mut piece in pieces {
-                read += piece.read();
-                said += piece.weight();
+                read += piece.rows_read();
+                said += piece.memory_bytes();
                 if !self
                     .asked
                     .last_mut()
-                    .is_some_and(|last| last.join(&mut piece))
+                    .is_some_and(|last| last.try_append(&mut piece))
                 {
                     self.asked.push(piece);
                 }
             }
         }
-        Ok(Next::Ask(self.asked.iter().map(Piece::described).collect()))
+        Ok(ComparisonAction::Ask(
+            self.asked.iter().map(DigestedRange::describe).collect(),
+        ))
     }
 
     /// Handles a key range in which the peer has no rows. The peer must have deleted any version there that its clock contains,
     /// so this returns empty cells which, when merged, delete those versions locally.
-    fn gone(
+    fn find_peer_deletions(
         &mut self,
         replica: &Replica,
         region: Region,
         at: KeyRange,
         theirs: &Snapshot,
-    ) -> Result<Next, Fault> {
-        let (sync, known) = (replica.anti_entropy(), theirs.known());
-        let (rows, rest) = sync.deleted_by(known, region, (&at.from, &at.to), READ, |_| false)?;
+    ) -> Result<ComparisonAction, Fault> {
+        let (sync, known) = (replica.anti_entropy(), theirs.known_dots());
+        let (rows, rest) = sync.rows_deleted_by_peer(
+            known,
+            region,
+            (&at.from, &at.to),
+            MAX_ROWS_READ_PER_RANGE,
+            |_| false,
+        )?;
         self.left
-            .extend(rest.map(|from| Left::Gone(KeyRange { from, to: at.to })));
-        Ok(Next::Merge(rows))
+            .extend(rest.map(|from| PendingRange::Gone(KeyRange { from, to: at.to })));
+        Ok(ComparisonAction::Merge(rows))
     }
 
     /// Processes the peer's answer and returns the rows to merge, ascending. `None` if the answer
@@ -270,11 +285,11 @@ impl Comparison {
     pub fn receive(&mut self, found: RangeFindings) -> Option<LeafRows> {
         let asked = std::mem::take(&mut self.asked);
         let end = match found.reached {
-            Some(reached) => Some(End::of(reached, &asked)?),
+            Some(reached) => Some(CheckedPageEnd::of(reached, &asked)?),
             None => None,
         };
         let is_compared =
-            |at: usize, row: &Bytes| end.as_ref().is_none_or(|end| end.is_behind(at, row));
+            |at: usize, row: &Bytes| end.as_ref().is_none_or(|end| end.was_compared(at, row));
         let is_answer = |(row, _): &(Bytes, Cell)| {
             let at = asked.partition_point(|piece| piece.key_range.to <= *row);
             asked
@@ -306,13 +321,15 @@ impl Comparison {
         );
         for (at, mut piece) in asked.into_iter().enumerate().rev() {
             let left = match &end {
-                Some(end) if at > end.at => Some(Left::Unsaid(piece)),
-                Some(end) if at == end.at => {
-                    piece.go_on_at(&end.row).then_some(Left::Unsaid(piece))
-                }
+                Some(end) if at > end.at => Some(PendingRange::Unsaid(piece)),
+                Some(end) if at == end.at => piece
+                    .trim_start(&end.row)
+                    .then_some(PendingRange::Unsaid(piece)),
                 _ if piece.named.is_some() => None,
-                _ if empty.contains(&(at as u32)) => Some(Left::Gone(piece.key_range)),
-                _ if differing.contains(&(at as u32)) => Some(Left::Unread(piece.key_range)),
+                _ if empty.contains(&(at as u32)) => Some(PendingRange::Gone(piece.key_range)),
+                _ if differing.contains(&(at as u32)) => {
+                    Some(PendingRange::Unread(piece.key_range))
+                }
                 _ => None,
             };
             self.left.extend(left);
@@ -322,26 +339,26 @@ impl Comparison {
 }
 
 /// The position at which a peer stopped comparing the requested key ranges, checked to lie within them.
-struct End {
+struct CheckedPageEnd {
     /// The index, among the requested key ranges, of the range in which the response ended.
     at: usize,
     /// The first row in range `at` that the peer did not compare.
     row: Bytes,
 }
 
-impl End {
+impl CheckedPageEnd {
     /// Validates the position at which a peer's partial response stopped. Returns `None` if it lies outside the requested key
     /// ranges, or at their very start, so that the comparison would not advance.
-    fn of(PageEnd { key_range, row }: PageEnd, asked: &[Piece]) -> Option<End> {
+    fn of(PageEnd { key_range, row }: PageEnd, asked: &[DigestedRange]) -> Option<CheckedPageEnd> {
         let at = key_range as usize;
         let KeyRange { from, to } = &asked.get(at)?.key_range;
         let gets_on = at > 0 || *from < row;
-        (gets_on && *from <= row && row < *to).then_some(End { at, row })
+        (gets_on && *from <= row && row < *to).then_some(CheckedPageEnd { at, row })
     }
 
     /// Returns whether `row` lies before the point at which the peer stopped comparing. `at` is the index of the row's key range
     /// in the request.
-    fn is_behind(&self, at: usize, row: &Bytes) -> bool {
+    fn was_compared(&self, at: usize, row: &Bytes) -> bool {
         at < self.at || (at == self.at && *row < self.row)
     }
 }
@@ -350,22 +367,22 @@ impl AntiEntropy<'_> {
     pub fn key_range_of_leaf(&self, region: Region, leaf: u16) -> KeyRange {
         let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf.into());
         KeyRange {
-            from: RowKey::bound(region.db, first),
-            to: RowKey::bound(region.db, end),
+            from: RowKey::token_bound(region.db, first),
+            to: RowKey::token_bound(region.db, end),
         }
     }
 
     /// Reads a key range and splits it into subranges with digests. Also returns the unread remainder of a very long range.
-    fn cut(
+    fn split_range(
         &self,
         region: Region,
         key_range: KeyRange,
-    ) -> Result<(Vec<Piece>, Option<KeyRange>), Fault> {
-        let mut cutter = Cutter::default();
+    ) -> Result<(Vec<DigestedRange>, Option<KeyRange>), Fault> {
+        let mut cutter = RangeSplitter::default();
         let rest = self.reader.each_row(
             region,
             (&key_range.from, &key_range.to),
-            READ,
+            MAX_ROWS_READ_PER_RANGE,
             |row, cell| {
                 cutter.add(row, row_hash(self.hash_seed, row, &cell));
                 ControlFlow::Continue(())
@@ -383,13 +400,13 @@ impl AntiEntropy<'_> {
     pub fn compare(
         &self,
         region: Region,
-        asked: &[Described],
+        asked: &[DescribedRange],
         limit: usize,
     ) -> Result<RangeFindings, Fault> {
         let mut found = RangeFindings::default();
         let mut size = 0usize;
         let mut named = 0u32;
-        for (at, Described { key_range, said }) in (0..).zip(asked) {
+        for (at, DescribedRange { key_range, said }) in (0..).zip(asked) {
             let range = (&key_range.from[..], &key_range.to[..]);
             match said {
                 RangeContents::Digest(rows, digest) => {
@@ -403,20 +420,25 @@ impl AntiEntropy<'_> {
                     let mut lacking: BTreeMap<u128, u32> =
                         hashes.iter().copied().zip(named..).collect();
                     named = named.saturating_add(hashes.len() as u32);
-                    let stopped = self.reader.each_row(region, range, READ, |row, cell| {
-                        if lacking
-                            .remove(&row_hash(self.hash_seed, row, &cell))
-                            .is_some()
-                        {
-                            return ControlFlow::Continue(());
-                        }
-                        if size >= limit {
-                            return ControlFlow::Break(());
-                        }
-                        size += cost(row, &cell);
-                        found.rows.push((Bytes::copy_from_slice(row), cell));
-                        ControlFlow::Continue(())
-                    })?;
+                    let stopped = self.reader.each_row(
+                        region,
+                        range,
+                        MAX_ROWS_READ_PER_RANGE,
+                        |row, cell| {
+                            if lacking
+                                .remove(&row_hash(self.hash_seed, row, &cell))
+                                .is_some()
+                            {
+                                return ControlFlow::Continue(());
+                            }
+                            if size >= limit {
+                                return ControlFlow::Break(());
+                            }
+                            size += row_cost_bytes(row, &cell);
+                            found.rows.push((Bytes::copy_from_slice(row), cell));
+                            ControlFlow::Continue(())
+                        },
+                    )?;
                     found.lacking.extend(lacking.into_values());
                     found.reached = stopped.map(|row| PageEnd { key_range: at, row });
                 }
@@ -441,21 +463,23 @@ impl AntiEntropy<'_> {
         most: u64,
     ) -> Result<Option<(u64, u128)>, Fault> {
         let (mut rows, mut digest) = (0, 0);
-        let stopped = self.reader.each_row(region, range, 2 * READ, |row, cell| {
-            if rows >= most {
-                return ControlFlow::Break(());
-            }
-            rows += 1;
-            digest ^= row_hash(self.hash_seed, row, &cell);
-            ControlFlow::Continue(())
-        })?;
+        let stopped =
+            self.reader
+                .each_row(region, range, 2 * MAX_ROWS_READ_PER_RANGE, |row, cell| {
+                    if rows >= most {
+                        return ControlFlow::Break(());
+                    }
+                    rows += 1;
+                    digest ^= row_hash(self.hash_seed, row, &cell);
+                    ControlFlow::Continue(())
+                })?;
         Ok(stopped.is_none().then_some((rows, digest)))
     }
 }
 
 /// Splits a stream of rows of unknown length into a few equally long ranges, in one pass.
 #[derive(Default)]
-struct Cutter {
+struct RangeSplitter {
     /// Each range's lower bound, row count and digest.
     pieces: Vec<(Bytes, u64, u128)>,
     /// How many times neighbouring ranges were merged in pairs to limit their number. Each merge doubles the rows per range.
@@ -466,24 +490,25 @@ struct Cutter {
     last: Vec<u8>,
 }
 
-impl Cutter {
+impl RangeSplitter {
     fn add(&mut self, row: &[u8], hash: u128) {
-        let length = ((FEW / CUTS) as u64) << self.doubled;
+        let length = ((MAX_LISTED_ROWS / MAX_SUBRANGES) as u64) << self.doubled;
         if self
             .pieces
             .last()
             .is_none_or(|(_, rows, _)| *rows >= length)
         {
-            if self.pieces.len() == CUTS {
-                self.pieces = self.pieces.chunks(2).map(joined).collect();
+            if self.pieces.len() == MAX_SUBRANGES {
+                self.pieces = self.pieces.chunks(2).map(merge_subranges).collect();
                 self.doubled += 1;
             }
-            self.pieces.push((between(&self.last, row), 0, 0));
+            self.pieces
+                .push((shortest_separator(&self.last, row), 0, 0));
         }
         if let Some((_, rows, digest)) = self.pieces.last_mut() {
             (*rows, *digest) = (*rows + 1, *digest ^ hash);
         }
-        if self.named.len() <= FEW {
+        if self.named.len() <= MAX_LISTED_ROWS {
             self.named.push((Bytes::copy_from_slice(row), hash));
         }
         self.last.clear();
@@ -491,9 +516,9 @@ impl Cutter {
     }
 
     /// Returns the subranges, which together cover `[from, to)`.
-    fn finish(self, from: Bytes, to: Bytes) -> Vec<Piece> {
-        if self.named.len() <= FEW {
-            return vec![Piece {
+    fn finish(self, from: Bytes, to: Bytes) -> Vec<DigestedRange> {
+        if self.named.len() <= MAX_LISTED_ROWS {
+            return vec![DigestedRange {
                 key_range: KeyRange { from, to },
                 rows: 0,
                 digest: 0,
@@ -511,7 +536,7 @@ impl Cutter {
         let pieces = self.pieces.into_iter().zip(ends);
         let piece = |((_, rows, digest), to): (_, Bytes)| {
             let from = std::mem::replace(&mut begin, to.clone());
-            Piece {
+            DigestedRange {
                 key_range: KeyRange { from, to },
                 rows,
                 digest,
@@ -522,7 +547,7 @@ impl Cutter {
     }
 }
 
-fn joined(pair: &[(Bytes, u64, u128)]) -> (Bytes, u64, u128) {
+fn merge_subranges(pair: &[(Bytes, u64, u128)]) -> (Bytes, u64, u128) {
     let begin = pair
         .first()
         .map(|(from, ..)| from.clone())
@@ -534,7 +559,7 @@ fn joined(pair: &[(Bytes, u64, u128)]) -> (Bytes, u64, u128) {
 }
 
 /// Returns a shortest key that is greater than `last` and at most `row`.
-fn between(last: &[u8], row: &[u8]) -> Bytes {
+fn shortest_separator(last: &[u8], row: &[u8]) -> Bytes {
     let same = last
         .iter()
         .zip(row)

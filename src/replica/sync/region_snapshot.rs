@@ -1,6 +1,6 @@
 //! A region's clock and Merkle branches at the start of a sync.
 
-use crate::causality::{Clock, Known};
+use crate::causality::{Clock, KnownDots};
 
 /// A region's clock, range tombstone and Merkle branches at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,8 +16,8 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Returns the dots that the replica had seen: its clock and range tombstone.
-    pub fn known(&self) -> Known<'_> {
-        Known {
+    pub fn known_dots(&self) -> KnownDots<'_> {
+        KnownDots {
             clock: &self.clock,
             clear: self.clear.as_ref(),
         }

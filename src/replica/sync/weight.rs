@@ -4,26 +4,26 @@ use super::compare::LeafRows;
 use crate::causality::{Cell, Text};
 
 /// The fixed cost of looking up, merging and writing a row, expressed in bytes.
-pub(crate) const ROW_COST: usize = 256;
+pub(crate) const ROW_COST_BYTES: usize = 256;
 
 /// Returns the bytes that a row counts towards a response's size limit.
-pub(super) fn cost(row: &[u8], cell: &Cell) -> usize {
+pub(super) fn row_cost_bytes(row: &[u8], cell: &Cell) -> usize {
     let large = cell.texts().filter(|text| text.large().is_some());
-    ROW_COST + row.len() + weight(cell) + large.map(Text::len).sum::<usize>()
+    ROW_COST_BYTES + row.len() + cell_bytes(cell) + large.map(Text::len).sum::<usize>()
 }
 
 /// Returns the number of rows and their approximate size in bytes.
-pub(crate) fn weigh(rows: &LeafRows) -> (usize, usize) {
+pub(crate) fn row_and_byte_counts(rows: &LeafRows) -> (usize, usize) {
     (
         rows.len(),
         rows.iter()
-            .map(|(row, cell)| row.len() + weight(cell))
+            .map(|(row, cell)| row.len() + cell_bytes(cell))
             .sum(),
     )
 }
 
 /// Returns a cell's approximate size in bytes.
-fn weight(cell: &Cell) -> usize {
+fn cell_bytes(cell: &Cell) -> usize {
     cell.versions()
         .iter()
         .map(|version| 32 + version.payload.data_len())

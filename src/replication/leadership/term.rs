@@ -37,16 +37,16 @@ pub(in crate::replication) use self::handover::SlowWrite;
 use super::lease::GivenLeases;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::check;
-use crate::base::timeouts::replication::{CLAIM, CLAIM_BACKOFF, CLAIM_GRACE};
+use crate::base::timeouts::replication::{CLAIM, CLAIM_BACKOFF};
 use crate::cluster::ClusterView;
 use crate::metrics;
 use crate::peer::{Request, Response, TermRequest};
 use crate::replication::CoordinatorCore;
-use crate::replication::shared::quorum::{Nodes, to_meet_all};
+use crate::replication::shared::quorum::{Nodes, owners_to_meet_write_quorums};
 use crate::ring::Ring;
 
 /// The maximum number of attempts to claim a term while other nodes compete for it.
-const TRIES: u32 = 4;
+const MAX_CLAIM_TRIES: u32 = 4;
 
 /// A term of this node, and the owners that granted it.
 #[derive(Debug, Clone)]
@@ -89,7 +89,7 @@ type Claims = BTreeMap<NodeId, Vec<(Partition, Term)>>;
 
 /// The result of one round of term claims.
 #[derive(Default)]
-struct Claimed {
+struct ClaimResult {
     granted: BTreeMap<Partition, Nodes>,
     /// Whether a peer reported a later term.
     refused: bool,
@@ -122,29 +122,29 @@ impl HeldTerms {
 
     /// Returns whether this node may evaluate commands in its regions of `partition` without first reading from peers.
     pub fn is_authoritative(&self, partition: Partition) -> bool {
-        self.authoritative(partition).is_some()
+        self.authoritative_term(partition).is_some()
     }
 
     /// Returns whether this node may evaluate commands in a region without first reading from peers.
     pub(crate) fn is_authoritative_in(&self, region: Region) -> bool {
-        self.authoritative_in(&self.core.view.load(), region)
+        self.authoritative_term_in(&self.core.view.load(), region)
             .is_some()
     }
 
     /// Returns the term under which this node is authoritative for a region. Always `None` for a region that it does not own: it
     /// coordinates that only until an owner is ready, and may drop the rows at any time.
-    pub(in crate::replication) fn authoritative_in(
+    pub(in crate::replication) fn authoritative_term_in(
         &self,
         view: &ClusterView,
         region: Region,
     ) -> Option<Term> {
-        self.authoritative(region.partition)
+        self.authoritative_term(region.partition)
             .filter(|_| view.owns_region(region))
     }
 
     /// Returns the term under which this node is authoritative for its regions of `partition`, if any.
-    pub(in crate::replication) fn authoritative(&self, partition: Partition) -> Option<Term> {
-        let term = self.with(partition, |place| {
+    pub(in crate::replication) fn authoritative_term(&self, partition: Partition) -> Option<Term> {
+        let term = self.with_partition(partition, |place| {
             place
                 .granted_term
                 .as_ref()
@@ -157,7 +157,7 @@ impl HeldTerms {
     /// Marks this node as authoritative for `partition`. The caller must have synced it from the owners after they granted the
     /// term. The node gains no authority if a later term has become known, or if too few pending owners have granted the term.
     pub(crate) fn set_authoritative(&self, partition: Partition, granted_term: &GrantedTerm) {
-        if self.binds_pending_owners(partition, &granted_term.granted) {
+        if self.meets_pending_write_quorums(partition, &granted_term.granted) {
             self.take_authority(partition, granted_term.term);
         }
     }
@@ -172,31 +172,31 @@ impl HeldTerms {
             term <= self.core.replica.terms().latest(partition),
             "this node became coordinator under term {term}, which it has not stored"
         );
-        self.with(partition, |place| {
+        self.with_partition(partition, |place| {
             let granted_term = place
                 .granted_term
                 .get_or_insert_with(|| GrantedTerm::new(term, Nodes::new()));
             place.authoritative |= granted_term.term == term;
             place.caught_up = true;
         });
-        self.core.notify_standing();
+        self.core.notify_view_or_authority_change();
     }
 
     /// Makes this node read from peers before it evaluates commands, because it may have missed writes.
     pub fn revoke_authority(&self, partition: Partition) {
-        self.with(partition, |place| place.authoritative = false);
+        self.with_partition(partition, |place| place.authoritative = false);
     }
 
     /// Returns whether this node has pulled `partition` from enough other owners since it last may have missed writes.
     pub fn is_caught_up(&self, partition: Partition) -> bool {
-        self.with(partition, |place| place.caught_up)
+        self.with_partition(partition, |place| place.caught_up)
             .unwrap_or(false)
     }
 
     /// Records whether this node has caught up on `partition`. If it has not, it also ceases to be the partition's authoritative
     /// coordinator.
     pub(crate) fn set_caught_up(&self, partition: Partition, yes: bool) {
-        self.with(partition, |place| {
+        self.with_partition(partition, |place| {
             place.caught_up = yes;
             place.authoritative &= yes;
         });
@@ -208,8 +208,8 @@ impl HeldTerms {
         let view = self.core.view.load();
         let owners = view.ring.owner_count(region);
         let owns = view.owns_region(region);
-        let here = owns && view.counts(view.me);
-        to_meet_all(owners, write)
+        let here = owns && view.counts_in_quorum(view.me);
+        owners_to_meet_write_quorums(owners, write)
             .saturating_sub(here.into())
             .min(owners.saturating_sub(owns.into()))
     }
@@ -217,7 +217,7 @@ impl HeldTerms {
     /// Returns the regions of `partition` whose quorums must be checked separately, each with its write quorum. One region
     /// represents all databases with the default replication factor, and has their smallest W. Each database with its own factor
     /// adds one more.
-    pub(crate) fn kinds(
+    pub(crate) fn distinct_write_quorums(
         &self,
         view: &ClusterView,
         partition: Partition,
@@ -225,41 +225,44 @@ impl HeldTerms {
         let dbs_with_own_n = view.ring.dbs_with_own_n();
         let quorums = &self.core.quorums;
         let region = |db| Region { db, partition };
-        let rest = (region(Db::OWN), quorums.least_write(dbs_with_own_n));
-        let own = |db: &Db| (region(*db), usize::from(quorums.write_of(*db)).max(1));
+        let rest = (region(Db::OWN), quorums.min_configured_w(dbs_with_own_n));
+        let own = |db: &Db| (region(*db), usize::from(quorums.configured_w(*db)).max(1));
         let own = dbs_with_own_n.iter().map(own);
         [rest].into_iter().chain(own).collect()
     }
 
     /// Returns whether this node and `others` together intersect every write quorum: `others` must include N − W owners of each
     /// region of `partition` that this node owns.
-    pub(crate) fn is_enough(&self, partition: Partition, others: &[NodeId]) -> bool {
+    pub(crate) fn meets_all_write_quorums(&self, partition: Partition, others: &[NodeId]) -> bool {
         let view = self.core.view.load();
-        let mut kinds = self.kinds(&view, partition).into_iter();
-        let has_responded =
-            |(region, write)| !view.owns_region(region) || self.is_enough_of(region, write, others);
+        let mut kinds = self.distinct_write_quorums(&view, partition).into_iter();
+        let has_responded = |(region, write)| {
+            !view.owns_region(region) || self.meets_region_write_quorums(region, write, others)
+        };
         view.owns(partition) && kinds.all(has_responded)
     }
 
     /// Returns whether this node and `others` together include a member of every write quorum of `region`, so that reading from
     /// them finds every acknowledged write.
-    pub(in crate::replication) fn is_enough_of(
+    pub(in crate::replication) fn meets_region_write_quorums(
         &self,
         region: Region,
         write: usize,
         others: &[NodeId],
     ) -> bool {
-        self.owners_among(region, others) >= self.others_to_read(region, write)
+        self.count_owners_among(region, others) >= self.others_to_read(region, write)
     }
 
     /// Claims terms for partitions that this node is about to coordinate, and returns the terms held. Before
-    /// [`HeldTerms::set_authoritative`], the caller must pull from [enough](HeldTerms::is_enough) of the owners in
+    /// [`HeldTerms::set_authoritative`], the caller must pull from [enough](HeldTerms::meets_all_write_quorums) of the owners in
     /// [`GrantedTerm::granted`].
     pub async fn claim(&self, partitions: &[Partition]) -> BTreeMap<Partition, GrantedTerm> {
-        let wanting = |partition: &Partition| match self.held(*partition) {
+        let wanting = |partition: &Partition| match self.held_term(*partition) {
             Some(granted_term) => {
-                !self.is_enough(*partition, &self.live_of(*partition, &granted_term))
-                    || !self.binds_pending_owners(*partition, &granted_term.granted)
+                !self.meets_all_write_quorums(
+                    *partition,
+                    &self.live_grantors(*partition, &granted_term),
+                ) || !self.meets_pending_write_quorums(*partition, &granted_term.granted)
             }
             None => true,
         };
@@ -267,20 +270,20 @@ impl HeldTerms {
         self.claim_once(&wanting, |_, _| false).await;
         partitions
             .iter()
-            .filter_map(|partition| Some((*partition, self.held(*partition)?)))
+            .filter_map(|partition| Some((*partition, self.held_term(*partition)?)))
             .collect()
     }
 
     /// For each partition in `spent`, returns a term that this node holds and that is later than the given one. Claims a new term
     /// where necessary, if the owners that support this node are `enough`.
-    pub(in crate::replication) async fn claim_after(
+    pub(in crate::replication) async fn claim_later_terms(
         &self,
         spent: &[(Partition, Term)],
         enough: impl Fn(Partition, &[NodeId]) -> bool,
     ) -> Vec<(Partition, Term)> {
         let me = self.core.view.load().me;
         let usable = |&(partition, spent): &(Partition, Term)| {
-            let term = self.held(partition)?.term;
+            let term = self.held_term(partition)?.term;
             (term > spent && term.node == me).then_some((partition, term))
         };
         let wanting = spent.iter().filter(|it| usable(it).is_none());
@@ -288,7 +291,7 @@ impl HeldTerms {
         let wanting = self.pre_vote(&wanting, enough).await;
         for &(partition, spent) in spent.iter().filter(|it| wanting.contains(&it.0)) {
             self.adopt(partition, spent);
-            self.with(partition, |place| place.claimed.take_if(|it| *it <= spent));
+            self.with_partition(partition, |place| place.claimed.take_if(|it| *it <= spent));
         }
         self.claim_once(&wanting, |_, by| !by.is_empty()).await;
         spent.iter().filter_map(usable).collect()
@@ -296,13 +299,13 @@ impl HeldTerms {
 
     /// Stops counting `node`, which has just become reachable, among the owners that granted this node's terms. It may have
     /// forgotten those grants, or granted a later term, and must be asked again.
-    pub(crate) fn doubt_grants_of(&self, node: NodeId, ring: &Ring) {
+    pub(crate) fn invalidate_grants_of(&self, node: NodeId, ring: &Ring) {
         for partition in ring
             .partitions()
             .iter()
             .filter(|at| ring.owners(*at).contains(&node))
         {
-            self.with(partition, |place| {
+            self.with_partition(partition, |place| {
                 if let Some(granted_term) = &mut place.granted_term {
                     granted_term.granted.retain(|granter| *granter != node);
                 }
@@ -331,18 +334,19 @@ impl HeldTerms {
 
     /// Asks the owners that came up after this node claimed its terms to grant those terms. Such an owner may have coordinated
     /// under a later term while disconnected; without asking, this node would learn that only after making a write.
-    pub(crate) async fn resolve_doubts(&self, partitions: &[Partition]) {
+    pub(crate) async fn reconfirm_grants(&self, partitions: &[Partition]) {
         let mut doubted = Claims::new();
         for partition in partitions {
             let unasked = self
-                .with(*partition, |place| place.unasked.clone())
+                .with_partition(*partition, |place| place.unasked.clone())
                 .unwrap_or_default();
-            let Some(granted_term) = self.held(*partition).filter(|_| !unasked.is_empty()) else {
+            let Some(granted_term) = self.held_term(*partition).filter(|_| !unasked.is_empty())
+            else {
                 continue;
             };
             let view = self.core.view.load();
             for peer in view.live_peers(*partition) {
-                if unasked.contains(&peer) && view.counts(peer) {
+                if unasked.contains(&peer) && view.counts_in_quorum(peer) {
                     doubted
                         .entry(peer)
                         .or_default()
@@ -357,7 +361,7 @@ impl HeldTerms {
         let claimed = self.ask_for_grants(doubted, |_| false).await;
         for (partition, term) in claims {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
-            self.with(partition, |place| place.grant(term, granted));
+            self.with_partition(partition, |place| place.grant(term, granted));
         }
     }
 
@@ -369,30 +373,30 @@ impl HeldTerms {
         others: usize,
     ) -> Option<GrantedTerm> {
         let partition = region.partition;
-        let suffice = |granted: &[NodeId]| self.owners_among(region, granted) >= others;
+        let suffice = |granted: &[NodeId]| self.count_owners_among(region, granted) >= others;
         let _turn = self.turns.get(usize::from(partition.0))?.lock().await;
-        for tried in 0..TRIES {
-            if let Some(granted_term) = self.held(partition)
-                && (suffice(&self.live_of(partition, &granted_term))
-                    && self.binds_pending_owners(partition, &granted_term.granted)
-                    || self.was_asked_for(partition, &granted_term))
+        for tried in 0..MAX_CLAIM_TRIES {
+            if let Some(granted_term) = self.held_term(partition)
+                && (suffice(&self.live_grantors(partition, &granted_term))
+                    && self.meets_pending_write_quorums(partition, &granted_term.granted)
+                    || self.was_recently_requested(partition, &granted_term))
             {
                 return Some(granted_term);
             }
             // Wait for at least one owner's grant even if the quorum requires none, so that this node learns of a later term
             // before it writes instead of afterwards.
             let enough = |_, by: &Nodes| {
-                !by.is_empty() && suffice(by) && self.binds_pending_owners(partition, by)
+                !by.is_empty() && suffice(by) && self.meets_pending_write_quorums(partition, by)
             };
             if !self.claim_once(&[partition], enough).await {
-                return self.held(partition);
+                return self.held_term(partition);
             }
-            self.step_back(tried).await;
+            self.back_off(tried).await;
         }
         None
     }
 
-    fn owners_among(&self, region: Region, nodes: &[NodeId]) -> usize {
+    fn count_owners_among(&self, region: Region, nodes: &[NodeId]) -> usize {
         let view = self.core.view.load();
         nodes
             .iter()
@@ -402,27 +406,27 @@ impl HeldTerms {
 
     /// Returns whether the partition's current owners were already asked to grant this term within the last peer timeout, so that
     /// asking again is pointless.
-    fn was_asked_for(&self, partition: Partition, granted_term: &GrantedTerm) -> bool {
+    fn was_recently_requested(&self, partition: Partition, granted_term: &GrantedTerm) -> bool {
         granted_term.asked.elapsed() < self.core.timeout
-            && granted_term.owners == self.core.view.load().sharers(partition)
+            && granted_term.owners == self.core.view.load().joint_partition_owners(partition)
     }
 
     /// Backs off briefly, so that another node's claim can finish.
-    pub(in crate::replication) async fn step_back(&self, tried: u32) {
+    pub(in crate::replication) async fn back_off(&self, tried: u32) {
         let most = CLAIM_BACKOFF.as_micros() as u64 * (1 << tried.min(6));
         sleep(Duration::from_micros(self.core.env.random() % most)).await;
     }
 
     /// Returns the term that this node holds, if no later one is known.
-    pub(in crate::replication) fn held(&self, partition: Partition) -> Option<GrantedTerm> {
-        let granted_term = self.with(partition, |place| place.granted_term.clone())??;
+    pub(in crate::replication) fn held_term(&self, partition: Partition) -> Option<GrantedTerm> {
+        let granted_term = self.with_partition(partition, |place| place.granted_term.clone())??;
         (self.core.replica.terms().latest(partition) == granted_term.term).then_some(granted_term)
     }
 
     /// Forgets which owners granted `term`, so that the next command must request grants again. Used when too few of those owners
     /// respond.
-    pub(in crate::replication) fn let_go(&self, partition: Partition, term: Term) {
-        self.with(partition, |place| {
+    pub(in crate::replication) fn forget_grants(&self, partition: Partition, term: Term) {
+        self.with_partition(partition, |place| {
             if place.granted_term.take_if(|it| it.term == term).is_some() {
                 place.authoritative = false;
             }
@@ -443,7 +447,7 @@ impl HeldTerms {
 
     /// Returns the regions whose term too few owners confirm. Each entry of `held` has a region, its term, and the number of
     /// confirmations needed.
-    pub(in crate::replication) async fn outlived(
+    pub(in crate::replication) async fn unconfirmed_regions(
         &self,
         held: &[(Region, Term, usize)],
     ) -> Vec<Region> {
@@ -453,7 +457,7 @@ impl HeldTerms {
             .collect();
         let claims: Vec<(Partition, Term)> = claims.into_iter().collect();
         let confirmed = |(region, _, others): &(Region, Term, usize), by: &Nodes| {
-            self.owners_among(*region, by) >= *others
+            self.count_owners_among(*region, by) >= *others
         };
         let enough = |at, by: &Nodes| {
             held.iter()
@@ -474,7 +478,7 @@ impl HeldTerms {
 
     /// Returns the nodes that granted `granted_term` and are still live owners of the partition. Owners added by a later layout
     /// are not included, since they do not know the term.
-    pub(in crate::replication) fn live_of(
+    pub(in crate::replication) fn live_grantors(
         &self,
         partition: Partition,
         granted_term: &GrantedTerm,
@@ -496,7 +500,7 @@ impl HeldTerms {
         self.await_former_coordinators(partitions).await;
         let claims: Vec<(Partition, Term)> = partitions
             .iter()
-            .map(|at| (*at, self.to_claim(*at)))
+            .map(|at| (*at, self.term_to_claim(*at)))
             .collect();
         if claims.is_empty() {
             return false;
@@ -511,18 +515,18 @@ impl HeldTerms {
             return false;
         };
         let began = Instant::now();
-        let sharers = |at: &Partition| self.core.view.load().sharers(*at);
+        let sharers = |at: &Partition| self.core.view.load().joint_partition_owners(*at);
         let owners: Vec<Nodes> = partitions.iter().map(sharers).collect();
         // Like every other owner, this node may accept the new term only after the read leases that it gave to an earlier
         // coordinator have expired.
-        let own_grant = self.given_leases.outlast(&claims);
+        let own_grant = self.given_leases.await_earlier_leases(&claims);
         let (claimed, ()) = join(self.ask_owners(&claims, enough), own_grant).await;
         if self.core.replica.committer().wait(ticket).await.is_err() {
             return false;
         }
         for ((partition, term), owners) in claims.into_iter().zip(owners) {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
-            self.with(partition, |place| {
+            self.with_partition(partition, |place| {
                 place.grant(term, granted);
                 if let Some(granted_term) = &mut place.granted_term {
                     granted_term.asked = began;
@@ -538,14 +542,18 @@ impl HeldTerms {
 
     /// Returns the term to request from the owners: the one that this node last claimed if no later one is known, and otherwise a
     /// new one.
-    fn to_claim(&self, partition: Partition) -> Term {
+    fn term_to_claim(&self, partition: Partition) -> Term {
         let known = self.core.replica.terms().latest(partition);
-        if self.with(partition, |place| place.claimed).flatten() == Some(known) {
+        if self
+            .with_partition(partition, |place| place.claimed)
+            .flatten()
+            == Some(known)
+        {
             return known;
         }
         metrics::TERMS_CLAIMED.increment();
         let next = known.next(self.core.view.load().me);
-        self.with(partition, |place| place.claimed = Some(next));
+        self.with_partition(partition, |place| place.claimed = Some(next));
         next
     }
 
@@ -553,17 +561,21 @@ impl HeldTerms {
         &self,
         claims: &[(Partition, Term)],
         enough: impl Fn(Partition, &Nodes) -> bool,
-    ) -> Claimed {
+    ) -> ClaimResult {
         let mut by_peer = Claims::new();
         for claim in claims {
             let view = self.core.view.load();
             let is_asked = |id: &NodeId| *id != view.me && view.is_live(*id);
-            for peer in view.sharers(claim.0).into_iter().filter(is_asked) {
+            for peer in view
+                .joint_partition_owners(claim.0)
+                .into_iter()
+                .filter(is_asked)
+            {
                 by_peer.entry(peer).or_default().push(*claim);
             }
         }
         let nobody = Nodes::new();
-        let has_enough = |claimed: &Claimed| {
+        let has_enough = |claimed: &ClaimResult| {
             claims
                 .iter()
                 .all(|(at, _)| enough(*at, claimed.granted.get(at).unwrap_or(&nobody)))
@@ -575,8 +587,8 @@ impl HeldTerms {
     async fn ask_for_grants(
         &self,
         by_peer: Claims,
-        has_enough: impl Fn(&Claimed) -> bool,
-    ) -> Claimed {
+        has_enough: impl Fn(&ClaimResult) -> bool,
+    ) -> ClaimResult {
         let mut asked: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
         for (peer, claims) in by_peer {
             let call = self
@@ -585,12 +597,12 @@ impl HeldTerms {
                 .call(peer, &Request::Term(TermRequest::Claim(claims.clone())));
             asked.push(Box::pin(async move { (peer, claims, call.await) }));
         }
-        let mut claimed = Claimed::default();
+        let mut claimed = ClaimResult::default();
         let deadline = Instant::now() + CLAIM.of(self.core.timeout);
         while !has_enough(&claimed) {
             match timeout_at(deadline, asked.next()).await {
                 Ok(Some((peer, claims, Ok(Response::Terms(terms))))) => {
-                    self.take_grants(&mut claimed, peer, &claims, &terms)
+                    self.record_grants(&mut claimed, peer, &claims, &terms)
                 }
                 Ok(Some(_)) => {}
                 Ok(None) | Err(_) => break,
@@ -599,9 +611,9 @@ impl HeldTerms {
         claimed
     }
 
-    fn take_grants(
+    fn record_grants(
         &self,
-        claimed: &mut Claimed,
+        claimed: &mut ClaimResult,
         peer: NodeId,
         claims: &[(Partition, Term)],
         terms: &[(Partition, Term)],
@@ -630,7 +642,7 @@ impl HeldTerms {
         let _ = self.core.replica.terms().adopt(partition, term);
     }
 
-    fn with<T>(
+    fn with_partition<T>(
         &self,
         partition: Partition,
         access: impl FnOnce(&mut PartitionTerm) -> T,

@@ -21,20 +21,20 @@ use smallvec::SmallVec;
 use tokio::time::error::Elapsed;
 use tokio::time::{Duration, Instant, timeout_at};
 
-use self::vetted::{Dots, Vetted};
+use self::vetted::{CheckedVersions, Dots};
 use super::leadership::lease::HeldLeases;
 use super::repair::sync::{SyncError, Syncs};
 use super::shared::change_stream::ChangeStreams;
 use super::shared::hooks::Subscribers;
 use super::shared::large::{Transfers, Versions};
-use super::shared::load::Entered;
+use super::shared::load::LoadGuard;
 use super::shared::lost_copies::LostCopies;
 use super::shared::peer_latency::PeerLatencies;
-use super::shared::quorum::{Need, Nodes};
-use super::shared::trace::{self, Step};
+use super::shared::quorum::{Nodes, RequiredQuorum};
+use super::shared::trace::{self, TraceEvent};
 use super::shared::transaction;
-use super::shared::watched::Watched;
-use super::{CoordinatorCore, Finished, Started, Task, fan_out};
+use super::shared::watched::KeyWatcher;
+use super::{CoordinatorCore, Finished, Started, Task};
 use crate::base::id::{NodeId, Region};
 use crate::causality::cell::texts_of;
 use crate::causality::{Cell, Dot, RowAnswer, Text, Version};
@@ -45,27 +45,27 @@ use crate::memory::Budget;
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey, View};
 use crate::peer::{DeltaRequest, Request, Response, RowQuestion};
-use crate::replica::Demand;
+use crate::replica::AccessRequest;
 use crate::resp::Reply;
 
 /// The largest collection, in rows, that a read repairs if this node already has all acknowledged writes. Larger ones are left to
 /// anti-entropy.
-const LEVELLED: u64 = 16_384;
+const MAX_READ_REPAIR_ROWS: u64 = 16_384;
 
 /// The error for a command whose rows receive new versions faster than peers can be queried about them.
-const KEEPS_CHANGING: &str = "other nodes keep changing this key";
+const KEEPS_CHANGING_ERROR: &str = "other nodes keep changing this key";
 
 /// A command that changes nothing.
 pub(in crate::replication) type ReadCommand = fn(&Call, &mut View) -> Answer;
 
 /// One peer's results for the queried rows; `None` if the peer failed or does not vote.
-type PeerAnswers = (NodeId, Option<Vec<Answered>>);
+type PeerAnswers = (NodeId, Option<Vec<AnswerWithDigest>>);
 
 /// A peer's result for a row, and the local digest of the key's elements at the time of the query.
-type Answered = (RowAnswer, u128);
+type AnswerWithDigest = (RowAnswer, u128);
 
 /// Row keys with a peer's result for each.
-struct AnsweredRows<'a>(&'a [Bytes], &'a mut [Answered]);
+struct AnsweredRows<'a>(&'a [Bytes], &'a mut [AnswerWithDigest]);
 
 impl Versions for AnsweredRows<'_> {
     fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
@@ -85,7 +85,7 @@ fn has_large(versions: &[Version]) -> bool {
 }
 
 /// The state of a quorum query in progress.
-struct Question<'a> {
+struct QuorumQuery<'a> {
     region: Region,
     rows: &'a [Bytes],
     asked: FuturesUnordered<BoxFuture<'a, PeerAnswers>>,
@@ -99,18 +99,19 @@ struct Question<'a> {
     hedges: Nodes,
     /// The last dot that this node issued before the query began.
     last_own: Dot,
-    vetted: Vetted,
+    vetted: CheckedVersions,
 }
 
-impl Question<'_> {
-    fn note_brought(&mut self, peer: NodeId, answers: &[Answered]) {
+impl QuorumQuery<'_> {
+    fn note_received_versions(&mut self, peer: NodeId, answers: &[AnswerWithDigest]) {
         let brought = answers.iter().flat_map(|(answer, _)| &answer.change.new);
-        self.vetted.note(peer, brought.map(|version| version.dot));
+        self.vetted
+            .mark_checked(peer, brought.map(|version| version.dot));
     }
 }
 
 /// The parameters of a quorum read: the peers to query, the number that must respond, and the timeout.
-pub(in crate::replication) struct Asking {
+pub(in crate::replication) struct QuorumReadPlan {
     /// The number of peers that must respond.
     pub others: usize,
     /// The peers in order of preference. As many as must respond are queried first; the rest replace failed or slow ones.
@@ -120,10 +121,10 @@ pub(in crate::replication) struct Asking {
 }
 
 /// The result of merging a peer's response.
-struct Merged {
+struct AnswerMergeResult {
     /// The head rows of keys whose element digests differ at the peer.
     differing: Vec<Bytes>,
-    /// The head rows of collections that differ at the peer and have more than [`LEVELLED`] rows. Their repair may be left to
+    /// The head rows of collections that differ at the peer and have more than [`MAX_READ_REPAIR_ROWS`] rows. Their repair may be left to
     /// anti-entropy.
     large: Vec<Bytes>,
 }
@@ -138,7 +139,7 @@ pub(in crate::replication) struct QuorumReader {
     streams: Arc<ChangeStreams>,
     transfers: Arc<Transfers>,
     peer_latencies: Arc<PeerLatencies>,
-    watched: Arc<Watched>,
+    watched: Arc<KeyWatcher>,
     publisher: Arc<dyn Subscribers>,
     lost_copies: Arc<LostCopies>,
 }
@@ -153,7 +154,7 @@ impl QuorumReader {
         streams: &Arc<ChangeStreams>,
         transfers: &Arc<Transfers>,
         peer_latencies: &Arc<PeerLatencies>,
-        watched: &Arc<Watched>,
+        watched: &Arc<KeyWatcher>,
         publisher: &Arc<dyn Subscribers>,
         lost_copies: &Arc<LostCopies>,
     ) -> Arc<Self> {
@@ -178,18 +179,18 @@ impl QuorumReader {
         task: Task,
         command: ReadCommand,
     ) -> Started {
-        if view.is_sole(region) && view.counts(view.me) {
+        if view.is_sole_replica(region) && view.counts_in_quorum(view.me) {
             return self.read_alone(view, region, &task, command);
         }
         if let Some(finished) = self.read_if_leased(view, region, &task, command) {
             return Started::Done(finished);
         }
         let need = self.core.quorums.read(&task, view.ring.owner_count(region));
-        let (here, asking) = self.to_read(view, region, need);
+        let (here, asking) = self.plan_read(view, region, need);
         if asking.others == 0 {
             return self.read_alone(view, region, &task, command);
         }
-        let entered = match Entered::admit(&self.load, view, &task.args) {
+        let entered = match LoadGuard::admit(&self.load, view, &task.args) {
             Ok(entered) => entered,
             Err(overloaded) => return Started::Done(overloaded),
         };
@@ -199,7 +200,7 @@ impl QuorumReader {
             let _pinned = this.syncs.pin(&[region]);
             let rows = rows_of(region, &task);
             let began = Instant::now();
-            let was_sound = this.core.replica.intake().check_sound().is_ok();
+            let was_sound = this.core.replica.intake().check_operational().is_ok();
             let (responders, finished) = loop {
                 let (responders, vetted) = match this.merge_from_peers(region, &rows, &asking).await
                 {
@@ -208,21 +209,23 @@ impl QuorumReader {
                 };
                 // Fail the read if the local store failed meanwhile. Peers sent only the versions that this node lacked, and the
                 // failure may have lost some that it held only in memory.
-                let why = if was_sound && this.core.replica.intake().check_sound().is_err() {
+                let why = if was_sound && this.core.replica.intake().check_operational().is_err() {
                     "the store of this node has just failed".to_owned()
                 } else if responders.len() < asking.others {
                     let have = need.replicas - asking.others + responders.len();
                     format!("{have} of {} replicas answered", need.replicas)
                 } else {
                     let waited = began.elapsed();
-                    trace::note(Step::Enough(responders.len() + usize::from(here.is_some())));
+                    trace::note(TraceEvent::Enough(
+                        responders.len() + usize::from(here.is_some()),
+                    ));
                     match this.read_here(region, &task, command, &vetted, |_| true) {
                         Some(finished) => {
                             metrics::read_waited(need.replicas, waited);
                             break (responders, finished);
                         }
                         None if waited < asking.timeout => continue,
-                        None => KEEPS_CHANGING.to_owned(),
+                        None => KEEPS_CHANGING_ERROR.to_owned(),
                     }
                 };
                 metrics::READ_QUORUM_FAILURES.increment();
@@ -233,7 +236,7 @@ impl QuorumReader {
             }
             let responders = here.into_iter().chain(responders);
             this.core
-                .reported(finished, region, need.replicas, responders)
+                .with_quorum_report(finished, region, need.replicas, responders)
         }))
     }
 
@@ -248,19 +251,20 @@ impl QuorumReader {
         command: ReadCommand,
     ) -> Option<Finished> {
         let need = self.core.quorums.read(task, view.ring.owner_count(region));
-        if !self.leases.cover_read(view, region, need.replicas) {
+        if !self.leases.allow_local_read(view, region, need.replicas) {
             return None;
         }
         let is_final = |has_met_expired: bool| {
-            self.core.replica.intake().check_sound().is_ok()
-                && self.core.may_give_dots()
-                && !(has_met_expired && self.lost_copies.decides_expiry(&self.core, region))
+            self.core.replica.intake().check_operational().is_ok()
+                && self.core.may_issue_dots()
+                && !(has_met_expired && self.lost_copies.may_delete_expired(&self.core, region))
         };
-        let finished = self.read_here(region, task, command, &Vetted::default(), is_final)?;
+        let finished =
+            self.read_here(region, task, command, &CheckedVersions::default(), is_final)?;
         metrics::LEASED_READS.increment();
-        trace::note(Step::Leased);
+        trace::note(TraceEvent::Leased);
         Some(if task.quorum.report {
-            self.reported_leased(finished, region, need.replicas)
+            self.with_lease_report(finished, region, need.replicas)
         } else {
             finished
         })
@@ -277,37 +281,39 @@ impl QuorumReader {
     ) -> Started {
         let had_failed = self.core.replica.committer().has_failed();
         let finished = self
-            .read_here(region, task, command, &Vetted::default(), |_| true)
-            .unwrap_or_else(|| Finished::not_done(KEEPS_CHANGING));
-        trace::note(Step::Enough(1));
+            .read_here(region, task, command, &CheckedVersions::default(), |_| true)
+            .unwrap_or_else(|| Finished::not_done(KEEPS_CHANGING_ERROR));
+        trace::note(TraceEvent::Enough(1));
         let finished = if task.quorum.report {
-            self.core.reported(finished, region, 1, [view.me])
+            self.core.with_quorum_report(finished, region, 1, [view.me])
         } else {
             finished
         };
-        self.core.once_stored(finished, Some(region), had_failed)
+        self.core
+            .reply_once_stored(finished, Some(region), had_failed)
     }
 
     /// Returns whether this node counts toward the read quorum, and which peers to query: owners first, then stand-ins.
-    pub(in crate::replication) fn to_read(
+    pub(in crate::replication) fn plan_read(
         &self,
         view: &ClusterView,
         region: Region,
-        need: Need,
-    ) -> (Option<NodeId>, Asking) {
+        need: RequiredQuorum,
+    ) -> (Option<NodeId>, QuorumReadPlan) {
         let replica_slots = view.replica_slots(region);
         // A single node has no peer to query, so it reads its own store even after a storage failure.
-        let counts_here =
-            |replica_slot: &ReplicaSlot| replica_slot.counts(0, need.strict) || view.is_alone();
+        let counts_here = |replica_slot: &ReplicaSlot| {
+            replica_slot.counts_in_quorum(0, need.strict) || view.is_alone()
+        };
         let here = replica_slots
             .iter()
             .find(|replica_slot| replica_slot.node == view.me && counts_here(replica_slot))
             .map(|_| view.me);
         let others = replica_slots.iter().filter(|replica_slot| {
-            replica_slot.node != view.me && replica_slot.counts(0, need.strict)
+            replica_slot.node != view.me && replica_slot.counts_in_quorum(0, need.strict)
         });
         let candidates = others.map(|replica_slot| replica_slot.node).collect();
-        let asking = Asking {
+        let asking = QuorumReadPlan {
             others: need.replicas - usize::from(here.is_some()),
             candidates,
             timeout: self.core.timeout,
@@ -316,38 +322,38 @@ impl QuorumReader {
     }
 
     /// Evaluates a quorum read on the local rows. Returns `None` if they have since gained a version that was not checked against
-    /// the responding peers, or if `is_final` rejects the result. Its argument is [`View::has_met_expired`].
+    /// the responding peers, or if `is_final` rejects the result. Its argument is [`View::has_read_expired`].
     #[inline]
     fn read_here(
         &self,
         region: Region,
         task: &Task,
         command: ReadCommand,
-        vetted: &Vetted,
+        vetted: &CheckedVersions,
         is_final: impl FnOnce(bool) -> bool,
     ) -> Option<Finished> {
         let mut misses = Vec::new();
         let call = task.call();
-        let demand = Demand {
+        let demand = AccessRequest {
             keys: &|| task.key_set(),
-            length: task.length(&self.core.replica),
+            length: task.predicted_length(&self.core.replica),
             may_refuse: true,
         };
         let (answer, has_met_expired) =
             self.core
                 .replica
                 .view_keys((region, demand), self.core.env.now_ms(), |view| {
-                    trace::note(Step::Locked);
-                    if !self.is_vetted(vetted, task, |key| view.cell(key)) {
+                    trace::note(TraceEvent::Locked);
+                    if !self.are_versions_checked(vetted, task, |key| view.cell(key)) {
                         None
-                    } else if transaction::sees(call.spec) {
-                        Some((self.watched.see(&call, view), view.has_met_expired()))
+                    } else if transaction::is_fingerprint_command(call.spec) {
+                        Some((self.watched.watch_key(&call, view), view.has_read_expired()))
                     } else {
-                        misses = self.publisher.misses_of(task, view);
-                        Some((command(&call, view), view.has_met_expired()))
+                        misses = self.publisher.key_miss_events(task, view);
+                        Some((command(&call, view), view.has_read_expired()))
                     }
                 })?;
-        trace::note(Step::Evaluated);
+        trace::note(TraceEvent::Evaluated);
         is_final(has_met_expired).then(|| {
             self.publisher.notify(misses);
             answer.into()
@@ -357,22 +363,22 @@ impl QuorumReader {
     /// Returns whether the peers' responses to a quorum read cover every local version of the command's keys. A version that
     /// arrived later may be one that a peer knows is deleted. `cell` reads a key under the region's lock. Unreadable rows are
     /// skipped, since the command will fail on them.
-    pub(in crate::replication) fn is_vetted(
+    pub(in crate::replication) fn are_versions_checked(
         &self,
-        vetted: &Vetted,
+        vetted: &CheckedVersions,
         task: &Task,
         mut cell: impl FnMut(&[u8]) -> Result<Arc<Cell>, Fault>,
     ) -> bool {
         vetted.is_empty()
             || vetted
-                .asked_too_early(self.core.replica.arrivals())
+                .peers_with_stale_answers(self.core.replica.arrivals())
                 .next()
                 .is_none()
                 && task
                     .call()
                     .keys()
                     .filter_map(|key| cell(key).ok())
-                    .all(|cell| vetted.unsure_of(&cell).next().is_none())
+                    .all(|cell| vetted.unchecked_peers(&cell).next().is_none())
     }
 
     /// Queries peers about rows, and merges their versions locally. Returns the peers that responded, which may be too few, and
@@ -381,12 +387,12 @@ impl QuorumReader {
         &self,
         region: Region,
         rows: &[Bytes],
-        asking: &Asking,
-    ) -> Result<(Nodes, Vetted), Fault> {
+        asking: &QuorumReadPlan,
+    ) -> Result<(Nodes, CheckedVersions), Fault> {
         if asking.others == 0 || rows.is_empty() {
-            return Ok((Nodes::new(), Vetted::default()));
+            return Ok((Nodes::new(), CheckedVersions::default()));
         }
-        let mut question = self.question(region, rows, asking)?;
+        let mut question = self.start_query(region, rows, asking)?;
         let late = question
             .pending
             .iter()
@@ -399,13 +405,13 @@ impl QuorumReader {
         while question.responders.len() < asking.others {
             match timeout_at(late_at.min(deadline), question.asked.next()).await {
                 Ok(Some((peer, Some(answers)))) => {
-                    self.take_answers(&mut question, peer, answers, deadline)
+                    self.handle_answers(&mut question, peer, answers, deadline)
                         .await?;
-                    self.ask_the_unsure_again(&mut question)?;
+                    self.requery_unchecked_peers(&mut question)?;
                 }
                 // Replace a failed peer with the next candidate.
                 Ok(Some((peer, None))) => {
-                    trace::note(Step::Refused(peer));
+                    trace::note(TraceEvent::Refused(peer));
                     question.pending.retain(|(pending, _)| *pending != peer);
                     self.ask_next(&mut question);
                 }
@@ -413,27 +419,28 @@ impl QuorumReader {
                     late_at = deadline;
                     self.hedge(&mut question);
                 }
-                Err(_) => match self.core.progress.later(Some(region)) {
+                Err(_) => match self.core.progress.extended_deadline(Some(region)) {
                     Some(later) => (deadline, late_at) = (later, later),
                     None => break,
                 },
                 Ok(None) => break,
             }
         }
-        self.note_the_slow(&question);
-        let vetted = question.vetted.of_only(&question.responders);
+        self.record_slow_peers(&question);
+        let vetted = question.vetted.retain_peers(&question.responders);
         Ok((question.responders, vetted))
     }
 
     /// Queries a peer again if this node has since received versions that the peer may have deleted. See rule 12 (late versions).
-    fn ask_the_unsure_again<'a>(&'a self, question: &mut Question<'a>) -> Result<(), Fault> {
+    fn requery_unchecked_peers<'a>(&'a self, question: &mut QuorumQuery<'a>) -> Result<(), Fault> {
         let vetted = &question.vetted;
         let mut unsure: Nodes = vetted
-            .asked_too_early(self.core.replica.arrivals())
+            .peers_with_stale_answers(self.core.replica.arrivals())
             .collect();
         for row in question.rows {
-            unsure
-                .extend(vetted.unsure_of(&*self.core.replica.reader().cell(question.region, row)?));
+            unsure.extend(
+                vetted.unchecked_peers(&*self.core.replica.reader().cell(question.region, row)?),
+            );
         }
         for peer in unsure {
             if let Some(at) = question
@@ -443,7 +450,7 @@ impl QuorumReader {
             {
                 tracing::trace!(%peer, "a newer version arrived after the peer was queried");
                 question.responders.remove(at);
-                self.ask_it(question, peer);
+                self.add_peer_to_query(question, peer);
             }
         }
         Ok(())
@@ -451,15 +458,15 @@ impl QuorumReader {
 
     /// Merges the rows in a peer's response into this replica, and counts the peer toward the read quorum. If data that the
     /// read needs cannot be fetched from the peer, the next peer is queried instead.
-    async fn take_answers<'a>(
+    async fn handle_answers<'a>(
         &'a self,
-        question: &mut Question<'a>,
+        question: &mut QuorumQuery<'a>,
         peer: NodeId,
-        mut answers: Vec<Answered>,
+        mut answers: Vec<AnswerWithDigest>,
         deadline: Instant,
     ) -> Result<(), Fault> {
-        trace::note(Step::Answered(peer));
-        self.answered(question, peer);
+        trace::note(TraceEvent::Answered(peer));
+        self.record_answer_latency(question, peer);
         let region = question.region;
         let rows = question.rows;
         let mut turn = None;
@@ -470,26 +477,26 @@ impl QuorumReader {
             let mut rows = AnsweredRows(rows, &mut answers);
             let fetching = self
                 .transfers
-                .fetch_answered((peer, region), &mut rows, None);
+                .fetch_response_values((peer, region), &mut rows, None);
             let Ok(fetched) = Box::pin(fetching).await else {
                 self.ask_next(question);
                 return Ok(());
             };
             turn = fetched;
         }
-        question.note_brought(peer, &answers);
-        let Merged {
+        question.note_received_versions(peer, &answers);
+        let AnswerMergeResult {
             mut differing,
             large,
         } = self.merge_answers(peer, question, answers)?;
         drop(turn);
-        let has_all = || Box::pin(self.leases.has_all_of(peer, region));
+        let has_all = || Box::pin(self.leases.has_all_writes_of(peer, region));
         if !large.is_empty() && !has_all().await {
             differing.extend(large);
         }
         // If a collection's elements cannot be synced with the peer, it still counts if this node has all its acknowledged writes.
         let is_level = matches!(
-            self.level(peer, region, &differing, deadline).await,
+            self.sync_elements(peer, region, &differing, deadline).await,
             Ok(Ok(()))
         );
         if is_level || has_all().await {
@@ -501,7 +508,7 @@ impl QuorumReader {
     }
 
     /// Syncs the elements of keys whose digests differ at a peer.
-    async fn level(
+    async fn sync_elements(
         &self,
         peer: NodeId,
         region: Region,
@@ -511,7 +518,7 @@ impl QuorumReader {
         if heads.is_empty() {
             return Ok(Ok(()));
         }
-        let levelling = self.syncs.level(peer, region, heads);
+        let levelling = self.syncs.sync_keys(peer, region, heads);
         Box::pin(
             self.core
                 .progress
@@ -520,14 +527,14 @@ impl QuorumReader {
         .await
     }
 
-    fn question<'a>(
+    fn start_query<'a>(
         &'a self,
         region: Region,
         rows: &'a [Bytes],
-        asking: &'a Asking,
-    ) -> Result<Question<'a>, Fault> {
+        asking: &'a QuorumReadPlan,
+    ) -> Result<QuorumQuery<'a>, Fault> {
         let last_own = self.core.replica.last_issued(region)?;
-        let mut question = Question {
+        let mut question = QuorumQuery {
             region,
             rows,
             asked: FuturesUnordered::new(),
@@ -536,12 +543,12 @@ impl QuorumReader {
             left: asking.candidates.iter(),
             hedges: Nodes::new(),
             last_own,
-            vetted: Vetted::since(
+            vetted: CheckedVersions::since(
                 last_own,
                 rows.iter().filter_map(|row| RowKey::token_of(row)),
             ),
         };
-        self.peer_latencies.asked();
+        self.peer_latencies.count_request();
         for _ in 0..asking.others {
             self.ask_next(&mut question);
         }
@@ -549,51 +556,51 @@ impl QuorumReader {
     }
 
     /// Queries the next peer that has not been asked yet, and returns that peer.
-    fn ask_next<'a>(&'a self, question: &mut Question<'a>) -> Option<NodeId> {
+    fn ask_next<'a>(&'a self, question: &mut QuorumQuery<'a>) -> Option<NodeId> {
         let peer = *question.left.next()?;
-        self.ask_it(question, peer);
+        self.add_peer_to_query(question, peer);
         Some(peer)
     }
 
-    fn ask_it<'a>(&'a self, question: &mut Question<'a>, peer: NodeId) {
-        trace::note(Step::Asks(peer));
+    fn add_peer_to_query<'a>(&'a self, question: &mut QuorumQuery<'a>, peer: NodeId) {
+        trace::note(TraceEvent::Asks(peer));
         question.pending.push((peer, Instant::now()));
         question
             .vetted
             .note_asked(peer, self.core.replica.arrivals());
         let mut named = Dots::new();
-        let asked = self.ask(peer, question.region, question.rows, &mut named);
+        let asked = self.query_rows(peer, question.region, question.rows, &mut named);
         question.asked.push(asked);
-        question.vetted.note(peer, named);
+        question.vetted.mark_checked(peer, named);
     }
 
     /// Queries one more peer for each slow one, within the hedge budget.
-    fn hedge<'a>(&'a self, question: &mut Question<'a>) {
+    fn hedge<'a>(&'a self, question: &mut QuorumQuery<'a>) {
         for _ in 0..question.pending.len() {
             if question.left.len() == 0 || !self.peer_latencies.may_hedge() {
                 return;
             }
             metrics::HEDGED_READS.increment();
-            trace::note(Step::Hedges);
+            trace::note(TraceEvent::Hedges);
             let peer = self.ask_next(question);
             question.hedges.extend(peer);
         }
     }
 
-    fn answered(&self, question: &mut Question, peer: NodeId) {
+    fn record_answer_latency(&self, question: &mut QuorumQuery, peer: NodeId) {
         if let Some(at) = question
             .pending
             .iter()
             .position(|(pending, _)| *pending == peer)
         {
             self.peer_latencies
-                .note(peer, question.pending.remove(at).1.elapsed());
+                .record(peer, question.pending.remove(at).1.elapsed());
         }
     }
 
     /// Records the elapsed time as the latency of peers that have not answered. Also counts, for the metrics, the hedged (extra)
     /// requests that were answered while an original request was still pending.
-    fn note_the_slow(&self, question: &Question) {
+    fn record_slow_peers(&self, question: &QuorumQuery) {
         if question
             .pending
             .iter()
@@ -607,13 +614,13 @@ impl QuorumReader {
             metrics::HEDGES_WON.add(won as u64);
         }
         for (peer, asked) in &question.pending {
-            self.peer_latencies.note(*peer, asked.elapsed());
-            trace::note(Step::Leaves(*peer));
+            self.peer_latencies.record(*peer, asked.elapsed());
+            trace::note(TraceEvent::Leaves(*peer));
         }
     }
 
     /// Asks a peer to compare its versions of `rows` with the local ones. Adds the dots of those local versions to `named`.
-    fn ask<'a>(
+    fn query_rows<'a>(
         &'a self,
         peer: NodeId,
         region: Region,
@@ -635,9 +642,9 @@ impl QuorumReader {
                 let row = row.clone();
                 let question = RowQuestion { region, row, dots };
                 let call = if takes_batches {
-                    self.streams.ask(peer, question)
+                    self.streams.query_row(peer, question)
                 } else {
-                    self.core.env.call(peer, &question.alone())
+                    self.core.env.call(peer, &question.into_single_request())
                 };
                 (call, digest_and_size(&cell).0)
             })
@@ -662,10 +669,10 @@ impl QuorumReader {
     fn merge_answers(
         &self,
         peer: NodeId,
-        question: &Question,
-        answers: Vec<Answered>,
-    ) -> Result<Merged, Fault> {
-        let Question {
+        question: &QuorumQuery,
+        answers: Vec<AnswerWithDigest>,
+    ) -> Result<AnswerMergeResult, Fault> {
+        let QuorumQuery {
             region,
             rows,
             last_own,
@@ -678,7 +685,7 @@ impl QuorumReader {
                 continue;
             }
             metrics::repaired(metrics::Cause::Read, 1);
-            trace::note(Step::Repairs(peer));
+            trace::note(TraceEvent::Repairs(peer));
             let delta = Delta::of_row(region, row.clone(), answer.change.clone());
             self.core
                 .replica
@@ -687,12 +694,13 @@ impl QuorumReader {
                 .core
                 .replica
                 .anti_entropy()
-                .reply(region, row, answer)?;
+                .change_for_peer(region, row, answer)?;
             if !change.is_empty() {
                 repair.rows.push((row.clone(), change));
             }
         }
-        let is_sent = !repair.is_empty() && self.core.view.load().holders(region).contains(&peer);
+        let is_sent =
+            !repair.is_empty() && self.core.view.load().joint_owners(region).contains(&peer);
         let request = Request::Delta(DeltaRequest::Apply {
             delta: repair,
             term: None,
@@ -708,18 +716,18 @@ impl QuorumReader {
             // arrived from other nodes meanwhile, since those may be stale.
             let differs = answer.digest != digest
                 && (answer.digest != *asked
-                    || self.core.replica.has_learned_since(region, last_own));
-            if differs && size <= LEVELLED {
+                    || self.core.replica.has_remote_changes_since(region, last_own));
+            if differs && size <= MAX_READ_REPAIR_ROWS {
                 differing.push(row.clone());
             } else if differs {
                 large.push(row.clone());
             }
         }
-        Ok(Merged { differing, large })
+        Ok(AnswerMergeResult { differing, large })
     }
 
     /// Builds the `REPORT` reply for a leased read. The owners that granted the leases are listed as having responded.
-    pub(in crate::replication) fn reported_leased(
+    pub(in crate::replication) fn with_lease_report(
         &self,
         finished: Finished,
         region: Region,
@@ -728,7 +736,9 @@ impl QuorumReader {
         let mut nodes = vec![self.core.view.load().me];
         nodes.extend(self.leases.lessors(region));
         nodes.truncate(needed);
-        let mut finished = self.core.reported(finished, region, needed, nodes);
+        let mut finished = self
+            .core
+            .with_quorum_report(finished, region, needed, nodes);
         if let Reply::Map(pairs) = &mut finished.reply {
             pairs.push((Reply::bulk("leased"), Reply::Int(1)));
         }

@@ -16,30 +16,30 @@ pub(in crate::replication) type Dots = SmallVec<[Dot; 2]>;
 /// Tracks which local versions a quorum read has checked against each peer, since an unchecked version may be one that the peer
 /// has deleted. With no peers (the default), all count as checked.
 #[derive(Default)]
-pub(in crate::replication) struct Vetted {
+pub(in crate::replication) struct CheckedVersions {
     /// The last dot that this node issued before the query. Its later dots need no check, since no earlier write can have
     /// superseded them.
     last_own: Option<Dot>,
     keys: SmallVec<[Token; 1]>,
-    by_peer: SmallVec<[Covered; 2]>,
+    by_peer: SmallVec<[CheckedAtPeer; 2]>,
 }
 
 /// The local versions that a quorum read has compared with one peer. Any other local version may be one that the peer knows to be
 /// deleted.
-struct Covered {
+struct CheckedAtPeer {
     peer: NodeId,
     /// The dots of head rows that were in the query to the peer or in its response, sorted.
     dots: Dots,
-    /// The keys' [element arrival counter](Arrivals::mark) when the peer was last queried. If it has changed since, elements may
+    /// The keys' [element arrival counter](Arrivals::count_for_keys) when the peer was last queried. If it has changed since, elements may
     /// have arrived that were not checked against this peer.
     arrivals: u32,
 }
 
-impl Vetted {
+impl CheckedVersions {
     /// Starts tracking which versions of `keys` a quorum read has checked against each peer. `last_own` is the last dot that this
     /// node has issued.
-    pub(crate) fn since(last_own: Dot, keys: impl Iterator<Item = Token>) -> Vetted {
-        Vetted {
+    pub(crate) fn since(last_own: Dot, keys: impl Iterator<Item = Token>) -> CheckedVersions {
+        CheckedVersions {
             last_own: Some(last_own),
             keys: keys.collect(),
             by_peer: SmallVec::new(),
@@ -49,23 +49,23 @@ impl Vetted {
     /// Records how many elements of the keys have arrived from other nodes so far. Call it just before querying `peer`, to detect
     /// later arrivals, which its response does not cover.
     pub(crate) fn note_asked(&mut self, peer: NodeId, arrivals: &Arrivals) {
-        self.of(peer).arrivals = arrivals.mark(&self.keys);
+        self.peer_entry(peer).arrivals = arrivals.count_for_keys(&self.keys);
     }
 
     /// Marks `dots` as checked against `peer`, because they were in the query to it or in its response. They need no second
     /// query.
-    pub(crate) fn note(&mut self, peer: NodeId, dots: impl IntoIterator<Item = Dot>) {
-        let noted = &mut self.of(peer).dots;
+    pub(crate) fn mark_checked(&mut self, peer: NodeId, dots: impl IntoIterator<Item = Dot>) {
+        let noted = &mut self.peer_entry(peer).dots;
         noted.extend(dots);
         noted.sort_unstable();
         noted.dedup();
     }
 
-    fn of(&mut self, peer: NodeId) -> &mut Covered {
+    fn peer_entry(&mut self, peer: NodeId) -> &mut CheckedAtPeer {
         let known = self.by_peer.iter().position(|it| it.peer == peer);
         let at = known.unwrap_or_else(|| {
             let (dots, arrivals) = Default::default();
-            self.by_peer.push(Covered {
+            self.by_peer.push(CheckedAtPeer {
                 peer,
                 dots,
                 arrivals,
@@ -76,14 +76,17 @@ impl Vetted {
     }
 
     /// Keeps only the records of comparisons with `responders`, the peers that answered the quorum read.
-    pub(crate) fn of_only(mut self, responders: &[NodeId]) -> Vetted {
+    pub(crate) fn retain_peers(mut self, responders: &[NodeId]) -> CheckedVersions {
         self.by_peer.retain(|it| responders.contains(&it.peer));
         self
     }
 
     /// Returns the peers against which this quorum read has not yet checked every version in `cell`. Such a peer may know that an
     /// unchecked version has been deleted.
-    pub(crate) fn unsure_of<'a>(&'a self, cell: &'a Cell) -> impl Iterator<Item = NodeId> + 'a {
+    pub(crate) fn unchecked_peers<'a>(
+        &'a self,
+        cell: &'a Cell,
+    ) -> impl Iterator<Item = NodeId> + 'a {
         let is_new = move |dot: &Dot| {
             self.last_own
                 .is_some_and(|last| dot.actor == last.actor && dot.counter > last.counter)
@@ -100,8 +103,11 @@ impl Vetted {
 
     /// Returns the peers that were queried before this node last received a collection element for the keys being read. Their
     /// responses cannot show whether that element is superseded.
-    pub(crate) fn asked_too_early(&self, arrivals: &Arrivals) -> impl Iterator<Item = NodeId> {
-        let now = arrivals.mark(&self.keys);
+    pub(crate) fn peers_with_stale_answers(
+        &self,
+        arrivals: &Arrivals,
+    ) -> impl Iterator<Item = NodeId> {
+        let now = arrivals.count_for_keys(&self.keys);
         let early = self.by_peer.iter().filter(move |it| it.arrivals != now);
         early.map(|it| it.peer)
     }

@@ -5,7 +5,7 @@
 //! it, an ordinary causal removal drops it. It stays for as long as any owner is away.
 //!
 //! This module also completes the deletion of counters that another node incremented concurrently, so that only the concurrent
-//! increments remain: see [`Replica::take_off`](crate::replica::Replica::take_off).
+//! increments remain: see [`Replica::subtract_cancelled_sums`](crate::replica::Replica::subtract_cancelled_sums).
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::replication::leadership::term::HeldTerms;
 use crate::replication::shared::throttle::Work;
 
 /// The number of counters reconciled per batch.
-const AT_ONCE: usize = 200;
+const COUNTERS_PER_BATCH: usize = 200;
 
 /// Removes the range tombstones that all owners have seen, and reconciles deleted counters with concurrent increments.
 #[derive(Clone, Copy)]
@@ -49,7 +49,11 @@ impl<'a> Tombstones<'a> {
 
 impl Tombstones<'_> {
     /// Removes from these head rows the range tombstones that every owner has seen. Runs only on the region's coordinator.
-    pub(crate) async fn forget_clears(self, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
+    pub(crate) async fn remove_seen_tombstones(
+        self,
+        region: Region,
+        heads: &[Bytes],
+    ) -> Result<(), Fault> {
         let me = self.core.view.load().me;
         if self.core.view.load().coordinator(region.partition) != Some(me)
             || !self.terms.is_authoritative_in(region)
@@ -58,7 +62,11 @@ impl Tombstones<'_> {
         }
         let mut due = Vec::new();
         for head in heads {
-            let clears = self.core.replica.reclaimer().cleared(region, head)?;
+            let clears = self
+                .core
+                .replica
+                .reclaimer()
+                .purged_tombstones(region, head)?;
             due.extend((!clears.is_empty()).then_some((head, clears)));
         }
         if due.is_empty() {
@@ -70,7 +78,7 @@ impl Tombstones<'_> {
         for (head, clears) in due {
             let seen = clears.iter().filter(|(dot, clear)| {
                 let by = |clock: &Clock| clock.contains(*dot) && clock.covers(clear);
-                self.core.replica.reclaimer().covers(region, clear) && clocks.iter().all(by)
+                self.core.replica.reclaimer().clock_covers(region, clear) && clocks.iter().all(by)
             });
             let dots: Vec<_> = seen.map(|(dot, _)| *dot).collect();
             if !dots.is_empty() {
@@ -79,7 +87,7 @@ impl Tombstones<'_> {
                 self.core.replica.update(
                     region,
                     now,
-                    |draft| draft.editor().forget_clears(head, &dots),
+                    |draft| draft.editor().remove_range_tombstones(head, &dots),
                     replicate,
                 )?;
             }
@@ -101,28 +109,32 @@ impl Tombstones<'_> {
                 self.core
                     .replica
                     .reclaimer()
-                    .keeps_seen(region, head)?
+                    .has_cancelled_sums(region, head)?
                     .then_some(head),
             );
         }
-        if due.is_empty() || !self.core.may_give_dots() {
+        if due.is_empty() || !self.core.may_issue_dots() {
             return Ok(());
         }
         let (Some(owners), Some(others)) = (
             self.clocks_of_owners(region).await,
-            self.clocks_of_others(region).await,
+            self.clocks_of_non_owners(region).await,
         ) else {
             return Ok(());
         };
         if !owners
             .iter()
             .chain(&others)
-            .all(|clock| self.core.replica.reclaimer().covers(region, clock))
+            .all(|clock| self.core.replica.reclaimer().clock_covers(region, clock))
         {
             return Ok(());
         }
         for head in due {
-            let clears = self.core.replica.reclaimer().cleared(region, head)?;
+            let clears = self
+                .core
+                .replica
+                .reclaimer()
+                .purged_tombstones(region, head)?;
             let is_known = |clock: &Clock| {
                 clears
                     .iter()
@@ -136,11 +148,14 @@ impl Tombstones<'_> {
                 let taken = blocking(&*self.core.env, move || {
                     let replicate = |delta, _| replicator.replicate(delta);
                     replica
-                        .take_off(region, &head, now, AT_ONCE, replicate)
+                        .subtract_cancelled_sums(region, &head, now, COUNTERS_PER_BATCH, replicate)
                         .map(|(more, _)| more)
                 });
                 more = taken.await.unwrap_or(Ok(false))?;
-                self.core.throttle.take_rows(Work::Repair, AT_ONCE, 0).await;
+                self.core
+                    .throttle
+                    .acquire_rows(Work::Repair, COUNTERS_PER_BATCH, 0)
+                    .await;
             }
         }
         Ok(())
@@ -148,15 +163,15 @@ impl Tombstones<'_> {
 
     /// Fetches the region's clock from each other owner; `None` unless all respond.
     async fn clocks_of_owners(self, region: Region) -> Option<Vec<Clock>> {
-        let owners = self.core.view.load().holders(region);
+        let owners = self.core.view.load().joint_owners(region);
         self.clocks_of(region, owners.into_iter()).await
     }
 
     /// Fetches the region's clock from each non-owner, since a former stand-in may still hold rows that a range tombstone must
     /// delete. Returns `None` if one refuses; the tombstone must then be kept.
-    async fn clocks_of_others(self, region: Region) -> Option<Vec<Clock>> {
+    async fn clocks_of_non_owners(self, region: Region) -> Option<Vec<Clock>> {
         let view = self.core.view.load_full();
-        let owners = self.core.view.load().holders(region);
+        let owners = self.core.view.load().joint_owners(region);
         self.clocks_of(
             region,
             view.nodes

@@ -10,7 +10,7 @@ use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::metrics;
 use crate::model::Fault;
-use crate::model::text::parts_of;
+use crate::model::text::split_range;
 use crate::replica::Replica;
 use crate::replication::CoordinatorCore;
 use crate::replication::shared::large::Transfers;
@@ -62,7 +62,7 @@ impl ValueScrubber<'_> {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
                 let found = self
-                    .on_disk(move |it| it.anti_entropy().large_rows(region, from))
+                    .run_blocking(move |it| it.anti_entropy().large_rows(region, from))
                     .await?;
                 self.note_scrubbed(found.bytes).await;
                 for (row, parts) in found.rows {
@@ -87,7 +87,10 @@ impl ValueScrubber<'_> {
     pub(crate) async fn note_scrubbed(self, bytes: usize) {
         if bytes > 0 {
             metrics::SCRUBBED_BYTES.add(bytes as u64);
-            self.core.throttle.take(Work::Repair, bytes as u64).await;
+            self.core
+                .throttle
+                .acquire_bytes(Work::Repair, bytes as u64)
+                .await;
         }
     }
 
@@ -95,12 +98,12 @@ impl ValueScrubber<'_> {
         let (row, damage) = (row.clone(), self.core.replica.damage());
         let mut is_intact = true;
         for text in self
-            .on_disk(move |it| it.anti_entropy().open_large(region, &row))
+            .run_blocking(move |it| it.anti_entropy().open_large(region, &row))
             .await?
         {
-            for part in parts_of(0..text.len(), self.core.replica.pages().sizes().part) {
+            for part in split_range(0..text.len(), self.core.replica.pages().sizes().part) {
                 let (text, failed_reads) = (text.clone(), damage.failed_reads());
-                match self.on_disk(move |_| Ok(text.read(part)?)).await {
+                match self.run_blocking(move |_| Ok(text.read(part)?)).await {
                     Ok(bytes) => self.note_scrubbed(bytes.len()).await,
                     Err(fault) if damage.failed_reads() == failed_reads => return Err(fault),
                     Err(_) => {
@@ -115,7 +118,7 @@ impl ValueScrubber<'_> {
 
     /// Tries each live owner for an intact copy. Returns whether the row was repaired.
     async fn fetch_copy(self, region: Region, row: &Bytes) -> bool {
-        let peers = self.core.view.load().live_holders(region);
+        let peers = self.core.view.load().live_joint_peers(region);
         for peer in peers {
             match self.fetch_copy_from(peer, region, row).await {
                 Ok(true) => return true,
@@ -142,15 +145,15 @@ impl ValueScrubber<'_> {
         let copies: Vec<_> = changes.flat_map(|(_, change)| change.new).collect();
         let row = row.clone();
         Ok(self
-            .on_disk(move |it| it.anti_entropy().repair_values(region, row, &copies))
+            .run_blocking(move |it| it.anti_entropy().repair_values(region, row, &copies))
             .await?)
     }
 
-    async fn on_disk<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         self,
         work: impl FnOnce(&Replica) -> Result<T, Fault> + Send + 'static,
     ) -> Result<T, Fault> {
-        self.core.replica.intake().check_sound()?;
+        self.core.replica.intake().check_operational()?;
         let replica = self.core.replica.clone();
         let done = blocking(&*self.core.env, move || work(&replica)).await;
         done.unwrap_or(Err(Fault::Stopped))

@@ -21,7 +21,9 @@ use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
 use crate::peer::{Request, Response, SyncRequest};
-use crate::replica::{Comparison, KeyRange, LeafRows, Pinned, Pulling, Snapshot, weigh};
+use crate::replica::{
+    Comparison, KeyRange, LeafRows, PullGuard, RegionPin, Snapshot, row_and_byte_counts,
+};
 use crate::replication::CoordinatorCore;
 use crate::replication::leadership::lease::HeldLeases;
 use crate::replication::leadership::term::{GrantedTerm, HeldTerms};
@@ -31,10 +33,10 @@ use crate::storage::StoreError;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// The number of partitions whose Merkle roots one message requests.
-const ROOTS_AT_ONCE: usize = 64;
+const PARTITIONS_PER_ROOTS_REQUEST: usize = 64;
 
 /// Returns how many regions are pulled from one peer concurrently. Repairs use fewer, to leave threads for commands.
-const fn side_by_side(work: Work) -> usize {
+const fn max_concurrent_pulls(work: Work) -> usize {
     match work {
         Work::Repair => 4,
         Work::CatchUp => 16,
@@ -54,8 +56,8 @@ pub enum CatchUpError {
 
 /// The result of pulling partitions from a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pulled {
-    pub(crate) brought: Brought,
+pub struct PullResult {
+    pub(crate) brought: SyncVolume,
     /// Whether the peer counts in quorums, that is, has lost no acknowledged write.
     pub votes: bool,
     /// The partitions that were pulled completely.
@@ -66,15 +68,15 @@ pub struct Pulled {
 
 /// The amount of data that a sync transferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Brought {
+pub(crate) struct SyncVolume {
     /// The number of local rows changed.
     pub(crate) rows: u64,
     /// The bytes of rows received.
     pub(crate) bytes: u64,
 }
 
-impl AddAssign for Brought {
-    fn add_assign(&mut self, more: Brought) {
+impl AddAssign for SyncVolume {
+    fn add_assign(&mut self, more: SyncVolume) {
         self.rows += more.rows;
         self.bytes += more.bytes;
     }
@@ -132,11 +134,11 @@ impl Syncs {
     /// Prevents handoff from dropping those `regions` that this node does not own, so that rows fetched for a command remain
     /// until it is evaluated. This is needed because a peer may ask this node to coordinate a region that, in this node's view,
     /// it does not coordinate.
-    pub(in crate::replication) fn pin(&self, regions: &[Region]) -> Vec<Pinned> {
+    pub(in crate::replication) fn pin(&self, regions: &[Region]) -> Vec<RegionPin> {
         let view = self.core.view.load();
-        let foreign = regions
-            .iter()
-            .filter(|region| !view.owns_region(**region) && self.core.replica.knows(**region));
+        let foreign = regions.iter().filter(|region| {
+            !view.owns_region(**region) && self.core.replica.is_valid_region(**region)
+        });
         foreign
             .map(|region| self.core.replica.pin(*region))
             .collect()
@@ -154,7 +156,7 @@ impl Syncs {
         for some in self
             .catch_up_with_owners(regions)
             .await?
-            .chunks(ROOTS_AT_ONCE)
+            .chunks(PARTITIONS_PER_ROOTS_REQUEST)
         {
             let asked: Vec<_> = some
                 .iter()
@@ -167,14 +169,14 @@ impl Syncs {
 
     /// Pulls missing writes from the owners. Returns the regions with sloppy quorums for which too few owners responded.
     async fn catch_up_with_owners(&self, regions: &[Region]) -> Result<Vec<Region>, CatchUpError> {
-        let (whole, mut lacking) = self.by_authority(regions);
-        let unconfirmed = self.leases.unconfirmed(&whole).await.into_iter();
+        let (whole, mut lacking) = self.split_by_authority(regions);
+        let unconfirmed = self.leases.unconfirmed_regions(&whole).await.into_iter();
         let (doubtful, mut unanswered): (Vec<_>, _) =
-            unconfirmed.partition(|it| self.leases.is_doubtful(*it, &whole));
+            unconfirmed.partition(|it| self.leases.may_be_stale(*it, &whole));
         lacking.extend(doubtful);
         let no_claim = |_| std::future::ready(BTreeMap::new());
         if self
-            .pull_after(no_claim, &lacking, regions)
+            .claim_then_pull(no_claim, &lacking, regions)
             .await?
             .is_none()
         {
@@ -185,11 +187,11 @@ impl Syncs {
 
     async fn pull_read_quorum(&self, region: Region) -> Result<(), CatchUpError> {
         let view = self.core.view.load_full();
-        let need =
-            usize::from(self.core.quorums.read_of(region.db)).min(view.ring.owner_count(region));
+        let need = usize::from(self.core.quorums.configured_r(region.db))
+            .min(view.ring.owner_count(region));
         let (mut responders, mut asked) = (0, FuturesUnordered::new());
         for slot in view.replica_slots(region).to_vec() {
-            match (slot.counts(0, false), slot.node == view.me) {
+            match (slot.counts_in_quorum(0, false), slot.node == view.me) {
                 (true, true) => responders += 1,
                 (true, false) => asked.push(self.pull_replica(slot.node, region)),
                 (false, _) => {}
@@ -217,7 +219,7 @@ impl Syncs {
                 || self.sync_region(peer, region, Work::CatchUp).await.is_ok()
         };
         self.core
-            .within(Some(region), self.core.timeout, reading)
+            .with_extendable_timeout(Some(region), self.core.timeout, reading)
             .await
             .unwrap_or(false)
     }
@@ -231,10 +233,10 @@ impl Syncs {
         &self,
         regions: &[Region],
     ) -> Result<BTreeMap<Region, Term>, CatchUpError> {
-        let (mut whole, lacking) = self.by_authority(regions);
+        let (mut whole, lacking) = self.split_by_authority(regions);
         let claim = |partitions: Vec<Partition>| async move { self.terms.claim(&partitions).await };
         let holds = self
-            .pull_after(claim, &lacking, regions)
+            .claim_then_pull(claim, &lacking, regions)
             .await?
             .unwrap_or_default();
         let claimed = |region: &Region| Some((*region, holds.get(&region.partition)?.term));
@@ -246,11 +248,11 @@ impl Syncs {
     }
 
     /// Splits `regions` into those where this node is authoritative (with their terms) and the rest.
-    fn by_authority(&self, regions: &[Region]) -> (Vec<(Region, Term)>, Vec<Region>) {
+    fn split_by_authority(&self, regions: &[Region]) -> (Vec<(Region, Term)>, Vec<Region>) {
         let view = self.core.view.load();
         let (mut whole, mut lacking) = (Vec::new(), Vec::new());
         for region in regions {
-            match self.terms.authoritative_in(&view, *region) {
+            match self.terms.authoritative_term_in(&view, *region) {
                 Some(term) => whole.push((*region, term)),
                 None => lacking.push(*region),
             }
@@ -260,7 +262,7 @@ impl Syncs {
 
     /// Calls `claim` to obtain terms for the regions in `lacking`, pulls their rows from peers, and returns the terms. If too few
     /// peers respond, returns `None`, or an error if any of `regions` uses strict quorums.
-    async fn pull_after<Claiming: Future<Output = BTreeMap<Partition, GrantedTerm>>>(
+    async fn claim_then_pull<Claiming: Future<Output = BTreeMap<Partition, GrantedTerm>>>(
         &self,
         claim: impl FnOnce(Vec<Partition>) -> Claiming,
         lacking: &[Region],
@@ -283,7 +285,7 @@ impl Syncs {
         };
         match self
             .core
-            .within(None, PULL.of(self.core.timeout), pulling)
+            .with_extendable_timeout(None, PULL.of(self.core.timeout), pulling)
             .await
         {
             Ok((true, holds)) => Ok(Some(holds)),
@@ -304,7 +306,7 @@ impl Syncs {
         let mut peers: BTreeMap<NodeId, BTreeSet<Partition>> = BTreeMap::new();
         for partition in partitions {
             let view = self.core.view.load();
-            for (region, _) in self.terms.kinds(&view, *partition) {
+            for (region, _) in self.terms.distinct_write_quorums(&view, *partition) {
                 let slots = view.replica_slots(region);
                 for slot in slots.iter().filter(|slot| slot.node != view.me) {
                     peers.entry(slot.node).or_default().insert(*partition);
@@ -314,7 +316,9 @@ impl Syncs {
         let mut responders: BTreeMap<Partition, Vec<NodeId>> = BTreeMap::new();
         for (peer, shared) in peers {
             let shared: Vec<Partition> = shared.into_iter().collect();
-            let pulled = self.sync_also(peer, &shared, asked, Work::CatchUp).await;
+            let pulled = self
+                .sync_with_extra_regions(peer, &shared, asked, Work::CatchUp)
+                .await;
             let granted = |at: &Partition| {
                 holds
                     .get(at)
@@ -328,40 +332,50 @@ impl Syncs {
         }
         let of = |partition: &Partition| responders.get(partition).map_or(&[][..], Vec::as_slice);
         let enough = |region: &Region| {
-            self.terms.is_enough_of(
+            self.terms.meets_region_write_quorums(
                 *region,
-                self.core.quorums.write_of(region.db).into(),
+                self.core.quorums.configured_w(region.db).into(),
                 of(&region.partition),
             )
         };
-        let owned =
-            |at: &Partition| !self.core.view.load().owns(*at) || self.terms.is_enough(*at, of(at));
+        let owned = |at: &Partition| {
+            !self.core.view.load().owns(*at) || self.terms.meets_all_write_quorums(*at, of(at))
+        };
         partitions.iter().all(owned) && asked.iter().all(enough)
     }
 
     /// Pulls the differing rows from `peer`, for the regions of these partitions that this node owns or is about to own.
-    pub async fn sync_with(&self, peer: NodeId, partitions: &[Partition], work: Work) -> Pulled {
-        self.sync_also(peer, partitions, &[], work).await
+    pub async fn sync_with(
+        &self,
+        peer: NodeId,
+        partitions: &[Partition],
+        work: Work,
+    ) -> PullResult {
+        self.sync_with_extra_regions(peer, partitions, &[], work)
+            .await
     }
 
     /// Pulls the differing rows from `peer` for this node's regions of `partitions`. The regions in `also` are pulled too, even
     /// if this node does not own them.
-    async fn sync_also(
+    async fn sync_with_extra_regions(
         &self,
         peer: NodeId,
         partitions: &[Partition],
         also: &[Region],
         work: Work,
-    ) -> Pulled {
-        let mut pulled = Pulled {
-            brought: Brought::default(),
+    ) -> PullResult {
+        let mut pulled = PullResult {
+            brought: SyncVolume::default(),
             votes: true,
             partitions: Vec::new(),
             ended: None,
         };
-        let mark = self.leases.mark();
-        for chunk in partitions.chunks(ROOTS_AT_ONCE) {
-            if let Err(error) = self.sync_some(peer, chunk, also, work, &mut pulled).await {
+        let mark = self.leases.generation();
+        for chunk in partitions.chunks(PARTITIONS_PER_ROOTS_REQUEST) {
+            if let Err(error) = self
+                .sync_partition_batch(peer, chunk, also, work, &mut pulled)
+                .await
+            {
                 pulled.ended = Some(error);
                 if pulled.ended == Some(SyncError::Away) {
                     break;
@@ -374,13 +388,13 @@ impl Syncs {
         pulled
     }
 
-    async fn sync_some(
+    async fn sync_partition_batch(
         &self,
         peer: NodeId,
         partitions: &[Partition],
         also: &[Region],
         work: Work,
-        pulled: &mut Pulled,
+        pulled: &mut PullResult,
     ) -> Result<(), SyncError> {
         let request = SyncRequest::Roots(partitions.to_vec());
         let Response::Roots { regions, votes } = self.ask(peer, request).await? else {
@@ -391,7 +405,8 @@ impl Syncs {
         let view = self.core.view.load_full();
         // Skip regions that this node does not hold, such as those of a database with a lower N.
         let wanted = |region: Region| {
-            self.core.replica.knows(region) && (view.holds(region) || also.contains(&region))
+            self.core.replica.is_valid_region(region)
+                && (view.is_joint_owner(region) || also.contains(&region))
         };
         let differs = |(region, root, clock): &(Region, u128, u64)| {
             wanted(*region) && mine.get(region) != Some(&(*root, *clock))
@@ -405,7 +420,7 @@ impl Syncs {
         let syncs = differing.into_iter().map(|region| async move {
             (region.partition, self.sync_region(peer, region, work).await)
         });
-        let mut syncs = stream::iter(syncs).buffer_unordered(side_by_side(work));
+        let mut syncs = stream::iter(syncs).buffer_unordered(max_concurrent_pulls(work));
         let mut ended = Ok(());
         while let Some((partition, synced)) = syncs.next().await {
             match synced {
@@ -435,30 +450,25 @@ impl Syncs {
         peer: NodeId,
         region: Region,
         work: Work,
-    ) -> Result<Brought, SyncError> {
+    ) -> Result<SyncVolume, SyncError> {
         let local = self.core.replica.anti_entropy();
         let incarnation = local.incarnation(region);
         let theirs = self.snapshot_at(peer, region).await?;
         let pulling = self.core.replica.begin_pull(region, &theirs);
         let (changed, differed) = self.merge_differing(peer, region, &theirs, work).await?;
-        self.prove((peer, region), &theirs, &pulling, &differed)
+        self.verify_pull((peer, region), &theirs, &pulling, &differed)
             .await?;
-        pulling.note_proven();
+        pulling.mark_verified();
         let ticket = loop {
-            let doubtful = pulling.take_doubtful().ok_or(SyncError::Changed)?;
-            try_join_all(
-                doubtful
-                    .iter()
-                    .map(|row| self.compare_row(peer, region, row)),
-            )
-            .await?;
+            let doubtful = pulling.take_rows_to_recheck().ok_or(SyncError::Changed)?;
+            try_join_all(doubtful.iter().map(|row| self.sync_row(peer, region, row))).await?;
             let request = SyncRequest::Incarnation(region);
             let Response::Number(now) = self.ask(peer, request).await? else {
                 return Err(SyncError::Away);
             };
-            match local.join(region, &theirs, incarnation, now)? {
+            match local.merge_peer_clock(region, &theirs, incarnation, now)? {
                 Some(ticket) => break ticket,
-                None if pulling.is_doubtful() => {}
+                None if pulling.has_rows_to_recheck() => {}
                 None => return Err(SyncError::Changed),
             }
         };
@@ -472,15 +482,19 @@ impl Syncs {
     /// Verifies that a pull missed nothing: asks the peer which of the expected versions it holds, and fetches any that are
     /// missing here. Otherwise they would count as deleted once the clocks are joined. `differed` holds the Merkle leaves that
     /// differed when the pull began, with the peer's hashes.
-    async fn prove(
+    async fn verify_pull(
         &self,
         (peer, region): (NodeId, Region),
         theirs: &Snapshot,
-        pulling: &Pulling,
+        pulling: &PullGuard,
         differed: &[(u16, u128)],
     ) -> Result<(), SyncError> {
-        let due = pulling.due();
-        let leaves = self.core.replica.anti_entropy().unlike(region, differed);
+        let due = pulling.dots_to_verify();
+        let leaves = self
+            .core
+            .replica
+            .anti_entropy()
+            .differing_leaves(region, differed);
         if due.is_empty() || leaves.is_empty() {
             return Ok(());
         }
@@ -499,7 +513,7 @@ impl Syncs {
             if held.incarnation != theirs.incarnation {
                 return Err(SyncError::Changed);
             }
-            missing.extend(pulling.missing(&held.rows)?);
+            missing.extend(pulling.missing_rows(&held.rows)?);
             next = held.next;
             if next.as_ref().is_some_and(|next| *next <= from) {
                 return Err(SyncError::Away);
@@ -509,7 +523,7 @@ impl Syncs {
             return Ok(());
         }
         let count = missing.len();
-        self.core.replica.anti_entropy().note_missed(count);
+        self.core.replica.anti_entropy().count_missed_rows(count);
         tracing::error!(
             "{region}: {count} rows from node {peer} did not arrive: the sync is restarted"
         );
@@ -519,14 +533,14 @@ impl Syncs {
                 .fetch_texts((peer, region), &mut all, true)
                 .await?;
             for (row, change) in &all.rows {
-                pulling.restore(row, &change.new)?;
+                pulling.restore_versions(row, &change.new)?;
             }
         }
         Err(SyncError::Missed)
     }
 
     /// Merges a peer's state of one row into the local row.
-    pub(crate) async fn compare_row(
+    pub(crate) async fn sync_row(
         &self,
         peer: NodeId,
         region: Region,
@@ -542,7 +556,7 @@ impl Syncs {
         let mut delta = self.ask_row(peer, region, row, dots).await?;
         let _turn = self
             .transfers
-            .fetch_answered((peer, region), &mut delta, None)
+            .fetch_response_values((peer, region), &mut delta, None)
             .await?;
         self.core
             .replica
@@ -577,15 +591,15 @@ impl Syncs {
         region: Region,
         theirs: &Arc<Snapshot>,
         work: Work,
-    ) -> Result<(Brought, Vec<(u16, u128)>), SyncError> {
+    ) -> Result<(SyncVolume, Vec<(u16, u128)>), SyncError> {
         let local = self.core.replica.anti_entropy();
-        let mine = local.branches(region);
+        let mine = local.branch_hashes(region);
         let branches: Vec<u8> = (0..theirs.branches.len())
             .filter(|at| mine.get(*at) != theirs.branches.get(*at))
             .map(|at| at as u8)
             .collect();
         if branches.is_empty() {
-            return Ok((Brought::default(), Vec::new()));
+            return Ok((SyncVolume::default(), Vec::new()));
         }
         let request = SyncRequest::Leaves {
             region,
@@ -598,7 +612,7 @@ impl Syncs {
         self.core.await_stored().await.map_err(store_fault)?;
         let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
-            let mine = local.leaves(region, usize::from(*branch));
+            let mine = local.leaf_hashes(region, usize::from(*branch));
             let leaves = theirs
                 .iter()
                 .enumerate()
@@ -617,7 +631,7 @@ impl Syncs {
 
     /// Fetches the keys whose head rows are `heads` from `peer`, with their elements, and merges them into this replica for a
     /// command that needs them. The peer's clock is not joined, since the rest of the region is not compared.
-    pub(in crate::replication) async fn level(
+    pub(in crate::replication) async fn sync_keys(
         &self,
         peer: NodeId,
         region: Region,
@@ -631,7 +645,7 @@ impl Syncs {
         let keys: BTreeSet<&Bytes> = heads.iter().collect();
         let key_ranges = keys.into_iter().map(|head| KeyRange {
             from: head.clone(),
-            to: RowKey::after_key(head),
+            to: RowKey::key_upper_bound(head),
         });
         let changed = self
             .merge_key_ranges(
@@ -660,17 +674,17 @@ impl Syncs {
         let theirs = theirs.clone();
         let _turn = self
             .transfers
-            .fetch_answered((peer, region), &mut rows, Some(work))
+            .fetch_response_values((peer, region), &mut rows, Some(work))
             .await?;
-        let (count, bytes) = weigh(&rows);
+        let (count, bytes) = row_and_byte_counts(&rows);
         let permit = self.core.throttle.permit(work).await;
         let merged = blocking(&*self.core.env, move || {
             replica
                 .anti_entropy()
-                .merge_rows(region, &rows, theirs.known())
+                .merge_rows(region, &rows, theirs.known_dots())
         })
         .await;
-        permit.moved(count, bytes);
+        permit.record_and_release(count, bytes);
         Ok(merged.ok_or(SyncError::Away)??)
     }
 
@@ -711,7 +725,7 @@ impl Syncs {
         };
         match self
             .core
-            .within(request.region(), PULL.of(self.core.timeout), asking)
+            .with_extendable_timeout(request.region(), PULL.of(self.core.timeout), asking)
             .await
         {
             Ok(Ok(response)) => Ok(self.transfers.fetch_answer(peer, response).await?),

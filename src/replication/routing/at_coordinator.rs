@@ -11,17 +11,18 @@ use crate::base::id::{Region, Term};
 use crate::cluster::ClusterView;
 use crate::commands::core::spec::Handler;
 use crate::model::RowKey;
-use crate::model::key_reader::has_expired_part;
+use crate::model::key_reader::may_have_expired_data;
 use crate::replication::read::rows_of;
-use crate::replication::shared::core::Onwards;
-use crate::replication::shared::hooks::FedKeys;
-use crate::replication::shared::load::Entered;
+use crate::replication::shared::core::NextHop;
+use crate::replication::shared::hooks::ReadyKeys;
+use crate::replication::shared::load::LoadGuard;
 use crate::replication::step::entry::{
-    self, LOCKED, NO_TAKEOVER, key_ids, may_go_unfenced, mode_of, no_majority, timed_out,
+    self, KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR, key_ids, lock_mode_of, may_go_unfenced,
+    no_majority, timed_out,
 };
 use crate::replication::step::locks::{KeyIds, Mode};
 pub(in crate::replication) use crate::replication::step::round::{self, JobEnd};
-use crate::replication::step::takeover::Unfenced;
+use crate::replication::step::takeover::TakeoverError;
 use crate::replication::step::{across, is_overdue, resend, takeover};
 use crate::replication::unfenced::UnfencedWrite;
 use crate::replication::{Finished, MAX_HOPS, Started, Task};
@@ -44,7 +45,7 @@ pub(super) fn read_confirmed(
     let began = Instant::now();
     Started::Later(Box::pin(async move {
         let finished = router.finish(reading).await;
-        let is_confirmed = takeover::confirm(&router.steps, &[(region, term)]).await;
+        let is_confirmed = takeover::confirm_terms(&router.steps, &[(region, term)]).await;
         let started = match (is_confirmed, finished.lacked_replicas()) {
             // The quorum read can fail if a collection changes faster than it is compared with a peer. Retry with the key locked.
             (true, true) if !router.asks_for_replicas(&router.view.load(), region, &task) => {
@@ -64,19 +65,19 @@ pub(super) fn read_confirmed(
 fn has_to_reap(router: &Router, region: Region, task: &Task) -> bool {
     let has_expired = |row: &Bytes| {
         let cell = router.replica.reader().cell(region, row);
-        cell.is_ok_and(|cell| has_expired_part(&cell, router.env.now_ms()))
+        cell.is_ok_and(|cell| may_have_expired_data(&cell, router.env.now_ms()))
     };
     rows_of(region, task).iter().any(has_expired)
-        && router.lost_copies.decides_expiry(&router.core, region)
+        && router.lost_copies.may_delete_expired(&router.core, region)
 }
 
-pub(super) fn after_takeover(
+pub(super) fn start_after_takeover(
     router: &Arc<Router>,
     view: &ClusterView,
     region: Region,
     task: Task,
 ) -> Started {
-    let entered = match Entered::admit(&router.load, view, &task.args) {
+    let entered = match LoadGuard::admit(&router.load, view, &task.args) {
         Ok(entered) => entered,
         Err(overloaded) => return Started::Done(overloaded),
     };
@@ -86,10 +87,10 @@ pub(super) fn after_takeover(
             &router.steps,
             region,
             task.quorum,
-            mode_of(&task) == Mode::Shared,
+            lock_mode_of(&task) == Mode::Shared,
         );
         let deadline = task.deadline(&router.core, began);
-        let may_go_further = || !matches!(router.onwards(region, &task), Onwards::Here);
+        let may_go_further = || !matches!(router.next_hop(region, &task), NextHop::Here);
         // A coordinator whose copy of a value is damaged asks another owner to run the command.
         let is_invited = task.hops > MAX_HOPS;
         // While views differ, a command can use up its hops at a node that the owners would refuse as coordinator. Its sender
@@ -98,8 +99,8 @@ pub(super) fn after_takeover(
             let view = router.view.load();
             task.until_ms.is_some()
                 && !is_invited
-                && view.has_demotions()
-                && view.prefers_other(region.partition, view.me)
+                && view.all_support_demotions()
+                && view.has_other_fit_coordinator(region.partition, view.me)
                 && !may_go_further()
         };
         let is_here = || !may_go_further() && !is_stranded();
@@ -116,17 +117,19 @@ pub(super) fn after_takeover(
             matches!(task.spec.in_step(), Handler::Read(_)) && !task.step_options().any_keys;
         let started = match waited {
             _ if !task.allows_retry(false) => return Finished::abandoned(),
-            Err(Unfenced::Moved) if is_stranded() => return timed_out(&task, NO_TAKEOVER),
-            Ok(_) | Err(Unfenced::Moved) => reroute(&router, task, began),
-            Err(Unfenced::Late) if !may_go_on || task.until_ms.is_some() => {
-                return timed_out(&task, NO_TAKEOVER);
+            Err(TakeoverError::Moved) if is_stranded() => {
+                return timed_out(&task, NO_TAKEOVER_ERROR);
+            }
+            Ok(_) | Err(TakeoverError::Moved) => reroute(&router, task, began),
+            Err(TakeoverError::Late) if !may_go_on || task.until_ms.is_some() => {
+                return timed_out(&task, NO_TAKEOVER_ERROR);
             }
             Err(_)
                 if may_go_on && entered.is_some() && !router.view.load().is_sole_everywhere() =>
             {
                 across::start(&router.steps, region, task, entered.take())
             }
-            Err(_) if may_go_on || is_read && reads_alone(&router, region, &task) => {
+            Err(_) if may_go_on || is_read && may_read_locally(&router, region, &task) => {
                 start_unfenced(&router, &router.core.view.load(), region, task, None)
             }
             Err(_) => return no_majority(&router.steps, region, &task),
@@ -139,11 +142,16 @@ pub(super) fn after_takeover(
 /// Returns whether this node may serve a read from its own rows, without reaching a majority. R must be 1, and the region must
 /// have no pending intents. With more than two owners this node may have missed a step, so the client must also have requested R
 /// = 1 explicitly.
-fn reads_alone(router: &Router, region: Region, task: &Task) -> bool {
+fn may_read_locally(router: &Router, region: Region, task: &Task) -> bool {
     let owners = router.view.load().ring.owner_count(region);
     router.quorums.read(task, owners).replicas == 1
         && (owners <= 2 || task.quorum.read.is_some())
-        && router.replica.intents().of(|it| it == region).1.is_empty()
+        && router
+            .replica
+            .intents()
+            .snapshot_regions(|it| it == region)
+            .1
+            .is_empty()
 }
 
 /// Routes a task again after a try that had no effect.
@@ -155,9 +163,9 @@ pub(super) fn reroute(router: &Arc<Router>, mut task: Task, began: Instant) -> S
     Started::Later(Box::pin(async move {
         if let Some(tried) = reroutes.checked_sub(3) {
             if reroutes > MAX_REROUTES || is_overdue(&router.core, deadline) {
-                return timed_out(&task, NO_TAKEOVER);
+                return timed_out(&task, NO_TAKEOVER_ERROR);
             }
-            router.terms.step_back(tried).await;
+            router.terms.back_off(tried).await;
         }
         if !task.allows_retry(false) {
             return Finished::abandoned();
@@ -175,11 +183,12 @@ pub(super) fn start_in_round(
     task: Task,
 ) -> Started {
     if let Handler::Read(read) = task.spec.in_step()
-        && let Some(finished) = round::read_at_once(&router.steps, view, &task, &keys, read)
+        && let Some(finished) =
+            round::try_read_without_locks(&router.steps, view, &task, &keys, read)
     {
         return Started::Done(finished);
     }
-    let ended = match Entered::admit(&router.load, view, &task.args) {
+    let ended = match LoadGuard::admit(&router.load, view, &task.args) {
         Ok(entered) => round::submit(&router.steps, view, region, task, keys, entered),
         Err(overloaded) => return Started::Done(overloaded),
     };
@@ -205,7 +214,7 @@ pub(super) fn start_unfenced(
 ) -> Started {
     let options = task.step_options();
     if options.attempt.is_some() {
-        return Started::Done(resend::other_term(None));
+        return Started::Done(resend::wrong_term_error(None));
     }
     if options.any_keys {
         // The cluster has shrunk to this node.
@@ -215,14 +224,14 @@ pub(super) fn start_unfenced(
         Some(term) => read_confirmed(router, view, region, task, term),
         None => start_unlocked(router, view, region, task),
     };
-    let (keys, mode) = (key_ids(&task), mode_of(&task));
+    let (keys, mode) = (key_ids(&task), lock_mode_of(&task));
     if let Some(_guard) = router.steps.locks().try_lock(&keys, mode) {
         return start(router, view, task);
     }
     let (router, deadline) = (router.clone(), task.deadline(router, Instant::now()));
     Started::Later(Box::pin(async move {
         let Some(guard) = entry::lock(&router.steps, keys, mode, deadline).await else {
-            return timed_out(&task, LOCKED);
+            return timed_out(&task, KEYS_LOCKED_ERROR);
         };
         let started = start(&router, &router.view.load(), task);
         drop(guard);
@@ -247,9 +256,9 @@ pub(super) fn start_unlocked(
         _ => return Started::Done(Finished::not_done("this command has no key")),
     }
     // A script may write undeclared keys, so its arguments do not determine which blocked clients to wake.
-    let fed = (!task.has_script() && router.waiters.any()).then(|| task.fed_keys());
+    let fed = (!task.has_script() && router.waiters.any()).then(|| task.ready_keys());
     let is_blocking = task.spec.waits.is_some();
-    let started = if view.is_sole(region) {
+    let started = if view.is_sole_replica(region) {
         router.writer.write_alone(region, &task)
     } else {
         write_unfenced(router, view, region, task)
@@ -264,7 +273,7 @@ pub(super) fn start_unlocked(
             .map(|key| RowKey::head(region.db, key))
             .collect()
     });
-    let fed = heads.map_or(FedKeys::AllIn(region), FedKeys::Heads);
+    let fed = heads.map_or(ReadyKeys::AllIn(region), ReadyKeys::Heads);
     router
         .waiters
         .clone()

@@ -9,12 +9,12 @@ use super::Router;
 use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
 use crate::commands::core::session::Quorum;
-use crate::replication::shared::quorum::Need;
-use crate::replication::step::entry::is_weak;
+use crate::replication::shared::quorum::RequiredQuorum;
+use crate::replication::step::entry::has_weak_quorums;
 
 /// Whether a region's reads or writes are refused, need stand-ins, or are served by its owners. Ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Service {
+enum ServiceLevel {
     Refused,
     ByStandIns,
     ByOwners { may_fail: usize },
@@ -31,7 +31,7 @@ pub(crate) enum KeyShare {
 
 impl KeyShare {
     /// Returns the name shown in `INFO`.
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             KeyShare::No => "none",
             KeyShare::Some => "some",
@@ -40,13 +40,17 @@ impl KeyShare {
     }
 
     /// Parses the name that `INFO` shows for this value.
-    pub(crate) fn of_word(word: &str) -> Option<KeyShare> {
+    pub(crate) fn from_name(word: &str) -> Option<KeyShare> {
         let all = [KeyShare::No, KeyShare::Some, KeyShare::All];
-        all.into_iter().find(|share| share.word() == word)
+        all.into_iter().find(|share| share.name() == word)
     }
 
-    fn served(regions: &[Service]) -> KeyShare {
-        match regions.iter().filter(|it| **it == Service::Refused).count() {
+    fn from_service_levels(regions: &[ServiceLevel]) -> KeyShare {
+        match regions
+            .iter()
+            .filter(|it| **it == ServiceLevel::Refused)
+            .count()
+        {
             0 => KeyShare::All,
             count if count < regions.len() => KeyShare::Some,
             _ => KeyShare::No,
@@ -80,12 +84,12 @@ impl Router {
                 let coordinator = view.coordinator(partition);
                 let [read, write] = [true, false].map(|is_read| {
                     if coordinator.is_some_and(|node| failed.contains_key(&node)) {
-                        Service::Refused
+                        ServiceLevel::Refused
                     } else {
-                        self.service(&view, own, region, is_read)
+                        self.service_level(&view, own, region, is_read)
                     }
                 });
-                served += usize::from(db == Db(0) && read.min(write) > Service::Refused);
+                served += usize::from(db == Db(0) && read.min(write) > ServiceLevel::Refused);
                 reads.push(read);
                 writes.push(write);
             }
@@ -93,11 +97,11 @@ impl Router {
         let all = || reads.iter().chain(&writes);
         Availability {
             serves: 2 * served >= usize::from(view.ring.partitions().count()),
-            readable: KeyShare::served(&reads),
-            writable: KeyShare::served(&writes),
-            needs_stand_ins: all().any(|it| *it == Service::ByStandIns),
+            readable: KeyShare::from_service_levels(&reads),
+            writable: KeyShare::from_service_levels(&writes),
+            needs_stand_ins: all().any(|it| *it == ServiceLevel::ByStandIns),
             failures_tolerated: match all().min() {
-                Some(Service::ByOwners { may_fail }) => *may_fail,
+                Some(ServiceLevel::ByOwners { may_fail }) => *may_fail,
                 _ => 0,
             },
         }
@@ -111,7 +115,9 @@ impl Router {
                 db: Db(0),
                 partition,
             };
-            if !failed.is_empty() && self.service(&view, own, region, false) == Service::Refused {
+            if !failed.is_empty()
+                && self.service_level(&view, own, region, false) == ServiceLevel::Refused
+            {
                 failed.retain(|node, _| view.coordinator(partition) != Some(*node));
             }
         }
@@ -123,7 +129,7 @@ impl Router {
         let (view, partition) = (self.view.load(), Partition(0));
         let is_weak = |db: &Db| {
             let region = Region { db: *db, partition };
-            is_weak(self, &view, region, Quorum::PLAIN, true)
+            has_weak_quorums(self, &view, region, Quorum::PLAIN, true)
         };
         let all = (0..self.databases).map(|db| Db(db as u8));
         all.filter(is_weak).collect()
@@ -135,8 +141,8 @@ impl Router {
         let is_new = |db: &Db| {
             view.ring.dbs_with_own_n().contains(db)
                 || kinds.insert((
-                    quorums.read_of(*db),
-                    quorums.write_of(*db),
+                    quorums.configured_r(*db),
+                    quorums.configured_w(*db),
                     quorums.is_strict(*db),
                 ))
         };
@@ -146,9 +152,15 @@ impl Router {
             .collect()
     }
 
-    fn service(&self, view: &ClusterView, own: Health, region: Region, is_read: bool) -> Service {
+    fn service_level(
+        &self,
+        view: &ClusterView,
+        own: Health,
+        region: Region,
+        is_read: bool,
+    ) -> ServiceLevel {
         let Some(coordinator) = view.coordinator(region.partition) else {
-            return Service::Refused;
+            return ServiceLevel::Refused;
         };
         let health = |node: NodeId| match view.nodes.get(&node) {
             // A node without peers always counts towards its own quorum, because it serves reads even after its store has failed.
@@ -159,20 +171,20 @@ impl Router {
             Some(standing) if standing.live => standing.health,
             // A node that is reachable only through a relay counts as healthy, unless this node is the coordinator: commands can
             // be relayed, but a coordinator needs direct connections to the replicas.
-            Some(standing) if standing.via.is_some() && coordinator != view.me => Health::WELL,
+            Some(standing) if standing.via.is_some() && coordinator != view.me => Health::HEALTHY,
             _ => Health::default(),
         };
         let votes = |node: NodeId| health(node).votes;
         let stores = |node: NodeId| votes(node) && health(node).room != FreeSpaceLevel::Full;
         let has_space = |node: NodeId| health(node).room == FreeSpaceLevel::Enough;
-        let is_fenced =
-            !view.is_sole_everywhere() && !is_weak(self, view, region, Quorum::PLAIN, is_read);
+        let is_fenced = !view.is_sole_everywhere()
+            && !has_weak_quorums(self, view, region, Quorum::PLAIN, is_read);
         // While a majority of the owners is reachable, steps do not use stand-ins. They therefore fail if too many of those
         // owners have full disks.
         let is_stuck =
             is_fenced && view.is_majority(region, votes) && !view.is_majority(region, stores);
         if is_stuck || !is_read && !has_space(coordinator) {
-            return Service::Refused;
+            return ServiceLevel::Refused;
         }
         let helps = |node: &NodeId| stores(*node) || is_read && votes(*node);
         let among = |owners: &[NodeId]| {
@@ -180,7 +192,7 @@ impl Router {
                 self.quorums
                     .read_with(region.db, Quorum::PLAIN, owners.len())
             } else {
-                self.quorums.write_all(region.db, owners.len())
+                self.quorums.default_write(region.db, owners.len())
             };
             if need.zones > 1 {
                 let zones = view.zones_of(owners.iter().copied()).len();
@@ -193,14 +205,14 @@ impl Router {
                 of_owners.replicas = need.replicas.max(owners.len() / 2 + 1);
             }
             let up = || owners.iter().copied().filter(helps);
-            if let Some(mut may_fail) = spare(view, up(), of_owners) {
+            if let Some(mut may_fail) = tolerable_failures(view, up(), of_owners) {
                 if !is_read {
                     may_fail =
                         may_fail.min(up().filter(|it| has_space(*it)).count().saturating_sub(1));
                 }
-                return Service::ByOwners { may_fail };
+                return ServiceLevel::ByOwners { may_fail };
             }
-            let placed = view.ring.preference(region.partition).iter();
+            let placed = view.ring.preference_list(region.partition).iter();
             let anyone: BTreeSet<NodeId> = placed
                 .chain(view.pending_owners(region))
                 .copied()
@@ -208,11 +220,11 @@ impl Router {
                 .collect();
             if !need.strict
                 && view.has_stand_ins(region)
-                && spare(view, anyone.into_iter(), need).is_some()
+                && tolerable_failures(view, anyone.into_iter(), need).is_some()
             {
-                Service::ByStandIns
+                ServiceLevel::ByStandIns
             } else {
-                Service::Refused
+                ServiceLevel::Refused
             }
         };
         let (in_force, pending) = (
@@ -228,7 +240,11 @@ impl Router {
 }
 
 /// Returns how many of `nodes` may fail, in the worst case, while the rest form the quorum; `None` if they form none.
-fn spare(view: &ClusterView, nodes: impl Iterator<Item = NodeId>, need: Need) -> Option<usize> {
+fn tolerable_failures(
+    view: &ClusterView,
+    nodes: impl Iterator<Item = NodeId>,
+    need: RequiredQuorum,
+) -> Option<usize> {
     if need.zones <= 1 {
         return nodes.count().checked_sub(need.replicas);
     }

@@ -13,23 +13,22 @@ use crate::base::id::{Db, NodeId, Region, Term};
 use crate::base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
 use crate::causality::Dot;
 use crate::peer::{CommandRequest, Request, Response};
-use crate::replication::fan_out::{FanOut, FanOutResult, Replicator, Under};
-use crate::replication::step::locks::{KeyIds, Mode};
+use crate::replication::fan_out::{FanOut, FanOutResult, Replicator, SendOptions};
+use crate::replication::step::flush;
 use crate::replication::step::scanner::{ScanScope, by_node};
 use crate::replication::step::sweep_error::SweepError;
-use crate::replication::step::{entry, flush};
 use crate::replication::{CoordinatorCore, Finished, Task};
 use crate::resp::Reply;
 use crate::storage::Ticket;
 
 /// A region's range tombstone that is being replicated, with the state needed to resend it.
-struct Clearing {
-    under: Under,
+struct PendingClear {
+    under: SendOptions,
     ticket: Ticket,
     fan_out: Box<FanOut>,
 }
 
-/// For each flushed region, the [dot](crate::model::Delta::dot_of_clear) with which `WAIT` checks which replicas have applied the
+/// For each flushed region, the [dot](crate::model::Delta::marker_dot) with which `WAIT` checks which replicas have applied the
 /// flush.
 type ClearDots = Vec<(Region, Dot)>;
 
@@ -97,9 +96,9 @@ impl Clearer<'_> {
 
     /// Asks another node to clear regions. The request is sent before the future is polled.
     fn clear_at(self, node: NodeId, regions: Vec<Region>, until_ms: Option<u64>) -> ClearAnswer {
-        let until_ms = self
-            .router
-            .until(node, CLEAR_START.of(self.core.timeout), until_ms);
+        let until_ms =
+            self.router
+                .start_deadline_on_peer(node, CLEAR_START.of(self.core.timeout), until_ms);
         let call = self.core.env.call(
             node,
             &Request::Command(CommandRequest::Clear { regions, until_ms }),
@@ -107,7 +106,7 @@ impl Clearer<'_> {
         let this = self.router.clone();
         async move {
             let timeout = CLEAR_CALL.of(this.timeout);
-            match this.within(None, timeout, call).await {
+            match this.with_extendable_timeout(None, timeout, call).await {
                 Ok(Ok(Response::Cleared(dots))) => Ok(dots),
                 Ok(Ok(Response::Done)) => Ok(Vec::new()),
                 Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
@@ -129,13 +128,13 @@ impl Clearer<'_> {
         let until_ms = until_ms.unwrap_or(latest);
         let mut passed_on = Vec::new();
         let own = self
-            .clear_or_pass_on(regions, until_ms, &mut passed_on)
+            .clear_or_forward(regions, until_ms, &mut passed_on)
             .await;
         let all: Result<Vec<_>, _> = join_all(passed_on).await.into_iter().chain([own]).collect();
         Ok(all?.concat())
     }
 
-    async fn clear_or_pass_on(
+    async fn clear_or_forward(
         self,
         regions: &[Region],
         until_ms: u64,
@@ -144,7 +143,7 @@ impl Clearer<'_> {
         let known: Vec<Region> = regions
             .iter()
             .copied()
-            .filter(|region| self.core.replica.knows(*region))
+            .filter(|region| self.core.replica.is_valid_region(*region))
             .collect();
         let deadline = Instant::now() + CLEAR.of(self.core.timeout);
         let _epoch = self.core.view.load().epoch.clone();
@@ -156,11 +155,11 @@ impl Clearer<'_> {
                     .await
                     .map_err(|_| SweepError::StepFailed)?,
             );
-            passed_on.extend(self.pass_to_successors(&mut left, until_ms));
+            passed_on.extend(self.forward_to_new_coordinators(&mut left, until_ms));
             let whole = match self.router.syncs.claim_and_catch_up(&left).await {
                 // Catching up can fail if this node briefly considered its peers down, or has much to sync. Retry.
                 Err(_) if Instant::now() < deadline => {
-                    self.router.terms.step_back(tried).await;
+                    self.router.terms.back_off(tried).await;
                     continue;
                 }
                 caught_up => caught_up?,
@@ -171,7 +170,7 @@ impl Clearer<'_> {
             }
             // Retry the remaining regions: another coordinator took them over, and may have written keys that the flush missed.
             if Instant::now() < deadline {
-                self.router.terms.step_back(tried).await
+                self.router.terms.back_off(tried).await
             } else {
                 return Err(SweepError::Rival);
             }
@@ -183,7 +182,11 @@ impl Clearer<'_> {
 
     /// Removes the regions that have a new coordinator from `regions`, and asks that node to clear them, to avoid deposing it.
     /// Only the holder of the latest term is asked, which prevents forwarding loops.
-    fn pass_to_successors(self, regions: &mut Vec<Region>, until_ms: u64) -> Vec<ClearAnswer> {
+    fn forward_to_new_coordinators(
+        self,
+        regions: &mut Vec<Region>,
+        until_ms: u64,
+    ) -> Vec<ClearAnswer> {
         let view = self.core.view.load();
         let has_time =
             self.core.env.uptime_ms() + (self.core.timeout.as_millis() as u64) < until_ms;
@@ -223,7 +226,7 @@ impl Clearer<'_> {
             let term = self
                 .router
                 .terms
-                .held(region.partition)
+                .held_term(region.partition)
                 .map(|granted_term| granted_term.term);
             if whole
                 .get(region)
@@ -232,23 +235,22 @@ impl Clearer<'_> {
                 deposed.push(*region);
                 continue;
             }
-            let under = Under::plain(term);
+            let under = SendOptions::plain(term);
             let replicate = |delta| {
                 self.replicator
                     .start_fan_out(&replica_slots, delta, under, false)
             };
-            let issues_dot = view.holders(*region).len() > 1 && self.core.may_give_dots();
+            let issues_dot = view.joint_owners(*region).len() > 1 && self.core.may_issue_dots();
             let cleared = self.core.replica.clear(*region, issues_dot, replicate)?;
             match cleared {
                 Some((ticket, mut fan_out)) => {
                     self.replicator
-                        .commit_here(&mut fan_out, &replica_slots, ticket);
+                        .add_local_commit(&mut fan_out, &replica_slots, ticket);
                     if let Some(term) = term {
-                        self.replicator
-                            .doubt_if_deposed(*region, term, &mut fan_out);
+                        self.replicator.mark_if_deposed(*region, term, &mut fan_out);
                     }
-                    dots.extend(fan_out.delta().dot_of_clear().map(|dot| (*region, dot)));
-                    clearing.push(Clearing {
+                    dots.extend(fan_out.delta().marker_dot().map(|dot| (*region, dot)));
+                    clearing.push(PendingClear {
                         under,
                         ticket,
                         fan_out,
@@ -259,7 +261,7 @@ impl Clearer<'_> {
         }
         // Confirm this node's term for the regions that are empty here. If it was deposed, the new coordinator may have written
         // keys that must be deleted too.
-        deposed.extend(self.router.leases.doubtful(&empty).await);
+        deposed.extend(self.router.leases.possibly_stale_regions(&empty).await);
         deposed.extend(self.await_clears(clearing, deadline).await?);
         Ok(deposed)
     }
@@ -270,7 +272,7 @@ impl Clearer<'_> {
     /// after the first failure. Resending is safe, because a tombstone does not delete later writes.
     async fn await_clears(
         self,
-        mut clearing: Vec<Clearing>,
+        mut clearing: Vec<PendingClear>,
         deadline: Instant,
     ) -> Result<Vec<Region>, SweepError> {
         let mut deposed = Vec::new();
@@ -283,7 +285,7 @@ impl Clearer<'_> {
                 let need = self
                     .core
                     .quorums
-                    .write_all(region.db, self.core.view.load().ring.owner_count(region));
+                    .default_write(region.db, self.core.view.load().ring.owner_count(region));
                 match one
                     .fan_out
                     .await_acks(self.replicator, need, deadline)
@@ -292,7 +294,7 @@ impl Clearer<'_> {
                     FanOutResult::Enough => self.replicator.finish_fan_out(one.fan_out),
                     FanOutResult::Doubted => {
                         one.fan_out
-                            .deposed()
+                            .deposing_term()
                             .into_iter()
                             .for_each(|term| self.router.terms.adopt(region.partition, term));
                         deposed.push(region);
@@ -300,7 +302,7 @@ impl Clearer<'_> {
                     FanOutResult::Short => {
                         let now = Instant::now();
                         if now >= *give_up_at.get_or_insert(deadline.min(now + self.core.timeout)) {
-                            let have = one.fan_out.have(0, need.strict);
+                            let have = one.fan_out.ack_count(0, need.strict);
                             return Err(SweepError::FewCleared {
                                 have,
                                 need: need.replicas,
@@ -322,7 +324,7 @@ impl Clearer<'_> {
                 let (replicator, delta) = (self.replicator, one.fan_out.delta().clone());
                 let slots = self.core.view.load().replica_slots(delta.region);
                 one.fan_out = replicator.start_fan_out(&slots, delta, one.under, false);
-                replicator.commit_here(&mut one.fan_out, &slots, one.ticket);
+                replicator.add_local_commit(&mut one.fan_out, &slots, one.ticket);
             }
             clearing = short;
         }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::{Router, resend};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::LIVENESS_CHECK;
-use crate::cluster::Reason;
+use crate::cluster::DemotionReason;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Flags;
@@ -17,7 +17,7 @@ use crate::env::CallError;
 use crate::metrics;
 use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::shared::hooks::ClientCaches;
-use crate::replication::shared::trace::{self, Step};
+use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::{Finished, MAX_HOPS, Task};
 
 impl Router {
@@ -27,7 +27,7 @@ impl Router {
         let finished = if task.hops == 0 && !self.view.load().is_sole_everywhere() {
             resend::forward(self, region, task).await
         } else {
-            self.send(region, task, None).await
+            self.send_to_coordinator(region, task, None).await
         };
         if let (Some(writer), CommandOutcome::Unknown(_)) = (task.quorum.writer, finished.outcome) {
             self.caches.note_unknown_write(writer);
@@ -36,7 +36,7 @@ impl Router {
     }
 
     /// Forwards a command to its coordinator, falling back to the preference list. If `only` is set, tries just that node.
-    pub(super) async fn send(
+    pub(super) async fn send_to_coordinator(
         self: &Arc<Self>,
         region: Region,
         task: &Task,
@@ -48,7 +48,7 @@ impl Router {
             metrics::SECOND_HOPS.increment();
         }
         let quorum = Quorum {
-            trace: trace::is_kept(),
+            trace: trace::is_active(),
             ..task.quorum
         };
         let writes = task.spec.flags.has(Flags::WRITE);
@@ -66,7 +66,7 @@ impl Router {
                 return Finished::abandoned();
             }
             let is_coordinator = self.view.load().coordinator(region.partition) == Some(node);
-            let _unreported = (!is_coordinator).then(|| Unreported(&*self.caches));
+            let _unreported = (!is_coordinator).then(|| InvalidateCachesOnDrop(&*self.caches));
             if node == self.view.load().me {
                 return Box::pin(self.run(Task {
                     hops: MAX_HOPS,
@@ -75,13 +75,13 @@ impl Router {
                 .await;
             }
             tried.push(node);
-            trace::note(Step::SendsOn(node));
+            trace::note(TraceEvent::SendsOn(node));
             let request = Request::Command(CommandRequest::Execute {
                 hops,
                 db: task.db,
                 quorum,
                 args: task.args.to_vec(),
-                until_ms: self.until(node, time_limit, task.until_ms),
+                until_ms: self.start_deadline_on_peer(node, time_limit, task.until_ms),
                 step: task.step_options(),
             });
             let sent = Instant::now();
@@ -96,30 +96,34 @@ impl Router {
                 ) => {
                     let unfold = |reply| {
                         if quorum.trace {
-                            trace::absorb(reply)
+                            trace::merge_peer_events(reply)
                         } else {
                             reply
                         }
                     };
-                    let finished = Finished::received(response, unfold).unwrap_or_else(misanswered);
-                    trace::note(Step::Answered(node));
+                    let finished =
+                        Finished::from_response(response, unfold).unwrap_or_else(misanswered);
+                    trace::note(TraceEvent::Answered(node));
                     // The coordinator did not run the command if it could not start it in time. Retry at the same node if a large
                     // operation in the region explains the delay.
                     let was_held_up = finished.outcome
                         == CommandOutcome::NotDone(Obstacle::TooLate)
                         && task.until_ms.is_none()
                         && !task.step_options().any_keys
-                        && self.progress.last(Some(region)) >= Some(sent);
+                        && self.progress.last_progress_at(Some(region)) >= Some(sent);
                     if !was_held_up || !task.allows_retry(true) {
                         return finished;
                     }
                     tried.pop();
                 }
                 Ok(Response::Long { shape, number }) => {
-                    return self.long_replies.long_at(node, shape, number).await;
+                    return self
+                        .long_replies
+                        .open_remote_reply(node, shape, number)
+                        .await;
                 }
                 Ok(Response::Named(replies)) => {
-                    return self.long_replies.named_at(node, replies).await;
+                    return self.long_replies.open_remote_pairs(node, replies).await;
                 }
                 // The node refused without any effect, so the next one may be tried.
                 Ok(Response::Refused(why)) => refused = Some(why),
@@ -151,8 +155,9 @@ impl Router {
         let (mut call, lent) = self.transfers.forward(node, region, &request);
         let is_gone = move || {
             let view = self.view.load();
-            let is_stalled = view.sickness(node) == Some(Reason::StalledDisk);
-            !view.is_live(node) || is_stalled && view.prefers_other(region.partition, node)
+            let is_stalled = view.active_fault(node) == Some(DemotionReason::StalledDisk);
+            !view.is_live(node)
+                || is_stalled && view.has_other_fit_coordinator(region.partition, node)
         };
         // The timeout is extended while a large operation makes progress in the command's region. If the command may use any
         // keys, progress in any region (`None`) counts.
@@ -177,7 +182,9 @@ impl Router {
             // command may be queued behind a large step. A timeout would lead to a new term, which would abort that step.
             let behind_a_step = || {
                 let view = self.view.load();
-                self.progress.later(None).filter(|_| view.is_live(node))
+                self.progress
+                    .extended_deadline(None)
+                    .filter(|_| view.is_live(node))
             };
             deadline = later
                 .filter(|later| *later > Instant::now())
@@ -194,11 +201,11 @@ impl Router {
         let untried = |node: &NodeId| !tried.contains(node);
         let first = view
             .coordinator(region.partition)
-            .map(|node| view.way_to(node))
+            .map(|node| view.next_hop(node))
             .filter(untried);
         first.or_else(|| {
             let stand_ins = view.ring.stand_ins_of(region).iter().copied();
-            view.succession(region)
+            view.coordinator_order(region)
                 .into_iter()
                 .chain(stand_ins.filter(|_| !self.is_strict(task)))
                 .find(|node| view.is_live(*node) && untried(node))
@@ -213,14 +220,14 @@ impl Router {
 
     /// Returns the latest time, on the clock of `node`, at which it may start a request: the earlier of `timeout` from now and
     /// the local uptime `until_ms`. Returns `None` if the peer has not reported its clock yet.
-    pub(super) fn until(
+    pub(super) fn start_deadline_on_peer(
         &self,
         node: NodeId,
         timeout: Duration,
         until_ms: Option<u64>,
     ) -> Option<u64> {
         let latest = self.env.uptime_ms() + timeout.as_millis() as u64;
-        self.uptimes.of(
+        self.uptimes.lower_bound_ms(
             node,
             until_ms.map_or(latest, |until_ms| until_ms.min(latest)),
         )
@@ -229,9 +236,9 @@ impl Router {
 
 /// Held while a node runs a command in a partition that it does not coordinate. Only coordinators report which keys change, so
 /// dropping it invalidates all keys in clients' caches.
-struct Unreported<'a>(&'a dyn ClientCaches);
+struct InvalidateCachesOnDrop<'a>(&'a dyn ClientCaches);
 
-impl Drop for Unreported<'_> {
+impl Drop for InvalidateCachesOnDrop<'_> {
     fn drop(&mut self) {
         self.0.invalidate_all();
     }

@@ -13,14 +13,14 @@ use crate::commands::CommandError;
 use crate::env::blocking;
 use crate::memory::HEADROOM;
 use crate::model::{Delta, Fault, KeySet};
-use crate::peer::response::{refuse, refused};
+use crate::peer::response::{failure_response, refuse};
 use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Request, Response};
 use crate::replication::Finished;
 use crate::replication::shared::large::TransferError;
-use crate::replication::shared::large::lines::LinePlace;
+use crate::replication::shared::large::lines::QueuePosition;
 
 /// A delta with this many rows counts as long-running, since applying it takes a millisecond or more.
-const MANY_ROWS: usize = 512;
+const LONG_DELTA_ROWS: usize = 512;
 
 /// Handles a peer's requests once their data has been fetched and earlier requests are done. The node implements it.
 pub(crate) trait RequestHandler: Send + Sync + 'static {
@@ -41,10 +41,10 @@ pub(crate) fn answer(
 ) -> PendingResponse {
     let router = handler.router();
     let transfers = &router.transfers;
-    let lines = &transfers.lines();
+    let lines = &transfers.change_queues();
     let keys = || request.keys().unwrap_or_else(KeySet::all);
     let waits = |region: &Region| {
-        request.delta().is_some_and(is_long) || transfers.are_keys_taken(*region, &keys)
+        request.delta().is_some_and(is_long) || transfers.are_keys_busy(*region, &keys)
     };
     let Some(region) = request.region().filter(waits) else {
         return handler.dispatch(from, request);
@@ -57,7 +57,7 @@ pub(crate) fn answer(
 }
 
 /// Fetches a large request, and answers it.
-pub(crate) fn answer_lent(
+pub(crate) fn fetch_and_answer(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     loan: Loan,
@@ -65,10 +65,10 @@ pub(crate) fn answer_lent(
     keys: Option<KeySet>,
 ) -> PendingResponse {
     let router = handler.router();
-    if !router.replica.knows(region) {
+    if !router.replica.is_valid_region(region) {
         return refuse(PeerRefusal::NoSuchRegion(region));
     }
-    let lines = &router.transfers.lines();
+    let lines = &router.transfers.change_queues();
     let place = keys.map(|keys| lines.enter_region(region, &keys));
     let (handler, is_delta) = (handler.clone(), place.is_some());
     let came_ms = router.env.uptime_ms();
@@ -83,7 +83,7 @@ pub(crate) fn answer_lent(
                 let finished = Finished::from(CommandError::from(fault));
                 return finished.into_response();
             }
-            Err(error) => return refused(error),
+            Err(error) => return failure_response(error),
         };
         let in_progress = router.progress.begin(region);
         let read = blocking(&*router.env, || Request::read(encoded)).await;
@@ -127,7 +127,7 @@ async fn answer_in_order(
     from: NodeId,
     request: Request,
     region: Region,
-    mut place: LinePlace,
+    mut place: QueuePosition,
 ) -> Response {
     // The task that reads the peer's connection polls this future once before spawning it. Yield, so that the work below does not
     // delay that task.
@@ -148,5 +148,5 @@ async fn answer_in_order(
 }
 
 pub(super) fn is_long(delta: &Delta) -> bool {
-    delta.rows.len() >= MANY_ROWS
+    delta.rows.len() >= LONG_DELTA_ROWS
 }

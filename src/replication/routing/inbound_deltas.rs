@@ -16,22 +16,24 @@ use crate::causality::text::LargeText;
 use crate::causality::{Dot, RowChange, Text};
 use crate::metrics;
 use crate::model::{Delta, Fault, KeySet};
-use crate::peer::response::{now, refuse, refused};
+use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{PeerRefusal, PendingResponse, Request};
 use crate::replication::repair::sync::SyncError;
 use crate::replication::shared::large::Transfers;
 
-/// To preserve order, a delayed delta waits in a queue for each of its rows. Only its first `ROWS_IN_LINE` rows, and any others
+/// To preserve order, a delayed delta waits in a queue for each of its rows. Only its first `MAX_QUEUED_ROWS` rows, and any others
 /// with large values, are queued in this way.
-const ROWS_IN_LINE: usize = 256;
+const MAX_QUEUED_ROWS: usize = 256;
 
 /// Returns whether a delta can be applied at once: it is small, and no large operation holds or is queued on its rows.
 pub(crate) fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bool {
     let rows = delta.rows.iter().map(|(row, _)| row);
     delta.large_texts().next().is_none()
         && !is_long(delta)
-        && !transfers.are_keys_taken(delta.region, &|| delta.keys())
-        && !transfers.lines().is_any_taken(delta.region, rows)
+        && !transfers.are_keys_busy(delta.region, &|| delta.keys())
+        && !transfers
+            .change_queues()
+            .is_any_row_queued(delta.region, rows)
 }
 
 /// Applies a delta from a peer ([`DeltaRequest::Apply`](crate::peer::DeltaRequest::Apply) or
@@ -45,18 +47,18 @@ pub(crate) fn receive(
         return refuse(PeerRefusal::NoDelta);
     };
     let router = handler.router();
-    let (region, lines) = (delta.region, &router.transfers.lines());
-    if !router.replica.knows(region) {
+    let (region, lines) = (delta.region, &router.transfers.change_queues());
+    if !router.replica.is_valid_region(region) {
         return refuse(PeerRefusal::NoSuchRegion(region));
     }
     let is_lent = |piece: &Text| matches!(piece.large(), Some(LargeText::Lent(_)));
     let has_loan = |(.., text): (_, _, &Text)| text.pieces().any(is_lent);
-    let rows = delta.rows.iter().take(ROWS_IN_LINE).map(|(row, _)| row);
+    let rows = delta.rows.iter().take(MAX_QUEUED_ROWS).map(|(row, _)| row);
     let rows = rows.chain(delta.large_texts().map(|(row, ..)| row));
-    if !delta.large_texts().any(has_loan) && !lines.is_any_taken(region, rows.clone()) {
+    if !delta.large_texts().any(has_loan) && !lines.is_any_row_queued(region, rows.clone()) {
         match handler.apply(from, &request) {
             Err(Fault::NoBase(_)) => {}
-            taken => return taken.unwrap_or_else(|fault| now(refused(fault))),
+            taken => return taken.unwrap_or_else(|fault| respond_now(failure_response(fault))),
         }
     }
     if lines.is_full() {
@@ -70,7 +72,7 @@ pub(crate) fn receive(
         drop(place);
         match taken {
             Ok(answer) => answer.await,
-            Err(error) => refused(error),
+            Err(error) => failure_response(error),
         }
     }
     .boxed()
@@ -122,13 +124,16 @@ async fn fetch_patched(
         .fetch_texts((from, region), &mut delta, false)
         .await?;
     router.replica.apply(&delta, env.now_ms(), false)?;
-    if patches.iter().all(|dot| router.replica.has(region, *dot)) {
+    if patches
+        .iter()
+        .all(|dot| router.replica.has_seen_dot(region, *dot))
+    {
         return Ok(());
     }
     // Some versions that arrived as patches are still missing here. Ask the sender whether they have been superseded. Ignore any
     // newer versions in its response, since queued deltas will deliver them.
     let mut later = router.syncs.ask_row(from, region, row, patches).await?;
-    transfers.decline(from, &mut later);
+    transfers.decline_loans(from, &mut later);
     let superseded = later.rows.pop().map(|(_, change)| change.superseded);
     let gone = RowChange {
         superseded: superseded.unwrap_or_default(),

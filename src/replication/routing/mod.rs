@@ -37,7 +37,7 @@ use super::shared::large::Transfers;
 use super::shared::large::long_replies::LongReplies;
 use super::shared::lost_copies::LostCopies;
 use super::shared::peer_latency::PeerLatencies;
-use super::shared::watched::Watched;
+use super::shared::watched::KeyWatcher;
 use super::step::StepEngine;
 use super::step::scanner::KeyScanner;
 use super::unfenced::UnfencedWriter;
@@ -102,7 +102,7 @@ impl Router {
         let load = Budget::for_queue(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY);
         let behind = Budget::for_queue(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND);
         let lost_copies = Arc::default();
-        let watched = Watched::new(&core);
+        let watched = KeyWatcher::new(&core);
         let evaluator = Evaluator::new(&core, &hooks, &watched);
         let Hooks {
             publisher,

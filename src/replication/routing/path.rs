@@ -14,7 +14,7 @@ use crate::commands::{Call, CommandError};
 use crate::metrics;
 use crate::model::KeySet;
 use crate::model::intent::KeyId;
-use crate::replication::shared::core::Onwards;
+use crate::replication::shared::core::NextHop;
 use crate::replication::shared::quorum::check_quorum;
 use crate::replication::shared::write_error::WriteError;
 use crate::replication::step::locks::KeyIds;
@@ -80,11 +80,11 @@ impl Router {
         );
         let is_gated = || !is_read && self.gate.is_closed();
         let shortfall = || (!is_read).then(|| self.path_without_quorum(view, home, task))?;
-        if leftovers::hold_up(&self.steps, view, task) {
+        if leftovers::must_wait(&self.steps, view, task) {
             return Path::Wait(Delay::Leftovers);
         }
         if is_single && options.attempt.is_some() {
-            return refuse(resend::other_term(None));
+            return refuse(resend::wrong_term_error(None));
         }
         if options.any_keys && (is_single || task.hops == 0 && !task.is_batch()) {
             match self.named_regions(task) {
@@ -98,18 +98,18 @@ impl Router {
                 Ok(_) => {}
             }
         }
-        match self.onwards_in(view, home, task) {
-            Onwards::Here => {}
-            Onwards::Elsewhere => return Path::Forward,
-            Onwards::Nowhere(why) => return refuse(Finished::not_done(why)),
+        match self.next_hop_in(view, home, task) {
+            NextHop::Here => {}
+            NextHop::Elsewhere => return Path::Forward,
+            NextHop::Nowhere(why) => return refuse(Finished::not_done(why)),
         }
 
-        if self.running_scripts.holding(home).is_some()
-            || self.replica.long_work().holds(home, || task.key_set())
+        if self.running_scripts.slow_script_holding(home).is_some()
+            || self.replica.long_work().holds_keys(home, || task.key_set())
         {
             return Path::Wait(Delay::Regions([home].into()));
         }
-        if task.needs_preparing(&self.replica) {
+        if task.needs_blobs(&self.replica) {
             return Path::Wait(Delay::Blobs);
         }
         if is_single {
@@ -126,7 +126,7 @@ impl Router {
         // An owner whose data is damaged passes reads on to another owner. A takeover there would depose the coordinator.
         let is_detour = is_read && task.hops > MAX_HOPS;
         if !options.any_keys
-            && (is_detour || entry::is_weak(self, view, home, task.quorum, is_read))
+            && (is_detour || entry::has_weak_quorums(self, view, home, task.quorum, is_read))
         {
             return Path::Coordinate(LocalPath::Unfenced);
         }
@@ -138,11 +138,11 @@ impl Router {
             return Path::Coordinate(LocalPath::Takeover);
         };
         if options.attempt.is_some_and(|attempt| attempt.term != term) {
-            return refuse(resend::other_term(Some(term)));
+            return refuse(resend::wrong_term_error(Some(term)));
         }
         let (locks, keys) = (self.steps.locks(), || entry::key_ids(task));
-        if task.quorum.strict == Some(true) && locks.was_released(&keys()) {
-            return refuse(Finished::not_done(entry::LOCKED));
+        if task.quorum.strict == Some(true) && locks.was_released_in_doubt(&keys()) {
+            return refuse(Finished::not_done(entry::KEYS_LOCKED_ERROR));
         }
         if let Handler::Read(read) = handler
             && !options.any_keys
@@ -234,11 +234,11 @@ impl Router {
     ) -> bool {
         let (keys, long_work) = (LazyCell::new(keys), self.replica.long_work());
         self.running_scripts
-            .holding_one_of(|held| regions.contains(&held))
+            .busy_script_holding(|held| regions.contains(&held))
             .is_some()
             || regions
                 .iter()
-                .any(|region| long_work.holds(*region, || KeySet::clone(&keys)))
+                .any(|region| long_work.holds_keys(*region, || KeySet::clone(&keys)))
     }
 }
 
@@ -246,11 +246,15 @@ impl Router {
 /// slots, and a node of 0.3.0 cannot list one in a step.
 fn must_run_here(view: &ClusterView, task: &Task) -> bool {
     task.step.as_ref().is_some_and(|it| it.runs_here)
-        || task.uses_all_keys() && (task.step_options().one_database || !view.all_can(LISTINGS))
+        || task.uses_all_keys() && (task.step_options().one_database || !view.all_support(LISTINGS))
 }
 
 /// Returns whether a majority of the current owners can confirm this node's term. A read needs no pending owners.
 fn can_confirm_term(view: &ClusterView, region: Region) -> bool {
     let owners = view.ring.owners_of(region);
-    owners.iter().filter(|it| view.counts(**it)).count() > owners.len() / 2
+    owners
+        .iter()
+        .filter(|it| view.counts_in_quorum(**it))
+        .count()
+        > owners.len() / 2
 }

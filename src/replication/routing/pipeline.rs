@@ -57,7 +57,7 @@ type Results = Vec<(usize, Finished)>;
 
 impl Pipeline {
     /// Returns whether a command can wait in a pipeline: it reads or writes the keys that it names, and does not block.
-    pub fn takes(call: &Call) -> bool {
+    pub fn accepts(call: &Call) -> bool {
         let Call { spec, args } = *call;
         matches!(spec.run, Handler::Read(_) | Handler::Write(_))
             && spec.allows(args.len())
@@ -75,7 +75,7 @@ impl Pipeline {
         self.has_writes
     }
 
-    /// Adds a command that the pipeline [takes](Pipeline::takes). If no command precedes it and it finishes at once, as a read
+    /// Adds a command that the pipeline [takes](Pipeline::accepts). If no command precedes it and it finishes at once, as a read
     /// under a lease does, returns its result instead.
     #[inline]
     pub fn add(&mut self, router: &Arc<Router>, task: Task) -> Option<Finished> {
@@ -155,7 +155,8 @@ impl Command {
         let suits = |region: &Region| {
             let owners = view.ring.owner_count(*region);
             // A small quorum is chosen so as not to wait for other nodes. At its coordinator, such a command needs no batch.
-            let is_weak = || entry::is_weak(router, view, *region, task.quorum, !self.writes());
+            let is_weak =
+                || entry::has_weak_quorums(router, view, *region, task.quorum, !self.writes());
             view.has_majority(*region)
                 && router.quorums.read(task, owners).replicas <= owners / 2 + 1
                 && !(node == Some(view.me) && is_weak())
@@ -232,7 +233,7 @@ fn batch_length(router: &Router, lane: &[&Command], most: usize) -> usize {
 /// Runs several commands as one step. Returns no results if the step had no effect and a shorter one may succeed.
 async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<Finished> {
     let (first, began) = (commands[0], Instant::now());
-    let mut batch = transaction::batch(
+    let mut batch = transaction::batch_task(
         &first.task,
         commands.iter().any(|it| it.writes()),
         commands.iter().map(|it| &it.task.args),
@@ -263,7 +264,7 @@ async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<Finished>
         if reply.is_error() || !command.writes() {
             return reply.into();
         }
-        Finished::done(reply, finished.wrote.within(&command.regions))
+        Finished::done(reply, finished.wrote.in_regions(&command.regions))
     };
     commands.iter().zip(replies).map(result_of).collect()
 }

@@ -21,7 +21,7 @@ use crate::replication::shared::transaction;
 use crate::resp::Reply;
 
 /// How many random keys are tried per partition, to find one for each coordinator.
-const TRIES: usize = 16;
+const KEY_TRIES_PER_PARTITION: usize = 16;
 
 /// The latest probe of each coordinator.
 #[derive(Default)]
@@ -66,7 +66,8 @@ impl Router {
     pub(crate) fn failed_probes(&self) -> BTreeMap<NodeId, String> {
         // A large command may hold up a probe, as it would on Redis.
         let is_overdue = |began: Instant| {
-            began.elapsed() >= PROBE.of(self.timeout) && self.progress.later(None).is_none()
+            began.elapsed() >= PROBE.of(self.timeout)
+                && self.progress.extended_deadline(None).is_none()
         };
         let failure = |probe: &Probe| match &probe.last {
             _ if probe.began.is_some_and(is_overdue) => Some("it does not answer".to_owned()),
@@ -91,7 +92,7 @@ impl Router {
             .latest
             .lock()
             .retain(|node, _| keys.contains_key(node));
-        for _ in 0..TRIES * usize::from(partitions.count()) {
+        for _ in 0..KEY_TRIES_PER_PARTITION * usize::from(partitions.count()) {
             if keys.values().all(|key| !key.is_empty()) {
                 break;
             }
@@ -121,7 +122,7 @@ impl Router {
                 seen: Bytes::new(),
                 in_use: Arc::default(),
             };
-            let task = transaction::task(Db(0), Quorum::PLAIN, &[watched], std::iter::empty());
+            let task = transaction::exec_task(Db(0), Quorum::PLAIN, &[watched], std::iter::empty());
             let finished = this.finish(this.start(task)).await;
             let error = match (finished.outcome, finished.reply) {
                 // Neither a running script nor a shortage of memory is a reason to send clients elsewhere.

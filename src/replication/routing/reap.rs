@@ -25,22 +25,23 @@ use crate::commands::{events, resolve};
 use crate::env::blocking;
 use crate::model::{Draft, Fault, RowKey};
 use crate::peer::{Request, Response, SyncRequest};
-use crate::replica::Expired;
-use crate::replication::read::Asking;
-use crate::replication::shared::effects::Noted;
-use crate::replication::shared::lost_copies::{Healing, LostCopies};
-use crate::replication::shared::quorum::{Nodes, to_meet_all};
+use crate::replica::ExpiredKey;
+use crate::replication::read::QuorumReadPlan;
+use crate::replication::shared::effects::PendingEffects;
+use crate::replication::shared::lost_copies::{HandoffCertainty, LostCopies};
+use crate::replication::shared::quorum::{Nodes, owners_to_meet_write_quorums};
 use crate::replication::step::{entry, leftovers, takeover};
 use crate::replication::{CoordinatorCore, Task, arguments};
 
 /// The minimum and maximum number of keys deleted per region and pass. The batch grows by one key per millisecond of backlog, to
 /// keep up with many pipelining writers.
-const BATCH: (usize, usize) = (200, 2_000);
+const MIN_BATCH_KEYS: usize = 200;
+const MAX_BATCH_KEYS: usize = 2_000;
 /// The number of regions processed concurrently. Most of the time is spent waiting for peers.
-const SIDE_BY_SIDE: usize = 8;
+const MAX_CONCURRENT_REGIONS: usize = 8;
 
 /// The regions that each node holds as a stand-in. Nodes that did not respond are omitted.
-type Strays = BTreeMap<NodeId, BTreeSet<Region>>;
+type StandInRegions = BTreeMap<NodeId, BTreeSet<Region>>;
 
 /// Deletes expired keys in the regions that this node coordinates.
 #[derive(Clone, Copy)]
@@ -69,7 +70,7 @@ impl Reaper<'_> {
 
     /// Checks that handoff is complete for the regions that this node coordinates, by asking all members whether they still hold
     /// rows of them as stand-ins.
-    async fn confirm_healing(self, view: &ClusterView) {
+    async fn confirm_handoff(self, view: &ClusterView) {
         let own = view
             .ring
             .partitions()
@@ -84,25 +85,25 @@ impl Reaper<'_> {
             })
             .filter(|region| !self.core.quorums.is_strict(region.db))
             .collect();
-        let strays = self.strays(view, &regions).await;
+        let strays = self.fetch_stand_in_regions(view, &regions).await;
         let has_none = |node: &NodeId| {
-            let is_own = |region: &Region| view.holders(*region).contains(node);
+            let is_own = |region: &Region| view.joint_owners(*region).contains(node);
             strays.get(node).map_or_else(
                 || regions.iter().all(is_own),
                 |held| held.iter().all(is_own),
             )
         };
         if view.nodes.keys().all(has_none) {
-            self.lost_copies.confirm_healing();
+            self.lost_copies.confirm_handoff();
         } else {
-            self.lost_copies.doubt();
+            self.lost_copies.mark_handoff_incomplete();
         }
     }
 
     /// Deletes expired keys by running the cheap read `TYPE` on each: a step deletes any expired key that it reads. Returns
     /// whether all succeeded.
-    async fn reap_by_steps(self, db: Db, expired: &[Expired]) -> bool {
-        let reads = expired.iter().map(|Expired { key, .. }| async move {
+    async fn reap_by_steps(self, db: Db, expired: &[ExpiredKey]) -> bool {
+        let reads = expired.iter().map(|ExpiredKey { key, .. }| async move {
             let args = arguments([Bytes::from_static(b"TYPE"), key.clone()]);
             let task = Task::new(resolve(&args).ok()?, args, db, Quorum::PLAIN);
             Some(self.router.finish(self.router.start(task)).await)
@@ -115,8 +116,10 @@ impl Reaper<'_> {
     /// nodes. Returns whether more may be left.
     pub(crate) async fn reap(self, skew: Duration) -> bool {
         let view = self.core.view.load_full();
-        if !view.is_sole_everywhere() && self.lost_copies.healing() == Healing::Likely {
-            self.confirm_healing(&view).await;
+        if !view.is_sole_everywhere()
+            && self.lost_copies.handoff_certainty() == HandoffCertainty::Likely
+        {
+            self.confirm_handoff(&view).await;
         }
         // Delay the deletion by the clock skew plus the peer timeout. A node whose clock is behind may still have extended the
         // key's TTL, and that write needs time to arrive.
@@ -131,7 +134,7 @@ impl Reaper<'_> {
             .now_ms()
             .saturating_sub(late.as_millis() as u64);
         let is_due = |region: &Region| {
-            let first = self.core.replica.tally(*region).next_deadline;
+            let first = self.core.replica.key_counts(*region).next_deadline;
             first != 0 && first <= now && view.coordinator(region.partition) == Some(view.me)
         };
         let due = self
@@ -141,17 +144,17 @@ impl Reaper<'_> {
             .filter(is_due)
             .filter(|region| self.router.terms.is_authoritative_in(*region));
         let due: Vec<Region> = due
-            .filter(|region| self.may_know_all(&view, *region))
+            .filter(|region| self.live_nodes_hold_all_writes(&view, *region))
             .collect();
         if due.is_empty() {
             return false;
         }
-        let strays = self.strays(&view, &due).await;
+        let strays = self.fetch_stand_in_regions(&view, &due).await;
         if strays
             .iter()
-            .any(|(node, held)| held.iter().any(|at| !view.holders(*at).contains(node)))
+            .any(|(node, held)| held.iter().any(|at| !view.joint_owners(*at).contains(node)))
         {
-            self.lost_copies.postpone_healing();
+            self.lost_copies.restart_handoff_wait();
         }
         let reaped = due.into_iter().map(|region| {
             let view = &view;
@@ -164,7 +167,7 @@ impl Reaper<'_> {
             }
         });
         stream::iter(reaped)
-            .buffer_unordered(SIDE_BY_SIDE)
+            .buffer_unordered(MAX_CONCURRENT_REGIONS)
             .collect::<Vec<bool>>()
             .await
             .contains(&true)
@@ -175,42 +178,44 @@ impl Reaper<'_> {
         view: &ClusterView,
         region: Region,
         now: u64,
-        strays: &Strays,
+        strays: &StandInRegions,
     ) -> Result<bool, Fault> {
         // Delete no expired keys until the intents of earlier terms are resolved. An unapplied intent may extend a key's TTL, and
         // querying the owners' rows would not reveal that.
         let fence = match (!view.is_sole_everywhere())
-            .then(|| takeover::term_or_begin(self.router.steps(), region))
+            .then(|| takeover::term_or_start_takeover(self.router.steps(), region))
         {
             Some(None) => return Ok(false),
-            None if leftovers::are_in(&self.router.steps, view, region) => return Ok(false),
+            None if leftovers::may_change_region(&self.router.steps, view, region) => {
+                return Ok(false);
+            }
             term => term.flatten().map(|term| (region, term)),
         };
-        let behind = now.saturating_sub(self.core.replica.tally(region).next_deadline);
-        let batch = BATCH.0 + behind.min((BATCH.1 - BATCH.0) as u64) as usize;
+        let behind = now.saturating_sub(self.core.replica.key_counts(region).next_deadline);
+        let batch = MIN_BATCH_KEYS + behind.min((MAX_BATCH_KEYS - MIN_BATCH_KEYS) as u64) as usize;
         let replica = self.core.replica.clone();
         let expired = blocking(&*self.core.env, move || {
-            replica.reclaimer().expired(region, now, batch)
+            replica.reclaimer().expired_keys(region, now, batch)
         })
         .await;
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
         let found: usize = expired.iter().map(|it| it.fields.len().max(1)).sum();
         if !self.merge_expired(view, region, &expired, strays).await?
-            || !takeover::confirm(&self.router.steps, fence.as_slice()).await
-            || self.lost_copies.decides_expiry(self.router, region)
+            || !takeover::confirm_terms(&self.router.steps, fence.as_slice()).await
+            || self.lost_copies.may_delete_expired(self.router, region)
                 && !self.reap_by_steps(region.db, &expired).await
         {
             return Ok(false);
         }
-        for Expired { key, fields } in expired {
+        for ExpiredKey { key, fields } in expired {
             let Some(_guard) = entry::try_lock(&self.router.steps, region.db, &key) else {
                 continue;
             };
             self.reap_key(region, now, |draft| {
-                draft.reap(&key, |field| fields.contains(field))
+                draft.delete_expired(&key, |field| fields.contains(field))
             })?;
         }
-        Ok(found >= BATCH.0)
+        Ok(found >= MIN_BATCH_KEYS)
     }
 
     /// Merges the peers' versions of keys that have expired here. Returns whether this node now
@@ -219,16 +224,16 @@ impl Reaper<'_> {
         self,
         view: &ClusterView,
         region: Region,
-        expired: &[Expired],
-        strays: &Strays,
+        expired: &[ExpiredKey],
+        strays: &StandInRegions,
     ) -> Result<bool, Fault> {
-        let mut others = view.live_holders(region);
+        let mut others = view.live_joint_peers(region);
         let held = strays.iter().filter(|(_, held)| held.contains(&region));
         others.extend(held.map(|(node, _)| *node));
         if expired.is_empty() || others.is_empty() {
-            return Ok(self.knows_all(view, region, &others, strays));
+            return Ok(self.responders_hold_all_writes(view, region, &others, strays));
         }
-        let rows = expired.iter().flat_map(|Expired { key, fields }| {
+        let rows = expired.iter().flat_map(|ExpiredKey { key, fields }| {
             let head = RowKey::head(region.db, key);
             let fields = fields
                 .iter()
@@ -236,7 +241,7 @@ impl Reaper<'_> {
             fields.chain([head.clone()]).collect::<Vec<Bytes>>()
         });
         let rows: Vec<Bytes> = rows.collect();
-        let asking = Asking {
+        let asking = QuorumReadPlan {
             others: others.len(),
             candidates: others,
             timeout: self.core.timeout,
@@ -246,30 +251,30 @@ impl Reaper<'_> {
             .reader
             .merge_from_peers(region, &rows, &asking)
             .await?;
-        Ok(self.knows_all(view, region, &responders, strays))
+        Ok(self.responders_hold_all_writes(view, region, &responders, strays))
     }
 
     /// Returns whether the live nodes together are certain to hold every acknowledged write of the region.
-    fn may_know_all(self, view: &ClusterView, region: Region) -> bool {
+    fn live_nodes_hold_all_writes(self, view: &ClusterView, region: Region) -> bool {
         let live: Nodes = view
             .nodes
             .keys()
             .copied()
             .filter(|node| view.is_live(*node))
             .collect();
-        self.knows_all(view, region, &live, &Strays::new())
+        self.responders_hold_all_writes(view, region, &live, &StandInRegions::new())
     }
 
     /// Returns whether `responders` and this node together hold every acknowledged write of a region. With strict quorums, that
     /// takes N − W + 1 owners. Otherwise any W nodes may have acknowledged a write, so fewer than W nodes may be missing.
-    fn knows_all(
+    fn responders_hold_all_writes(
         self,
         view: &ClusterView,
         region: Region,
         responders: &[NodeId],
-        strays: &Strays,
+        strays: &StandInRegions,
     ) -> bool {
-        let write = usize::from(self.core.quorums.write_of(region.db)).max(1);
+        let write = usize::from(self.core.quorums.configured_w(region.db)).max(1);
         let has_responded = |node: &NodeId| {
             if *node == view.me {
                 !self.core.replica.identity().is_amnesiac()
@@ -283,10 +288,11 @@ impl Reaper<'_> {
             let is_met =
                 |owners: &[NodeId]| owners.iter().filter(|node| has_responded(node)).count();
             return owner_sets.all(|owners| {
-                owners.is_empty() || is_met(owners) >= to_meet_all(owners.len(), write)
+                owners.is_empty()
+                    || is_met(owners) >= owners_to_meet_write_quorums(owners.len(), write)
             });
         }
-        let holders = view.holders(region);
+        let holders = view.joint_owners(region);
         let has_nothing = |node: &NodeId| {
             !holders.contains(node) && strays.get(node).is_some_and(|held| !held.contains(&region))
         };
@@ -294,7 +300,7 @@ impl Reaper<'_> {
         // layout.
         let removed = view
             .ring
-            .preference(region.partition)
+            .preference_list(region.partition)
             .iter()
             .filter(|node| !view.nodes.contains_key(node));
         let mut unanswered: BTreeSet<NodeId> = view
@@ -308,15 +314,19 @@ impl Reaper<'_> {
             // Also count restarted nodes as missing, since they may have lost their disks. A restarted owner is exempt if no
             // stand-in is missing, because it has then recovered its data.
             let lacks_stand_in = unanswered.iter().any(|node| !holders.contains(node));
-            let restarted = self.lost_copies.restarted(view).into_iter();
+            let restarted = self.lost_copies.restarted_members(view).into_iter();
             unanswered.extend(restarted.filter(|node| lacks_stand_in || !holders.contains(node)));
-            unanswered.extend(self.lost_copies.removed(view));
+            unanswered.extend(self.lost_copies.removed_members(view));
         }
         unanswered.len() < write.min(view.ring.owner_count(region).max(1))
     }
 
     /// Asks the live non-owners which of these regions they hold as stand-ins.
-    async fn strays(self, view: &ClusterView, regions: &[Region]) -> Strays {
+    async fn fetch_stand_in_regions(
+        self,
+        view: &ClusterView,
+        regions: &[Region],
+    ) -> StandInRegions {
         let loose = || {
             regions
                 .iter()
@@ -328,7 +338,7 @@ impl Reaper<'_> {
             .copied()
             .filter(|node| *node != view.me && view.is_live(*node))
             .filter_map(|node| {
-                let foreign = loose().filter(|region| !view.holders(**region).contains(&node));
+                let foreign = loose().filter(|region| !view.joint_owners(**region).contains(&node));
                 let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
                 (!foreign.is_empty()).then_some(async move {
                     let request = Request::Sync(SyncRequest::Roots(foreign.into_iter().collect()));
@@ -351,13 +361,13 @@ impl Reaper<'_> {
         reap: impl FnOnce(&mut Draft) -> Result<bool, Fault>,
     ) -> Result<(), Fault> {
         let has_events = self.router.publisher.classes().any();
-        let mut noted = Noted::default();
+        let mut noted = PendingEffects::default();
         let reap = |draft: &mut Draft| {
             if has_events {
-                draft.editor().save();
+                draft.editor().set_savepoint();
             }
             reap(draft)?;
-            noted.expired = draft.outlived();
+            noted.expired = draft.count_written_expired_keys();
             noted.events = events::of_reaping(draft);
             Ok::<(), Fault>(())
         };
@@ -367,7 +377,7 @@ impl Reaper<'_> {
             reap,
             Some(|delta, _| self.router.replicator.replicate(delta)),
         )?;
-        self.router.publisher.publish_noted(noted);
+        self.router.publisher.publish_effects(noted);
         Ok(())
     }
 }

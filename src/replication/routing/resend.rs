@@ -20,7 +20,7 @@ use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use crate::commands::core::spec::{Flags, Handler};
 use crate::metrics;
 use crate::peer::Attempt;
-use crate::replication::step::resend::{agree_on_term, recall};
+use crate::replication::step::resend::{agree_on_term, recover_outcome};
 use crate::replication::step::runner::LockDeadline;
 use crate::replication::step::{across, entry};
 use crate::replication::{Finished, Task};
@@ -28,7 +28,7 @@ use crate::resp::Reply;
 
 /// The maximum size of a forwarded command that can be retried after a failover without being applied twice. Larger commands are
 /// excluded because the protocol transfers a command a second time whenever the sender's term is outdated.
-const COMMAND_BYTES: usize = 8 << 20;
+const MAX_RESENDABLE_BYTES: usize = 8 << 20;
 
 /// Forwards a client's command, and resends it as long as it is certain to have had no effect.
 pub(crate) async fn forward(router: &Arc<Router>, region: Region, task: &mut Task) -> Finished {
@@ -53,14 +53,14 @@ pub(crate) async fn forward(router: &Arc<Router>, region: Region, task: &mut Tas
         let (view, sent) = (router.view.load_full(), Instant::now());
         let began = *began.get_or_insert(sent);
         is_fenced = is_fenced && is_fenced_write(router, &view, region, task);
-        let attempt = (is_fenced && can_be_recalled(&view, task)).then(|| Attempt {
-            number: router.steps.next_number(),
+        let attempt = (is_fenced && is_outcome_recoverable(&view, task)).then(|| Attempt {
+            number: router.steps.next_id(),
             term: router.replica.terms().latest(region.partition).max(learned),
         });
         if attempt != task.step_options().attempt {
             task.step_mut().options.attempt = attempt;
         }
-        let finished = router.send(region, task, None).await;
+        let finished = router.send_to_coordinator(region, task, None).await;
         has_failed |= matches!(
             finished.outcome,
             SILENT | CommandOutcome::NotDone(Obstacle::TooLate)
@@ -80,9 +80,9 @@ pub(crate) async fn forward(router: &Arc<Router>, region: Region, task: &mut Tas
             },
             (CommandOutcome::NotDone(Obstacle::TooLate), _) => was_late = true,
             (SILENT, Some(attempt)) => {
-                match Box::pin(recall(&router.steps, &view, region, attempt, sent)).await {
+                match Box::pin(recover_outcome(&router.steps, &view, region, attempt, sent)).await {
                     Some(Some((dots, reply)))
-                        if promises_only_its_commit(router, &view, region, task) =>
+                        if is_commit_enough_to_ack(router, &view, region, task) =>
                     {
                         // The connection's later commands are as late as a resent one would be.
                         task.allows_retry(true);
@@ -95,14 +95,14 @@ pub(crate) async fn forward(router: &Arc<Router>, region: Region, task: &mut Tas
                     recalled => {
                         metrics::UNKNOWN_OUTCOMES.increment();
                         if recalled.is_none() {
-                            Box::pin(outlast(router, task, sent)).await;
+                            Box::pin(await_start_deadline(router, task, sent)).await;
                         }
                         return finished;
                     }
                 }
             }
             (SILENT, None) if is_fenced => {
-                Box::pin(outlast(router, task, sent)).await;
+                Box::pin(await_start_deadline(router, task, sent)).await;
                 return finished;
             }
             _ => return finished,
@@ -113,7 +113,7 @@ pub(crate) async fn forward(router: &Arc<Router>, region: Region, task: &mut Tas
             if !deadline.allows_retry(&router.core) {
                 break;
             }
-            Box::pin(router.terms.step_back(tried)).await;
+            Box::pin(router.terms.back_off(tried)).await;
         }
     }
     Finished::not_done("the coordinator of these keys could not run the command in time")
@@ -129,14 +129,14 @@ fn has_majority_without_coordinator(
     let (view, former) = (router.view.load(), then.coordinator(region.partition));
     let is_well = |node| {
         let standing = view.nodes.get(&node);
-        Some(node) != former && standing.is_some_and(|it| it.live && it.health == Health::WELL)
+        Some(node) != former && standing.is_some_and(|it| it.live && it.health == Health::HEALTHY)
     };
     let partitions = router.replica.partitions();
     let mut regions = entry::key_ids(task)
         .into_iter()
         .map(|it| it.region(partitions));
-    view.has_demotions()
-        && promises_only_its_commit(router, &view, region, task)
+    view.all_support_demotions()
+        && is_commit_enough_to_ack(router, &view, region, task)
         && view.is_majority(region, is_well)
         && regions.all(|it| view.has_majority(it))
 }
@@ -158,16 +158,17 @@ fn runs_here(router: &Router, home: Region, task: &Task, was_late: bool) -> bool
 fn is_fenced_write(router: &Router, view: &ClusterView, region: Region, task: &Task) -> bool {
     matches!(task.spec.in_step(), Handler::Write(_))
         && !view.is_sole_everywhere()
-        && !entry::is_weak(&router.core, view, region, task.quorum, false)
+        && !entry::has_weak_quorums(&router.core, view, region, task.quorum, false)
 }
 
-fn can_be_recalled(view: &ClusterView, task: &Task) -> bool {
-    view.is_member(view.me) && task.args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES
+fn is_outcome_recoverable(view: &ClusterView, task: &Task) -> bool {
+    view.is_member(view.me)
+        && task.args.iter().map(Bytes::len).sum::<usize>() <= MAX_RESENDABLE_BYTES
 }
 
 /// Returns whether knowing that a write has committed is enough to acknowledge it. It is not if W exceeds a majority of the
 /// owners, or if the client asked for a quorum report (`REPORT`).
-fn promises_only_its_commit(
+fn is_commit_enough_to_ack(
     router: &Router,
     view: &ClusterView,
     region: Region,
@@ -178,6 +179,6 @@ fn promises_only_its_commit(
 }
 
 /// Waits until a forwarded write's start deadline has passed, so that it cannot start after its client gets `UNKNOWN`.
-async fn outlast(router: &Router, task: &Task, sent: Instant) {
+async fn await_start_deadline(router: &Router, task: &Task, sent: Instant) {
     sleep_until(sent + router.timeout + router.timeout_for(&task.args) + STEP_POLL).await;
 }

@@ -11,28 +11,31 @@ use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::spec::Handler;
 use crate::memory::HEADROOM;
 use crate::model::{Fault, KeySet};
-use crate::replica::{Demand, StepScope};
-use crate::replication::shared::effects::{Attribution, Noted};
-use crate::replication::shared::hooks::FedKeys;
+use crate::replica::{AccessRequest, StepScope};
+use crate::replication::shared::effects::{Attribution, PendingEffects};
+use crate::replication::shared::hooks::ReadyKeys;
 use crate::replication::shared::script_call;
-use crate::replication::shared::trace::{self, Step};
+use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::{Finished, Started, Task};
 
 /// The maximum number of keys to prefetch. More rows would be evicted from the CPU cache before use.
-const MOST_PREFETCHED: usize = 256;
+const MAX_PREFETCHED_KEYS: usize = 256;
 
 /// Starts a task that names keys in `regions`.
 pub(super) fn start(router: &Arc<Router>, regions: BTreeSet<Region>, task: Task) -> Started {
     let now = router.env.now_ms();
     // Record key accesses for eviction. Scripts record their own as they run.
-    for (db, call) in task.calls().filter(|(_, call)| !script_call::is(call.spec)) {
-        router.note_use(db, &call, now);
+    for (db, call) in task
+        .calls()
+        .filter(|(_, call)| !script_call::is_eval(call.spec))
+    {
+        router.record_key_access(db, &call, now);
     }
     if task.is_command() {
         router
             .replica
             .reader()
-            .prefetch(task.db, task.call().keys().take(MOST_PREFETCHED));
+            .prefetch(task.db, task.call().keys().take(MAX_PREFETCHED_KEYS));
     }
     let had_failed = router.replica.committer().has_failed();
     let ran = {
@@ -41,9 +44,9 @@ pub(super) fn start(router: &Arc<Router>, regions: BTreeSet<Region>, task: Task)
             db: task.db,
             databases: task.reachable_databases(router),
             regions,
-            demand: Demand {
+            demand: AccessRequest {
                 keys: &|| KeySet::clone(&keys),
-                length: task.length(&router.replica),
+                length: task.predicted_length(&router.replica),
                 may_refuse: true,
             },
             now: &|| router.env.now_ms(),
@@ -51,28 +54,30 @@ pub(super) fn start(router: &Arc<Router>, regions: BTreeSet<Region>, task: Task)
         run_step(router, &task, scope)
     };
     match ran {
-        Err(error) if key_by_key::may_help(&task, error.outcome()) => router.start_key_by_key(task),
+        Err(error) if key_by_key::may_succeed_in_pieces(&task, error.outcome()) => {
+            router.start_key_by_key(task)
+        }
         Err(CommandError::Fault(Fault::Stopped)) => router.start(task),
-        Err(error) => router.once_stored(error.into(), None, had_failed),
-        Ok(Started::Done(finished)) => router.once_stored(finished, None, had_failed),
+        Err(error) => router.reply_once_stored(error.into(), None, had_failed),
+        Ok(Started::Done(finished)) => router.reply_once_stored(finished, None, had_failed),
         Ok(started) => started,
     }
 }
 
 fn run_step(router: &Arc<Router>, task: &Task, scope: StepScope) -> Result<Started, CommandError> {
     if let Some(first) = scope.regions.first() {
-        trace::note(Step::Coordinates(first.partition));
+        trace::note(TraceEvent::Coordinates(first.partition));
     }
     match task.spec.in_step() {
         Handler::Write(_) => write_step(router, task, scope),
         Handler::Read(read) => {
             let (publisher, mut misses) = (&router.publisher, Vec::new());
             let reply = router.replica.evaluator().view_step(scope, |view| {
-                misses = publisher.misses_of(task, view);
+                misses = publisher.key_miss_events(task, view);
                 read(&task.call(), view)
             })?;
             publisher.notify(misses);
-            trace::note(Step::Evaluated);
+            trace::note(TraceEvent::Evaluated);
             // Check that the reply fits under `maxmemory`. So far it shares its values with the cache, but encoding it will
             // copy them.
             if HEADROOM.is_limited() {
@@ -90,18 +95,18 @@ fn write_step(
 
     scope: StepScope,
 ) -> Result<Started, CommandError> {
-    let (mut noted, mut turn) = (Noted::default(), None);
+    let (mut noted, mut turn) = (PendingEffects::default(), None);
     let writer = task.quorum.writer.map(Attribution::to);
     let done = router.replica.evaluator().update_step(scope, |draft| {
-        trace::note(Step::Locked);
+        trace::note(TraceEvent::Locked);
         drop(turn.take());
-        let reply = router.evaluator.change(task, draft, &mut noted);
+        let reply = router.evaluator.run_write(task, draft, &mut noted);
         // Abort if an export is taking its snapshot: it may have copied some regions already, and would get half the step.
         if router.gate().is_closed() {
             return Err(Fault::Stopped.into());
         }
         reply.map(|reply| {
-            turn = router.evaluator.take_turn(&noted);
+            turn = router.evaluator.lock_publish_order(&noted);
             (
                 reply,
                 draft
@@ -114,18 +119,18 @@ fn write_step(
     });
     drop(writer);
     let ((reply, changed), commit) = done.inspect_err(|_| router.evaluator.discard(&mut noted))?;
-    router.publisher.publish_noted(noted);
+    router.publisher.publish_effects(noted);
     drop(turn);
     let Some(commit) = commit else {
         return Ok(Started::Done(Finished::done(reply, None)));
     };
-    trace::note(Step::Replicates(0));
+    trace::note(TraceEvent::Replicates(0));
     let started = Started::Committed(Finished::done(reply, Some(commit.last)), commit.ticket);
     if !router.waiters.any() {
         return Ok(started);
     }
     let (fed, is_blocking) = (
-        FedKeys::Heads(task.fed_heads(changed)),
+        ReadyKeys::Heads(task.ready_heads(changed)),
         task.spec.waits.is_some(),
     );
     let started = router

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::at_coordinator::{
-    after_takeover, read_confirmed, reroute, start_in_round, start_unfenced, start_unlocked,
+    read_confirmed, reroute, start_after_takeover, start_in_round, start_unfenced, start_unlocked,
 };
 use super::path::{Delay, LocalPath, Path};
 use super::{Router, key_by_key, single_node};
@@ -18,14 +18,14 @@ use crate::commands::core::errors::check_key_length;
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::Flags;
 use crate::env::blocking;
-use crate::replica::pages::Prepared;
-use crate::replication::shared::load::Entered;
-use crate::replication::shared::trace::{self, Step};
+use crate::replica::pages::PreparedBlob;
+use crate::replication::shared::load::LoadGuard;
+use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::step::{across, entry, leftovers};
 use crate::replication::{Finished, MANY_ARGUMENTS, MAX_HOPS, Started, Task};
 use crate::resp::Reply;
 
-pub(crate) const REPORT_OF_SEVERAL: &str =
+pub(crate) const MULTI_PARTITION_REPORT_ERROR: &str =
     "ERR REPORT is for commands whose keys lie in one partition";
 
 impl Router {
@@ -35,7 +35,7 @@ impl Router {
             self.env.step_aside();
         }
         if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
-            return self.start_in(entry::home_of(&self.steps, &task), task);
+            return self.start_in(entry::home_region(&self.steps, &task), task);
         }
         match self.only_region(&task) {
             Ok(Some(region)) => self.start_in(region, task),
@@ -49,7 +49,12 @@ impl Router {
         if task.quorum.report {
             return match self.only_region(&task) {
                 Ok(Some(region)) if task.spec.in_draft.is_none() => self.start_in(region, task),
-                other => Started::Done(other.err().unwrap_or(REPORT_OF_SEVERAL.into()).into()),
+                other => Started::Done(
+                    other
+                        .err()
+                        .unwrap_or(MULTI_PARTITION_REPORT_ERROR.into())
+                        .into(),
+                ),
             };
         }
         let options = &mut task.step_mut().options;
@@ -64,9 +69,9 @@ impl Router {
         let this = self.clone();
         Started::Later(Box::pin(async move {
             let finished = this.finish(started).await;
-            let started = if key_by_key::may_help(&task, finished.outcome) {
+            let started = if key_by_key::may_succeed_in_pieces(&task, finished.outcome) {
                 this.start_key_by_key(task)
-            } else if finished.needs_more()
+            } else if finished.needs_wider_scope()
                 && (task.is_command() || this.view.load().is_sole_everywhere())
             {
                 // The coordinator runs an older version, or the cluster has shrunk meanwhile.
@@ -80,22 +85,22 @@ impl Router {
     }
 
     pub async fn run(self: &Arc<Self>, task: Task) -> Finished {
-        self.run_streamed(task).await.gathered().await
+        self.run_streamed(task).await.fetch_whole_reply().await
     }
 
     /// Runs a command to completion. A long reply may still have to be fetched from the node that produced it.
     pub(super) async fn run_streamed(self: &Arc<Self>, task: Task) -> Finished {
         let began = Instant::now();
         let finished = self.finish(self.start(task)).await;
-        self.note(began.elapsed(), &finished.reply);
+        self.record_latency(began.elapsed(), &finished.reply);
         finished
     }
 
     /// Reports a client command's latency to the throttle, which slows background work when latency rises. Failed commands are
     /// not reported.
-    pub fn note(&self, took: Duration, reply: &Reply) {
+    pub fn record_latency(&self, took: Duration, reply: &Reply) {
         if !reply.is_error() {
-            self.throttle.note(took);
+            self.throttle.record_latency(took);
         }
     }
 
@@ -109,7 +114,7 @@ impl Router {
             Path::SingleNode(regions) => return single_node::start(self, regions, task),
             Path::RunHere => return across::start(&self.steps, home, task, None),
             Path::Forward => {
-                let (this, entered) = match Entered::admit(&self.load, &view, &task.args) {
+                let (this, entered) = match LoadGuard::admit(&self.load, &view, &task.args) {
                     Ok(entered) => (self.clone(), entered),
                     Err(overloaded) => return Started::Done(overloaded),
                 };
@@ -120,7 +125,7 @@ impl Router {
             }
             Path::Coordinate(local) => local,
         };
-        trace::note(Step::Coordinates(home.partition));
+        trace::note(TraceEvent::Coordinates(home.partition));
         trace::note_absent_owners(&view, home);
         let now = self.env.now_ms();
         match task
@@ -129,7 +134,7 @@ impl Router {
             .single(&task.args)
             .filter(|_| !task.spec.no_touch)
         {
-            Some(key) => self.replica.access_stats().note(
+            Some(key) => self.replica.access_stats().record_access(
                 task.db,
                 key,
                 now,
@@ -137,12 +142,14 @@ impl Router {
             ),
             None => task
                 .calls()
-                .for_each(|(db, call)| self.note_use(db, &call, now)),
+                .for_each(|(db, call)| self.record_key_access(db, &call, now)),
         }
-        if view.is_sole(home) || task.hops > MAX_HOPS || task.is_batch() {
+        if view.is_sole_replica(home) || task.hops > MAX_HOPS || task.is_batch() {
             self.coordinate(&view, home, local, task)
         } else {
-            self.with_detour(home, task, |task| self.coordinate(&view, home, local, task))
+            self.start_with_damage_retry(home, task, |task| {
+                self.coordinate(&view, home, local, task)
+            })
         }
     }
 
@@ -157,7 +164,7 @@ impl Router {
         match path {
             LocalPath::Direct => start_unlocked(self, view, home, task),
             LocalPath::Unfenced => start_unfenced(self, view, home, task, None),
-            LocalPath::Takeover => after_takeover(self, view, home, task),
+            LocalPath::Takeover => start_after_takeover(self, view, home, task),
             LocalPath::QuorumRead(term) => start_unfenced(self, view, home, task, Some(term)),
             LocalPath::LeasedRead(term, read) => {
                 match self.reader.read_if_leased(view, home, &task, read) {
@@ -170,7 +177,7 @@ impl Router {
                 }
             }
             LocalPath::Round(keys) => start_in_round(self, view, home, keys, task),
-            LocalPath::Across => match Entered::admit(&self.load, view, &task.args) {
+            LocalPath::Across => match LoadGuard::admit(&self.load, view, &task.args) {
                 Ok(entered) => across::start(&self.steps, home, task, Some(entered)),
                 Err(overloaded) => Started::Done(overloaded),
             },
@@ -183,17 +190,19 @@ impl Router {
         Started::Later(Box::pin(async move {
             match delay {
                 Delay::Leftovers if !leftovers::wait(&this.steps, &task).await => {
-                    return entry::timed_out(&task, entry::LOCKED);
+                    return entry::timed_out(&task, entry::KEYS_LOCKED_ERROR);
                 }
                 Delay::Leftovers => {}
                 Delay::NextView => return this.finish(reroute(&this, task, Instant::now())).await,
                 Delay::Blobs => return this.run_with_blobs(home, task).await,
-                Delay::Gate => this.gate.pass().await,
+                Delay::Gate => this.gate.wait_until_open().await,
                 Delay::Regions(regions) => {
                     let keys = task.key_set();
                     while this.is_any_held(&regions, || keys.clone()) {
                         for region in &regions {
-                            if let Err(busy) = this.running_scripts.wait_for(*region).await {
+                            if let Err(busy) =
+                                this.running_scripts.await_release_or_busy(*region).await
+                            {
                                 return busy.into();
                             }
                             this.transfers.await_keys(*region, || keys.clone()).await;
@@ -208,10 +217,15 @@ impl Router {
     /// Writes a task's large arguments to blobs on another thread, and then runs it.
     async fn run_with_blobs(self: &Arc<Self>, home: Region, task: Task) -> Finished {
         let (pages, in_progress) = (self.replica.pages().clone(), self.progress.begin(home));
-        let large = task.args.iter().filter(|arg| pages.needs_preparing(arg));
+        let large = task.args.iter().filter(|arg| pages.needs_new_blob(arg));
         let large: Vec<Bytes> = large.cloned().collect();
-        let prepare = move || large.into_iter().map(|arg| pages.prepare(arg)).collect();
-        let prepared: Vec<Prepared> = match blocking(&*self.env, prepare).await {
+        let prepare = move || {
+            large
+                .into_iter()
+                .map(|arg| pages.prepare_blob(arg))
+                .collect()
+        };
+        let prepared: Vec<PreparedBlob> = match blocking(&*self.env, prepare).await {
             Some(Ok(prepared)) => prepared,
             Some(Err(fault)) => return CommandError::Fault(fault).into(),
             None => return Finished::not_done("this node is stopping"),

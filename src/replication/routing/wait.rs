@@ -40,7 +40,7 @@ impl Router {
 impl CopyCounter<'_> {
     pub(crate) async fn wait(self, waiter: Waiter<'_>, replicas: i64, timeout_ms: u64) -> Reply {
         Reply::Int(
-            self.replicas_with(waiter, replicas, timeout_ms, false)
+            self.await_replica_count(waiter, replicas, timeout_ms, false)
                 .await,
         )
     }
@@ -57,15 +57,17 @@ impl CopyCounter<'_> {
         } else {
             Duration::from_millis(timeout_ms)
         };
-        let here = local > 0 && self.synced(Instant::now() + timeout).await;
-        let others = self.replicas_with(waiter, replicas, timeout_ms, true).await;
+        let here = local > 0 && self.await_disk_sync(Instant::now() + timeout).await;
+        let others = self
+            .await_replica_count(waiter, replicas, timeout_ms, true)
+            .await;
         Reply::Array(vec![Reply::Int(here.into()), Reply::Int(others)])
     }
 
     /// Returns the replica count for `WAIT`: the number of nodes, including stand-ins, that have the connection's least
     /// replicated write, minus one for the primary. Waits until that reaches `wanted`, or for `timeout_ms` (0: forever). With
     /// `synced`, only copies synced to disk count.
-    async fn replicas_with(
+    async fn await_replica_count(
         self,
         (db, writes): Waiter<'_>,
         wanted: i64,
@@ -74,7 +76,7 @@ impl CopyCounter<'_> {
     ) -> i64 {
         let deadline = (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
         // Poll quickly at first, because owners apply a step just after its reply is sent.
-        let (mut open, mut pause) = (writes.open(synced), WAIT_POLL / 16);
+        let (mut open, mut pause) = (writes.unconfirmed_spans(synced), WAIT_POLL / 16);
         loop {
             let limit = deadline.unwrap_or_else(|| self.core.call_deadline());
             let mut counts = Vec::new();
@@ -88,7 +90,7 @@ impl CopyCounter<'_> {
                     .core
                     .view
                     .load()
-                    .live_holders(Region { db, partition })
+                    .live_joint_peers(Region { db, partition })
                     .len() as i64;
             };
             let have = i64::from(least.saturating_sub(1));
@@ -117,11 +119,11 @@ impl CopyCounter<'_> {
                 .iter()
                 .map(|it| it.node)
                 .collect();
-            (nodes, view.holders(region))
+            (nodes, view.joint_owners(region))
         };
         // Confirm a sole owner's writes directly: it has no replicas to wait for, and its deletions have no dots to look up.
         if owners.len() == 1 {
-            writes.confirm(origin, span.last, synced, DotSpan::SETTLED);
+            writes.confirm(origin, span.last, synced, DotSpan::NO_CHECK_NEEDED);
             return 1;
         }
         let known = span.copies[usize::from(synced)];
@@ -172,7 +174,11 @@ impl CopyCounter<'_> {
             origin,
             span.last,
             synced,
-            if is_settled { DotSpan::SETTLED } else { copies },
+            if is_settled {
+                DotSpan::NO_CHECK_NEEDED
+            } else {
+                copies
+            },
         );
         copies
     }
@@ -188,7 +194,7 @@ impl CopyCounter<'_> {
             .collect();
         let is_yes =
             |answer| matches!(answer, Ok(Response::Step(it)) if matches!(*it, StepResponse::Done));
-        nodes.contains(&view.me) && self.core.is_actor(actor)
+        nodes.contains(&view.me) && self.core.is_own_intact_actor(actor)
             || join_all(calls).await.into_iter().any(is_yes)
     }
 
@@ -222,7 +228,8 @@ impl CopyCounter<'_> {
         }
         // Wait for the fsync only after reading the replica's clock, so that every write in that clock is then on disk.
         let has_last = if is_here {
-            self.core.replica.has(region, dot) && (!synced || self.synced(limit).await)
+            self.core.replica.has_seen_dot(region, dot)
+                && (!synced || self.await_disk_sync(limit).await)
         } else {
             match self
                 .core
@@ -246,7 +253,7 @@ impl CopyCounter<'_> {
     }
 
     /// Waits until all submitted changes are synced to disk. Returns false on failure, or if `limit` passes first.
-    pub(crate) async fn synced(self, limit: Instant) -> bool {
+    pub(crate) async fn await_disk_sync(self, limit: Instant) -> bool {
         let committer = self.core.replica.committer().clone();
         let last = committer.last();
         if committer.policy() == crate::storage::SyncPolicy::No {

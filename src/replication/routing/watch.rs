@@ -10,7 +10,7 @@ use crate::base::id::Db;
 use crate::commands::core::session::Quorum;
 use crate::commands::transactions::WatchedKey;
 use crate::model::intent::KeyId;
-use crate::replication::shared::transaction::SEEN;
+use crate::replication::shared::transaction::FINGERPRINT;
 use crate::replication::{Finished, Task, arguments};
 use crate::resp::Reply;
 use crate::ring::Token;
@@ -18,7 +18,7 @@ use crate::ring::Token;
 impl Router {
     /// Fetches a fingerprint of each key's current state from its coordinator, so that `EXEC` can tell whether a watched key has
     /// changed.
-    pub async fn seen(
+    pub async fn fetch_fingerprints(
         self: &Arc<Self>,
         db: Db,
         quorum: Quorum,
@@ -32,7 +32,7 @@ impl Router {
                 report: false,
                 ..quorum
             };
-            let finished = self.run(Task::new(&SEEN, args, db, quorum)).await;
+            let finished = self.run(Task::new(&FINGERPRINT, args, db, quorum)).await;
             match finished.reply {
                 Reply::Bulk(seen) => Ok(WatchedKey {
                     db,
@@ -50,14 +50,14 @@ impl Router {
     }
 
     /// Returns whether all watched keys are unchanged.
-    pub(crate) async fn is_unchanged(
+    pub(crate) async fn are_watched_keys_unchanged(
         self: &Arc<Self>,
         quorum: Quorum,
         watched: &[WatchedKey],
     ) -> Result<bool, Finished> {
         for key in watched {
             let now = self
-                .seen(key.db, quorum, std::slice::from_ref(&key.key))
+                .fetch_fingerprints(key.db, quorum, std::slice::from_ref(&key.key))
                 .await?;
             if now.first().is_none_or(|now| now.seen != key.seen) {
                 return Ok(false);

@@ -23,7 +23,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use super::peer_latency::PeerLatencies;
-use super::row_queries::Questions;
+use super::row_queries::RowQueryBatcher;
 use crate::base::id::NodeId;
 use crate::env::{CallError, Env};
 use crate::metrics;
@@ -44,16 +44,16 @@ pub(crate) struct ChangeStreams {
     committer: Committer,
     latencies: Arc<PeerLatencies>,
     timeout: Duration,
-    questions: Arc<Questions>,
+    questions: Arc<RowQueryBatcher>,
     open: Mutex<BTreeMap<NodeId, (BatchWriter, Arc<BatchInFlight>)>>,
 }
 
 /// The state of a batch, from its first change until the peer's response.
 #[derive(Default)]
-struct BatchInFlight(Mutex<Flight>);
+struct BatchInFlight(Mutex<BatchState>);
 
 #[derive(Default)]
-struct Flight {
+struct BatchState {
     /// The pending peer call. Set when the batch is sent, and taken by the task that awaits the response.
     call: Option<Call>,
     is_late: bool,
@@ -65,9 +65,9 @@ struct Flight {
 }
 
 /// Drops a batch's callbacks when its task is cancelled at shutdown. They refer to the batch, so the cycle would leak.
-struct Carried(Arc<BatchInFlight>);
+struct BatchCallbackGuard(Arc<BatchInFlight>);
 
-impl Drop for Carried {
+impl Drop for BatchCallbackGuard {
     fn drop(&mut self) {
         let behind = std::mem::take(&mut self.0.0.lock().behind);
         drop(behind);
@@ -99,7 +99,7 @@ impl ChangeStreams {
         timeout: Duration,
     ) -> Arc<ChangeStreams> {
         Arc::new(ChangeStreams {
-            questions: Questions::new(env.clone()),
+            questions: RowQueryBatcher::new(env.clone()),
             env,
             committer,
             latencies,
@@ -120,13 +120,15 @@ impl ChangeStreams {
         let is_full = writer.bytes() >= BATCH_BYTES;
         drop(open);
         if number == 0 {
-            self.questions.close(peer);
+            self.questions.flush_batch(peer);
         }
         if is_full {
-            self.close(peer, Some(&batch));
+            self.flush_batch(peer, Some(&batch));
         }
         if number == 0 {
-            let carrying = self.clone().carry(peer, Carried(batch.clone()));
+            let carrying = self
+                .clone()
+                .send_and_await_batch(peer, BatchCallbackGuard(batch.clone()));
             self.env.spawn(Box::pin(carrying));
         }
         Receipt { batch, number }
@@ -134,13 +136,13 @@ impl ChangeStreams {
 
     /// Queries a peer about a row. First sends any deltas still batched for that peer, which would otherwise report those changes
     /// as missing.
-    pub(crate) fn ask(&self, peer: NodeId, question: RowQuestion) -> Call {
-        self.close(peer, None);
+    pub(crate) fn query_row(&self, peer: NodeId, question: RowQuestion) -> Call {
+        self.flush_batch(peer, None);
         self.questions.ask(peer, question)
     }
 
     /// Sends the batch being collected for a peer. If `only` is given, does nothing unless that batch is the current one.
-    fn close(&self, peer: NodeId, only: Option<&Arc<BatchInFlight>>) {
+    fn flush_batch(&self, peer: NodeId, only: Option<&Arc<BatchInFlight>>) {
         // Hold the lock until the batch is sent, or the next batch could overtake it.
         let mut open = self.open.lock();
         let is_meant = |batch| only.is_none_or(|only| Arc::ptr_eq(only, batch));
@@ -155,10 +157,10 @@ impl ChangeStreams {
         }
     }
 
-    async fn carry(self: Arc<Self>, peer: NodeId, carried: Carried) {
+    async fn send_and_await_batch(self: Arc<Self>, peer: NodeId, carried: BatchCallbackGuard) {
         let batch = &carried.0;
         yield_now().await;
-        self.close(peer, Some(batch));
+        self.flush_batch(peer, Some(batch));
         let Some(call) = batch.0.lock().call.take() else {
             return;
         };
@@ -178,7 +180,7 @@ impl ChangeStreams {
         }
         let answer = match answer {
             Ok(Ok(Response::UpTo(acknowledgement))) => {
-                self.latencies.note(peer, began.elapsed());
+                self.latencies.record(peer, began.elapsed());
                 metrics::STREAM_BATCHES.increment();
                 metrics::STREAM_CHANGES.add(acknowledgement.count.into());
                 Ok(acknowledgement)
@@ -192,7 +194,7 @@ impl ChangeStreams {
 
 impl BatchInFlight {
     /// Changes the batch's state, then wakes its waiters and runs its callbacks.
-    fn update(&self, change: impl FnOnce(&mut Flight)) {
+    fn update(&self, change: impl FnOnce(&mut BatchState)) {
         let mut flight = self.0.lock();
         change(&mut flight);
         let waiting = std::mem::take(&mut flight.waiting);
@@ -227,7 +229,7 @@ impl Receipt {
     }
 
     /// Calls `callback` once the response has arrived or is overdue.
-    pub(crate) fn then(&self, callback: impl FnOnce() + Send + 'static) {
+    pub(crate) fn on_response_or_overdue(&self, callback: impl FnOnce() + Send + 'static) {
         let mut flight = self.batch.0.lock();
         if flight.answer.is_none() && !flight.is_late {
             return flight.behind.push(Box::new(callback));
@@ -263,8 +265,8 @@ impl Env for ChangeStreams {
     }
 
     fn call(&self, to: NodeId, request: &Request) -> Call {
-        self.questions.close(to);
-        self.close(to, None);
+        self.questions.flush_batch(to);
+        self.flush_batch(to, None);
         self.env.call(to, request)
     }
 }

@@ -18,8 +18,8 @@ use tokio::time::{Instant, timeout};
 use super::gate::Gate;
 use super::progress::{Progress, ProgressGuard};
 use super::quorum::Quorums;
-use super::running_scripts::Runnings;
-use super::throttle::{Rules, Throttle};
+use super::running_scripts::RunningScripts;
+use super::throttle::{Throttle, ThrottleSettings};
 use crate::base::id::{ActorId, Db, NodeId, Region};
 use crate::base::timeouts::replication::FRESH_VIEW;
 use crate::cluster::{ClusterView, Health, NEW_ROWS};
@@ -38,7 +38,7 @@ use crate::storage::{StoreError, Ticket};
 pub(crate) const MAX_HOPS: u8 = 2;
 
 /// The throughput assumed of the slowest supported network and disk: 10 MB a second.
-const LEAST_BYTES_PER_MICRO: u64 = 10;
+const MIN_BYTES_PER_MICROSECOND: u64 = 10;
 /// The processing cost of one argument, expressed in bytes, since each may be a collection element.
 const ARGUMENT_BYTES: usize = 100;
 
@@ -61,7 +61,7 @@ pub struct CoordinatorCore {
     pub(in crate::replication) throttle: Throttle,
     /// Tracks large operations in progress, which extend timeouts.
     pub(in crate::replication) progress: Arc<Progress>,
-    pub(in crate::replication) running_scripts: Runnings,
+    pub(in crate::replication) running_scripts: RunningScripts,
     /// New writes wait here while the cluster is cut for an export or backup.
     pub(in crate::replication) gate: Arc<Gate>,
     /// Whether deltas and row queries are batched.
@@ -71,7 +71,7 @@ pub struct CoordinatorCore {
 fn shared_features(view: &ClusterView) -> SharedFeatures {
     SharedFeatures {
         short_cursors: view.has_short_cursors(),
-        new_rows: view.all_can(NEW_ROWS),
+        new_rows: view.all_support(NEW_ROWS),
     }
 }
 
@@ -88,16 +88,16 @@ impl CoordinatorCore {
         replica
             .row_cache()
             .set_shared_features(shared_features(&view));
-        replica.access_stats().begin(env.now_ms());
+        replica.access_stats().begin_tracking(env.now_ms());
         let (reporter, aside) = (progress.clone(), env.clone());
         replica.long_work().on_begin(Box::new(move |region| {
             let in_progress = reporter.begin(region);
             aside.step_aside();
             Box::new(in_progress)
         }));
-        let running_scripts = Runnings::default();
+        let running_scripts = RunningScripts::default();
         running_scripts.report_to(progress.clone());
-        replica.set_busy(running_scripts.busy());
+        replica.set_busy_check(running_scripts.busy_check());
         Arc::new(CoordinatorCore {
             running_scripts,
             gate: Arc::default(),
@@ -111,7 +111,7 @@ impl CoordinatorCore {
             quorums,
             databases,
             timeout,
-            throttle: Throttle::new(Rules::default()),
+            throttle: Throttle::new(ThrottleSettings::default()),
         })
     }
 
@@ -147,7 +147,7 @@ impl CoordinatorCore {
         &self.progress
     }
 
-    pub(crate) fn running_scripts(&self) -> &Runnings {
+    pub(crate) fn running_scripts(&self) -> &RunningScripts {
         &self.running_scripts
     }
 
@@ -165,19 +165,21 @@ impl CoordinatorCore {
         let is_gained =
             |it| view.coordinator(it) == Some(view.me) && former.coordinator(it) != Some(view.me);
         if view.ring.partitions().iter().any(is_gained) {
-            self.replica.access_stats().begin(self.env.now_ms());
+            self.replica
+                .access_stats()
+                .begin_tracking(self.env.now_ms());
         }
         follow(&view);
         *swapped = Instant::now();
-        self.notify_standing();
+        self.notify_view_or_authority_change();
     }
 
     /// Resolves at the first change of the view or of this node's authority after this call.
-    pub(crate) fn standing_changed(&self) -> Notified<'_> {
+    pub(crate) fn view_or_authority_changed(&self) -> Notified<'_> {
         self.standing_changed.notified()
     }
 
-    pub(in crate::replication) fn notify_standing(&self) {
+    pub(in crate::replication) fn notify_view_or_authority_change(&self) {
         self.standing_changed.notify_waiters();
     }
 
@@ -194,7 +196,7 @@ impl CoordinatorCore {
         node: NodeId,
     ) -> bool {
         let standing = view.nodes.get(&node);
-        standing.is_some_and(|it| it.health == Health::WELL)
+        standing.is_some_and(|it| it.health == Health::HEALTHY)
             && view.is_member(view.me)
             && self.batches.load(Ordering::Relaxed)
     }
@@ -212,19 +214,19 @@ impl CoordinatorCore {
     /// Returns the peer timeout for a command, extended by the time to transfer and store its arguments.
     pub(crate) fn timeout_for(&self, args: &[Bytes]) -> Duration {
         let bytes: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
-        self.timeout + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
+        self.timeout + Duration::from_micros(bytes as u64 / MIN_BYTES_PER_MICROSECOND)
     }
 
     /// Begins a long-running operation in `region`. Moves other tasks off this thread, and reports progress until the guard is
     /// dropped, so that nodes waiting for the region extend their timeouts.
-    pub(in crate::replication) fn begin_large(&self, region: Region) -> ProgressGuard {
+    pub(in crate::replication) fn begin_large_operation(&self, region: Region) -> ProgressGuard {
         self.env.step_aside();
         self.progress.begin(region)
     }
 
     /// Awaits `work` with a timeout that is extended while a large operation makes progress in `region` (in any region if
     /// `None`).
-    pub async fn within<T>(
+    pub async fn with_extendable_timeout<T>(
         &self,
         region: Option<Region>,
         time: Duration,
@@ -237,7 +239,7 @@ impl CoordinatorCore {
 
     /// Returns how many owners are guaranteed to hold a write once clients can see it. This is W (`write`), capped at a majority,
     /// since a step commits at a majority.
-    pub(crate) fn least_copies(&self, owners: usize, write: usize) -> usize {
+    pub(crate) fn min_copies(&self, owners: usize, write: usize) -> usize {
         write.min(owners / 2 + 1)
     }
 
@@ -252,7 +254,7 @@ impl CoordinatorCore {
     /// still lose data that it read. No wait is needed if the store `had_failed` earlier, because reads then see only stored
     /// data.
     #[inline]
-    pub(in crate::replication) fn once_stored(
+    pub(in crate::replication) fn reply_once_stored(
         &self,
         finished: Finished,
         region: Option<Region>,
@@ -261,7 +263,7 @@ impl CoordinatorCore {
         let committer = self.replica.committer();
         let (committed, mut ticket) = (committer.committed(), committer.last());
         if let Some(region) = region.filter(|_| ticket > committed) {
-            ticket = self.replica.submitted(region);
+            ticket = self.replica.last_ticket(region);
         }
         let is_refusal =
             matches!(finished.outcome, CommandOutcome::NotDone(why) if why != Obstacle::Rejected);
@@ -275,13 +277,13 @@ impl CoordinatorCore {
     pub async fn finish(&self, started: Started) -> Finished {
         match started {
             Started::Done(finished) => finished,
-            Started::Committed(finished, ticket) => self.committed(finished, ticket).await,
+            Started::Committed(finished, ticket) => self.await_commit(finished, ticket).await,
             Started::Later(later) => later.await,
         }
     }
 
     /// Runs `work` in its own task, so that it completes even if the client disconnects.
-    pub(crate) fn detached(
+    pub(crate) fn spawn_detached(
         &self,
         work: impl Future<Output = Finished> + Send + 'static,
     ) -> BoxFuture<'static, Finished> {
@@ -296,7 +298,7 @@ impl CoordinatorCore {
     }
 
     /// Waits until a command's writes are stored locally, and returns its result.
-    pub(crate) async fn committed(&self, finished: Finished, ticket: Ticket) -> Finished {
+    pub(crate) async fn await_commit(&self, finished: Finished, ticket: Ticket) -> Finished {
         match self.replica.committer().wait(ticket).await {
             Ok(()) => finished,
             Err(error) => Finished::unknown(error),
@@ -305,23 +307,24 @@ impl CoordinatorCore {
 
     /// Returns whether this node may issue dots without risk of reusing one. Its actor id must be new or confirmed by peers, and
     /// no peer or client may have sent a dot of that actor which this node never issued.
-    pub(in crate::replication) fn may_give_dots(&self) -> bool {
-        self.replica.identity().is_proven() && !self.replica.identity().is_doubted()
+    pub(in crate::replication) fn may_issue_dots(&self) -> bool {
+        self.replica.identity().is_actor_confirmed()
+            && !self.replica.identity().is_actor_suspended()
     }
 
     /// Returns whether `actor` is this node's actor id, and this node has lost no acknowledged write.
-    pub(in crate::replication) fn is_actor(&self, actor: ActorId) -> bool {
+    pub(in crate::replication) fn is_own_intact_actor(&self, actor: ActorId) -> bool {
         self.replica.actor() == actor
-            && self.may_give_dots()
+            && self.may_issue_dots()
             && !self.replica.identity().is_amnesiac()
     }
 
     /// Notes the use of a command's keys, for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`.
-    pub(crate) fn note_use(&self, db: Db, call: &Call, now: u64) {
+    pub(crate) fn record_key_access(&self, db: Db, call: &Call, now: u64) {
         if !call.spec.no_touch {
             let stats = self.replica.access_stats();
             call.keys()
-                .for_each(|key| stats.note(db, key, now, call.spec.counts_as_write()));
+                .for_each(|key| stats.record_access(db, key, now, call.spec.counts_as_write()));
         }
     }
 
@@ -355,21 +358,21 @@ impl CoordinatorCore {
     }
 
     /// Decides whether a command runs locally or is forwarded.
-    pub(in crate::replication) fn onwards(&self, region: Region, task: &Task) -> Onwards {
-        self.onwards_in(&self.view.load(), region, task)
+    pub(in crate::replication) fn next_hop(&self, region: Region, task: &Task) -> NextHop {
+        self.next_hop_in(&self.view.load(), region, task)
     }
 
-    pub(in crate::replication) fn onwards_in(
+    pub(in crate::replication) fn next_hop_in(
         &self,
         view: &ClusterView,
         region: Region,
         task: &Task,
-    ) -> Onwards {
+    ) -> NextHop {
         let Some(coordinator) = view.coordinator(region.partition) else {
-            return Onwards::Nowhere("no replica of this key is reachable");
+            return NextHop::Nowhere("no replica of this key is reachable");
         };
         if coordinator == view.me {
-            return Onwards::Here;
+            return NextHop::Here;
         }
         // Another node may have forwarded this command here because its view is stale or it cannot reach the coordinator. Forward
         // it once more if the coordinator is ready, or reachable through a relay.
@@ -378,16 +381,16 @@ impl CoordinatorCore {
             .get(&coordinator)
             .is_some_and(|node| node.health.ready || node.via.is_some());
         if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
-            return Onwards::Elsewhere;
+            return NextHop::Elsewhere;
         }
         if view
             .replica_slots(region)
             .iter()
             .any(|replica_slot| replica_slot.node == view.me)
         {
-            Onwards::Here
+            NextHop::Here
         } else {
-            Onwards::Nowhere("this node holds no replica of this key")
+            NextHop::Nowhere("this node holds no replica of this key")
         }
     }
 
@@ -401,7 +404,7 @@ impl CoordinatorCore {
 
     /// Wraps a reply in the map of `DYNAMO WITH REPORT`, which lists the replicas that stored the write or served the read.
     /// Errors are returned unchanged.
-    pub(in crate::replication) fn reported(
+    pub(in crate::replication) fn with_quorum_report(
         &self,
         finished: Finished,
         region: Region,
@@ -443,7 +446,7 @@ impl CoordinatorCore {
 }
 
 /// The routing decision for a command.
-pub(in crate::replication) enum Onwards {
+pub(in crate::replication) enum NextHop {
     Here,
     /// Forward the command to its coordinator.
     Elsewhere,

@@ -12,7 +12,7 @@ use crate::memory::HEADROOM;
 
 /// The events and messages to publish once a change is in memory.
 #[derive(Default)]
-pub(crate) struct Noted {
+pub(crate) struct PendingEffects {
     pub(crate) events: Vec<Event>,
     pub(crate) news: Vec<News>,
     pub(crate) monitored: ScriptLines,

@@ -1,29 +1,25 @@
 //! Runs a write command, transaction or script over a draft, and collects its events and messages.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::effects::{Attribution, Noted, ScriptLines};
+use super::effects::{Attribution, PendingEffects, ScriptLines};
 use super::hooks::{Hooks, ScriptContext, ScriptRunner, Subscribers};
-use super::trace::{self, Step};
-use super::watched::Watched;
+use super::trace::{self, TraceEvent};
+use super::watched::KeyWatcher;
 use super::{script_call, transaction};
 use crate::base::id::Region;
 use crate::base::timeouts::replication::PUBLISH_TURN;
-use crate::commands::acl::{CallSite, Denial};
 use crate::commands::core::call::int_reply;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::questions::Questions;
-use crate::commands::core::spec::{Flags, Handler, Spec};
-use crate::commands::node::pubsub::News;
-use crate::commands::script_host::on_draft::Around;
-use crate::commands::script_host::verify::Caller;
-use crate::commands::{Answer, Call, CommandError, Session, events};
+use crate::commands::core::spec::Handler;
+use crate::commands::{Answer, Call, CommandError, events};
 use crate::model::{Delta, Draft, Fault};
-use crate::replica::{Commit, Demand};
-use crate::replication::{CoordinatorCore, Task, WriteCommand};
+use crate::replica::{AccessRequest, Commit};
+use crate::replication::{CoordinatorCore, Task};
 use crate::resp::Reply;
 
 /// Evaluates commands and collects their changes in a draft, for both steps and unfenced writes. The caller replicates the
@@ -31,7 +27,7 @@ use crate::resp::Reply;
 pub(in crate::replication) struct Evaluator {
     core: Arc<CoordinatorCore>,
     scripts: Arc<dyn ScriptRunner>,
-    watched: Arc<Watched>,
+    watched: Arc<KeyWatcher>,
     publisher: Arc<dyn Subscribers>,
     turn: Mutex<()>,
 }
@@ -40,7 +36,7 @@ impl Evaluator {
     pub(crate) fn new(
         core: &Arc<CoordinatorCore>,
         hooks: &Hooks,
-        watched: &Arc<Watched>,
+        watched: &Arc<KeyWatcher>,
     ) -> Arc<Self> {
         Arc::new(Evaluator {
             core: core.clone(),
@@ -55,7 +51,7 @@ impl Evaluator {
     /// and keeps it until it has published, so that another thread's later write cannot overtake it. The wait is limited, because
     /// a long command may need the caller's locks while it has the turn.
     #[inline]
-    pub(crate) fn take_turn(&self, noted: &Noted) -> Option<MutexGuard<'_, ()>> {
+    pub(crate) fn lock_publish_order(&self, noted: &PendingEffects) -> Option<MutexGuard<'_, ()>> {
         let is_needed = !noted.events.is_empty() || !noted.news.is_empty();
         is_needed.then(|| self.turn.try_lock_for(PUBLISH_TURN))?
     }
@@ -69,14 +65,14 @@ impl Evaluator {
         change: impl FnMut(&mut Draft) -> Answer,
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(Reply, Option<Commit<S>>), CommandError> {
-        let demand = Demand {
+        let demand = AccessRequest {
             keys: &|| task.key_set(),
-            length: task.length(&self.core.replica),
+            length: task.predicted_length(&self.core.replica),
             may_refuse: true,
         };
         let admit = || {
-            trace::note(Step::Locked);
-            self.check_time(task)
+            trace::note(TraceEvent::Locked);
+            self.check_deadline(task)
         };
         let _writer = task.quorum.writer.map(Attribution::to);
         self.core.replica.update_keys(
@@ -90,7 +86,7 @@ impl Evaluator {
 
     /// Refuses a command whose deadline has passed. Its client has received `UNKNOWN` and may since have read the key to learn
     /// the outcome, so the command must no longer take effect.
-    pub(crate) fn check_time(&self, task: &Task) -> Result<(), CommandError> {
+    pub(crate) fn check_deadline(&self, task: &Task) -> Result<(), CommandError> {
         match task.until_ms {
             Some(until_ms) if until_ms < self.core.env.uptime_ms() => Err(Obstacle::TooLate.into()),
             _ => Ok(()),
@@ -99,21 +95,26 @@ impl Evaluator {
 
     /// Runs a write command on a draft. Collects in `noted` what must be published afterwards: a script's messages and, if
     /// enabled, the keyspace events.
-    pub(crate) fn change(&self, task: &Task, draft: &mut Draft, noted: &mut Noted) -> Answer {
-        let answer =
-            self.change_watched(task, draft, noted, &|head| self.watched.digest_offset(head));
-        noted.expired = draft.outlived();
-        answer
-    }
-
-    /// Runs a write command like [`Evaluator::change`], but does not count expired keys in the statistics. `digest_offset`
-    /// returns the correction to a key's digest that keeps `WATCH` from treating no-op writes as changes.
-    #[inline]
-    pub(crate) fn change_watched(
+    pub(crate) fn run_write(
         &self,
         task: &Task,
         draft: &mut Draft,
-        noted: &mut Noted,
+        noted: &mut PendingEffects,
+    ) -> Answer {
+        let answer = self
+            .run_write_with_offsets(task, draft, noted, &|head| self.watched.digest_offset(head));
+        noted.expired = draft.count_written_expired_keys();
+        answer
+    }
+
+    /// Runs a write command like [`Evaluator::run_write`], but does not count expired keys in the statistics. `digest_offset`
+    /// returns the correction to a key's digest that keeps `WATCH` from treating no-op writes as changes.
+    #[inline]
+    pub(crate) fn run_write_with_offsets(
+        &self,
+        task: &Task,
+        draft: &mut Draft,
+        noted: &mut PendingEffects,
         digest_offset: &dyn Fn(&Bytes) -> u128,
     ) -> Answer {
         // Discard the events of an earlier evaluation, if the command was restarted.
@@ -121,7 +122,7 @@ impl Evaluator {
         let questions = task.questions();
         questions.inspect(|it| it.begin_evaluation());
         let mut change =
-            |call: &Call, draft: &mut Draft| self.change_one(call, draft, questions, noted);
+            |call: &Call, draft: &mut Draft| self.run_call(call, draft, questions, noted);
         let answer = match task.queue() {
             Some(queue) => transaction::perform(task, queue, draft, digest_offset, &mut change),
             None => change(&task.call(), draft),
@@ -135,35 +136,35 @@ impl Evaluator {
     /// Issues a dot for a deletion, so that `WAIT` can track it. If this node may not issue dots, the deletion proceeds without
     /// one.
     pub(crate) fn mark_removals(&self, draft: &mut Draft) {
-        if self.core.may_give_dots() {
+        if self.core.may_issue_dots() {
             draft.editor().issue_dot_for_removals();
         }
     }
 
     /// Discards the events and messages of a draft that will not be committed. Also undoes the corrections to key digests that
     /// would have hidden the draft's no-op writes from `WATCH`.
-    pub(crate) fn discard(&self, noted: &mut Noted) {
+    pub(crate) fn discard(&self, noted: &mut PendingEffects) {
         noted.events.clear();
         noted.news.clear();
         noted.monitored = ScriptLines::default();
         while let Some((head, by)) = noted.offsets.pop() {
-            self.core.replica.watches().toggle_offset(&head, by);
+            self.core.replica.watches().xor_digest_offset(&head, by);
         }
     }
 
     /// Runs a single command or script on a draft, and collects its keyspace events, published messages and `MONITOR` lines.
-    fn change_one(
+    fn run_call(
         &self,
         call: &Call,
         draft: &mut Draft,
         questions: Option<&dyn Questions>,
-        Noted {
+        PendingEffects {
             events,
             news,
             monitored,
             offsets,
             ..
-        }: &mut Noted,
+        }: &mut PendingEffects,
     ) -> Answer {
         if let Some(message) = transaction::message_of(call) {
             let receivers = self.publisher.receivers(&message);
@@ -183,7 +184,7 @@ impl Evaluator {
                 self.watched.note_no_op(call, draft, offsets);
             }
         };
-        if script_call::is(call.spec) {
+        if script_call::is_eval(call.spec) {
             let context = ScriptContext {
                 note: &mut note,
                 news,
@@ -200,7 +201,7 @@ impl Evaluator {
         if !has_events && !self.watched.may_be_no_op(call, draft) {
             return command(call, draft);
         }
-        draft.editor().save();
+        draft.editor().set_savepoint();
         let answer = command(call, draft);
         if answer.is_ok() {
             note(call, draft);
@@ -210,7 +211,7 @@ impl Evaluator {
 
     /// Calls `evaluate`, and fails a transaction or script as a whole if damaged data was read meanwhile. Streamed parts of its
     /// reply are read in full now: if damage showed only after the commit, no other owner could rerun the command.
-    pub(crate) fn unless_damaged(&self, task: &Task, evaluate: impl FnOnce() -> Answer) -> Answer {
+    pub(crate) fn fail_if_damaged(&self, task: &Task, evaluate: impl FnOnce() -> Answer) -> Answer {
         if task.is_command() {
             return evaluate();
         }

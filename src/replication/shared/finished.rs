@@ -2,9 +2,7 @@
 
 use std::fmt::Display;
 
-use super::wrote::Wrote;
-use crate::base::id::NodeId;
-use crate::cluster::ClusterView;
+use super::wrote::CommandWrites;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
 use crate::commands::{Answer, CommandError};
 use crate::memory::NoHeadroom;
@@ -16,14 +14,14 @@ use crate::resp::Reply;
 pub struct Finished {
     pub reply: Reply,
     /// The dots of the command's writes, for `WAIT`.
-    pub wrote: Wrote,
+    pub wrote: CommandWrites,
     /// Whether the command took effect. Every decision to retry or undo it uses this field.
     pub outcome: CommandOutcome,
 }
 
 impl Finished {
     /// Returns the result of a command that ran to completion, even if its reply is an error.
-    pub fn done(reply: Reply, wrote: impl Into<Wrote>) -> Finished {
+    pub fn done(reply: Reply, wrote: impl Into<CommandWrites>) -> Finished {
         Finished {
             reply,
             wrote: wrote.into(),
@@ -40,7 +38,7 @@ impl Finished {
         };
         Finished {
             reply,
-            wrote: Wrote::default(),
+            wrote: CommandWrites::default(),
             outcome,
         }
     }
@@ -52,7 +50,7 @@ impl Finished {
     ) -> Finished {
         Finished {
             reply: Reply::error(outcome.text(detail)),
-            wrote: Wrote::default(),
+            wrote: CommandWrites::default(),
             outcome,
         }
     }
@@ -78,7 +76,7 @@ impl Finished {
     }
 
     /// Returns whether a step was dropped, without effect, because it needs more than the node that evaluated it could give.
-    pub(crate) fn needs_more(&self) -> bool {
+    pub(crate) fn needs_wider_scope(&self) -> bool {
         self.outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
     }
 
@@ -110,7 +108,7 @@ impl Finished {
 
     /// Extracts a command's result from a peer's response; `None` if it holds no result. `unfold` is
     /// applied to the reply, for example to strip trace events.
-    pub(crate) fn received(
+    pub(crate) fn from_response(
         response: Response,
         unfold: impl FnOnce(Reply) -> Reply,
     ) -> Option<Finished> {
@@ -156,7 +154,7 @@ impl From<CommandError> for Finished {
         Finished {
             outcome: error.outcome(),
             reply: error.into_reply(),
-            wrote: Wrote::default(),
+            wrote: CommandWrites::default(),
         }
     }
 }
@@ -187,7 +185,7 @@ mod tests {
             let mut frame = BytesMut::new();
             response.put(&mut frame);
             let read = Response::read(frame.freeze()).unwrap();
-            Finished::received(read, identity).unwrap().outcome
+            Finished::from_response(read, identity).unwrap().outcome
         };
         let Finished { reply, wrote, .. } = Finished::not_done("1 of 2 replicas reachable");
         let wrote = wrote.last();

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// Blocks new writes while any [`Closed`] guard exists.
+/// Blocks new writes while any [`WritePauseGuard`] guard exists.
 #[derive(Default)]
 pub(crate) struct Gate {
     closers: AtomicUsize,
@@ -13,13 +13,13 @@ pub(crate) struct Gate {
 }
 
 /// A guard that pauses new writes while it exists.
-pub(crate) struct Closed(Arc<Gate>);
+pub(crate) struct WritePauseGuard(Arc<Gate>);
 
 impl Gate {
     /// Pauses new writes until the returned guard is dropped.
-    pub(crate) fn close(self: &Arc<Self>) -> Closed {
+    pub(crate) fn close(self: &Arc<Self>) -> WritePauseGuard {
         self.closers.fetch_add(1, Ordering::SeqCst);
-        Closed(self.clone())
+        WritePauseGuard(self.clone())
     }
 
     /// Whether writes have to wait.
@@ -29,7 +29,7 @@ impl Gate {
     }
 
     /// Waits until writes are not paused.
-    pub(crate) async fn pass(&self) {
+    pub(crate) async fn wait_until_open(&self) {
         loop {
             let opened = self.opened.notified();
             if !self.is_closed() {
@@ -40,7 +40,7 @@ impl Gate {
     }
 }
 
-impl Drop for Closed {
+impl Drop for WritePauseGuard {
     fn drop(&mut self) {
         self.0.closers.fetch_sub(1, Ordering::SeqCst);
         self.0.opened.notify_waiters();

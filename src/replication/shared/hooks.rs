@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use parking_lot::MutexGuard;
 
-use super::effects::{MessageBatch, Noted, ScriptLines};
+use super::effects::{MessageBatch, PendingEffects, ScriptLines};
 use crate::base::id::{Db, Region};
 use crate::commands::Call;
 use crate::commands::core::caching::WriterId;
@@ -45,7 +44,7 @@ pub(crate) trait Subscribers: StepMessages + Send + Sync {
     fn classes(&self) -> Classes;
 
     /// Publishes a change's events, messages and `MONITOR` lines, and counts its expired keys.
-    fn publish_noted(&self, noted: Noted);
+    fn publish_effects(&self, noted: PendingEffects);
 
     fn notify(&self, noted: Vec<Event>);
 
@@ -62,7 +61,7 @@ pub(crate) trait StepMessages {
     /// if they should survive this node. `new_id` returns a number that is unique in the cluster.
     fn take_for_step(
         &self,
-        noted: &mut [Noted],
+        noted: &mut [PendingEffects],
         replies: &mut BytesMut,
         new_id: &dyn Fn() -> u64,
     ) -> MessageBatch;
@@ -76,26 +75,26 @@ pub(crate) trait StepMessages {
 
 impl dyn Subscribers {
     /// Deletes the expired keys and fields that a step encountered in the selected regions, and records their events.
-    pub(crate) fn reap_met(
+    pub(crate) fn reap_encountered_keys(
         &self,
         draft: &mut Draft,
-        noted: &mut Noted,
+        noted: &mut PendingEffects,
         is_meant: impl Fn(Region) -> bool,
     ) -> Result<(), Fault> {
         for head in draft.expired_keys(is_meant) {
-            draft.editor().save();
-            draft.reap_all(head)?;
+            draft.editor().set_savepoint();
+            draft.delete_all_expired(head)?;
             if self.classes().any() {
                 noted.events.extend(events::of_reaping(draft));
             }
         }
-        noted.expired = draft.outlived();
+        noted.expired = draft.count_written_expired_keys();
         Ok(())
     }
 
     /// Returns the `keymiss` events of a read, or of a batch of reads, if they are enabled.
     #[inline]
-    pub(crate) fn misses_of(&self, task: &Task, view: &mut View) -> Vec<Event> {
+    pub(crate) fn key_miss_events(&self, task: &Task, view: &mut View) -> Vec<Event> {
         if !self.classes().has_misses() {
             return Vec::new();
         }
@@ -125,7 +124,7 @@ pub(crate) trait BlockedClients: Send + Sync {
     /// Delays a write's reply until the clients that are blocked on the keys that it `fed` are served.
     fn serve_before_reply(
         self: Arc<Self>,
-        fed: FedKeys,
+        fed: ReadyKeys,
         is_blocking: bool,
         started: Started,
     ) -> Started;
@@ -135,7 +134,7 @@ pub(crate) trait BlockedClients: Send + Sync {
 }
 
 /// The keys that may have gained data for blocked clients.
-pub(crate) enum FedKeys {
+pub(crate) enum ReadyKeys {
     /// The keys with these head rows.
     Heads(Vec<Bytes>),
     AllIn(Region),

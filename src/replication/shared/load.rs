@@ -12,7 +12,7 @@ use crate::metrics;
 use crate::replication::Finished;
 
 /// A guard that counts a command toward this node's load limit until it is dropped.
-pub(crate) struct Entered {
+pub(crate) struct LoadGuard {
     /// Delays the completion of ownership changes until the command, which uses the owners from its start, has ended.
     _epoch: Option<Arc<OwnershipEpoch>>,
     /// The command's share of the load limit. It is dropped after `_epoch`, so that a node with zero load has no command that
@@ -20,13 +20,13 @@ pub(crate) struct Entered {
     _share: Share,
 }
 
-impl Entered {
+impl LoadGuard {
     /// Admits a client's command, or returns the reply that says that the node is overloaded.
     pub(in crate::replication) fn admit(
         load: &Arc<Budget>,
         view: &ClusterView,
         args: &[Bytes],
-    ) -> Result<Entered, Finished> {
+    ) -> Result<LoadGuard, Finished> {
         // Charge at most `COUNTED_FROM` bytes to the budget for running commands, so that one large command does not cause small
         // ones to be refused. Large requests have a separate memory limit.
         let bytes: usize = args.iter().map(Bytes::len).sum();
@@ -34,7 +34,7 @@ impl Entered {
             metrics::OVERLOADS.increment();
             Finished::not_done("this node is overloaded")
         })?;
-        Ok(Entered {
+        Ok(LoadGuard {
             _epoch: Some(view.epoch.clone()),
             _share: share,
         })
@@ -43,9 +43,9 @@ impl Entered {
 
 /// Creates the guard for work that continues after its command has replied. The work counts toward the load limit but, unlike a
 /// running command, does not delay a layout change.
-impl From<Share> for Entered {
-    fn from(share: Share) -> Entered {
-        Entered {
+impl From<Share> for LoadGuard {
+    fn from(share: Share) -> LoadGuard {
+        LoadGuard {
             _epoch: None,
             _share: share,
         }

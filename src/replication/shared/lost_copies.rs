@@ -21,12 +21,12 @@ struct State {
     /// Each member's incarnation when the cluster was last fully repaired. `None` for this node if it has restarted since.
     incarnations: BTreeMap<NodeId, Option<u64>>,
     whole_since: Option<Instant>,
-    healing: Healing,
+    healing: HandoffCertainty,
 }
 
 /// How certain this node is that stand-ins have delivered all the writes that they acknowledged to the owners.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
-pub(in crate::replication) enum Healing {
+pub(in crate::replication) enum HandoffCertainty {
     #[default]
     Unknown,
     /// All members have been up long enough (`HEALED_AFTER`) that stand-ins have probably handed off their writes.
@@ -40,7 +40,7 @@ impl LostCopies {
     /// once all members have counted in quorums for [`HEALED_AFTER`].
     pub(in crate::replication) fn observe(&self, view: &ClusterView) {
         let mut state = self.0.lock();
-        let is_whole = view.nodes.keys().all(|node| view.counts(*node));
+        let is_whole = view.nodes.keys().all(|node| view.counts_in_quorum(*node));
         state.whole_since = is_whole.then(|| state.whole_since.unwrap_or_else(Instant::now));
         state.incarnations.entry(view.me).or_insert(None);
         if state
@@ -49,12 +49,12 @@ impl LostCopies {
             .is_some()
         {
             state.incarnations.clear();
-            if state.healing == Healing::Unknown {
-                state.healing = Healing::Likely;
+            if state.healing == HandoffCertainty::Unknown {
+                state.healing = HandoffCertainty::Likely;
             }
         }
         if !is_whole || view.epoch.is_changing() {
-            state.healing = Healing::Unknown;
+            state.healing = HandoffCertainty::Unknown;
         }
         for (node, standing) in &view.nodes {
             state
@@ -66,31 +66,31 @@ impl LostCopies {
 
     /// Restarts the waiting period after which stand-ins are assumed to have delivered all their writes to the owners. Call it
     /// when a stand-in still holds data that owners may lack.
-    pub(in crate::replication) fn postpone_healing(&self) {
+    pub(in crate::replication) fn restart_handoff_wait(&self) {
         self.0.lock().whole_since = None;
-        self.doubt();
+        self.mark_handoff_incomplete();
     }
 
-    pub(in crate::replication) fn healing(&self) -> Healing {
+    pub(in crate::replication) fn handoff_certainty(&self) -> HandoffCertainty {
         self.0.lock().healing
     }
 
     /// Stops treating the cluster as fully repaired, because stand-ins may hold writes that the owners lack.
-    pub(in crate::replication) fn doubt(&self) {
-        self.0.lock().healing = Healing::Unknown;
+    pub(in crate::replication) fn mark_handoff_incomplete(&self) {
+        self.0.lock().healing = HandoffCertainty::Unknown;
     }
 
     /// Records that no member still holds data as a stand-in. Has no effect unless all members have been up long enough
-    /// ([`Healing::Likely`]).
-    pub(in crate::replication) fn confirm_healing(&self) {
+    /// ([`HandoffCertainty::Likely`]).
+    pub(in crate::replication) fn confirm_handoff(&self) {
         let mut state = self.0.lock();
-        if state.healing == Healing::Likely {
-            state.healing = Healing::Confirmed;
+        if state.healing == HandoffCertainty::Likely {
+            state.healing = HandoffCertainty::Confirmed;
         }
     }
 
     /// Returns the members that have left or were removed.
-    pub(in crate::replication) fn removed(&self, view: &ClusterView) -> Vec<NodeId> {
+    pub(in crate::replication) fn removed_members(&self, view: &ClusterView) -> Vec<NodeId> {
         let state = self.0.lock();
         let known = state.incarnations.keys().copied();
         known
@@ -99,7 +99,7 @@ impl LostCopies {
     }
 
     /// Returns the members that have restarted, perhaps with an empty or older disk.
-    pub(in crate::replication) fn restarted(&self, view: &ClusterView) -> Vec<NodeId> {
+    pub(in crate::replication) fn restarted_members(&self, view: &ClusterView) -> Vec<NodeId> {
         let state = self.0.lock();
         let restarted = view.nodes.iter().filter(|(node, standing)| {
             state.incarnations.get(*node) != Some(&Some(standing.member.incarnation))
@@ -109,18 +109,20 @@ impl LostCopies {
 
     /// Returns whether steps may delete the expired keys that they encounter in a region. This requires that the coordinator has
     /// seen every acknowledged TTL extension.
-    pub(in crate::replication) fn decides_expiry(
+    pub(in crate::replication) fn may_delete_expired(
         &self,
         core: &CoordinatorCore,
         region: Region,
     ) -> bool {
         let view = core.view.load();
         let owners = view.ring.owner_count(region);
-        let need = core.quorums.write_all(region.db, owners);
+        let need = core.quorums.default_write(region.db, owners);
         !view.is_sole_everywhere()
             && region.db != Db::OWN
             && need.replicas > owners / 2
-            && core.replica.intake().takes(Intake::Removals)
-            && (need.strict || !view.has_stand_ins(region) || self.healing() == Healing::Confirmed)
+            && core.replica.intake().accepts(Intake::Removals)
+            && (need.strict
+                || !view.has_stand_ins(region)
+                || self.handoff_certainty() == HandoffCertainty::Confirmed)
     }
 }

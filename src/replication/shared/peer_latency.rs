@@ -18,24 +18,24 @@ use crate::base::latency::DecayingWindow;
 use crate::base::timeouts::replication::LEAST_HEDGE;
 
 /// The approximate number of samples that a peer's estimate is based on.
-const MEMORY: f32 = 512.0;
+const WINDOW_SAMPLES: f32 = 512.0;
 /// The minimum number of samples for a percentile.
-const TOO_FEW: f32 = 16.0;
+const MIN_SAMPLES: f32 = 16.0;
 /// The number of samples between updates of the percentile.
-const UPDATE_EVERY: u32 = 16;
+const SAMPLES_PER_UPDATE: u32 = 16;
 /// The weight of a new sample in the moving average.
-const WEIGHT: f64 = 1.0 / 16.0;
+const NEW_SAMPLE_WEIGHT: f64 = 1.0 / 16.0;
 
-/// A stand-in replaces a peer after this multiple of its p99 latency, but not before `LEAST_FORBEARANCE`.
-const FORBEARANCE: u32 = 8;
-const LEAST_FORBEARANCE: Duration = Duration::from_millis(100);
+/// A stand-in replaces a peer after this multiple of its p99 latency, but not before `MIN_GIVE_UP_DELAY`.
+const GIVE_UP_P99_FACTOR: u32 = 8;
+const MIN_GIVE_UP_DELAY: Duration = Duration::from_millis(100);
 /// A slow peer is awaited for at most the peer timeout divided by this, which leaves time to try a stand-in.
-const LEFT: u32 = 3;
+const GIVE_UP_TIMEOUT_DIVISOR: u32 = 3;
 
 /// The token bucket that limits hedged requests (extra requests sent when a peer is slow). Each ordinary request adds `EARNED`
 /// tokens, and the bucket holds at most `SAVED`.
-const EARNED: f64 = 0.05;
-const SAVED: f64 = 10.0;
+const HEDGE_TOKENS_PER_REQUEST: f64 = 0.05;
+const MAX_HEDGE_TOKENS: f64 = 10.0;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PeerLatency {
@@ -47,21 +47,21 @@ pub(crate) struct PeerLatency {
 
 impl PeerLatency {
     /// Records a response time, or the time waited for a response that never came.
-    pub(crate) fn note(&mut self, took: Duration) {
-        if self.times.weight() >= MEMORY {
+    pub(crate) fn record(&mut self, took: Duration) {
+        if self.times.weight() >= WINDOW_SAMPLES {
             self.times.fade(0.5);
         }
         let seconds = took.as_secs_f64();
         self.mean_s = if self.times.weight() < 1.0 {
             seconds
         } else {
-            self.mean_s + (seconds - self.mean_s) * WEIGHT
+            self.mean_s + (seconds - self.mean_s) * NEW_SAMPLE_WEIGHT
         };
         self.times.note(took);
         self.since_update += 1;
-        let enough = self.times.weight() >= TOO_FEW;
+        let enough = self.times.weight() >= MIN_SAMPLES;
         if enough
-            && (self.since_update >= UPDATE_EVERY
+            && (self.since_update >= SAMPLES_PER_UPDATE
                 || self.p99.is_none()
                 || self.p99.is_some_and(|p99| took > p99))
         {
@@ -95,13 +95,13 @@ impl PeerLatencies {
         PeerLatencies {
             most,
             peers: Mutex::default(),
-            hedges: Mutex::new(SAVED),
+            hedges: Mutex::new(MAX_HEDGE_TOKENS),
         }
     }
 
     /// Records a response time of `peer`, or the time waited for a response that never came.
-    pub(crate) fn note(&self, peer: NodeId, took: Duration) {
-        self.peers.lock().entry(peer).or_default().note(took);
+    pub(crate) fn record(&self, peer: NodeId, took: Duration) {
+        self.peers.lock().entry(peer).or_default().record(took);
     }
 
     pub(crate) fn of(&self, peer: NodeId) -> PeerLatency {
@@ -119,14 +119,17 @@ impl PeerLatencies {
 
     /// Returns how long to wait for `peer` before sending the write to a stand-in: a multiple of its p99 latency.
     pub(crate) fn give_up_after(&self, peer: NodeId) -> Duration {
-        let far = self.p99(peer).map_or(self.most, |p99| p99 * FORBEARANCE);
-        far.max(LEAST_FORBEARANCE).min(self.most / LEFT)
+        let far = self
+            .p99(peer)
+            .map_or(self.most, |p99| p99 * GIVE_UP_P99_FACTOR);
+        far.max(MIN_GIVE_UP_DELAY)
+            .min(self.most / GIVE_UP_TIMEOUT_DIVISOR)
     }
 
     /// Counts a request. Each one adds to the budget for hedges: duplicate requests to a second peer when the first is slow.
-    pub(crate) fn asked(&self) {
+    pub(crate) fn count_request(&self) {
         let mut hedges = self.hedges.lock();
-        *hedges = (*hedges + EARNED).min(SAVED);
+        *hedges = (*hedges + HEDGE_TOKENS_PER_REQUEST).min(MAX_HEDGE_TOKENS);
     }
 
     /// Returns whether the budget allows a hedged read (an extra request to another replica when one is slow), and if so deducts
@@ -159,7 +162,7 @@ mod tests {
         let peer_latencies = PeerLatencies::new(MOST);
         times
             .into_iter()
-            .for_each(|took| peer_latencies.note(PEER, took));
+            .for_each(|took| peer_latencies.record(PEER, took));
         peer_latencies
     }
 
@@ -171,7 +174,7 @@ mod tests {
                 peer_latencies.hedge_after(PEER),
                 peer_latencies.give_up_after(PEER)
             ),
-            (MOST / 4, MOST / LEFT)
+            (MOST / 4, MOST / GIVE_UP_TIMEOUT_DIVISOR)
         );
         assert_eq!(
             (PeerLatency::default().mean(), PeerLatency::default().p99()),
@@ -189,21 +192,21 @@ mod tests {
         let mean = peer_latencies.of(PEER).mean().unwrap();
         assert!(mean > MS && mean < 6 * MS, "{mean:?}");
         assert_eq!(after([MS / 10; 100]).hedge_after(PEER), LEAST_HEDGE);
-        assert_eq!(after([MS / 10; 100]).give_up_after(PEER), LEAST_FORBEARANCE);
+        assert_eq!(after([MS / 10; 100]).give_up_after(PEER), MIN_GIVE_UP_DELAY);
     }
 
     #[test]
     fn the_hedge_delay_rises_and_falls_with_peer_latency() {
         let peer_latencies = after([2 * MS; 2000]);
         assert!(peer_latencies.hedge_after(PEER) < 3 * MS);
-        (0..50).for_each(|_| peer_latencies.note(PEER, 200 * MS));
+        (0..50).for_each(|_| peer_latencies.record(PEER, 200 * MS));
         assert!(peer_latencies.hedge_after(PEER) >= 200 * MS);
         assert_eq!(
             peer_latencies.give_up_after(PEER),
-            MOST / LEFT,
+            MOST / GIVE_UP_TIMEOUT_DIVISOR,
             "there is time left for another"
         );
-        (0..4000).for_each(|_| peer_latencies.note(PEER, 2 * MS));
+        (0..4000).for_each(|_| peer_latencies.record(PEER, 2 * MS));
         assert!(peer_latencies.hedge_after(PEER) < 3 * MS);
     }
 
@@ -211,7 +214,7 @@ mod tests {
     fn hedges_are_limited_to_about_five_percent_of_requests() {
         let peer_latencies = PeerLatencies::new(MOST);
         let hedged = (0..1000).filter(|_| {
-            peer_latencies.asked();
+            peer_latencies.count_request();
             peer_latencies.may_hedge()
         });
         let hedged = hedged.count();
@@ -225,7 +228,7 @@ mod tests {
     let hedge = peer_latencies.hedge_after(PEER);
     let replica_slot = peer_latencies.give_up_after(PEER);
                 prop_assert!((LEAST_HEDGE..=MOST / 2).contains(&hedge));
-                prop_assert!((LEAST_FORBEARANCE..=MOST / LEFT).contains(&replica_slot));
+                prop_assert!((MIN_GIVE_UP_DELAY..=MOST / GIVE_UP_TIMEOUT_DIVISOR).contains(&replica_slot));
             }
         }
 }

@@ -22,13 +22,13 @@ use crate::base::timeouts;
 /// Tracks when the transfer or storage of large data last made progress in each region, so that timeouts there can be extended.
 pub struct Progress {
     timeout: Duration,
-    regions: Mutex<BTreeMap<Region, Signs>>,
+    regions: Mutex<BTreeMap<Region, RegionProgress>>,
     /// Notified when this node has progress to report.
     begun: Notify,
 }
 
 #[derive(Clone, Copy)]
-struct Signs {
+struct RegionProgress {
     /// The number of large operations in progress on this node.
     in_progress: usize,
     /// When local work last began, advanced or ended.
@@ -55,7 +55,7 @@ impl Progress {
 
     /// Marks a large operation as in progress in `region`, which extends timeouts until the guard is dropped.
     pub fn begin(self: &Arc<Self>, region: Region) -> ProgressGuard {
-        self.note_own(region, 1);
+        self.note_local_progress(region, 1);
         let progress = self.clone();
         ProgressGuard { progress, region }
     }
@@ -67,28 +67,28 @@ impl Progress {
 
     /// Records that this node has made progress transferring or storing large data in a region, which extends the timeouts there.
     pub fn advance(&self, region: Region) {
-        self.note_own(region, 0);
+        self.note_local_progress(region, 0);
     }
 
     /// Records a peer's report of progress in these regions.
     pub(crate) fn note_remote(&self, regions: impl Iterator<Item = Region>) {
         let mut all = self.regions.lock();
-        regions.for_each(|region| _ = signs_now(&mut all, region));
+        regions.for_each(|region| _ = touch_region(&mut all, region));
     }
 
     /// Returns the time of the last progress in the region's partition, or anywhere for `None`. The whole partition counts
     /// because its databases share one term.
-    pub fn last(&self, region: Option<Region>) -> Option<Instant> {
+    pub fn last_progress_at(&self, region: Option<Region>) -> Option<Instant> {
         let all = self.regions.lock();
         let counts = |at: &Region| region.is_none_or(|it| it.partition == at.partition);
         let signs = all.iter().filter(|(at, _)| counts(at));
-        signs.map(|(_, signs)| signs.last()).max()
+        signs.map(|(_, signs)| signs.last_progress_at()).max()
     }
 
     /// Returns an extended deadline: one timeout after a large operation last made progress in `region` (in any region for
     /// `None`). Returns `None` if there was no progress that recently.
-    pub(crate) fn later(&self, region: Option<Region>) -> Option<Instant> {
-        let later = self.last(region)? + self.timeout;
+    pub(crate) fn extended_deadline(&self, region: Option<Region>) -> Option<Instant> {
+        let later = self.last_progress_at(region)? + self.timeout;
         (later > Instant::now()).then_some(later)
     }
 
@@ -102,7 +102,7 @@ impl Progress {
         let mut work = pin!(work);
         loop {
             match timeout_at(deadline, &mut work).await {
-                Err(elapsed) => deadline = self.later(region).ok_or(elapsed)?,
+                Err(elapsed) => deadline = self.extended_deadline(region).ok_or(elapsed)?,
                 done => return done,
             }
         }
@@ -114,7 +114,7 @@ impl Progress {
         loop {
             let since = Instant::now();
             tokio::time::sleep(pause).await;
-            let is_news = |signs: &Signs| signs.is_working() || signs.own >= Some(since);
+            let is_news = |signs: &RegionProgress| signs.is_working() || signs.own >= Some(since);
             let news: Vec<Region> = {
                 let all = self.regions.lock();
                 let news = all.iter().filter(|(_, signs)| is_news(signs));
@@ -127,18 +127,18 @@ impl Progress {
         }
     }
 
-    fn note_own(&self, region: Region, more: isize) {
+    fn note_local_progress(&self, region: Region, more: isize) {
         let mut all = self.regions.lock();
-        let signs = signs_now(&mut all, region);
+        let signs = touch_region(&mut all, region);
         signs.own = Some(signs.any);
         signs.in_progress = signs.in_progress.saturating_add_signed(more);
         self.begun.notify_one();
     }
 }
 
-fn signs_now(all: &mut BTreeMap<Region, Signs>, region: Region) -> &mut Signs {
+fn touch_region(all: &mut BTreeMap<Region, RegionProgress>, region: Region) -> &mut RegionProgress {
     let any = Instant::now();
-    let signs = all.entry(region).or_insert(Signs {
+    let signs = all.entry(region).or_insert(RegionProgress {
         in_progress: 0,
         own: None,
         any,
@@ -147,7 +147,7 @@ fn signs_now(all: &mut BTreeMap<Region, Signs>, region: Region) -> &mut Signs {
     signs
 }
 
-impl Signs {
+impl RegionProgress {
     fn is_working(&self) -> bool {
         self.in_progress > 0
             && self
@@ -155,7 +155,7 @@ impl Signs {
                 .is_some_and(|own| own.elapsed() < timeouts::node::STUCK_WORK)
     }
 
-    fn last(&self) -> Instant {
+    fn last_progress_at(&self) -> Instant {
         if self.is_working() {
             Instant::now()
         } else {
@@ -166,7 +166,7 @@ impl Signs {
 
 impl Drop for ProgressGuard {
     fn drop(&mut self) {
-        self.progress.note_own(self.region, -1);
+        self.progress.note_local_progress(self.region, -1);
     }
 }
 

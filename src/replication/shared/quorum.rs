@@ -27,7 +27,7 @@ struct Setting {
 
 /// The quorum that a command needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Need {
+pub struct RequiredQuorum {
     /// R or W, capped by the number of owners.
     pub replicas: usize,
     /// R or W as requested, not capped by the number of owners.
@@ -38,19 +38,23 @@ pub struct Need {
     pub strict: bool,
 }
 
-impl Need {
+impl RequiredQuorum {
     /// Returns whether these replicas form a quorum of both the current and the pending owners.
     pub(in crate::replication) fn is_met_by(
         self,
         owners: [usize; 2],
         slots: &[ReplicaSlot],
     ) -> bool {
-        let have = |side| slots.iter().filter(move |it| it.counts(side, self.strict));
+        let have = |side| {
+            slots
+                .iter()
+                .filter(move |it| it.counts_in_quorum(side, self.strict))
+        };
         self.is_met(owners, |side| have(side).count())
     }
 
     /// A quorum that is never met. Used to keep collecting acknowledgements in the background after the client has its reply.
-    pub(crate) const MORE: Need = Need {
+    pub(crate) const NEVER_MET: RequiredQuorum = RequiredQuorum {
         replicas: usize::MAX,
         asked: usize::MAX,
         zones: 1,
@@ -58,9 +62,9 @@ impl Need {
     };
 
     /// A quorum of `asked` replicas among `owners`.
-    fn of(asked: u8, owners: usize, strict: bool) -> Need {
+    fn of(asked: u8, owners: usize, strict: bool) -> RequiredQuorum {
         let asked = usize::from(asked).max(1);
-        Need {
+        RequiredQuorum {
             replicas: asked.min(owners.max(1)),
             asked,
             zones: 1,
@@ -78,12 +82,14 @@ impl Need {
     pub(crate) fn is_met(&self, owners: [usize; 2], have: impl Fn(usize) -> usize) -> bool {
         let enough =
             |(side, owners): (usize, usize)| owners == 0 || have(side) >= self.asked.min(owners);
-        *self != Need::MORE && have(0) > 0 && owners.into_iter().enumerate().all(enough)
+        *self != RequiredQuorum::NEVER_MET
+            && have(0) > 0
+            && owners.into_iter().enumerate().all(enough)
     }
 }
 
 /// Returns how many owners intersect every write quorum: N − W + 1, with W capped at N.
-pub(crate) fn to_meet_all(owners: usize, write: usize) -> usize {
+pub(crate) fn owners_to_meet_write_quorums(owners: usize, write: usize) -> usize {
     owners + 1 - write.min(owners).max(1)
 }
 
@@ -95,7 +101,7 @@ pub(crate) struct ZoneCount {
     due: usize,
 }
 
-impl Need {
+impl RequiredQuorum {
     /// Returns the actual and required zone counts if a write is in too few zones, for either the current or the pending owners.
     /// `have` lists the replica slots that stored the write.
     pub(crate) fn lacks_zones(
@@ -114,7 +120,7 @@ impl Need {
             .find_map(|(side, owners)| {
                 let counting = have
                     .iter()
-                    .filter(|replica_slot| replica_slot.counts(side, self.strict))
+                    .filter(|replica_slot| replica_slot.counts_in_quorum(side, self.strict))
                     .map(|replica_slot| replica_slot.node);
                 let have = view.zones_of(counting).len();
                 let all = view.zones_of(owners.iter().copied()).len();
@@ -164,40 +170,40 @@ impl Quorums {
     }
 
     /// Returns a command's read quorum, between 1 and the number of owners.
-    pub fn read(&self, task: &Task, owners: usize) -> Need {
+    pub fn read(&self, task: &Task, owners: usize) -> RequiredQuorum {
         self.read_with(task.db, task.quorum, owners)
     }
 
     /// Returns the quorum of a read of `db` whose client asks for `quorum`.
-    pub(crate) fn read_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
-        Need::of(
-            quorum.read.unwrap_or(self.read_of(db)),
+    pub(crate) fn read_with(&self, db: Db, quorum: Quorum, owners: usize) -> RequiredQuorum {
+        RequiredQuorum::of(
+            quorum.read.unwrap_or(self.configured_r(db)),
             owners,
             quorum.strict.unwrap_or(self.is_strict(db)),
         )
     }
 
-    pub fn write(&self, task: &Task, owners: usize) -> Need {
+    pub fn write(&self, task: &Task, owners: usize) -> RequiredQuorum {
         self.write_with(task.db, task.quorum, owners)
     }
 
     /// Returns the quorum of a write to `db` whose client asks for `quorum`.
-    pub(crate) fn write_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
-        let asked = quorum.write.unwrap_or(self.write_of(db));
-        Need {
+    pub(crate) fn write_with(&self, db: Db, quorum: Quorum, owners: usize) -> RequiredQuorum {
+        let asked = quorum.write.unwrap_or(self.configured_w(db));
+        RequiredQuorum {
             zones: quorum.zones.unwrap_or(self.zones.load(Ordering::Relaxed)),
-            ..Need::of(asked, owners, quorum.strict.unwrap_or(self.is_strict(db)))
+            ..RequiredQuorum::of(asked, owners, quorum.strict.unwrap_or(self.is_strict(db)))
         }
     }
 
     /// Returns `own`, with each demand raised to that of `other` if it is lower in `db`.
-    pub(crate) fn raised(&self, db: Db, own: Quorum, other: Quorum) -> Quorum {
+    pub(crate) fn stricter_of(&self, db: Db, own: Quorum, other: Quorum) -> Quorum {
         fn higher<T: Ord + Copy>(own: Option<T>, default: T, other: Option<T>) -> Option<T> {
             other.filter(|it| *it > own.unwrap_or(default)).or(own)
         }
         Quorum {
-            read: higher(own.read, self.read_of(db), other.read),
-            write: higher(own.write, self.write_of(db), other.write),
+            read: higher(own.read, self.configured_r(db), other.read),
+            write: higher(own.write, self.configured_w(db), other.write),
             zones: higher(own.zones, self.zones.load(Ordering::Relaxed), other.zones),
             strict: higher(own.strict, self.is_strict(db), other.strict),
             ..own
@@ -205,18 +211,18 @@ impl Quorums {
     }
 
     /// Returns a database's default write quorum, as used by `FLUSHDB`.
-    pub fn write_all(&self, db: Db, owners: usize) -> Need {
+    pub fn default_write(&self, db: Db, owners: usize) -> RequiredQuorum {
         self.write_with(db, Quorum::PLAIN, owners)
     }
 
     /// Returns a database's configured R.
-    pub(crate) fn read_of(&self, db: Db) -> u8 {
-        self.of(db)
+    pub(crate) fn configured_r(&self, db: Db) -> u8 {
+        self.setting_of(db)
             .map_or(1, |setting| setting.read.load(Ordering::Relaxed))
     }
 
     /// Returns the smallest W of the databases with the default replication factor, or of all databases if none has it.
-    pub(crate) fn least_write(&self, dbs_with_own_n: &[Db]) -> usize {
+    pub(crate) fn min_configured_w(&self, dbs_with_own_n: &[Db]) -> usize {
         let numbered = || {
             self.databases
                 .iter()
@@ -233,17 +239,17 @@ impl Quorums {
     }
 
     /// Returns a database's configured W.
-    pub(crate) fn write_of(&self, db: Db) -> u8 {
-        self.of(db)
+    pub(crate) fn configured_w(&self, db: Db) -> u8 {
+        self.setting_of(db)
             .map_or(1, |setting| setting.write.load(Ordering::Relaxed))
     }
 
     pub(crate) fn is_strict(&self, db: Db) -> bool {
-        self.of(db)
+        self.setting_of(db)
             .is_some_and(|setting| setting.strict.load(Ordering::Relaxed))
     }
 
-    fn of(&self, db: Db) -> Option<&Setting> {
+    fn setting_of(&self, db: Db) -> Option<&Setting> {
         self.databases.get(usize::from(db.0))
     }
 }
@@ -255,20 +261,24 @@ pub(in crate::replication) fn check_slots(
     view: &ClusterView,
     replica_slots: &ReplicaSlots,
     region: Region,
-    need: Need,
+    need: RequiredQuorum,
 ) -> Result<(), WriteError> {
     let live = |side| {
         replica_slots
             .iter()
-            .filter(|replica_slot| replica_slot.counts(side, need.strict))
+            .filter(|replica_slot| replica_slot.counts_in_quorum(side, need.strict))
             .count()
     };
-    if need.strict && !view.owns_region(region) && (live(0) == 0 || !view.is_proxy(region)) {
+    if need.strict
+        && !view.owns_region(region)
+        && (live(0) == 0 || !view.owns_partition_but_not_region(region))
+    {
         return Err(WriteError::NoOwner);
     }
     if need.is_met(replica_slots.owners, live) {
         if need.zones > 1
-            && let Some(zones) = need.lacks_zones(view, region, &view.takers(region, replica_slots))
+            && let Some(zones) =
+                need.lacks_zones(view, region, &view.write_candidates(region, replica_slots))
         {
             return Err(WriteError::FewZones(zones));
         }
@@ -287,7 +297,7 @@ pub(in crate::replication) fn check_slots(
 pub(in crate::replication) fn check_quorum(
     view: &ClusterView,
     region: Region,
-    need: Need,
+    need: RequiredQuorum,
 ) -> Result<(), WriteError> {
     check_slots(view, &view.replica_slots(region), region, need)
 }
@@ -317,17 +327,27 @@ mod tests {
             (5, 3, 3),
         ] {
             assert_eq!(
-                to_meet_all(owners, write),
+                owners_to_meet_write_quorums(owners, write),
                 met,
                 "{owners} owners, W={write}"
             );
         }
         assert_eq!(
-            [to_meet_all(1, 2), to_meet_all(2, 3), to_meet_all(3, 5)],
+            [
+                owners_to_meet_write_quorums(1, 2),
+                owners_to_meet_write_quorums(2, 3),
+                owners_to_meet_write_quorums(3, 5)
+            ],
             [1; 3],
             "W is more than there are owners"
         );
-        assert_eq!([to_meet_all(0, 2), to_meet_all(3, 0)], [0, 3]);
+        assert_eq!(
+            [
+                owners_to_meet_write_quorums(0, 2),
+                owners_to_meet_write_quorums(3, 0)
+            ],
+            [0, 3]
+        );
     }
 
     fn needs(quorums: &Quorums, task: &Task, owners: usize) -> (usize, usize) {
@@ -360,7 +380,7 @@ mod tests {
         );
         quorums.set(1, 1, &[]);
         assert_eq!(
-            (needs(&quorums, &unasked, 3), quorums.least_write(&[])),
+            (needs(&quorums, &unasked, 3), quorums.min_configured_w(&[])),
             ((1, 1), 1)
         );
     }

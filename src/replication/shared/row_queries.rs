@@ -17,25 +17,26 @@ use crate::env::{CallError, Env};
 use crate::peer::{Request, Response, RowQuestion, SyncRequest};
 
 /// A batch is full at this many queries, or this many bytes of keys.
-const FULL: (usize, usize) = (256, 64 << 10);
+const MAX_BATCH_QUERIES: usize = 256;
+const MAX_BATCH_KEY_BYTES: usize = 64 << 10;
 
 /// The unsent row queries for each peer.
-pub(crate) struct Questions {
+pub(crate) struct RowQueryBatcher {
     env: Arc<dyn Env>,
-    open: Mutex<BTreeMap<NodeId, Unsent>>,
+    open: Mutex<BTreeMap<NodeId, UnsentQueries>>,
 }
 
 #[derive(Default)]
-struct Unsent {
+struct UnsentQueries {
     questions: Vec<RowQuestion>,
     askers: Vec<oneshot::Sender<Result<RowAnswer, RowQuestion>>>,
     bytes: usize,
 }
 
-impl Questions {
-    pub(crate) fn new(env: Arc<dyn Env>) -> Arc<Questions> {
+impl RowQueryBatcher {
+    pub(crate) fn new(env: Arc<dyn Env>) -> Arc<RowQueryBatcher> {
         let open = Mutex::default();
-        Arc::new(Questions { env, open })
+        Arc::new(RowQueryBatcher { env, open })
     }
 
     /// Adds a row query to the peer's batch. The response is that of a single [`Row`](crate::peer::SyncRequest::Row) request.
@@ -52,26 +53,26 @@ impl Questions {
         unsent.askers.push(asker);
         let (count, bytes) = (unsent.askers.len(), unsent.bytes);
         drop(open);
-        if count >= FULL.0 || bytes >= FULL.1 {
-            self.close(peer);
+        if count >= MAX_BATCH_QUERIES || bytes >= MAX_BATCH_KEY_BYTES {
+            self.flush_batch(peer);
         } else if count == 1 {
             let this = self.clone();
             self.env.spawn(Box::pin(async move {
                 yield_now().await;
-                this.close(peer);
+                this.flush_batch(peer);
             }));
         }
         let env = self.env.clone();
         Box::pin(async move {
             match answer.await.map_err(|_| CallError::NoAnswer)? {
                 Ok(answer) => Ok(Response::Row(answer)),
-                Err(question) => env.call(peer, &question.alone()).await,
+                Err(question) => env.call(peer, &question.into_single_request()).await,
             }
         })
     }
 
     /// Sends the row queries collected for `peer`, if any, as one request, and passes each result to the read that awaits it.
-    pub(crate) fn close(&self, peer: NodeId) {
+    pub(crate) fn flush_batch(&self, peer: NodeId) {
         let Some(unsent) = self.open.lock().remove(&peer) else {
             return;
         };
@@ -157,7 +158,7 @@ mod tests {
     /// Runs concurrent queries, given as (peer, key length). Returns the digests and the requests sent.
     async fn ask_all(asked: &[(u64, usize)]) -> (Vec<Option<u128>>, Vec<(u64, usize)>) {
         let peers = Arc::new(AnsweringPeers::default());
-        let questions = Questions::new(peers.clone());
+        let questions = RowQueryBatcher::new(peers.clone());
         let (db, partition) = (Db(0), Partition(0));
         let calls = asked.iter().map(|(peer, len)| {
             let (region, row, dots) = (Region { db, partition }, vec![0; *len].into(), Vec::new());
@@ -191,8 +192,8 @@ mod tests {
 
     #[tokio::test]
     async fn row_queries_beyond_the_batch_limit_go_in_a_second_request() {
-        let (digests, messages) = ask_all(&[(1, 3); FULL.0 + 2]).await;
-        assert_eq!(digests, [Some(3); FULL.0 + 2]);
-        assert_eq!(messages, [(1, 2), (1, FULL.0)]);
+        let (digests, messages) = ask_all(&[(1, 3); MAX_BATCH_QUERIES + 2]).await;
+        assert_eq!(digests, [Some(3); MAX_BATCH_QUERIES + 2]);
+        assert_eq!(messages, [(1, 2), (1, MAX_BATCH_QUERIES)]);
     }
 }

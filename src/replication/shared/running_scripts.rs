@@ -23,18 +23,18 @@ use crate::commands::{Answer, CommandError};
 use crate::env::Env;
 use crate::lua::Overseer;
 use crate::model::Fault;
-use crate::replica::Busy;
+use crate::replica::BusyCheck;
 use crate::resp::Reply;
 
-const KILLED: [&str; 2] = [
+const KILLED_ERRORS: [&str; 2] = [
     "Script killed by user with SCRIPT KILL...",
     "Script killed by user with FUNCTION KILL...",
 ];
-const TOO_LONG: &str = "Script ended: it ran for longer than script-timeout-ms.";
-const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
+const TIMEOUT_ERROR: &str = "Script ended: it ran for longer than script-timeout-ms.";
+const UNKILLABLE_ERROR: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
                           wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";
 
-pub(crate) struct Running {
+pub(crate) struct RunningScript {
     began: Instant,
     /// The script's SHA-1, or the function's name.
     pub(crate) name: Bytes,
@@ -51,14 +51,14 @@ pub(crate) struct Running {
     aside: AtomicU64,
     /// Reports progress, so that other nodes extend their timeouts for the script and the commands queued behind it.
     in_progress: Mutex<Option<ProgressGuard>>,
-    all: Arc<All>,
+    all: Arc<RunningScriptsState>,
     env: Arc<dyn Env>,
 }
 
 /// The state shared by a node's running scripts.
 #[derive(Default)]
-struct All {
-    running: Mutex<Vec<Arc<Running>>>,
+struct RunningScriptsState {
+    running: Mutex<Vec<Arc<RunningScript>>>,
     /// The number of running scripts that have been marked as slow.
     slow: AtomicUsize,
     /// The value of `busy-reply-threshold`.
@@ -72,10 +72,10 @@ struct All {
 
 /// The scripts that run on a node.
 #[derive(Clone, Default)]
-pub(crate) struct Runnings(Arc<All>);
+pub(crate) struct RunningScripts(Arc<RunningScriptsState>);
 
 /// Keeps a script listed as running until it is dropped.
-pub(crate) struct RunGuard(pub(crate) Arc<Running>);
+pub(crate) struct RunGuard(pub(crate) Arc<RunningScript>);
 
 impl Drop for RunGuard {
     fn drop(&mut self) {
@@ -91,7 +91,7 @@ impl Drop for RunGuard {
     }
 }
 
-impl Running {
+impl RunningScript {
     /// Records that the script has written, after which `SCRIPT KILL` cannot stop it.
     pub(crate) fn note_write(&self) {
         self.wrote.store(true, Ordering::Relaxed);
@@ -111,7 +111,7 @@ impl Running {
 
     /// Marks the script as slow, and asks the runtime to move this thread's other async tasks to another thread, since the script
     /// blocks them. The move does not always happen, so it is requested again whenever the script's running time has doubled.
-    fn go_slow(&self, ran_ms: u64) {
+    fn mark_slow(&self, ran_ms: u64) {
         if !self.slow.swap(true, Ordering::Relaxed) {
             self.all.slow.fetch_add(1, Ordering::Relaxed);
         }
@@ -134,17 +134,17 @@ impl Running {
     }
 
     fn is_busy(&self) -> bool {
-        self.until_busy().is_zero()
+        self.time_until_busy().is_zero()
     }
 
-    fn until_busy(&self) -> Duration {
+    fn time_until_busy(&self) -> Duration {
         match self.all.threshold_ms.load(Ordering::Relaxed) {
             0 => Duration::MAX,
             ms => Duration::from_millis(ms).saturating_sub(self.duration()),
         }
     }
 
-    fn busy(&self) -> String {
+    fn busy_message(&self) -> String {
         let kind = if self.is_function {
             "FUNCTION"
         } else {
@@ -154,24 +154,24 @@ impl Running {
     }
 }
 
-impl Overseer for Running {
+impl Overseer for RunningScript {
     fn must_end(&self) -> Option<&'static str> {
         let ran = self.duration();
         if ran >= SLOW_SCRIPT {
-            self.go_slow(ran.as_millis() as u64);
+            self.mark_slow(ran.as_millis() as u64);
         }
         let timeout = self.all.timeout_ms.load(Ordering::Relaxed);
         if self.killed.load(Ordering::Relaxed) {
-            Some(KILLED[usize::from(self.is_function)])
+            Some(KILLED_ERRORS[usize::from(self.is_function)])
         } else {
-            (timeout > 0 && ran >= Duration::from_millis(timeout)).then_some(TOO_LONG)
+            (timeout > 0 && ran >= Duration::from_millis(timeout)).then_some(TIMEOUT_ERROR)
         }
     }
 }
 
-impl Runnings {
+impl RunningScripts {
     /// Sets how long a script may run before other clients get `BUSY`; 0 disables this.
-    pub(crate) fn set_threshold(&self, ms: u64) {
+    pub(crate) fn set_busy_threshold(&self, ms: u64) {
         self.0.threshold_ms.store(ms, Ordering::Relaxed);
         self.0.changed.notify_waiters();
     }
@@ -193,7 +193,7 @@ impl Runnings {
         given: &[Bytes],
         is_function: bool,
     ) -> RunGuard {
-        let running = Arc::new(Running {
+        let running = Arc::new(RunningScript {
             began: Instant::now(),
             name,
             // Copy the arguments only for a function call, since only `FUNCTION STATS` needs them.
@@ -217,16 +217,16 @@ impl Runnings {
     }
 
     /// Returns the long-running script that has locked `region`, if there is one.
-    pub(crate) fn holding(&self, region: Region) -> Option<Arc<Running>> {
-        self.holding_one_of(|held| held == region)
+    pub(crate) fn slow_script_holding(&self, region: Region) -> Option<Arc<RunningScript>> {
+        self.busy_script_holding(|held| held == region)
     }
 
     /// Returns a script that has exceeded `busy-reply-threshold` and has locked a region for which `is_wanted` is true, if there
     /// is one.
-    pub(crate) fn holding_one_of(
+    pub(crate) fn busy_script_holding(
         &self,
         is_wanted: impl Fn(Region) -> bool,
-    ) -> Option<Arc<Running>> {
+    ) -> Option<Arc<RunningScript>> {
         if self.0.slow.load(Ordering::Relaxed) == 0 {
             return None;
         }
@@ -241,41 +241,43 @@ impl Runnings {
     }
 
     /// Returns a callback that yields the `BUSY` error if a script has held a region for too long. It is for commands already
-    /// blocked on the region's lock, which passed [`Runnings::wait_for`] before the script became slow.
-    pub(crate) fn busy(&self) -> Busy {
-        let all = Runnings(self.0.clone());
+    /// blocked on the region's lock, which passed [`RunningScripts::await_release_or_busy`] before the script became slow.
+    pub(crate) fn busy_check(&self) -> BusyCheck {
+        let all = RunningScripts(self.0.clone());
         Box::new(move |region| {
-            all.holding(region)
+            all.slow_script_holding(region)
                 .filter(|one| one.is_busy())
-                .map(|one| one.busy())
+                .map(|one| one.busy_message())
         })
     }
 
     /// Returns a `BUSY` error if a region selected by `is_wanted` is held by a script that has exceeded `busy-reply-threshold`.
-    pub(crate) fn busy_in(&self, is_wanted: impl Fn(Region) -> bool) -> Option<CommandError> {
-        let holding = self.holding_one_of(is_wanted).filter(|it| it.is_busy())?;
-        Some(Fault::Busy(holding.busy()).into())
+    pub(crate) fn busy_error_in(&self, is_wanted: impl Fn(Region) -> bool) -> Option<CommandError> {
+        let holding = self
+            .busy_script_holding(is_wanted)
+            .filter(|it| it.is_busy())?;
+        Some(Fault::Busy(holding.busy_message()).into())
     }
 
     /// Waits until no slow script holds `region`. Fails with `BUSY` once such a script has run longer than
     /// `busy-reply-threshold`.
-    pub(crate) async fn wait_for(&self, region: Region) -> Result<(), CommandError> {
+    pub(crate) async fn await_release_or_busy(&self, region: Region) -> Result<(), CommandError> {
         loop {
             let changed = self.0.changed.notified();
-            let left = match self.holding(region) {
+            let left = match self.slow_script_holding(region) {
                 None => return Ok(()),
-                Some(it) if it.is_busy() => return Err(Fault::Busy(it.busy()).into()),
-                Some(it) => it.until_busy(),
+                Some(it) if it.is_busy() => return Err(Fault::Busy(it.busy_message()).into()),
+                Some(it) => it.time_until_busy(),
             };
             let _ = timeout(left, changed).await;
         }
     }
 
     /// Waits without a limit until no slow script holds a region.
-    pub(crate) async fn until_released(&self, region: Region) {
+    pub(crate) async fn await_release(&self, region: Region) {
         loop {
             let changed = self.0.changed.notified();
-            if self.holding(region).is_none() {
+            if self.slow_script_holding(region).is_none() {
                 return;
             }
             changed.await;
@@ -283,7 +285,7 @@ impl Runnings {
     }
 
     /// Returns the longest-running Redis function (`FCALL`) in progress, if any.
-    pub(crate) fn function(&self) -> Option<Arc<Running>> {
+    pub(crate) fn longest_running_function(&self) -> Option<Arc<RunningScript>> {
         self.0
             .running
             .lock()
@@ -294,7 +296,7 @@ impl Runnings {
 
     /// Kills the script or function that has exceeded the busy threshold, unless it has written.
     pub(crate) fn kill(&self, function: bool) -> Answer {
-        let busy: Vec<Arc<Running>> = self
+        let busy: Vec<Arc<RunningScript>> = self
             .0
             .running
             .lock()
@@ -310,10 +312,10 @@ impl Runnings {
             return Err(Obstacle::NotBusy.into());
         };
         if one.wrote.load(Ordering::Relaxed) {
-            return Err(UNKILLABLE.into());
+            return Err(UNKILLABLE_ERROR.into());
         }
         if one.is_function != function {
-            return Err(Fault::Busy(one.busy()).into());
+            return Err(Fault::Busy(one.busy_message()).into());
         }
         one.killed.store(true, Ordering::Relaxed);
         Ok(Reply::ok())

@@ -9,25 +9,25 @@ use crate::commands::core::notify::Events;
 use crate::commands::core::spec::{Group, KeySearch, Keys, Spec};
 
 /// The index of the key count in the arguments of `.EVAL`.
-pub(crate) const COUNT_AT: usize = 6;
+pub(crate) const KEY_COUNT_INDEX: usize = 6;
 
 /// The internal command `.EVAL`, which runs a script or function at its coordinator. Clients cannot call it.
 pub(crate) static EVAL: Spec = Spec::new(
     ".EVAL",
     "sha rights code text place numkeys [key ...] [arg ...]",
     Group::Scripting,
-    transaction::BY_EVALUATOR,
+    transaction::EVALUATOR_HANDLER,
 )
 .arity(-7)
 .events(Events::Inner)
 .keys(Keys::Found(keys, &[KeySearch::Unknown]));
 
-pub(crate) fn is(spec: &Spec) -> bool {
+pub(crate) fn is_eval(spec: &Spec) -> bool {
     std::ptr::eq(spec, &EVAL)
 }
 
 /// Returns the declaration of `.EVAL` if `args` is a call of it.
-pub(crate) fn named(args: &[Bytes]) -> Option<&'static Spec> {
+pub(crate) fn spec_if_eval(args: &[Bytes]) -> Option<&'static Spec> {
     let spec = &EVAL;
     args.first()
         .filter(|name| *name == spec.name && spec.allows(args.len()))
@@ -45,17 +45,17 @@ pub(crate) fn name_of(call: &Call) -> Bytes {
 
 pub(crate) fn key_count(args: &[Bytes]) -> Option<usize> {
     let count = args
-        .get(COUNT_AT)
+        .get(KEY_COUNT_INDEX)
         .and_then(|count| usize::try_from(parse_i64(count)?).ok())?;
-    (count < args.len() - COUNT_AT).then_some(count)
+    (count < args.len() - KEY_COUNT_INDEX).then_some(count)
 }
 
 pub(crate) fn keys(args: &[Bytes]) -> Vec<usize> {
     let Some(count) = key_count(args) else {
         return Vec::new();
     };
-    [COUNT_AT - 1]
+    [KEY_COUNT_INDEX - 1]
         .into_iter()
-        .chain(COUNT_AT + 1..COUNT_AT + 1 + count)
+        .chain(KEY_COUNT_INDEX + 1..KEY_COUNT_INDEX + 1 + count)
         .collect()
 }

@@ -22,7 +22,7 @@ use crate::commands::core::spec::{Flags, Group, Spec};
 use crate::model::{Draft, KeySet, RowKey};
 use crate::peer::StepOptions;
 use crate::replica::long_work::ROW_BYTES;
-use crate::replica::{Length, Replica};
+use crate::replica::{ExpectedDuration, Replica};
 use crate::replication::{CoordinatorCore, Finished};
 use crate::resp::Arguments;
 use crate::ring::Token;
@@ -68,7 +68,7 @@ impl TaskKind {
     #[inline]
     fn of(spec: &Spec, args: &[Bytes], db: Db) -> TaskKind {
         let queue = || Queue::parse(args, db).map(Arc::new);
-        if script_call::is(spec) {
+        if script_call::is_eval(spec) {
             TaskKind::Script
         } else if ptr::eq(spec, &transaction::EXEC) {
             queue().map_or(TaskKind::Command, TaskKind::Transaction)
@@ -129,7 +129,7 @@ impl Task {
             // Skip the empty placeholder key of a script without keys.
             keys.extend(
                 named
-                    .filter(|key| !key.is_empty() || !script_call::is(spec))
+                    .filter(|key| !key.is_empty() || !script_call::is_eval(spec))
                     .map(|key| (db, key)),
             );
         }
@@ -170,7 +170,7 @@ impl Task {
     }
 
     /// Returns the keys to which a write may add data: all its keys except those that it blocks on, such as `BLMOVE`'s source.
-    pub(crate) fn fed_keys(&self) -> Vec<Bytes> {
+    pub(crate) fn ready_keys(&self) -> Vec<Bytes> {
         let awaited = self
             .spec
             .waits
@@ -186,9 +186,9 @@ impl Task {
     }
 
     /// Returns those of the changed head rows `heads` whose keys may now have data for blocked clients.
-    pub(crate) fn fed_heads(&self, mut heads: Vec<Bytes>) -> Vec<Bytes> {
+    pub(crate) fn ready_heads(&self, mut heads: Vec<Bytes>) -> Vec<Bytes> {
         if self.spec.waits.is_some() {
-            let fed = self.fed_keys();
+            let fed = self.ready_keys();
             heads.retain(|head| fed.iter().any(|key| RowKey::is_head_of(head, key)));
         }
         heads
@@ -220,24 +220,24 @@ impl Task {
     /// Predicts whether the command will take so long that it should reserve its keys and release its region's lock. Scripts
     /// always keep the lock, because other clients get `BUSY` only while a script holds it.
     #[inline]
-    pub(in crate::replication) fn length(&self, replica: &Replica) -> Length {
+    pub(in crate::replication) fn predicted_length(&self, replica: &Replica) -> ExpectedDuration {
         let bytes: usize = self.args.iter().map(Bytes::len).sum();
         if self.has_script() {
-            Length::Any
+            ExpectedDuration::Any
         } else if replica
             .long_work()
             .is_long(self.args.len() + bytes / ROW_BYTES)
         {
-            Length::Long
+            ExpectedDuration::Long
         } else {
-            Length::Unknown
+            ExpectedDuration::Unknown
         }
     }
 
     /// Returns whether the command stores large arguments that must first be written to blob files.
-    pub(in crate::replication) fn needs_preparing(&self, replica: &Replica) -> bool {
+    pub(in crate::replication) fn needs_blobs(&self, replica: &Replica) -> bool {
         let pages = replica.pages();
-        self.args.iter().any(|arg| pages.needs_preparing(arg))
+        self.args.iter().any(|arg| pages.needs_new_blob(arg))
             && self.spec.flags.has(Flags::WRITE)
             && matches!(
                 self.spec.group,

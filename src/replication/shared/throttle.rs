@@ -25,75 +25,80 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::lanes::Lanes;
 use crate::base::latency::{BucketCounts, DecayingWindow, Latencies};
-use crate::replica::ROW_COST;
+use crate::replica::ROW_COST_BYTES;
 
 /// How often the background rate is recomputed.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(200);
 
 /// The cost, in bytes, of a row that is only read and hashed for comparison.
-const READ_COST: usize = 16;
+const ROW_READ_COST_BYTES: usize = 16;
 /// The initial and maximum background rates, in bytes per second.
-const START: u64 = 4 << 20;
-const MOST: u64 = 1 << 30;
+const INITIAL_BYTES_PER_S: u64 = 4 << 20;
+const MAX_BYTES_PER_S: u64 = 1 << 30;
 /// The minimum rate of catch-up in bytes a second, regardless of latency, since commands wait for
 /// it.
-const CATCH_UP: u64 = 16 << 20;
+const MIN_CATCH_UP_BYTES_PER_S: u64 = 16 << 20;
 /// A coordinator's catch-up may exceed the background rate limit, and other repairs then pause to make up for the excess. This is
 /// the longest such pause, at the current rate.
-const AHEAD: Duration = Duration::from_secs(1);
+const MAX_REPAIR_PAUSE: Duration = Duration::from_secs(1);
 /// The largest burst, as time at the current rate.
-const BURST: Duration = Duration::from_millis(20);
+const MAX_BURST_TIME: Duration = Duration::from_millis(20);
 /// The target number of anti-entropy batches per second. A batch's size is the allowed byte rate divided by this number, clamped
-/// to `PAGE`. Large batches block commands while they are merged; small ones waste time on messages.
+/// to the page limits. Large batches block commands while they are merged; small ones waste time on messages.
 const PAGES_PER_S: u64 = 64;
-const PAGE: (u64, u64) = (16 << 10, 128 << 10);
+const MIN_PAGE_BYTES: u64 = 16 << 10;
+const MAX_PAGE_BYTES: u64 = 128 << 10;
 
 /// How many latency samples are considered: enough for a meaningful percentile.
-const SAMPLE: f32 = 300.0;
+const WINDOW_SAMPLES: f32 = 300.0;
 /// The minimum number of samples for a latency estimate.
-const TOO_FEW: f32 = 10.0;
+const MIN_SAMPLES: f32 = 10.0;
 /// The decay factor of latency samples: they keep at most this fraction of their weight per throttle interval.
-const KEEP: f32 = 0.9;
+const SAMPLE_DECAY: f32 = 0.9;
 const PERCENTILE: f32 = 0.99;
 
-/// A measurement of the baseline latency ends after `MEASURE` samples or `MEASURE_INTERVALS` intervals.
-const MEASURE: f32 = 150.0;
-const MEASURE_INTERVALS: u32 = 25;
+/// A measurement of the baseline latency ends after `MEASURE` samples or `BASELINE_MAX_INTERVALS` intervals.
+const BASELINE_SAMPLES: f32 = 150.0;
+const BASELINE_MAX_INTERVALS: u32 = 25;
 /// The baseline (client latency without background work) is the median of this many measurements.
-const MEASUREMENTS: usize = 11;
+const BASELINE_MEASUREMENTS: usize = 11;
 
 /// The limit on client latency, as a multiple of the latency without background work.
-const LIMIT: u32 = 2;
+const LATENCY_LIMIT_FACTOR: u32 = 2;
 /// The lowest latency limit that the throttle chooses automatically. Clients do not notice shorter delays.
-const LEAST_LIMIT: Duration = Duration::from_millis(1);
+const MIN_LATENCY_LIMIT: Duration = Duration::from_millis(1);
 /// The throttle aims to keep client latency below its limit by this fraction of the limit.
-const MARGIN: f64 = 0.3;
+const LATENCY_MARGIN: f64 = 0.3;
 /// The smallest and largest factor by which the rate changes per interval.
-const CHANGE: (f64, f64) = (0.5, 1.25);
+const MIN_RATE_FACTOR: f64 = 0.5;
+const MAX_RATE_FACTOR: f64 = 1.25;
 /// The fraction of the processors guaranteed to background work. The guarantee does not apply if a latency limit is configured,
-/// or while client latency exceeds the thresholds in `SUFFERING`.
-const SHARE: f64 = 0.25;
+/// or while client latency exceeds the overload thresholds.
+const GUARANTEED_CPU_SHARE: f64 = 0.25;
 /// Background work loses its guaranteed CPU share when the clients' p99 latency exceeds two thresholds: this duration, and this
 /// multiple of their p99 latency without background work.
-const SUFFERING: (Duration, u32) = (Duration::from_millis(10), 3);
+const OVERLOAD_LATENCY: Duration = Duration::from_millis(10);
+const OVERLOAD_BASELINE_FACTOR: u32 = 3;
 /// The averaging window for the throughput of background work, in seconds of running time. Whenever the accumulated time exceeds
 /// it, the accumulated time and bytes are halved.
-const PACED: f64 = 1.0;
+const THROUGHPUT_WINDOW_S: f64 = 1.0;
 
 /// The largest factor by which one measurement may raise the baseline latency. The first applies when there is no background
 /// work, the second when the work is only paused for the measurement.
-const RISE: (f64, f64) = (1.05, 1.02);
+const MAX_BASELINE_RISE_IDLE: f64 = 1.05;
+const MAX_BASELINE_RISE_PAUSED: f64 = 1.02;
 
 /// The number of intervals without background work before latencies count toward the baseline.
-const SETTLE: u32 = 1;
-/// Background work pauses regularly, so that client latency can be measured without it. It runs for `WORK.0` throttle intervals
-/// before each of the first `BEGINNER` pauses, and for `WORK.1` before later ones. A pause lasts `LISTEN` intervals.
-const WORK: (u32, u32) = (5, 25);
-const LISTEN: u32 = SETTLE + 2;
+const COOLDOWN_INTERVALS: u32 = 1;
+/// Background work pauses regularly, so that client latency can be measured without it. It runs for `EARLY_WORK_INTERVALS` throttle intervals
+/// before each of the first `BEGINNER` pauses, and for `STEADY_WORK_INTERVALS` before later ones. A pause lasts `LISTEN` intervals.
+const EARLY_WORK_INTERVALS: u32 = 5;
+const STEADY_WORK_INTERVALS: u32 = 25;
+const BASELINE_PAUSE_INTERVALS: u32 = COOLDOWN_INTERVALS + 2;
 /// After this many pauses to measure the baseline latency, background work is paused less often.
-const BEGINNER: u32 = 6;
-/// After this many throttle intervals without background work, its rate limit is lowered to at most the initial rate, [`START`].
-const STALE: u32 = 25;
+const EARLY_PAUSES: u32 = 6;
+/// After this many throttle intervals without background work, its rate limit is lowered to at most the initial rate, [`INITIAL_BYTES_PER_S`].
+const IDLE_RESET_INTERVALS: u32 = 25;
 
 /// The priority class of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,7 +121,7 @@ impl Work {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rules {
+pub struct ThrottleSettings {
     pub throttle: bool,
     /// The clients' p99 latency above which background work is slowed down. If `None`, it is derived from their latency without
     /// background work.
@@ -128,13 +133,13 @@ pub struct Rules {
     pub processors: usize,
 }
 
-impl Default for Rules {
+impl Default for ThrottleSettings {
     fn default() -> Self {
-        Rules {
+        ThrottleSettings {
             throttle: true,
             limit: None,
             floor: 1 << 20,
-            page: PAGE.1,
+            page: MAX_PAGE_BYTES,
             processors: 1,
         }
     }
@@ -182,7 +187,7 @@ impl ThrottleReason {
 
 /// The current rate limit for background work, and the measurements behind it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Slice {
+pub struct BackgroundRate {
     pub(crate) bytes_per_s: u64,
     pub(crate) reason: ThrottleReason,
     /// The recent p99 latency of client commands; `None` with too few samples.
@@ -196,13 +201,13 @@ pub struct Slice {
 /// Computes the background rate from each interval's measurements. Reads no clock.
 #[derive(Debug)]
 pub(crate) struct Controller {
-    rules: Rules,
+    rules: ThrottleSettings,
     slice: f64,
     reason: ThrottleReason,
     /// Recent latencies of client commands.
     lately: DecayingWindow,
     /// The baseline p99 latency.
-    calm: Calm,
+    calm: BaselineLatency,
     /// The number of consecutive intervals without background work.
     quiet: u32,
     /// `worked` counts the throttle intervals since background work last paused to measure the baseline latency. `listen` counts
@@ -212,20 +217,20 @@ pub(crate) struct Controller {
     /// How many times background work has paused to measure the baseline client latency. Reset after a long period without
     /// background work.
     listened: u32,
-    pace: Pace,
+    pace: WorkThroughput,
 }
 
 /// The observed throughput of background work on one processor.
 #[derive(Debug, Default)]
-struct Pace {
+struct WorkThroughput {
     bytes: f64,
     seconds: f64,
 }
 
-impl Pace {
-    fn note(&mut self, bytes: u64, took: Duration) {
+impl WorkThroughput {
+    fn record(&mut self, bytes: u64, took: Duration) {
         (self.bytes, self.seconds) = (self.bytes + bytes as f64, self.seconds + took.as_secs_f64());
-        if self.seconds > PACED {
+        if self.seconds > THROUGHPUT_WINDOW_S {
             (self.bytes, self.seconds) = (self.bytes / 2.0, self.seconds / 2.0);
         }
     }
@@ -243,7 +248,7 @@ impl Pace {
 
 /// Estimates the clients' p99 latency without background work (the baseline).
 #[derive(Debug, Default)]
-struct Calm {
+struct BaselineLatency {
     /// The client latencies collected for the current measurement of the baseline.
     times: DecayingWindow,
     intervals: u32,
@@ -251,20 +256,21 @@ struct Calm {
     believed: Option<Duration>,
 }
 
-impl Calm {
+impl BaselineLatency {
     /// Updates the baseline (the clients' latency without background work) with `seen`, the latencies from an interval without
     /// such work. The new baseline is at most `rise` times the old one.
-    fn learn(&mut self, seen: &BucketCounts, rise: f64) {
+    fn update(&mut self, seen: &BucketCounts, rise: f64) {
         self.times.add(seen);
         self.intervals += 1;
-        let enough = self.times.weight() >= MEASURE || self.intervals >= MEASURE_INTERVALS;
-        if !enough || self.times.weight() < TOO_FEW {
+        let enough =
+            self.times.weight() >= BASELINE_SAMPLES || self.intervals >= BASELINE_MAX_INTERVALS;
+        if !enough || self.times.weight() < MIN_SAMPLES {
             return;
         }
         self.latest
             .extend(std::mem::take(&mut self.times).quantile(PERCENTILE));
         self.intervals = 0;
-        if self.latest.len() > MEASUREMENTS {
+        if self.latest.len() > BASELINE_MEASUREMENTS {
             self.latest.pop_front();
         }
         let mut sorted: Vec<Duration> = self.latest.iter().copied().collect();
@@ -276,86 +282,92 @@ impl Calm {
 }
 
 impl Controller {
-    pub(crate) fn new(rules: Rules) -> Controller {
+    pub(crate) fn new(rules: ThrottleSettings) -> Controller {
         Controller {
             rules,
-            slice: START as f64,
+            slice: INITIAL_BYTES_PER_S as f64,
             reason: ThrottleReason::Idle,
             lately: DecayingWindow::default(),
-            calm: Calm::default(),
+            calm: BaselineLatency::default(),
             quiet: 0,
             worked: 0,
             listen: 0,
             listened: 0,
-            pace: Pace::default(),
+            pace: WorkThroughput::default(),
         }
     }
 
-    pub(crate) fn set_rules(&mut self, rules: Rules) {
+    pub(crate) fn set_settings(&mut self, rules: ThrottleSettings) {
         self.rules = rules;
     }
 
     /// Adjusts the rate of background work after an interval. `seen` holds its client latencies, `used` the bytes of background
     /// work, and `wanted` whether such work asked to run.
-    pub(crate) fn step(&mut self, seen: &BucketCounts, used: u64, wanted: bool) {
-        let fresh = self.sample(seen);
+    pub(crate) fn end_interval(&mut self, seen: &BucketCounts, used: u64, wanted: bool) {
+        let fresh = self.add_samples(seen);
         let calm = used == 0 && (!wanted || self.listen > 0);
         self.quiet = if calm {
             self.quiet.saturating_add(1)
         } else {
             0
         };
-        if self.quiet > SETTLE {
-            self.calm
-                .learn(seen, if self.listen > 0 { RISE.1 } else { RISE.0 });
+        if self.quiet > COOLDOWN_INTERVALS {
+            self.calm.update(
+                seen,
+                if self.listen > 0 {
+                    MAX_BASELINE_RISE_PAUSED
+                } else {
+                    MAX_BASELINE_RISE_IDLE
+                },
+            );
         }
-        self.reason = self.decide(used, wanted, fresh);
+        self.reason = self.decide_rate(used, wanted, fresh);
     }
 
     /// Adds the client latencies in `seen` to the histogram of recent latencies, reducing the weight of older samples. Returns
     /// the new samples' fraction of the total weight, but at least `1 - KEEP`.
-    fn sample(&mut self, seen: &BucketCounts) -> f64 {
+    fn add_samples(&mut self, seen: &BucketCounts) -> f64 {
         let new = seen.total() as f32;
         let old = self.lately.weight();
         let keep = if old > 0.0 {
-            ((SAMPLE - new) / old).clamp(0.0, KEEP)
+            ((WINDOW_SAMPLES - new) / old).clamp(0.0, SAMPLE_DECAY)
         } else {
-            KEEP
+            SAMPLE_DECAY
         };
         self.lately.fade(keep);
         self.lately.add(seen);
-        f64::from((new / self.lately.weight().max(1.0)).clamp(1.0 - KEEP, 1.0))
+        f64::from((new / self.lately.weight().max(1.0)).clamp(1.0 - SAMPLE_DECAY, 1.0))
     }
 
-    fn decide(&mut self, used: u64, wanted: bool, fresh: f64) -> ThrottleReason {
+    fn decide_rate(&mut self, used: u64, wanted: bool, fresh: f64) -> ThrottleReason {
         if !self.rules.throttle {
             self.listen = 0;
             return ThrottleReason::Unlimited;
         }
         if !wanted && self.listen == 0 {
-            if self.quiet >= STALE {
-                self.slice = self.slice.min(START as f64);
+            if self.quiet >= IDLE_RESET_INTERVALS {
+                self.slice = self.slice.min(INITIAL_BYTES_PER_S as f64);
                 (self.worked, self.listened) = (0, 0);
             }
             return ThrottleReason::Idle;
         }
-        if self.listens() {
+        if self.pause_for_baseline_if_due() {
             return ThrottleReason::Listening;
         }
         self.worked += 1;
-        self.adjust(used, fresh)
+        self.adjust_rate(used, fresh)
     }
 
     /// Decides whether work pauses in the next interval to measure the baseline.
-    fn listens(&mut self) -> bool {
-        let known = self.lately.weight() >= TOO_FEW;
+    fn pause_for_baseline_if_due(&mut self) -> bool {
+        let known = self.lately.weight() >= MIN_SAMPLES;
         if self.listen > 0 {
             self.listen -= 1;
         } else if known
             && self.rules.limit.is_none()
-            && (self.worked >= self.work_intervals() || self.is_new())
+            && (self.worked >= self.work_intervals() || self.needs_first_baseline())
         {
-            self.listen = LISTEN;
+            self.listen = BASELINE_PAUSE_INTERVALS;
             self.listened += 1;
         }
         if self.listen > 0 {
@@ -366,44 +378,47 @@ impl Controller {
 
     /// Returns how many intervals background work runs before it pauses to measure the baseline latency.
     fn work_intervals(&self) -> u32 {
-        if self.listened < BEGINNER {
-            WORK.0
+        if self.listened < EARLY_PAUSES {
+            EARLY_WORK_INTERVALS
         } else {
-            WORK.1
+            STEADY_WORK_INTERVALS
         }
     }
 
     /// Returns whether background work is about to start although the baseline (client latency without background work) is
     /// neither known nor being measured.
-    fn is_new(&self) -> bool {
+    fn needs_first_baseline(&self) -> bool {
         self.calm.believed.is_none() && self.worked == 0 && self.reason != ThrottleReason::Listening
     }
 
-    fn adjust(&mut self, used: u64, fresh: f64) -> ThrottleReason {
-        let change = match (self.foreground(), self.limit()) {
+    fn adjust_rate(&mut self, used: u64, fresh: f64) -> ThrottleReason {
+        let change = match (self.client_latency(), self.latency_limit()) {
             (Some(now), Some(limit)) => {
                 let slack = 1.0 - now.as_secs_f64() / limit.as_secs_f64().max(1e-6);
-                (1.0 + slack - MARGIN).clamp(CHANGE.0, CHANGE.1).powf(fresh)
+                (1.0 + slack - LATENCY_MARGIN)
+                    .clamp(MIN_RATE_FACTOR, MAX_RATE_FACTOR)
+                    .powf(fresh)
             }
-            _ => CHANGE.1,
+            _ => MAX_RATE_FACTOR,
         };
         // Raise the rate only if it was used: otherwise low latency does not show that a higher rate is safe.
         let used_up = used as f64 >= self.slice * INTERVAL.as_secs_f64() / 2.0;
         let grown = if used_up {
-            self.slice * CHANGE.1
+            self.slice * MAX_RATE_FACTOR
         } else {
             self.slice
         };
         let floor = self.rules.floor as f64;
-        let free = self.free();
+        let free = self.guaranteed_bytes_per_s();
         let next = if change < 1.0 || used_up {
             self.slice * change
         } else {
             self.slice
         };
-        self.slice = next
-            .max(grown.min(free))
-            .clamp(floor.min(MOST as f64), (MOST as f64).max(floor));
+        self.slice = next.max(grown.min(free)).clamp(
+            floor.min(MAX_BYTES_PER_S as f64),
+            (MAX_BYTES_PER_S as f64).max(floor),
+        );
         if change < 1.0 && self.slice <= floor.max(free) {
             ThrottleReason::Floor
         } else if change < 1.0 {
@@ -415,43 +430,42 @@ impl Controller {
 
     /// Returns the rate, in bytes per second, that corresponds to the CPU share guaranteed to background work. There is no
     /// guarantee, and the result is 0, if a latency limit is configured explicitly or the clients' p99 latency exceeds both
-    /// thresholds in `SUFFERING`.
-    fn free(&self) -> f64 {
-        let most = SUFFERING
-            .0
-            .max(self.calm.believed.unwrap_or_default() * SUFFERING.1);
-        if self.rules.limit.is_some() || self.foreground().is_some_and(|now| now > most) {
+    /// overload thresholds.
+    fn guaranteed_bytes_per_s(&self) -> f64 {
+        let most =
+            OVERLOAD_LATENCY.max(self.calm.believed.unwrap_or_default() * OVERLOAD_BASELINE_FACTOR);
+        if self.rules.limit.is_some() || self.client_latency().is_some_and(|now| now > most) {
             0.0
         } else {
-            self.pace.bytes_per_s() * self.rules.processors as f64 * SHARE
+            self.pace.bytes_per_s() * self.rules.processors as f64 * GUARANTEED_CPU_SHARE
         }
     }
 
-    fn foreground(&self) -> Option<Duration> {
+    fn client_latency(&self) -> Option<Duration> {
         self.lately
             .quantile(PERCENTILE)
-            .filter(|_| self.lately.weight() >= TOO_FEW)
+            .filter(|_| self.lately.weight() >= MIN_SAMPLES)
     }
 
-    fn limit(&self) -> Option<Duration> {
+    fn latency_limit(&self) -> Option<Duration> {
         let derived = || {
             self.calm
                 .believed
-                .map(|calm| (calm * LIMIT).max(LEAST_LIMIT))
+                .map(|calm| (calm * LATENCY_LIMIT_FACTOR).max(MIN_LATENCY_LIMIT))
         };
         self.rules.limit.or_else(derived)
     }
 
-    pub(crate) fn slice(&self) -> Slice {
+    pub(crate) fn current_rate(&self) -> BackgroundRate {
         let bytes_per_s = match self.reason {
             ThrottleReason::Unlimited => u64::MAX,
             ThrottleReason::Listening => 0,
             _ => self.slice as u64,
         };
-        let foreground = self.foreground();
+        let foreground = self.client_latency();
         let calm = self.calm.believed;
-        let limit = self.limit();
-        Slice {
+        let limit = self.latency_limit();
+        BackgroundRate {
             bytes_per_s,
             reason: self.reason,
             foreground,
@@ -486,7 +500,7 @@ struct State {
 }
 
 impl Throttle {
-    pub fn new(rules: Rules) -> Throttle {
+    pub fn new(rules: ThrottleSettings) -> Throttle {
         let state = State {
             controller: Controller::new(rules),
             balance: 0.0,
@@ -504,21 +518,21 @@ impl Throttle {
         }
     }
 
-    pub fn set_rules(&self, rules: Rules) {
-        self.state.lock().controller.set_rules(rules);
+    pub fn set_settings(&self, rules: ThrottleSettings) {
+        self.state.lock().controller.set_settings(rules);
     }
 
     /// Records the latency of a client's command.
-    pub fn note(&self, took: Duration) {
+    pub fn record_latency(&self, took: Duration) {
         self.foreground.mine().note(took);
     }
 
     /// Waits until background work may transfer about `bytes` bytes. A request may overdraw the balance, which delays later ones.
-    pub async fn take(&self, work: Work, bytes: u64) {
+    pub async fn acquire_bytes(&self, work: Work, bytes: u64) {
         self.wanted.store(true, Ordering::Relaxed);
         let began = Instant::now();
         let _turn = self.turns[work as usize].lock().await;
-        while let Some(pause) = self.pause(work, bytes) {
+        while let Some(pause) = self.acquire_or_delay(work, bytes) {
             sleep(pause).await;
             self.wanted.store(true, Ordering::Relaxed);
         }
@@ -527,24 +541,25 @@ impl Throttle {
     }
 
     /// Waits until background work may move `rows` rows of `bytes` bytes in total.
-    pub(crate) async fn take_rows(&self, work: Work, rows: usize, bytes: usize) {
-        self.take(work, cost(rows, bytes)).await;
+    pub(crate) async fn acquire_rows(&self, work: Work, rows: usize, bytes: usize) {
+        self.acquire_bytes(work, transfer_cost_bytes(rows, bytes))
+            .await;
     }
 
-    /// Like [`Throttle::take_rows`], but waits no longer than `most`, because a peer is waiting. The cost is charged either way.
-    pub(crate) async fn take_rows_within(
+    /// Like [`Throttle::acquire_rows`], but waits no longer than `most`, because a peer is waiting. The cost is charged either way.
+    pub(crate) async fn acquire_rows_within(
         &self,
         work: Work,
         rows: usize,
         bytes: usize,
         most: Duration,
     ) {
-        if timeout(most, self.take_rows(work, rows, bytes))
+        if timeout(most, self.acquire_rows(work, rows, bytes))
             .await
             .is_err()
         {
             let mut state = self.state.lock();
-            state.spend(work, cost(rows, bytes));
+            state.spend(work, transfer_cost_bytes(rows, bytes));
             self.throttled_micros
                 .fetch_add(most.as_micros() as u64, Ordering::Relaxed);
         }
@@ -567,13 +582,16 @@ impl Throttle {
 
     /// Admits `bytes` of background work and returns `None` if the rate limit allows it. Otherwise returns how long to wait
     /// before asking again.
-    fn pause(&self, work: Work, bytes: u64) -> Option<Duration> {
+    fn acquire_or_delay(&self, work: Work, bytes: u64) -> Option<Duration> {
         let mut state = self.state.lock();
-        let slice = state.controller.slice();
+        let slice = state.controller.current_rate();
         state.refill(slice.bytes_per_s);
-        let mut due = due(state.balance, slice.bytes_per_s);
+        let mut due = time_until_refilled(state.balance, slice.bytes_per_s);
         if work == Work::CatchUp {
-            due = due.min(self::due(state.catch_up, CATCH_UP));
+            due = due.min(self::time_until_refilled(
+                state.catch_up,
+                MIN_CATCH_UP_BYTES_PER_S,
+            ));
         }
         if slice.reason == ThrottleReason::Unlimited || due.is_zero() {
             state.spend(work, bytes);
@@ -583,32 +601,36 @@ impl Throttle {
     }
 
     /// Computes the rate for the next interval. Call every [`INTERVAL`].
-    pub fn step(&self) {
+    pub fn end_interval(&self) {
         let seen = self.foreground.all().map(Latencies::take).sum();
         let wanted = self.wanted.swap(false, Ordering::Relaxed);
         let mut state = self.state.lock();
         let used = std::mem::take(&mut state.used);
-        let rate = state.controller.slice().bytes_per_s;
+        let rate = state.controller.current_rate().bytes_per_s;
         state.refill(rate);
-        state.controller.step(&seen, used, wanted);
+        state.controller.end_interval(&seen, used, wanted);
     }
 
     /// Returns the current rate limit and its reason.
-    pub fn slice(&self) -> Slice {
-        self.state.lock().controller.slice()
+    pub fn current_rate(&self) -> BackgroundRate {
+        self.state.lock().controller.current_rate()
     }
 
     /// Returns the byte budget for the rows of one message.
-    pub fn page(&self, work: Work) -> usize {
-        let least = if work == Work::CatchUp { CATCH_UP } else { 0 };
+    pub fn page_bytes(&self, work: Work) -> usize {
+        let least = if work == Work::CatchUp {
+            MIN_CATCH_UP_BYTES_PER_S
+        } else {
+            0
+        };
         let state = self.state.lock();
         let most = state.controller.rules.page;
-        (state.controller.slice().bytes_per_s.max(least) / PAGES_PER_S)
-            .clamp(PAGE.0.min(most), most) as usize
+        (state.controller.current_rate().bytes_per_s.max(least) / PAGES_PER_S)
+            .clamp(MIN_PAGE_BYTES.min(most), most) as usize
     }
 
     /// Returns the total time that background work has waited.
-    pub(crate) fn throttled(&self) -> Duration {
+    pub(crate) fn total_wait(&self) -> Duration {
         Duration::from_micros(self.throttled_micros.load(Ordering::Relaxed))
     }
 }
@@ -621,12 +643,12 @@ pub(crate) struct Permit<'a> {
 
 impl Permit<'_> {
     /// Releases the permit, and records the work done for the throughput estimate.
-    pub(crate) fn moved(self, rows: usize, bytes: usize) {
+    pub(crate) fn record_and_release(self, rows: usize, bytes: usize) {
         self.state
             .lock()
             .controller
             .pace
-            .note(cost(rows, bytes), self.began.elapsed());
+            .record(transfer_cost_bytes(rows, bytes), self.began.elapsed());
     }
 }
 
@@ -639,7 +661,8 @@ impl State {
             Work::CatchUp => {
                 self.catch_up -= bytes as f64;
                 let rate = self.controller.slice;
-                self.balance = after.max((-rate * AHEAD.as_secs_f64()).min(self.balance));
+                self.balance =
+                    after.max((-rate * MAX_REPAIR_PAUSE.as_secs_f64()).min(self.balance));
             }
         }
     }
@@ -647,16 +670,17 @@ impl State {
     fn refill(&mut self, bytes_per_s: u64) {
         let now = Instant::now();
         let past = now.saturating_duration_since(self.at).as_secs_f64();
-        let refilled =
-            |balance: f64, rate: f64| (balance + rate * past).min(rate * BURST.as_secs_f64());
+        let refilled = |balance: f64, rate: f64| {
+            (balance + rate * past).min(rate * MAX_BURST_TIME.as_secs_f64())
+        };
         self.balance = refilled(self.balance, bytes_per_s as f64);
-        self.catch_up = refilled(self.catch_up, CATCH_UP as f64);
+        self.catch_up = refilled(self.catch_up, MIN_CATCH_UP_BYTES_PER_S as f64);
         self.at = now;
     }
 }
 
 /// Returns how long work must wait until a token bucket's `balance`, refilled at `bytes_per_s`, is no longer negative.
-fn due(balance: f64, bytes_per_s: u64) -> Duration {
+fn time_until_refilled(balance: f64, bytes_per_s: u64) -> Duration {
     match bytes_per_s {
         0 => INTERVAL,
         _ => Duration::try_from_secs_f64((-balance).max(0.0) / bytes_per_s as f64)
@@ -665,13 +689,13 @@ fn due(balance: f64, bytes_per_s: u64) -> Duration {
 }
 
 /// Returns the cost, in bytes, of reading `rows` rows.
-pub(crate) fn to_read(rows: usize) -> usize {
-    rows.saturating_mul(READ_COST)
+pub(crate) fn read_cost_bytes(rows: usize) -> usize {
+    rows.saturating_mul(ROW_READ_COST_BYTES)
 }
 
 /// Returns the cost of transferring rows: their bytes plus an overhead per row.
-fn cost(rows: usize, bytes: usize) -> u64 {
-    (bytes as u64).saturating_add((rows as u64).saturating_mul(ROW_COST as u64))
+fn transfer_cost_bytes(rows: usize, bytes: usize) -> u64 {
+    (bytes as u64).saturating_add((rows as u64).saturating_mul(ROW_COST_BYTES as u64))
 }
 
 #[cfg(test)]

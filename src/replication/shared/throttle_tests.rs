@@ -22,13 +22,13 @@ struct Machine {
 /// The observations of one interval.
 #[derive(Clone, Copy)]
 struct Seen {
-    slice: Slice,
+    slice: BackgroundRate,
     used: u64,
     truth: Duration,
 }
 
 impl Machine {
-    fn new(bears: u64, commands: u64, rules: Rules) -> Machine {
+    fn new(bears: u64, commands: u64, rules: ThrottleSettings) -> Machine {
         let calm = Duration::from_millis(4);
         let controller = Controller::new(rules);
         Machine {
@@ -42,7 +42,7 @@ impl Machine {
 
     /// Simulates one interval. If `wants` is set, background work uses its full rate.
     fn interval(&mut self, wants: bool) -> Seen {
-        let slice = self.controller.slice();
+        let slice = self.controller.current_rate();
         let rate = if wants {
             slice.bytes_per_s.min(64 * self.bears)
         } else {
@@ -56,7 +56,7 @@ impl Machine {
             _ => truth / 4,
         });
         let seen: BucketCounts = times.collect();
-        self.controller.step(&seen, used, wants);
+        self.controller.end_interval(&seen, used, wants);
         Seen { slice, used, truth }
     }
 
@@ -68,7 +68,7 @@ impl Machine {
 #[test]
 fn the_background_rate_stabilizes_with_client_latency_under_its_limit() {
     for bears in [2 * MIB, 20 * MIB, 200 * MIB] {
-        let mut machine = Machine::new(bears, 400, Rules::default());
+        let mut machine = Machine::new(bears, 400, ThrottleSettings::default());
         machine.run(50, false);
         machine.run(150, true);
         let steady = machine.run(500, true);
@@ -97,13 +97,13 @@ fn the_background_rate_stabilizes_with_client_latency_under_its_limit() {
 
 #[test]
 fn the_background_rate_drops_within_two_seconds_when_client_latency_rises() {
-    let mut machine = Machine::new(100 * MIB, 400, Rules::default());
+    let mut machine = Machine::new(100 * MIB, 400, ThrottleSettings::default());
     machine.run(50, false);
     machine.run(200, true);
-    let before = machine.controller.slice().bytes_per_s.max(1);
+    let before = machine.controller.current_rate().bytes_per_s.max(1);
     machine.bears /= 50;
     let seen = machine.run(10, true);
-    let slice = machine.controller.slice();
+    let slice = machine.controller.current_rate();
     assert!(slice.bytes_per_s < before / 8, "{before} to {slice:?}");
     assert!(seen.iter().any(|seen| matches!(
         seen.slice.reason,
@@ -113,9 +113,9 @@ fn the_background_rate_drops_within_two_seconds_when_client_latency_rises() {
 
 #[test]
 fn background_work_keeps_its_minimum_rate_even_above_the_configured_latency_limit() {
-    let rules = Rules {
+    let rules = ThrottleSettings {
         limit: Some(Duration::from_millis(1)),
-        ..Rules::default()
+        ..ThrottleSettings::default()
     };
     let mut machine = Machine::new(MIB, 400, rules);
     let seen = machine.run(100, true);
@@ -134,15 +134,15 @@ fn background_work_keeps_its_minimum_rate_even_above_the_configured_latency_limi
 
 /// Returns a throttle controller that has run against a simulated load. Client commands take `busy` while background work runs,
 /// and 0.3 ms otherwise. One processor does 40 MiB/s of background work.
-fn idling(busy: Duration, rules: Rules) -> Controller {
+fn idling(busy: Duration, rules: ThrottleSettings) -> Controller {
     let mut controller = Controller::new(rules);
-    controller.pace.note(40 * MIB, Duration::from_secs(1));
+    controller.pace.record(40 * MIB, Duration::from_secs(1));
     let times = |took: Duration| std::iter::repeat_n(took, 50).collect::<BucketCounts>();
-    (0..50).for_each(|_| controller.step(&times(Duration::from_micros(300)), 0, false));
+    (0..50).for_each(|_| controller.end_interval(&times(Duration::from_micros(300)), 0, false));
     for _ in 0..100 {
-        let slice = controller.slice().bytes_per_s;
+        let slice = controller.current_rate().bytes_per_s;
         let used = (slice as f64 * INTERVAL.as_secs_f64()) as u64;
-        controller.step(
+        controller.end_interval(
             &times(if used > 0 {
                 busy
             } else {
@@ -157,9 +157,9 @@ fn idling(busy: Duration, rules: Rules) -> Controller {
 
 #[test]
 fn background_work_gets_a_quarter_of_the_cpu_unless_client_latency_is_high() {
-    let rules = Rules {
+    let rules = ThrottleSettings {
         processors: 2,
-        ..Rules::default()
+        ..ThrottleSettings::default()
     };
     let slice = |busy, rules| idling(Duration::from_millis(busy), rules).slice.round() as u64;
     assert_eq!(
@@ -168,7 +168,7 @@ fn background_work_gets_a_quarter_of_the_cpu_unless_client_latency_is_high() {
         "seven times as long is next to nothing"
     );
     assert_eq!(slice(25, rules), rules.floor);
-    let limited = Rules {
+    let limited = ThrottleSettings {
         limit: Some(Duration::from_millis(1)),
         ..rules
     };
@@ -181,26 +181,29 @@ fn background_work_gets_a_quarter_of_the_cpu_unless_client_latency_is_high() {
 
 #[test]
 fn without_clients_the_throttle_raises_its_limit_only_while_background_work_reaches_it() {
-    let mut machine = Machine::new(100 * MIB, 0, Rules::default());
+    let mut machine = Machine::new(100 * MIB, 0, ThrottleSettings::default());
     machine.run(100, true);
-    assert_eq!(machine.controller.slice().reason, ThrottleReason::Growing);
-    assert!(machine.controller.slice().bytes_per_s > 500 * MIB);
-    let mut machine = Machine::new(100 * MIB, 0, Rules::default());
+    assert_eq!(
+        machine.controller.current_rate().reason,
+        ThrottleReason::Growing
+    );
+    assert!(machine.controller.current_rate().bytes_per_s > 500 * MIB);
+    let mut machine = Machine::new(100 * MIB, 0, ThrottleSettings::default());
     (0..100).for_each(|_| {
         machine
             .controller
-            .step(&BucketCounts::default(), 1000, true)
+            .end_interval(&BucketCounts::default(), 1000, true)
     });
     assert_eq!(
-        machine.controller.slice().bytes_per_s,
-        START,
+        machine.controller.current_rate().bytes_per_s,
+        INITIAL_BYTES_PER_S,
         "nobody knows whether more would be borne"
     );
 }
 
 #[test]
 fn background_work_pauses_occasionally_to_measure_baseline_latency() {
-    let mut machine = Machine::new(20 * MIB, 400, Rules::default());
+    let mut machine = Machine::new(20 * MIB, 400, ThrottleSettings::default());
     let seen = machine.run(1000, true);
     assert_eq!(
         seen.get(1).map(|seen| seen.slice.reason),
@@ -212,7 +215,7 @@ fn background_work_pauses_occasionally_to_measure_baseline_latency() {
         .filter(|seen| seen.slice.reason == ThrottleReason::Listening)
         .count();
     assert!((50..200).contains(&listening), "{listening} of 1000");
-    let calm = machine.controller.slice().calm.unwrap();
+    let calm = machine.controller.current_rate().calm.unwrap();
     assert!(
         calm >= machine.calm * 9 / 10 && calm <= machine.calm * 3 / 2,
         "{calm:?}"
@@ -221,23 +224,23 @@ fn background_work_pauses_occasionally_to_measure_baseline_latency() {
 
 #[test]
 fn the_baseline_latency_estimate_rises_slowly() {
-    let mut machine = Machine::new(20 * MIB, 400, Rules::default());
+    let mut machine = Machine::new(20 * MIB, 400, ThrottleSettings::default());
     machine.run(100, false);
-    let before = machine.controller.slice().calm.unwrap();
+    let before = machine.controller.current_rate().calm.unwrap();
     machine.calm *= 10;
     machine.run(14, false);
-    let after = machine.controller.slice().calm.unwrap();
+    let after = machine.controller.current_rate().calm.unwrap();
     assert!(after > before && after < before * 2, "{before:?} {after:?}");
     machine.run(100, false);
     assert!(
-        machine.controller.slice().calm.unwrap() > before * 8,
+        machine.controller.current_rate().calm.unwrap() > before * 8,
         "in the end it is believed"
     );
 }
 
 #[test]
 fn the_baseline_latency_estimate_falls_soon_after_an_overload_ends() {
-    let mut machine = Machine::new(20 * MIB, 400, Rules::default());
+    let mut machine = Machine::new(20 * MIB, 400, ThrottleSettings::default());
     machine.calm *= 40;
     machine.commands *= 50;
     machine.run(100, false);
@@ -245,26 +248,29 @@ fn the_baseline_latency_estimate_falls_soon_after_an_overload_ends() {
     machine.commands /= 50;
     machine.run(60, true);
     assert!(
-        machine.controller.slice().calm.unwrap() <= machine.calm * 3 / 2,
+        machine.controller.current_rate().calm.unwrap() <= machine.calm * 3 / 2,
         "{:?}",
-        machine.controller.slice()
+        machine.controller.current_rate()
     );
 }
 
 #[test]
 fn an_idle_throttle_reports_idle_and_returns_to_its_initial_rate() {
-    let mut machine = Machine::new(500 * MIB, 400, Rules::default());
+    let mut machine = Machine::new(500 * MIB, 400, ThrottleSettings::default());
     machine.run(50, false);
-    assert_eq!(machine.controller.slice().reason, ThrottleReason::Idle);
+    assert_eq!(
+        machine.controller.current_rate().reason,
+        ThrottleReason::Idle
+    );
     machine.run(100, true);
-    assert!(machine.controller.slice().bytes_per_s > START);
-    machine.run(STALE as usize + 1, false);
+    assert!(machine.controller.current_rate().bytes_per_s > INITIAL_BYTES_PER_S);
+    machine.run(IDLE_RESET_INTERVALS as usize + 1, false);
     assert_eq!(
         (
-            machine.controller.slice().bytes_per_s,
-            machine.controller.slice().reason
+            machine.controller.current_rate().bytes_per_s,
+            machine.controller.current_rate().reason
         ),
-        (START, ThrottleReason::Idle)
+        (INITIAL_BYTES_PER_S, ThrottleReason::Idle)
     );
 }
 
@@ -273,14 +279,17 @@ fn a_disabled_throttle_reports_an_unlimited_rate() {
     let mut machine = Machine::new(
         MIB,
         400,
-        Rules {
+        ThrottleSettings {
             throttle: false,
-            ..Rules::default()
+            ..ThrottleSettings::default()
         },
     );
     machine.run(10, true);
-    assert_eq!(machine.controller.slice().bytes_per_s, u64::MAX);
-    assert_eq!(machine.controller.slice().reason, ThrottleReason::Unlimited);
+    assert_eq!(machine.controller.current_rate().bytes_per_s, u64::MAX);
+    assert_eq!(
+        machine.controller.current_rate().reason,
+        ThrottleReason::Unlimited
+    );
 }
 
 #[test]
@@ -298,14 +307,14 @@ proptest! {
     fn the_background_rate_stays_within_bounds_for_any_measurements(
         steps in proptest::collection::vec((0u64..3_000_000, 0u64..500, 0u64..10_000_000, any::<bool>()), 1..200)
     ) {
-        let rules = Rules::default();
+        let rules = ThrottleSettings::default();
         let mut controller = Controller::new(rules);
         for (us, commands, used, wanted) in steps {
             let seen = std::iter::repeat_n(Duration::from_micros(us), commands as usize).collect();
-            controller.step(&seen, used, wanted);
-            let slice = controller.slice();
+            controller.end_interval(&seen, used, wanted);
+            let slice = controller.current_rate();
             prop_assert!(slice.reason == ThrottleReason::Listening || slice.bytes_per_s >= rules.floor);
-            prop_assert!(slice.bytes_per_s <= MOST);
+            prop_assert!(slice.bytes_per_s <= MAX_BYTES_PER_S);
         }
     }
 }
@@ -321,12 +330,12 @@ async fn take_all(
     let stepping = async {
         loop {
             sleep(INTERVAL).await;
-            throttle.step();
+            throttle.end_interval();
         }
     };
     let taking = async {
         for _ in 0..pieces {
-            throttle.take(work, bytes).await;
+            throttle.acquire_bytes(work, bytes).await;
         }
     };
     tokio::select! {
@@ -338,49 +347,49 @@ async fn take_all(
 
 #[tokio::test(start_paused = true)]
 async fn the_throttle_limits_throughput_to_its_current_rate() {
-    let rules = Rules {
+    let rules = ThrottleSettings {
         limit: Some(Duration::from_micros(1)),
         floor: MIB,
-        ..Rules::default()
+        ..ThrottleSettings::default()
     };
     let throttle = std::sync::Arc::new(Throttle::new(rules));
     // Simulate a steady load of slow client commands, so that the throttle keeps background work at its minimum rate.
     let load = throttle.clone();
     let slow = tokio::spawn(async move {
         loop {
-            (0..50).for_each(|_| load.note(Duration::from_millis(50)));
+            (0..50).for_each(|_| load.record_latency(Duration::from_millis(50)));
             sleep(INTERVAL / 4).await;
         }
     });
     take_all(&throttle, Work::Repair, 100, MIB / 4).await;
-    assert_eq!(throttle.slice().reason, ThrottleReason::Floor);
+    assert_eq!(throttle.current_rate().reason, ThrottleReason::Floor);
     let took = take_all(&throttle, Work::Repair, 80, MIB / 4).await;
     assert!(
         (19.0..22.0).contains(&took.as_secs_f64()),
         "20 MiB at 1 MiB a second took {took:?}"
     );
-    assert!(throttle.throttled() > Duration::from_secs(15));
+    assert!(throttle.total_wait() > Duration::from_secs(15));
     slow.abort();
 }
 
 #[tokio::test(start_paused = true)]
 async fn catch_up_traffic_overtakes_throttled_repairs_but_delays_them_only_about_a_second() {
-    let rules = Rules {
+    let rules = ThrottleSettings {
         limit: Some(Duration::from_micros(1)),
         floor: MIB,
-        ..Rules::default()
+        ..ThrottleSettings::default()
     };
     let throttle = std::sync::Arc::new(Throttle::new(rules));
     let load = throttle.clone();
     let slow = tokio::spawn(async move {
         loop {
-            (0..50).for_each(|_| load.note(Duration::from_millis(50)));
+            (0..50).for_each(|_| load.record_latency(Duration::from_millis(50)));
             sleep(INTERVAL / 4).await;
         }
     });
     take_all(&throttle, Work::Repair, 100, MIB / 4).await;
     let repairs = throttle.clone();
-    let waiting = tokio::spawn(async move { repairs.take(Work::Repair, 64 * MIB).await });
+    let waiting = tokio::spawn(async move { repairs.acquire_bytes(Work::Repair, 64 * MIB).await });
     let took = take_all(&throttle, Work::CatchUp, 128, MIB / 4).await;
     assert!(
         (1.5..3.0).contains(&took.as_secs_f64()),
@@ -402,14 +411,14 @@ async fn catch_up_traffic_overtakes_throttled_repairs_but_delays_them_only_about
 
 #[tokio::test(start_paused = true)]
 async fn throttled_requests_are_admitted_in_fifo_order() {
-    let throttle = std::sync::Arc::new(Throttle::new(Rules::default()));
+    let throttle = std::sync::Arc::new(Throttle::new(ThrottleSettings::default()));
     let order = std::sync::Arc::new(Mutex::new(Vec::new()));
     let mut tasks = Vec::new();
     for at in 0..8 {
         let throttle = throttle.clone();
         let order = order.clone();
         tasks.push(tokio::spawn(async move {
-            throttle.take(Work::Repair, 3 * MIB).await;
+            throttle.acquire_bytes(Work::Repair, 3 * MIB).await;
             order.lock().push(at);
         }));
     }
@@ -421,21 +430,21 @@ async fn throttled_requests_are_admitted_in_fifo_order() {
 
 #[tokio::test(start_paused = true)]
 async fn a_disabled_throttle_never_waits_and_a_cancelled_request_is_not_charged() {
-    let gate = Throttle::new(Rules {
+    let gate = Throttle::new(ThrottleSettings {
         throttle: false,
-        ..Rules::default()
+        ..ThrottleSettings::default()
     });
-    gate.step();
+    gate.end_interval();
     let began = Instant::now();
     for _ in 0..1000 {
-        gate.take_rows(Work::Repair, 1000, 1 << 30).await;
+        gate.acquire_rows(Work::Repair, 1000, 1 << 30).await;
     }
     assert_eq!(began.elapsed(), Duration::ZERO);
 
-    let gate = Throttle::new(Rules::default());
-    gate.take(Work::Repair, 40 * MIB).await;
+    let gate = Throttle::new(ThrottleSettings::default());
+    gate.acquire_bytes(Work::Repair, 40 * MIB).await;
     let began = Instant::now();
-    gate.take_rows_within(Work::Repair, 1, 0, Duration::from_millis(300))
+    gate.acquire_rows_within(Work::Repair, 1, 0, Duration::from_millis(300))
         .await;
     assert_eq!(
         began.elapsed(),
@@ -443,12 +452,15 @@ async fn a_disabled_throttle_never_waits_and_a_cancelled_request_is_not_charged(
         "who is waited for waits no longer"
     );
     assert!(
-        tokio::time::timeout(Duration::from_secs(1), gate.take(Work::Repair, 1 << 40))
-            .await
-            .is_err()
+        tokio::time::timeout(
+            Duration::from_secs(1),
+            gate.acquire_bytes(Work::Repair, 1 << 40)
+        )
+        .await
+        .is_err()
     );
     let began = Instant::now();
-    gate.take(Work::Repair, 1).await;
+    gate.acquire_bytes(Work::Repair, 1).await;
     assert!(
         began.elapsed() < Duration::from_secs(12),
         "what gave up waiting was not taken"

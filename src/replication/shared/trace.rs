@@ -23,7 +23,7 @@ tokio::task_local! {
 }
 
 /// How many traces there are in this process.
-static TRACES: AtomicUsize = AtomicUsize::new(0);
+static ACTIVE_TRACES: AtomicUsize = AtomicUsize::new(0);
 
 /// A trace in progress. Clones share their state.
 #[derive(Debug, Clone)]
@@ -32,12 +32,12 @@ pub struct Trace(Arc<Timeline>);
 #[derive(Debug)]
 struct Timeline {
     began: Instant,
-    steps: Mutex<Vec<(Duration, Step)>>,
+    steps: Mutex<Vec<(Duration, TraceEvent)>>,
 }
 
 /// An event in a command's trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::replication) enum Step {
+pub(in crate::replication) enum TraceEvent {
     /// The command starts, now that the client's earlier commands have finished.
     Begins,
     /// This node coordinates the command's partition.
@@ -84,21 +84,21 @@ pub(in crate::replication) enum Step {
 
 /// Records an event if the running command is traced.
 #[inline]
-pub(in crate::replication) fn note(step: Step) {
-    if is_kept() {
+pub(in crate::replication) fn note(step: TraceEvent) {
+    if is_active() {
         let _ = TRACE.try_with(|trace| trace.add(step));
     }
 }
 
 /// Returns whether the running command is traced.
 #[inline]
-pub(in crate::replication) fn is_kept() -> bool {
-    TRACES.load(Ordering::Relaxed) > 0 && TRACE.try_with(|_| ()).is_ok()
+pub(in crate::replication) fn is_active() -> bool {
+    ACTIVE_TRACES.load(Ordering::Relaxed) > 0 && TRACE.try_with(|_| ()).is_ok()
 }
 
 impl Timeline {
-    fn new(began: Instant, steps: Vec<(Duration, Step)>) -> Arc<Timeline> {
-        TRACES.fetch_add(1, Ordering::Relaxed);
+    fn new(began: Instant, steps: Vec<(Duration, TraceEvent)>) -> Arc<Timeline> {
+        ACTIVE_TRACES.fetch_add(1, Ordering::Relaxed);
         let steps = Mutex::new(steps);
         Arc::new(Timeline { began, steps })
     }
@@ -106,7 +106,7 @@ impl Timeline {
 
 impl Drop for Timeline {
     fn drop(&mut self) {
-        TRACES.fetch_sub(1, Ordering::Relaxed);
+        ACTIVE_TRACES.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -119,18 +119,18 @@ impl Trace {
     pub(crate) fn begin_after(waited: Duration) -> Trace {
         let now = Instant::now();
         let began = now.checked_sub(waited).unwrap_or(now);
-        Trace(Timeline::new(began, vec![(waited, Step::Begins)]))
+        Trace(Timeline::new(began, vec![(waited, TraceEvent::Begins)]))
     }
 
     /// Returns the trace of the running command, or else a new one.
-    pub fn here() -> Trace {
+    pub fn current_or_new() -> Trace {
         TRACE
             .try_with(Trace::clone)
             .unwrap_or_else(|_| Trace::begin())
     }
 
     /// Starts a command under this trace, which also covers its asynchronous part.
-    pub fn around<T>(&self, start: impl FnOnce() -> (Started, T)) -> (Started, T) {
+    pub fn start_traced<T>(&self, start: impl FnOnce() -> (Started, T)) -> (Started, T) {
         match TRACE.sync_scope(self.clone(), start) {
             (Started::Later(later), more) => (
                 Started::Later(Box::pin(TRACE.scope(self.clone(), later))),
@@ -146,11 +146,11 @@ impl Trace {
 
     /// Returns the trace of the running command, if it has one.
     pub(in crate::replication) fn current() -> Option<Trace> {
-        is_kept().then(Trace::here)
+        is_active().then(Trace::current_or_new)
     }
 
     /// Wraps `work` so that its events are recorded in `trace`, even if it runs in another task.
-    pub(in crate::replication) fn within<T>(
+    pub(in crate::replication) fn instrument<T>(
         trace: Option<Trace>,
         work: impl Future<Output = T> + Send + 'static,
     ) -> futures_util::future::BoxFuture<'static, T> {
@@ -160,28 +160,32 @@ impl Trace {
         }
     }
 
-    fn add(&self, step: Step) {
+    fn add(&self, step: TraceEvent) {
         self.0.steps.lock().push((self.0.began.elapsed(), step));
     }
 }
 
 impl CoordinatorCore {
     /// Waits for a started command, and returns its result with its trace events.
-    pub async fn explained(&self, trace: &Trace, started: Started) -> (Finished, Vec<TracedStep>) {
+    pub async fn finish_with_trace(
+        &self,
+        trace: &Trace,
+        started: Started,
+    ) -> (Finished, Vec<TracedStep>) {
         let is_commit = matches!(started, Started::Committed(..));
         let finished = self.finish(started).await;
         if is_commit {
-            trace.add(Step::Stored);
+            trace.add(TraceEvent::Stored);
         }
-        (finished, self.steps_of(trace))
+        (finished, self.trace_events(trace))
     }
 
     /// Returns the events so far, in time order and in readable form.
-    pub(crate) fn steps_of(&self, trace: &Trace) -> Vec<TracedStep> {
+    pub(crate) fn trace_events(&self, trace: &Trace) -> Vec<TracedStep> {
         let steps = trace.0.steps.lock().clone();
         let me = self.name_of(self.view.load().me);
-        let traced = |(at, step): (Duration, Step)| match step {
-            Step::Elsewhere(traced) => traced,
+        let traced = |(at, step): (Duration, TraceEvent)| match step {
+            TraceEvent::Elsewhere(traced) => traced,
             step => TracedStep {
                 at_us: at.as_micros() as u64,
                 node: me.clone(),
@@ -193,64 +197,66 @@ impl CoordinatorCore {
         all
     }
 
-    fn describe(&self, step: &Step) -> String {
+    fn describe(&self, step: &TraceEvent) -> String {
         let name = |node: &NodeId| self.name_of(*node);
         match step {
-            Step::Begins => "has waited in the queue".to_owned(),
-            Step::Coordinates(partition) => format!("coordinates partition {}", partition.0),
-            Step::Participant(node) => format!("locks and reads keys at {}", name(node)),
-            Step::Prepared(parts) => format!("commits in {parts} partitions"),
-            Step::SendsOn(node) => format!("forwards the command to {}", name(node)),
-            Step::Elsewhere(traced) => traced.what.clone(),
-            Step::Away(node) => format!("continues without {}, which is down", name(node)),
-            Step::Locked => "holds the lock of the region".to_owned(),
-            Step::Evaluated => "has evaluated the command".to_owned(),
-            Step::Replicates(0) => "submits the change to its store".to_owned(),
-            Step::Replicates(1) => "submits the change to its store and 1 other replica".to_owned(),
-            Step::Replicates(others) => {
+            TraceEvent::Begins => "has waited in the queue".to_owned(),
+            TraceEvent::Coordinates(partition) => format!("coordinates partition {}", partition.0),
+            TraceEvent::Participant(node) => format!("locks and reads keys at {}", name(node)),
+            TraceEvent::Prepared(parts) => format!("commits in {parts} partitions"),
+            TraceEvent::SendsOn(node) => format!("forwards the command to {}", name(node)),
+            TraceEvent::Elsewhere(traced) => traced.what.clone(),
+            TraceEvent::Away(node) => format!("continues without {}, which is down", name(node)),
+            TraceEvent::Locked => "holds the lock of the region".to_owned(),
+            TraceEvent::Evaluated => "has evaluated the command".to_owned(),
+            TraceEvent::Replicates(0) => "submits the change to its store".to_owned(),
+            TraceEvent::Replicates(1) => {
+                "submits the change to its store and 1 other replica".to_owned()
+            }
+            TraceEvent::Replicates(others) => {
                 format!("submits the change to its store and {others} other replicas")
             }
-            Step::Stored => "its store has the change".to_owned(),
-            Step::Has(node, None) => format!("{} has the change", name(node)),
-            Step::Has(node, Some(owner)) => {
+            TraceEvent::Stored => "its store has the change".to_owned(),
+            TraceEvent::Has(node, None) => format!("{} has the change", name(node)),
+            TraceEvent::Has(node, Some(owner)) => {
                 format!(
                     "{} has the change, on behalf of {}",
                     name(node),
                     name(owner)
                 )
             }
-            Step::Refused(node) => format!(
+            TraceEvent::Refused(node) => format!(
                 "{} rejected the change or is excluded from the quorum",
                 name(node)
             ),
-            Step::ResolvesConflict => {
+            TraceEvent::ResolvesConflict => {
                 "retries after a concurrent write or a coordinator change".to_owned()
             }
-            Step::Claims(partition) => {
+            TraceEvent::Claims(partition) => {
                 format!(
                     "claims partition {} and queries the other replicas",
                     partition.0
                 )
             }
-            Step::Asks(node) => format!("asks {}", name(node)),
-            Step::Leased => "holds read leases, and reads locally".to_owned(),
-            Step::Hedges => "queries one more replica because a reply is late".to_owned(),
-            Step::Answered(node) => format!("{} has answered", name(node)),
-            Step::Repairs(node) => format!("repairs rows that differ from {}", name(node)),
-            Step::Leaves(node) => format!("does not wait for {}", name(node)),
-            Step::Enough(1) => "has reached the quorum: 1 replica".to_owned(),
-            Step::Enough(replicas) => format!("has reached the quorum: {replicas} replicas"),
+            TraceEvent::Asks(node) => format!("asks {}", name(node)),
+            TraceEvent::Leased => "holds read leases, and reads locally".to_owned(),
+            TraceEvent::Hedges => "queries one more replica because a reply is late".to_owned(),
+            TraceEvent::Answered(node) => format!("{} has answered", name(node)),
+            TraceEvent::Repairs(node) => format!("repairs rows that differ from {}", name(node)),
+            TraceEvent::Leaves(node) => format!("does not wait for {}", name(node)),
+            TraceEvent::Enough(1) => "has reached the quorum: 1 replica".to_owned(),
+            TraceEvent::Enough(replicas) => format!("has reached the quorum: {replicas} replicas"),
         }
     }
 }
 
 /// Packs a reply and its trace events for the forwarding node.
-pub(crate) fn fold(reply: Reply, steps: Vec<TracedStep>) -> Reply {
-    Reply::array([reply, shown(steps)])
+pub(crate) fn attach_events(reply: Reply, steps: Vec<TracedStep>) -> Reply {
+    Reply::array([reply, events_to_reply(steps)])
 }
 
 /// Formats trace events for clients: microseconds since the command arrived, node, and description.
-pub(crate) fn shown(steps: Vec<TracedStep>) -> Reply {
+pub(crate) fn events_to_reply(steps: Vec<TracedStep>) -> Reply {
     Reply::array(steps.into_iter().map(|TracedStep { at_us, node, what }| {
         Reply::array([
             Reply::Int(at_us.cast_signed()),
@@ -260,21 +266,21 @@ pub(crate) fn shown(steps: Vec<TracedStep>) -> Reply {
     }))
 }
 
-/// Splits a peer's [traced reply](fold) into the reply and its events. An untraced reply is returned unchanged.
-fn unfold(folded: Reply) -> (Reply, Vec<TracedStep>) {
+/// Splits a peer's [traced reply](attach_events) into the reply and its events. An untraced reply is returned unchanged.
+fn detach_events(folded: Reply) -> (Reply, Vec<TracedStep>) {
     let Reply::Array(parts) = folded else {
         return (folded, Vec::new());
     };
     match <[Reply; 2]>::try_from(parts) {
         Ok([reply, Reply::Array(steps)]) => {
-            (reply, steps.into_iter().filter_map(step_of).collect())
+            (reply, steps.into_iter().filter_map(parse_event).collect())
         }
         Ok(parts) => (Reply::Array(parts.into()), Vec::new()),
         Err(parts) => (Reply::Array(parts), Vec::new()),
     }
 }
 
-fn step_of(shown: Reply) -> Option<TracedStep> {
+fn parse_event(shown: Reply) -> Option<TracedStep> {
     let Reply::Array(parts) = shown else {
         return None;
     };
@@ -291,32 +297,31 @@ fn step_of(shown: Reply) -> Option<TracedStep> {
 
 /// Records in the trace which owners are down.
 pub(in crate::replication) fn note_absent_owners(view: &ClusterView, region: Region) {
-    if is_kept() {
+    if is_active() {
         let away = view
             .ring
             .owners_of(region)
             .iter()
             .filter(|owner| !view.is_live(**owner));
-        away.for_each(|owner| note(Step::Away(*owner)));
+        away.for_each(|owner| note(TraceEvent::Away(*owner)));
     }
 }
 
 /// Moves a peer's trace events from its reply into the current trace, converting their times to the local clock.
-pub(in crate::replication) fn absorb(reply: Reply) -> Reply {
-    let (reply, steps) = unfold(reply);
+pub(in crate::replication) fn merge_peer_events(reply: Reply) -> Reply {
+    let (reply, steps) = detach_events(reply);
     let _ = TRACE.try_with(|trace| {
         // Estimate when the peer began, assuming equal network delay in both directions.
         let now = trace.0.began.elapsed().as_micros() as u64;
         let last = steps.last().map_or(0, |step| step.at_us);
-        let sent =
-            trace.0.steps.lock().iter().rev().find_map(|(at, step)| {
-                matches!(step, Step::SendsOn(_)).then(|| at.as_micros() as u64)
-            });
+        let sent = trace.0.steps.lock().iter().rev().find_map(|(at, step)| {
+            matches!(step, TraceEvent::SendsOn(_)).then(|| at.as_micros() as u64)
+        });
         let began = sent.map_or(0, |sent| {
             sent + now.saturating_sub(sent).saturating_sub(last) / 2
         });
         for step in steps {
-            trace.add(Step::Elsewhere(TracedStep {
+            trace.add(TraceEvent::Elsewhere(TracedStep {
                 at_us: began + step.at_us,
                 ..step
             }));
@@ -342,23 +347,23 @@ mod tests {
             Reply::array([Reply::Int(1), Reply::array([])]),
         ] {
             assert_eq!(
-                unfold(fold(reply.clone(), steps.clone())),
+                detach_events(attach_events(reply.clone(), steps.clone())),
                 (reply, steps.clone())
             );
         }
-        assert_eq!(unfold(Reply::ok()), (Reply::ok(), Vec::new()));
+        assert_eq!(detach_events(Reply::ok()), (Reply::ok(), Vec::new()));
     }
 
     #[tokio::test]
     async fn trace_events_are_recorded_only_inside_a_traced_command() {
         let trace = Trace::begin();
-        note(Step::Locked);
-        let started = trace.around(|| {
-            note(Step::Locked);
+        note(TraceEvent::Locked);
+        let started = trace.start_traced(|| {
+            note(TraceEvent::Locked);
             let later = async {
-                note(Step::Evaluated);
+                note(TraceEvent::Evaluated);
                 tokio::task::yield_now().await;
-                note(Step::Stored);
+                note(TraceEvent::Stored);
                 Finished::reply(Reply::ok())
             };
             (Started::Later(Box::pin(later)), ())
@@ -367,14 +372,21 @@ mod tests {
             panic!("it comes later")
         };
         later.await;
-        note(Step::Locked);
-        let steps: Vec<Step> = trace
+        note(TraceEvent::Locked);
+        let steps: Vec<TraceEvent> = trace
             .0
             .steps
             .lock()
             .iter()
             .map(|(_, step)| step.clone())
             .collect();
-        assert_eq!(steps, [Step::Locked, Step::Evaluated, Step::Stored]);
+        assert_eq!(
+            steps,
+            [
+                TraceEvent::Locked,
+                TraceEvent::Evaluated,
+                TraceEvent::Stored
+            ]
+        );
     }
 }

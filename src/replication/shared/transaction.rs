@@ -10,18 +10,14 @@
 //! `EXEC` checks the [watched](super::watched) keys inside the same draft, by comparing their fingerprints with those taken by
 //! `WATCH`. A new TTL or the key's expiry also counts as a change.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 
 use super::script_call;
-use crate::base::id::{Db, Region};
+use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::commands::core::errors::SYNTAX;
-use crate::commands::core::handling::Mark;
 use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
@@ -30,24 +26,27 @@ use crate::commands::node::pubsub::News;
 use crate::commands::transactions::WatchedKey;
 use crate::commands::{Answer, Call, CommandError, resolve};
 use crate::memory::HEADROOM;
-use crate::model::intent::KeyId;
 use crate::model::{Draft, RowKey, View};
 use crate::replica::fingerprint;
-use crate::replication::{Finished, Task, WriteCommand, arguments};
+use crate::replication::{Task, arguments};
 use crate::resp::{Arguments, Reply};
-use crate::ring::Token;
 
 /// The handler of an internal command that the [evaluator](super::evaluator) runs itself, unless its arguments are malformed.
-pub(super) const BY_EVALUATOR: Handler = Handler::Write(|_, _| Err(SYNTAX.into()));
+pub(super) const EVALUATOR_HANDLER: Handler = Handler::Write(|_, _| Err(SYNTAX.into()));
 
-pub(crate) static EXEC: Spec = with_queue(".EXEC", BY_EVALUATOR).events(Events::Inner);
-pub(crate) static BATCH: Spec = with_queue(".BATCH", BY_EVALUATOR).events(Events::Inner);
-pub(crate) static READS: Spec = with_queue(".READS", Handler::Read(read_batch));
-pub(crate) static SEEN: Spec = Spec::new(".SEEN", "key", Group::Transactions, Handler::Read(seen))
-    .arity(2)
-    .keys(Keys::FIRST);
+pub(crate) static EXEC: Spec = queue_spec(".EXEC", EVALUATOR_HANDLER).events(Events::Inner);
+pub(crate) static BATCH: Spec = queue_spec(".BATCH", EVALUATOR_HANDLER).events(Events::Inner);
+pub(crate) static READS: Spec = queue_spec(".READS", Handler::Read(read_batch));
+pub(crate) static FINGERPRINT: Spec = Spec::new(
+    ".SEEN",
+    "key",
+    Group::Transactions,
+    Handler::Read(read_fingerprint),
+)
+.arity(2)
+.keys(Keys::FIRST);
 
-const fn with_queue(name: &'static str, run: Handler) -> Spec {
+const fn queue_spec(name: &'static str, run: Handler) -> Spec {
     Spec::new(
         name,
         "watched [key seen ...] [count arg ...]",
@@ -63,17 +62,17 @@ static PUBLISH: Spec = Spec::new(
     ".PUBLISH",
     "shard channel message",
     Group::PubSub,
-    BY_EVALUATOR,
+    EVALUATOR_HANDLER,
 )
 .events(Events::Inner);
 
 /// Returns the arguments with which a transaction publishes a message as part of its step.
-pub fn publishing(news: News) -> Arguments {
-    let shard = number(news.shard.into());
+pub fn publish_arguments(news: News) -> Arguments {
+    let shard = count_argument(news.shard.into());
     arguments([PUBLISH.name.into(), shard, news.channel, news.message])
 }
 
-/// Returns the message of a call that [`publishing`] has made.
+/// Returns the message of a call that [`publish_arguments`] has made.
 #[inline]
 pub(in crate::replication) fn message_of(call: &Call) -> Option<News> {
     std::ptr::eq(call.spec, &PUBLISH).then(|| News {
@@ -84,8 +83,8 @@ pub(in crate::replication) fn message_of(call: &Call) -> Option<News> {
 }
 
 /// Returns whether `spec` is the internal command that reads a key's fingerprint, with which `WATCH` detects changes.
-pub(in crate::replication) fn sees(spec: &Spec) -> bool {
-    std::ptr::eq(spec, &SEEN)
+pub(in crate::replication) fn is_fingerprint_command(spec: &Spec) -> bool {
+    std::ptr::eq(spec, &FINGERPRINT)
 }
 
 /// The size limit for the replies of a batch of pipelined commands, which are all held in memory at once.
@@ -97,7 +96,7 @@ const SELECT: &str = ".SELECT";
 const WATCH: &str = ".WATCH";
 
 /// Builds the `.EXEC` task for `commands`, each paired with its database. The transaction begins in `db`.
-pub fn task<'c>(
+pub fn exec_task<'c>(
     db: Db,
     quorum: Quorum,
     watched: &[WatchedKey],
@@ -113,16 +112,20 @@ fn pack<'c>(
     commands: impl Iterator<Item = (Db, &'c Arguments)>,
 ) -> Arguments {
     let (here, elsewhere): (Vec<_>, Vec<_>) = watched.iter().partition(|key| key.db == db);
-    let mut args = arguments([spec.name.into(), number(here.len())]);
+    let mut args = arguments([spec.name.into(), count_argument(here.len())]);
     for WatchedKey { key, seen, .. } in here {
         args.extend([key.clone(), seen.clone()]);
     }
     let mut selected = db;
     let mut push = |db: Db, command: &[Bytes]| {
         if std::mem::replace(&mut selected, db) != db {
-            args.extend([number(2), SELECT.into(), number(db.0.into())]);
+            args.extend([
+                count_argument(2),
+                SELECT.into(),
+                count_argument(db.0.into()),
+            ]);
         }
-        args.push(number(command.len()));
+        args.push(count_argument(command.len()));
         args.extend(command.iter().cloned());
     };
     for WatchedKey { db, key, seen, .. } in elsewhere {
@@ -133,7 +136,7 @@ fn pack<'c>(
 }
 
 /// Packs pipelined commands into one task, with the database and quorums of `first`.
-pub(in crate::replication) fn batch<'c>(
+pub(in crate::replication) fn batch_task<'c>(
     first: &Task,
     writes: bool,
     commands: impl Iterator<Item = &'c Arguments>,
@@ -145,7 +148,7 @@ pub(in crate::replication) fn batch<'c>(
     batch
 }
 
-fn number(count: usize) -> Bytes {
+fn count_argument(count: usize) -> Bytes {
     "0123456789"
         .get(count..=count)
         .map_or_else(|| count.to_string().into(), Bytes::from)
@@ -175,10 +178,12 @@ impl Queue {
             match args.get(range.clone())? {
                 [name, number] if name == SELECT => db = Db(u8::try_from(parse_i64(number)?).ok()?),
                 [name, _, _] if name == WATCH => watched.push((db, range.start + 1)),
-                command => commands.push((db, inner(command).ok()?, range)),
+                command => commands.push((db, queued_command_spec(command).ok()?, range)),
             }
         }
-        let has_script = commands.iter().any(|(_, spec, _)| script_call::is(spec));
+        let has_script = commands
+            .iter()
+            .any(|(_, spec, _)| script_call::is_eval(spec));
         Some(Queue {
             watched,
             commands,
@@ -228,11 +233,11 @@ fn keys(args: &[Bytes]) -> Vec<usize> {
 }
 
 /// Resolves a command inside a transaction: a client command, `.EVAL` or `.PUBLISH`.
-fn inner(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
+fn queued_command_spec(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     if args.len() == 4 && args[0] == PUBLISH.name {
         return Ok(&PUBLISH);
     }
-    script_call::named(args).map_or_else(|| resolve(args), Ok)
+    script_call::spec_if_eval(args).map_or_else(|| resolve(args), Ok)
 }
 
 /// Runs a transaction, calling `change` for each command. As in Redis, a failed command changes nothing and the others
@@ -258,16 +263,16 @@ pub(in crate::replication) fn perform(
     let mut reply_bytes = BATCH_REPLY_BYTES;
     for (db, call) in queue.calls(&task.args) {
         select(draft, db)?;
-        draft.editor().save();
+        draft.editor().set_savepoint();
         replies.push(match change(&call, draft) {
-            Ok(reply) if task.is_batch() => within_batch_limit(reply, &mut reply_bytes)?,
+            Ok(reply) if task.is_batch() => charge_to_batch_limit(reply, &mut reply_bytes)?,
             Ok(reply) => reply,
             Err(
                 ended @ (CommandError::Fault(_) | CommandError::Hindered(Obstacle::OtherRegion, _)),
             ) => return Err(ended),
-            Err(ended) if script_call::is(call.spec) => return Err(ended),
+            Err(ended) if script_call::is_eval(call.spec) => return Err(ended),
             Err(refused) => {
-                draft.editor().go_back();
+                draft.editor().roll_back();
                 refused.into_reply()
             }
         });
@@ -289,7 +294,7 @@ fn read_batch(call: &Call, view: &mut View) -> Answer {
             return Err(SYNTAX.into());
         };
         replies.push(match read(&call, view) {
-            Ok(reply) => within_batch_limit(reply, &mut reply_bytes)?,
+            Ok(reply) => charge_to_batch_limit(reply, &mut reply_bytes)?,
             Err(ended @ (CommandError::Fault(_) | CommandError::Hindered(..))) => {
                 return Err(ended);
             }
@@ -300,7 +305,7 @@ fn read_batch(call: &Call, view: &mut View) -> Answer {
 }
 
 /// Subtracts a reply's size from `left`. Aborts the batch if its replies are too large; the sender then tries a shorter one.
-fn within_batch_limit(reply: Reply, left: &mut usize) -> Answer {
+fn charge_to_batch_limit(reply: Reply, left: &mut usize) -> Answer {
     let is_long = matches!(reply, Reply::Long(_)) || reply.has_long();
     let rest = left.checked_sub(reply.weight()).filter(|_| !is_long);
     *left = rest.ok_or(Obstacle::OtherRegion)?;
@@ -308,7 +313,7 @@ fn within_batch_limit(reply: Reply, left: &mut usize) -> Answer {
 }
 
 /// `.SEEN key`: the key's fingerprint for WATCH.
-fn seen(call: &Call, view: &mut View) -> Answer {
+fn read_fingerprint(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
     let now = view.now();
     let cell = view.cell(key)?;
@@ -334,7 +339,7 @@ mod tests {
             in_use: Arc::default(),
         }];
         let commands = [words("set a 1"), words("mget b c"), words("mset d 2 e 3")];
-        let task = task(
+        let task = exec_task(
             Db(0),
             Quorum::default(),
             &watched,

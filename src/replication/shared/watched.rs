@@ -17,7 +17,7 @@ use crate::commands::events::{has_changed_nothing, may_change_nothing};
 use crate::commands::{Answer, Call};
 use crate::model::intent::KeyId;
 use crate::model::key_reader::kind_of_head;
-use crate::model::{Became, Draft, KeySet, RowKey, View};
+use crate::model::{Draft, KeySet, KeyTransition, RowKey, View};
 use crate::peer::{Request, Response, StepRequest, StepResponse};
 use crate::replica::fingerprint;
 use crate::replication::CoordinatorCore;
@@ -25,7 +25,7 @@ use crate::resp::Reply;
 use crate::ring::Token;
 
 /// Takes the fingerprints of watched keys.
-pub(in crate::replication) struct Watched {
+pub(in crate::replication) struct KeyWatcher {
     core: Arc<CoordinatorCore>,
     pub(in crate::replication) in_use: Arc<WatchesInUse>,
 }
@@ -53,9 +53,9 @@ impl WatchesInUse {
     }
 }
 
-impl Watched {
-    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<Watched> {
-        Arc::new(Watched {
+impl KeyWatcher {
+    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<KeyWatcher> {
+        Arc::new(KeyWatcher {
             core: core.clone(),
             in_use: Arc::default(),
         })
@@ -64,12 +64,12 @@ impl Watched {
     /// Returns the offset of the key with this head row; 0 if it is not watched.
     pub(crate) fn digest_offset(&self, head: &Bytes) -> u128 {
         let watches = self.core.replica.watches();
-        let key = KeyId::of_row(head).filter(|_| watches.any());
-        key.and_then(|key| watches.offset(key)).unwrap_or(0)
+        let key = KeyId::of_row(head).filter(|_| watches.any_active());
+        key.and_then(|key| watches.digest_offset(key)).unwrap_or(0)
     }
 
     /// `.SEEN key`: watches a key that this node coordinates, and returns its fingerprint.
-    pub(crate) fn see(&self, call: &Call, view: &mut View) -> Answer {
+    pub(crate) fn watch_key(&self, call: &Call, view: &mut View) -> Answer {
         let (key, db, now) = (call.arg(1), view.db(), view.now());
         let cell = view.cell(key)?;
         if kind_of_head(&cell, now) == Some(Kind::Text) {
@@ -77,7 +77,7 @@ impl Watched {
         }
         // A node of 0.3.0 that evaluates the `EXEC` would take the offset of an absent key for a change, at every try.
         let members = self.core.view.load();
-        let fresh = if members.all_can(WATCHES) {
+        let fresh = if members.all_support(WATCHES) {
             1 << 64 | u128::from(self.core.env.random())
         } else {
             0
@@ -100,7 +100,7 @@ impl Watched {
         let (core, own) = (self.core.clone(), self.in_use.clone());
         self.core.env.spawn(Box::pin(async move {
             let mut in_use = HashSet::new();
-            if core.view.load().all_can(WATCHES) {
+            if core.view.load().all_support(WATCHES) {
                 let request = Request::Step(Box::new(StepRequest::WatchedKeys));
                 for response in core.ask_all(&request).await {
                     if let Response::Step(response) = response
@@ -120,18 +120,18 @@ impl Watched {
         let core = self.core.clone();
         self.core.env.spawn(Box::pin(async move {
             let (replica, region) = (&core.replica, key.region(core.replica.partitions()));
-            if replica.is_held(region, &KeySet::all) {
+            if replica.is_held_by_long_work(region, &KeySet::all) {
                 return;
             }
             // Read the clock first: a watch that still exists afterwards has seen all writes in it.
             let clock = replica.clock(region);
-            if let Some(offset) = replica.watches().offset(key) {
+            if let Some(offset) = replica.watches().digest_offset(key) {
                 let request = Request::Step(Box::new(StepRequest::Watch {
                     head,
                     offset,
                     clock,
                 }));
-                for peer in core.view.load().live_holders(region) {
+                for peer in core.view.load().live_joint_peers(region) {
                     drop(core.env.call(peer, &request));
                 }
             }
@@ -139,11 +139,15 @@ impl Watched {
     }
 
     /// Returns whether a command may rewrite a watched key without changing its visible value. If so, call
-    /// [`Watched::note_no_op`] afterwards, so that `WATCH` does not see the rewrite as a change.
+    /// [`KeyWatcher::note_no_op`] afterwards, so that `WATCH` does not see the rewrite as a change.
     pub(crate) fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
         let watches = self.core.replica.watches();
-        let is_watched = |key: &Bytes| watches.offset(KeyId(draft.db(), Token::of(key))).is_some();
-        watches.any() && may_change_nothing(call.spec) && call.keys().any(is_watched)
+        let is_watched = |key: &Bytes| {
+            watches
+                .digest_offset(KeyId(draft.db(), Token::of(key)))
+                .is_some()
+        };
+        watches.any_active() && may_change_nothing(call.spec) && call.keys().any(is_watched)
     }
 
     /// Keeps writes without a visible effect from aborting a `WATCH`: for each watched key that was so rewritten since the
@@ -151,10 +155,11 @@ impl Watched {
     /// for rollback.
     pub(crate) fn note_no_op(&self, call: &Call, draft: &Draft, noted: &mut Vec<(Bytes, u128)>) {
         let replica = &self.core.replica;
-        let is_unchanged = |became: &Became| has_changed_nothing(call.spec, became, draft.now());
+        let is_unchanged =
+            |became: &KeyTransition| has_changed_nothing(call.spec, became, draft.now());
         for became in draft
             .working_set()
-            .changed_since()
+            .changes_since_savepoint()
             .into_iter()
             .filter(is_unchanged)
         {
@@ -162,7 +167,7 @@ impl Watched {
             let by = became.rows.iter().fold(0, |by, (row, before, after)| {
                 by ^ hash(row, before) ^ hash(row, after)
             });
-            replica.watches().toggle_offset(&became.head, by);
+            replica.watches().xor_digest_offset(&became.head, by);
             noted.push((became.head, by));
         }
     }

@@ -12,9 +12,9 @@ use crate::causality::Dot;
 
 /// The writes of one command, each as its region and its last dot.
 #[derive(Debug, Clone, Default)]
-pub struct Wrote(SmallVec<[(Region, Dot); 1]>);
+pub struct CommandWrites(SmallVec<[(Region, Dot); 1]>);
 
-impl Wrote {
+impl CommandWrites {
     pub fn last(&self) -> Option<(Region, Dot)> {
         self.0.last().copied()
     }
@@ -24,13 +24,13 @@ impl Wrote {
     }
 
     /// Returns the writes to these regions.
-    pub(in crate::replication) fn within(&self, regions: &[Region]) -> Wrote {
+    pub(in crate::replication) fn in_regions(&self, regions: &[Region]) -> CommandWrites {
         let writes = self.0.iter().filter(|(region, _)| regions.contains(region));
-        Wrote(writes.copied().collect())
+        CommandWrites(writes.copied().collect())
     }
 
     /// Adds later writes. Keeps only the first and last dot per region and actor, since a script may write millions.
-    pub fn append(&mut self, later: &Wrote) {
+    pub fn append(&mut self, later: &CommandWrites) {
         for (region, dot) in &later.0 {
             let is_alike =
                 |at: &usize| self.0[*at].0 == *region && self.0[*at].1.actor == dot.actor;
@@ -42,28 +42,30 @@ impl Wrote {
     }
 
     #[must_use]
-    pub(crate) fn and(mut self, later: &Wrote) -> Wrote {
+    pub(crate) fn followed_by(mut self, later: &CommandWrites) -> CommandWrites {
         self.append(later);
         self
     }
 }
 
-impl From<Option<(Region, Dot)>> for Wrote {
+impl From<Option<(Region, Dot)>> for CommandWrites {
     #[inline]
-    fn from(write: Option<(Region, Dot)>) -> Wrote {
-        write.map_or_else(Wrote::default, |write| Wrote(SmallVec::from_buf([write])))
+    fn from(write: Option<(Region, Dot)>) -> CommandWrites {
+        write.map_or_else(CommandWrites::default, |write| {
+            CommandWrites(SmallVec::from_buf([write]))
+        })
     }
 }
 
-impl From<Vec<(Region, Dot)>> for Wrote {
-    fn from(writes: Vec<(Region, Dot)>) -> Wrote {
-        Wrote(writes.into())
+impl From<Vec<(Region, Dot)>> for CommandWrites {
+    fn from(writes: Vec<(Region, Dot)>) -> CommandWrites {
+        CommandWrites(writes.into())
     }
 }
 
-impl<'a> FromIterator<&'a Wrote> for Wrote {
-    fn from_iter<I: IntoIterator<Item = &'a Wrote>>(parts: I) -> Wrote {
-        Wrote(parts.into_iter().flat_map(|it| &it.0).copied().collect())
+impl<'a> FromIterator<&'a CommandWrites> for CommandWrites {
+    fn from_iter<I: IntoIterator<Item = &'a CommandWrites>>(parts: I) -> CommandWrites {
+        CommandWrites(parts.into_iter().flat_map(|it| &it.0).copied().collect())
     }
 }
 
@@ -83,7 +85,7 @@ pub(in crate::replication) struct DotSpan {
 impl DotSpan {
     /// The value in `copies` that means that `WAIT` need not check these writes again: all owners have them, or they were already
     /// reported as lost.
-    pub(crate) const SETTLED: u8 = u8::MAX;
+    pub(crate) const NO_CHECK_NEEDED: u8 = u8::MAX;
 
     fn of(dot: Dot) -> DotSpan {
         DotSpan {
@@ -105,15 +107,15 @@ impl ConnectionWrites {
     /// Records a command's writes, so that `WAIT` can count their replicas. In a one-node cluster only the last write is kept,
     /// since any node that joins later copies all data before it counts as a replica.
     #[inline]
-    pub fn note(&mut self, wrote: &Wrote, is_alone: bool) {
+    pub fn record(&mut self, wrote: &CommandWrites, is_alone: bool) {
         if is_alone {
             self.latest = wrote.last().or(self.latest);
         } else {
-            wrote.0.iter().for_each(|write| self.note_one(*write));
+            wrote.0.iter().for_each(|write| self.record_dot(*write));
         }
     }
 
-    fn note_one(&mut self, (region, dot): (Region, Dot)) {
+    fn record_dot(&mut self, (region, dot): (Region, Dot)) {
         // A coordinator that may not issue dots reports counter 0 for a deletion. `WAIT` cannot track such a write.
         if dot.counter == 0 {
             return;
@@ -122,7 +124,7 @@ impl ConnectionWrites {
         let mut spans = self.spans.get_or_insert_default().lock();
         let mut new = DotSpan::of(dot);
         let span = spans.entry((region, dot.actor)).or_insert(new);
-        if span.copies[0] != DotSpan::SETTLED {
+        if span.copies[0] != DotSpan::NO_CHECK_NEEDED {
             (new.first, new.last) = (span.first.min(new.first), span.last.max(new.last));
         }
         *span = new;
@@ -130,10 +132,14 @@ impl ConnectionWrites {
 
     /// Returns the dot ranges of the writes for which `WAIT` (or `WAITAOF`, if `synced`) must still count replicas. The range of
     /// the last write is always included.
-    pub(in crate::replication) fn open(&self, synced: bool) -> BTreeMap<Origin, DotSpan> {
+    pub(in crate::replication) fn unconfirmed_spans(
+        &self,
+        synced: bool,
+    ) -> BTreeMap<Origin, DotSpan> {
         let mut open = BTreeMap::<Origin, DotSpan>::new();
         if let Some(spans) = &self.spans {
-            let is_open = |it: &(_, &DotSpan)| it.1.copies[usize::from(synced)] != DotSpan::SETTLED;
+            let is_open =
+                |it: &(_, &DotSpan)| it.1.copies[usize::from(synced)] != DotSpan::NO_CHECK_NEEDED;
             open.extend(spans.lock().iter().filter(is_open).map(|it| (*it.0, *it.1)));
         }
         if let Some((region, dot)) = self.latest {

@@ -27,10 +27,10 @@ use crate::storage::Ticket;
 pub(crate) fn answer(steps: &Arc<StepEngine>, from: NodeId, mut request: StepRequest) -> Pending {
     let intents = request.intents_mut();
     if !intents.iter().all(|intent| is_valid(steps, intent)) {
-        return now(StepResponse::Declined);
+        return ready_response(StepResponse::Declined);
     }
     let mut pieces = intents.iter().flat_map(|it| &it.pieces);
-    let is_whole = pieces.all(|piece| piece.is_at_hand());
+    let is_whole = pieces.all(|piece| piece.is_readable());
     let waiting = match request {
         StepRequest::AcceptNumbered { number, .. } => {
             gaps::wait_if_after_gap(steps, from, number, !is_whole)
@@ -38,15 +38,15 @@ pub(crate) fn answer(steps: &Arc<StepEngine>, from: NodeId, mut request: StepReq
         _ => None,
     };
     if is_whole && waiting.is_none() {
-        return answer_whole(steps, from, request);
+        return answer_fetched(steps, from, request);
     }
     let steps = steps.clone();
     Box::pin(async move {
         let turn = OptionFuture::from(waiting).await.filter(|_| is_whole);
-        if !is_whole && !calls::fetch(&steps, from, request.intents_mut()).await {
+        if !is_whole && !calls::fetch_large_data(&steps, from, request.intents_mut()).await {
             return StepResponse::Declined;
         }
-        let answer = answer_whole(&steps, from, request);
+        let answer = answer_fetched(&steps, from, request);
         drop(turn);
         answer.await
     })
@@ -57,10 +57,10 @@ pub(super) fn is_valid(steps: &StepEngine, intent: &Intent) -> bool {
     intent
         .parts()
         .chain(&intent.elsewhere)
-        .all(|part| steps.replica.knows(part.region))
+        .all(|part| steps.replica.is_valid_region(part.region))
 }
 
-fn answer_whole(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> Pending {
+fn answer_fetched(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> Pending {
     let (replica, this) = (&steps.replica, steps.clone());
     let is_divisible =
         matches!(request, StepRequest::AcceptNumbered { is_divisible, .. } if is_divisible);
@@ -80,7 +80,9 @@ fn answer_whole(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> 
             .inspect(move |_| metrics::REPLICA_DURATION.note(0, began.elapsed()))
             .boxed()
         }
-        StepRequest::Fence { fences, intents } if fences.iter().all(|it| replica.knows(it.0)) => {
+        StepRequest::Fence { fences, intents }
+            if fences.iter().all(|it| replica.is_valid_region(it.0)) =>
+        {
             let terms: Vec<_> = fences
                 .iter()
                 .map(|(region, fence)| (region.partition, fence.term))
@@ -93,35 +95,41 @@ fn answer_whole(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> 
             )
         }
         StepRequest::Gather { db, claims } => Box::pin(async move {
-            gather(&this, from, db, claims)
+            answer_takeover(&this, from, db, claims)
                 .await
                 .unwrap_or(StepResponse::Declined)
         }),
-        StepRequest::Judge { parts } if parts.iter().all(|it| replica.knows(it.region)) => {
+        StepRequest::Judge { parts }
+            if parts.iter().all(|it| replica.is_valid_region(it.region)) =>
+        {
             Box::pin(async move {
                 StepResponse::Judged {
-                    verdict: verdict::judge(&this, &parts).await,
+                    verdict: verdict::state_of_parts(&this, &parts).await,
                 }
             })
         }
-        StepRequest::Supersede { region, term } if replica.knows(region) => {
-            Box::pin(async move { done_if(takeover::supersede(&this, region, term).await) })
-        }
+        StepRequest::Supersede { region, term } if replica.is_valid_region(region) => Box::pin(
+            async move { done_if(takeover::fence_with_later_term(&this, region, term).await) },
+        ),
         StepRequest::Sync { delay_ms } => {
             let ticket = replica.committer().last();
             Box::pin(async move {
                 if delay_ms > 0 {
                     sleep(Duration::from_millis(delay_ms).min(this.core.timeout)).await;
                 }
-                done_if(calls::synced(&this, ticket).await)
+                done_if(calls::await_disk_sync(&this, ticket).await)
             })
         }
-        StepRequest::Recall { attempt } => now(resend::recall_here(steps, attempt)),
+        StepRequest::Recall { attempt } => {
+            ready_response(resend::local_attempt_outcome(steps, attempt))
+        }
         StepRequest::Participate {
             runner,
             step,
             action,
-        } => this.participants.act(&this, (runner, step), action),
+        } => this
+            .participants
+            .dispatch_action(&this, (runner, step), action),
         StepRequest::Deliver {
             intent,
             regions,
@@ -133,7 +141,7 @@ fn answer_whole(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> 
                     .is_ok(),
             )
         }),
-        StepRequest::Delivered { id } => now(done_if(
+        StepRequest::Delivered { id } => ready_response(done_if(
             !id.is_fenced() && replica.intents().remove(&id).is_ok(),
         )),
         StepRequest::Watch {
@@ -143,23 +151,25 @@ fn answer_whole(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> 
         } => {
             replica.copy_watch(&head, offset, &clock, steps.core.env.now_ms());
             steps.watched.sweep_if_due();
-            now(StepResponse::Done)
+            ready_response(StepResponse::Done)
         }
-        StepRequest::Watches { regions } => now(StepResponse::Watches {
+        StepRequest::Watches { regions } => ready_response(StepResponse::Watches {
             watches: replica.watches_in(&regions),
         }),
-        StepRequest::WatchedKeys => now(StepResponse::WatchedKeys {
+        StepRequest::WatchedKeys => ready_response(StepResponse::WatchedKeys {
             keys: steps.watched.in_use.keys(),
         }),
-        StepRequest::IsActor { actor } => now(done_if(steps.core.is_actor(actor))),
-        StepRequest::IsRunning { step } => now(done_if(steps.running.has(step))),
+        StepRequest::IsActor { actor } => {
+            ready_response(done_if(steps.core.is_own_intact_actor(actor)))
+        }
+        StepRequest::IsRunning { step } => ready_response(done_if(steps.running.has(step))),
         StepRequest::Relay { to, request } => Box::pin(async move {
             relay(&this, (from, to), request)
                 .await
                 .unwrap_or(StepResponse::Declined)
         }),
         // `Conclude` is handled in the `node` module, and invalid requests are declined.
-        _ => now(StepResponse::Declined),
+        _ => ready_response(StepResponse::Declined),
     }
 }
 
@@ -172,26 +182,26 @@ fn acknowledge(
     syncs: bool,
 ) -> Pending {
     let stored = match accepted {
-        Ok(ticket) => calls::stored(steps, ticket, syncs),
-        Err(Rejection::Deposed(terms)) => return now(StepResponse::Deposed { terms }),
-        Err(Rejection::Fault(_)) => return now(StepResponse::Declined),
+        Ok(ticket) => calls::ack_when_stored(steps, ticket, syncs),
+        Err(Rejection::Deposed(terms)) => return ready_response(StepResponse::Deposed { terms }),
+        Err(Rejection::Fault(_)) => return ready_response(StepResponse::Declined),
     };
     let leases = steps.given_leases.clone();
     let forbidden: Vec<_> = terms
-        .filter(|(partition, term)| leases.forbids(*partition, *term))
+        .filter(|(partition, term)| leases.blocks_term(*partition, *term))
         .collect();
     if forbidden.is_empty() {
         return stored.boxed();
     }
     Box::pin(async move {
-        leases.outlast(&forbidden).await;
+        leases.await_earlier_leases(&forbidden).await;
         stored.await
     })
 }
 
 /// Answers a new coordinator: grants its terms, then reads the local intents, then the row digests. This order misses no write,
 /// since an intent is removed only after it is applied.
-async fn gather(
+async fn answer_takeover(
     steps: &StepEngine,
     from: NodeId,
     db: Option<Db>,
@@ -207,15 +217,15 @@ async fn gather(
         db.is_none_or(|db| db == region.db) && partitions.contains(&region.partition)
     };
     let votes = !replica.identity().is_amnesiac();
-    let (fences, mut intents) = replica.intents().of(is_wanted);
-    calls::lend(steps, from, &mut intents).ok()?;
+    let (fences, mut intents) = replica.intents().snapshot_regions(is_wanted);
+    calls::lend_large_data(steps, from, &mut intents).ok()?;
     let mut digests = Vec::new();
     for region in replica
         .regions()
         .filter(|region| db.is_some() && is_wanted(*region))
         .collect::<Vec<_>>()
     {
-        takeover::await_region(steps, region).await;
+        takeover::await_region_release(steps, region).await;
         digests.push((region, replica.reclaimer().digest(region)));
     }
     steps.core.await_stored().await.ok()?;
@@ -245,7 +255,7 @@ async fn relay(
             .intents_mut()
             .iter()
             .all(|intent| is_valid(steps, intent));
-    if !may_pass || !calls::fetch(steps, from, request.intents_mut()).await {
+    if !may_pass || !calls::fetch_large_data(steps, from, request.intents_mut()).await {
         return None;
     }
     Some(calls::call(steps, to, request).await)
@@ -262,16 +272,12 @@ pub(super) async fn apply(
     let _in_progress = deltas
         .first()
         .filter(|_| rows >= MANY_ARGUMENTS)
-        .map(|delta| steps.core.begin_large(delta.region));
+        .map(|delta| steps.core.begin_large_operation(delta.region));
     deltas
         .chunks(16)
         .for_each(|some| steps.replica.reader().prefetch_deltas(some.iter()));
     for delta in deltas {
-        steps
-            .core
-            .running_scripts
-            .until_released(delta.region)
-            .await;
+        steps.core.running_scripts.await_release(delta.region).await;
         steps
             .transfers
             .await_keys(delta.region, || delta.keys())
@@ -288,8 +294,8 @@ pub(crate) fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
     let region = delta.region;
     let overtaken = delta.large_texts().filter_map(|(row, dot, text)| {
         let base = text.patch()?.base?;
-        let is_gone = !replica.has(region, dot)
-            && replica.has(region, base)
+        let is_gone = !replica.has_seen_dot(region, dot)
+            && replica.has_seen_dot(region, base)
             && !replica.reader().cell(region, row).ok()?.holds(base);
         is_gone.then(|| row.clone())
     });
@@ -310,6 +316,6 @@ pub(super) fn done_if(is_done: bool) -> StepResponse {
     }
 }
 
-pub(super) fn now(response: StepResponse) -> Pending {
+pub(super) fn ready_response(response: StepResponse) -> Pending {
     ready(response).boxed()
 }

@@ -18,10 +18,10 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::entry::{self, LOCKED, NO_TAKEOVER};
+use super::entry::{self, KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR};
 use super::locks::Mode;
-use super::runner::{Ended, LockDeadline, Runner};
-use super::scanner::{ScanScope, is_asked};
+use super::runner::{LockDeadline, Runner, StepTryError};
+use super::scanner::ScanScope;
 use super::{StepEngine, flush, listings, resend, round};
 use crate::base::id::{Db, NodeId, Region, Term};
 use crate::base::invariant::check;
@@ -33,16 +33,16 @@ use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::model::draft::RegionChanges;
-use crate::model::intent::{Part, delta_of, mark};
+use crate::model::intent::{Part, delta_of, issue_marker_dot};
 use crate::model::{Draft, Fault, RowKey, RowSource, Visible};
 use crate::peer::{Action, Query};
 use crate::replica::ROW_BYTES;
-use crate::replication::shared::effects::Noted;
-use crate::replication::shared::load::Entered;
+use crate::replication::shared::effects::PendingEffects;
+use crate::replication::shared::load::LoadGuard;
 use crate::replication::shared::progress::ProgressGuard;
-use crate::replication::shared::trace::{self, Step, Trace};
+use crate::replication::shared::script_call;
+use crate::replication::shared::trace::{self, Trace, TraceEvent};
 use crate::replication::shared::write_error::WriteError;
-use crate::replication::shared::{script_call, transaction};
 use crate::replication::{Finished, Started, Task};
 
 /// A step's memory use (draft, deltas and intents) as a multiple of the size of its rows.
@@ -53,16 +53,16 @@ const MEMORY_FACTOR: usize = 8;
 pub(super) struct SpanningScripts(Mutex<BTreeMap<Bytes, u64>>);
 
 impl SpanningScripts {
-    const COUNTED: usize = 16;
+    const MAX_COUNTED_SCRIPTS: usize = 16;
 
-    fn note(&self, task: &Task) {
+    fn count_run(&self, task: &Task) {
         if !task.is_script() {
             return;
         }
         let (name, mut counts) = (script_call::name_of(&task.call()), self.0.lock());
         if let Some(count) = counts.get_mut(&name) {
             *count += 1;
-        } else if counts.len() < Self::COUNTED {
+        } else if counts.len() < Self::MAX_COUNTED_SCRIPTS {
             counts.insert(Bytes::copy_from_slice(&name), 1);
         } else {
             counts.values_mut().for_each(|count| *count -= 1);
@@ -98,11 +98,11 @@ struct Run<'a> {
     home: Region,
     plan: &'a mut Plan,
     runner: Runner<'a>,
-    noted: Noted,
+    noted: PendingEffects,
 }
 
 /// The reply and the changes of a command that ran without needing further rows to be fetched.
-struct Evaluated {
+struct StepEvaluation {
     answer: Answer,
     changes: BTreeMap<Region, RegionChanges>,
     /// The head rows of the changed collections.
@@ -114,14 +114,14 @@ pub(in crate::replication) fn start(
     steps: &Arc<StepEngine>,
     home: Region,
     task: Task,
-    entered: Option<Entered>,
+    entered: Option<LoadGuard>,
 ) -> Started {
     let this = steps.clone();
-    let work = Trace::within(Trace::current(), async move {
+    let work = Trace::instrument(Trace::current(), async move {
         let _entered = entered;
         run(&this, home, &task).await
     });
-    Started::Later(steps.core.detached(work))
+    Started::Later(steps.core.spawn_detached(work))
 }
 
 async fn run(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
@@ -142,7 +142,7 @@ async fn run(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
             .filter(|(_, call)| call.spec.has(Mark::UsesAllKeys))
             .map(|(db, _)| db)
             .collect(),
-        mode: entry::mode_of(task),
+        mode: entry::lock_mode_of(task),
         waits: false,
         deadline,
     };
@@ -155,28 +155,28 @@ async fn run(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
             home,
             plan: &mut plan,
             runner: Runner::new(steps, task.quorum),
-            noted: Noted::default(),
+            noted: PendingEffects::default(),
         };
         let why = match run.perform().await {
             Ok(finished) => {
                 metrics::SPANNING_STEPS.increment();
-                steps.spanning_scripts.note(task);
+                steps.spanning_scripts.count_run(task);
                 return finished;
             }
-            Err(Ended::With(finished)) => return *finished,
+            Err(StepTryError::With(finished)) => return *finished,
             // The lock on all keys does not wait for an intent in doubt, and each try at it stops all other steps.
-            Err(Ended::Contended) if plan.waits && !plan.databases.is_empty() => {
-                steps.terms.step_back(4).await;
-                LOCKED
+            Err(StepTryError::Contended) if plan.waits && !plan.databases.is_empty() => {
+                steps.terms.back_off(4).await;
+                KEYS_LOCKED_ERROR
             }
-            Err(Ended::Contended) => LOCKED,
-            Err(Ended::Aborted) => {
+            Err(StepTryError::Contended) => KEYS_LOCKED_ERROR,
+            Err(StepTryError::Aborted) => {
                 aborts += 1;
-                steps.terms.step_back(aborts.min(4)).await;
+                steps.terms.back_off(aborts.min(4)).await;
                 if !task.allows_retry(false) {
                     return Finished::abandoned();
                 }
-                NO_TAKEOVER
+                NO_TAKEOVER_ERROR
             }
         };
         metrics::STEP_RESTARTS.increment();
@@ -188,7 +188,7 @@ async fn run(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
 }
 
 impl Run<'_> {
-    async fn perform(mut self) -> Result<Finished, Ended> {
+    async fn perform(mut self) -> Result<Finished, StepTryError> {
         let steps = self.steps;
         let named = self
             .plan
@@ -200,8 +200,8 @@ impl Run<'_> {
         self.read(named, self.plan.waits && !is_whole).await?;
         // Check the deadline only once the keys are locked. If the client times out with `UNKNOWN` after this check, its next
         // read waits for the locks, so the write cannot take effect after that read.
-        steps.evaluator.check_time(self.task)?;
-        trace::note(Step::Locked);
+        steps.evaluator.check_deadline(self.task)?;
+        trace::note(TraceEvent::Locked);
         let term = self
             .runner
             .rows
@@ -215,7 +215,7 @@ impl Run<'_> {
             .attempt
             .is_some_and(|attempt| Some(attempt.term) != term)
         {
-            return Err(Ended::with(resend::other_term(term)));
+            return Err(StepTryError::from_result(resend::wrong_term_error(term)));
         }
 
         let moment = steps.replica.evaluator().moment(steps.core.env.now_ms());
@@ -232,7 +232,7 @@ impl Run<'_> {
                 let unlisted = self.runner.rows.listings.missing_databases();
                 if !unlisted.is_subset(&self.plan.databases) {
                     self.plan.databases.extend(unlisted);
-                    return Err(Ended::Contended);
+                    return Err(StepTryError::Contended);
                 }
                 if !unlisted.is_empty() {
                     let began = Instant::now();
@@ -244,24 +244,24 @@ impl Run<'_> {
                 // Evaluate the step again with the same reserved dots, unless a new key was locked. Some row keys contain dots,
                 // so new dots could make the step need yet more rows that have not been fetched.
                 if self.plan.heads.len() > keys {
-                    steps.evaluator.check_time(self.task)?;
+                    steps.evaluator.check_deadline(self.task)?;
                     reserved.clear();
                 }
                 continue;
             };
-            trace::note(Step::Evaluated);
+            trace::note(TraceEvent::Evaluated);
             if evaluated.changes.is_empty() {
-                self.runner.confirm().await?;
+                self.runner.confirm_locks_held().await?;
                 steps
                     .publisher
-                    .publish_noted(std::mem::take(&mut self.noted));
+                    .publish_effects(std::mem::take(&mut self.noted));
                 return Ok(round::finished_with(self.task, evaluated.answer));
             }
             // A read that deletes expired keys must restart with exclusive locks.
             if std::mem::replace(&mut self.plan.mode, Mode::Exclusive) == Mode::Shared {
-                return Err(Ended::Contended);
+                return Err(StepTryError::Contended);
             }
-            let counts = self.counts_of(&evaluated);
+            let counts = self.dot_counts(&evaluated);
             let grows = |region: &Region| {
                 let mut rows = evaluated
                     .changes
@@ -270,27 +270,27 @@ impl Run<'_> {
                     .flat_map(|it| &it.0);
                 rows.any(|row| Visible::of(row.after.versions(), 0).is_some())
             };
-            if counts == reserved || self.runner.reserve(&counts, grows).await? {
+            if counts == reserved || self.runner.reserve_dots(&counts, grows).await? {
                 return match self.commit(evaluated).await {
-                    Err(Ended::With(it))
+                    Err(StepTryError::With(it))
                         if matches!(it.outcome, CommandOutcome::Unknown(_))
-                            && entry::mode_of(self.task) == Mode::Shared =>
+                            && entry::lock_mode_of(self.task) == Mode::Shared =>
                     {
-                        Err(Ended::Aborted)
+                        Err(StepTryError::Aborted)
                     }
                     ended => ended,
                 };
             }
             reserved = counts;
         }
-        Err(Ended::with(Finished::not_done(
+        Err(StepTryError::from_result(Finished::not_done(
             "reading its keys from other nodes takes too long",
         )))
     }
 
     /// Locks all keys at the coordinators of the step's databases. For a client in cluster mode, a database consists of the slots
     /// of the node that it asked. Returns false, and locks nothing, if stand-ins serve a part of them.
-    async fn lock_databases(&mut self) -> Result<bool, Ended> {
+    async fn lock_databases(&mut self) -> Result<bool, StepTryError> {
         let (steps, task) = (self.steps, self.task);
         let scope = if !task.step_options().one_database {
             ScanScope::Everywhere
@@ -306,7 +306,7 @@ impl Run<'_> {
                 steps
                     .scanner()
                     .sources(scope, db)
-                    .map_err(listings::ended)?,
+                    .map_err(listings::to_try_error)?,
             );
         }
         let regions = Vec::from_iter(sources.values().flatten().map(|(region, _)| *region));
@@ -337,7 +337,7 @@ impl Run<'_> {
     }
 
     /// Sends each query to its key's coordinator, which locks the key and returns the rows.
-    async fn read(&mut self, queries: BTreeSet<Query>, waits: bool) -> Result<(), Ended> {
+    async fn read(&mut self, queries: BTreeSet<Query>, waits: bool) -> Result<(), StepTryError> {
         let mut by_node = BTreeMap::<NodeId, Vec<Query>>::new();
         for query in queries {
             // A newly locked key may have been written since its region's dot counter was fetched. Discard the counter so that it
@@ -373,15 +373,16 @@ impl Run<'_> {
                 .await_locks(actions, &mut self.plan.deadline)
                 .await?;
         } else {
-            self.runner.act(actions).await?;
+            self.runner.send_actions(actions).await?;
         }
         Ok(HEADROOM.check(self.runner.rows.bytes * MEMORY_FACTOR)?)
     }
 
     /// Returns the node that coordinates a row in this step.
-    fn coordinator_of(&mut self, row: &[u8]) -> Result<NodeId, Ended> {
+    fn coordinator_of(&mut self, row: &[u8]) -> Result<NodeId, StepTryError> {
         let steps = self.steps;
-        let region = RowKey::region_of(row, steps.replica.partitions()).ok_or(Ended::Aborted)?;
+        let region =
+            RowKey::region_of(row, steps.replica.partitions()).ok_or(StepTryError::Aborted)?;
         if let Some(node) = self.runner.coordinators.get(&region) {
             return Ok(*node);
         }
@@ -396,30 +397,34 @@ impl Run<'_> {
         match view.coordinator(region.partition).filter(|_| may_serve) {
             _ if view.is_sole_everywhere() => Err(Obstacle::OtherRegion.into()),
             Some(node) => Ok(*self.runner.coordinators.entry(region).or_insert(node)),
-            None if steps.core.is_view_fresh() => Err(Ended::Aborted),
-            None => Err(Ended::with(Finished::not_done(WriteError::NoMajority))),
+            None if steps.core.is_view_fresh() => Err(StepTryError::Aborted),
+            None => Err(StepTryError::from_result(Finished::not_done(
+                WriteError::NoMajority,
+            ))),
         }
     }
 
-    fn note_if_long(&self) -> Option<ProgressGuard> {
+    fn report_progress_if_long(&self) -> Option<ProgressGuard> {
         let rows = self.task.args.len() + self.runner.rows.bytes / ROW_BYTES.min(128);
         self.steps
             .replica
             .long_work()
             .is_long(rows)
-            .then(|| self.steps.core.begin_large(self.home))
+            .then(|| self.steps.core.begin_large_operation(self.home))
     }
 
     /// Runs the command on the rows fetched so far. Returns `None` if it needs rows that must be fetched first.
-    fn evaluate(&mut self, moment: Moment) -> Result<Option<Evaluated>, Fault> {
-        let (steps, task, _in_progress) = (self.steps, self.task, self.note_if_long());
+    fn evaluate(&mut self, moment: Moment) -> Result<Option<StepEvaluation>, Fault> {
+        let (steps, task, _in_progress) = (self.steps, self.task, self.report_progress_if_long());
         steps.evaluator.discard(&mut self.noted);
-        self.runner.rows.rewind(self.runner.number, task.args.len());
+        self.runner
+            .rows
+            .begin_evaluation(self.runner.number, task.args.len());
         let region = Region {
             db: task.db,
             ..self.home
         };
-        let context = self.runner.rows.enter(region, moment)?;
+        let context = self.runner.rows.lock_region(region, moment)?;
         let offsets = self.runner.rows.digest_offsets.clone();
         let reapable = self.runner.rows.reapable.clone();
         let draft = Draft::new(&mut self.runner.rows, steps.replica.sealer(), context);
@@ -429,7 +434,7 @@ impl Run<'_> {
             .and_then(|answer| {
                 steps
                     .publisher
-                    .reap_met(&mut draft, &mut self.noted, |region| {
+                    .reap_encountered_keys(&mut draft, &mut self.noted, |region| {
                         reapable.contains(&region)
                     })?;
                 Ok(answer)
@@ -463,7 +468,7 @@ impl Run<'_> {
             (task.step_options().attempt.is_some() || has_messages) && !changes.is_empty();
         for (region, (_, dots)) in &self.runner.rows.regions {
             if changes.contains_key(region) || needs_home && *region == self.home {
-                mark(
+                issue_marker_dot(
                     dots.last.actor,
                     changes
                         .entry(*region)
@@ -471,7 +476,7 @@ impl Run<'_> {
                 );
             }
         }
-        Ok(Some(Evaluated {
+        Ok(Some(StepEvaluation {
             answer,
             changes,
             heads,
@@ -479,7 +484,7 @@ impl Run<'_> {
     }
 
     /// How many dots an evaluation has used in each region.
-    fn counts_of(&self, evaluated: &Evaluated) -> BTreeMap<Region, u64> {
+    fn dot_counts(&self, evaluated: &StepEvaluation) -> BTreeMap<Region, u64> {
         let regions = self.runner.rows.regions.iter();
         regions
             .filter_map(|(region, (_, dots))| {
@@ -493,13 +498,13 @@ impl Run<'_> {
 
     async fn commit(
         &mut self,
-        Evaluated {
+        StepEvaluation {
             answer,
             changes,
             heads,
-        }: Evaluated,
-    ) -> Result<Finished, Ended> {
-        let (steps, task, in_progress) = (self.steps, self.task, self.note_if_long());
+        }: StepEvaluation,
+    ) -> Result<Finished, StepTryError> {
+        let (steps, task, in_progress) = (self.steps, self.task, self.report_progress_if_long());
         let (mut deltas, mut replies) = (Vec::new(), BytesMut::new());
         for (region, (changed, counter)) in changes {
             let (term, dots) = self
@@ -507,7 +512,7 @@ impl Run<'_> {
                 .rows
                 .regions
                 .get(&region)
-                .ok_or(Ended::Aborted)?;
+                .ok_or(StepTryError::Aborted)?;
             check!(
                 self.plan.mode == Mode::Exclusive
                     && changed.iter().all(|it| {
@@ -534,7 +539,7 @@ impl Run<'_> {
         let noted = std::slice::from_mut(&mut self.noted);
         let messages = steps
             .publisher
-            .take_for_step(noted, &mut replies, &|| steps.next_number());
+            .take_for_step(noted, &mut replies, &|| steps.next_id());
         resend::put_reply(task, &answer, &mut replies);
         let mut packed = self
             .runner
@@ -545,8 +550,8 @@ impl Run<'_> {
         steps.publisher.publish_batch(&messages);
         steps
             .publisher
-            .publish_noted(std::mem::take(&mut self.noted));
-        let fed = task.fed_heads(heads);
+            .publish_effects(std::mem::take(&mut self.noted));
+        let fed = task.ready_heads(heads);
         self.runner
             .commit(&packed, &fed, task.spec.waits.is_some())
             .await?;

@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use tokio::time::{Duration, Instant};
 
 use super::calls::{self, call};
-use super::{StepEngine, acceptor, forget, gaps, verdict};
+use super::{StepEngine, acceptor, gaps, remove_intent, verdict};
 use crate::base::id::{NodeId, Region};
 use crate::base::invariant::{check, enforce};
 use crate::base::timeouts::replication::{OUTCOME, STAND_IN_AFTER, SYNC_BEFORE_HINTS};
@@ -31,9 +31,9 @@ use crate::peer::{DeltaRequest, Request, StepRequest, StepResponse};
 use crate::replica::Rejection;
 use crate::replication::shared::effects::MessageBatch;
 use crate::replication::shared::quorum::Nodes;
-use crate::replication::shared::trace::{self, Step};
+use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::shared::write_error::WriteError;
-use crate::replication::{Finished, Need};
+use crate::replication::{Finished, RequiredQuorum};
 
 /// The steps that this node is replicating, keyed by their first part: the parts, and whether a majority has stored them.
 #[derive(Default)]
@@ -51,7 +51,7 @@ impl Ballots {
         Some(first)
     }
 
-    fn choose(&self, first: &Part) {
+    fn mark_chosen(&self, first: &Part) {
         if let Some((_, chosen)) = self.0.lock().get_mut(first) {
             *chosen = true;
         }
@@ -117,13 +117,13 @@ struct Proposal {
 }
 
 /// Returns the reply to a write whose outcome is not known.
-pub(super) fn unknown(why: &WriteError) -> Finished {
+pub(super) fn unknown_outcome(why: &WriteError) -> Finished {
     metrics::UNKNOWN_OUTCOMES.increment();
     Finished::unknown(why)
 }
 
 /// Groups a step's deltas into one intent per set of owners. `all` lists every part of the step.
-pub(super) fn pack(
+pub(super) fn pack_intents(
     steps: &StepEngine,
     deltas: Vec<(Part, Delta)>,
     all: &[Part],
@@ -136,11 +136,11 @@ pub(super) fn pack(
     let _in_progress = deltas
         .first()
         .filter(|_| is_large)
-        .map(|(part, _)| steps.core.begin_large(part.region));
+        .map(|(part, _)| steps.core.begin_large_operation(part.region));
     let mut groups = BTreeMap::<_, (Vec<Part>, Vec<Delta>)>::new();
     for (part, delta) in deltas {
         groups
-            .entry(view.owner_set(part.region))
+            .entry(view.owner_set_key(part.region))
             .or_default()
             .extend([(part, delta)]);
     }
@@ -148,7 +148,7 @@ pub(super) fn pack(
         let is_elsewhere =
             |part: &&Part| parts.len() < all.len() && parts.binary_search(part).is_err();
         let elsewhere = all.iter().filter(is_elsewhere).copied().collect();
-        let pieces = pages.pieces_of(&mut deltas)?;
+        let pieces = pages.encode_intent_payload(&mut deltas)?;
         Ok((
             Intent {
                 id: parts.remove(0),
@@ -172,7 +172,7 @@ pub(super) async fn commit(
     contents: Contents,
 ) -> Result<Ballot, Failure> {
     let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
-    let intents = pack(steps, deltas, &parts, &replies).map_err(Failure::Fault)?;
+    let intents = pack_intents(steps, deltas, &parts, &replies).map_err(Failure::Fault)?;
     let mut ballot = Ballot::open(steps, parts);
     ballot.contents = contents;
     let committed = match ballot.propose(intents).await {
@@ -184,14 +184,16 @@ pub(super) async fn commit(
     if committed {
         steps.publisher.publish_batch(&messages);
     }
-    ballot.conclude(committed).await;
+    ballot.apply_outcome(committed).await;
     committed.then_some(ballot).ok_or(Failure::Aborted)
 }
 
 /// Returns whether this node's clock shows a part of `intent`. Regions that a long command holds are not checked.
 fn has_applied(steps: &StepEngine, intent: &Intent) -> bool {
     intent.parts().any(|part| {
-        !steps.replica.is_held(part.region, &KeySet::all)
+        !steps
+            .replica
+            .is_held_by_long_work(part.region, &KeySet::all)
             && steps.replica.clock(part.region).contains(part.dot)
     })
 }
@@ -230,14 +232,14 @@ impl Ballot {
                 Err(Rejection::Deposed(_)) => Failure::Aborted,
                 Err(Rejection::Fault(fault)) => Failure::Fault(fault),
             };
-            self.conclude(false).await;
+            self.apply_outcome(false).await;
             return Err(failure);
         }
         self.is_undecided = true;
         let deadline = steps.core.call_deadline();
         for proposal in &mut self.proposals {
             if !proposal
-                .collect(&steps, deadline, Proposal::is_chosen)
+                .collect_acks(&steps, deadline, Proposal::is_chosen)
                 .await
             {
                 let need = proposal.view.ring.owner_count(proposal.intent.id.region) / 2 + 1;
@@ -245,7 +247,7 @@ impl Ballot {
                     have: proposal.stored.len(),
                     need,
                 };
-                self.resign();
+                self.resign_terms();
                 return Err(Failure::Unknown(why));
             }
         }
@@ -258,7 +260,7 @@ impl Ballot {
             "a part counts as chosen although no majority has stored it"
         );
         if let Some(first) = &self.first {
-            steps.ballots.choose(first);
+            steps.ballots.mark_chosen(first);
         }
         Ok(())
     }
@@ -268,8 +270,8 @@ impl Ballot {
         let Some(proposal) = self.proposals.first().filter(|_| self.is_undecided) else {
             return Some(false);
         };
-        trace::note(Step::ResolvesConflict);
-        let parts = proposal.intent.step();
+        trace::note(TraceEvent::ResolvesConflict);
+        let parts = proposal.intent.fenced_step_parts();
         verdict::await_outcome(
             &self.steps,
             &parts,
@@ -286,7 +288,7 @@ impl Ballot {
     }
 
     /// Applies the intents if their step has `committed`, and sends the outcome to the owners.
-    pub(crate) async fn conclude(&mut self, committed: bool) {
+    pub(crate) async fn apply_outcome(&mut self, committed: bool) {
         let mut is_whole = true;
         for proposal in &mut self.proposals {
             check!(
@@ -294,13 +296,14 @@ impl Ballot {
                 "step {} is aborted, but was applied",
                 proposal.intent.id.dot
             );
-            proposal.announce(&self.steps, committed);
+            proposal.announce_outcome(&self.steps, committed);
             let applied = if committed {
                 proposal.apply(&self.steps, self.contents.writer).await
             } else {
                 Ok(())
             };
-            let forgotten = applied.and_then(|()| forget(&self.steps, &proposal.intent, committed));
+            let forgotten =
+                applied.and_then(|()| remove_intent(&self.steps, &proposal.intent, committed));
             is_whole &= forgotten
                 .inspect_err(
                     |fault| tracing::debug!(%fault, "a committed transaction could not be applied"),
@@ -308,14 +311,14 @@ impl Ballot {
                 .is_ok();
         }
         if !is_whole {
-            self.resign();
+            self.resign_terms();
         }
         self.is_undecided = false;
     }
 
     /// Waits until a committed step is stored on as many replicas as `quorum` requires. Returns the nodes that store the first of
     /// the step's intents.
-    pub(crate) async fn reach(mut self, quorum: Quorum) -> Result<Nodes, WriteError> {
+    pub(crate) async fn await_quorum(mut self, quorum: Quorum) -> Result<Nodes, WriteError> {
         let (steps, mut copies) = (self.steps.clone(), Vec::new());
         for mut proposal in std::mem::take(&mut self.proposals) {
             let region = proposal.intent.id.region;
@@ -323,21 +326,21 @@ impl Ballot {
             let need = steps.core.quorums.write_with(region.db, quorum, owners);
             let mut reached = Ok(None);
             if need.exceeds_majority(owners) {
-                reached = Box::pin(proposal.reach(&steps, need)).await;
+                reached = Box::pin(proposal.await_quorum(&steps, need)).await;
             }
             if copies.is_empty() {
                 proposal.note_acknowledged(need, self.began, self.contents.commands);
             }
             let has_hints = !matches!(reached, Ok(None));
             copies.push(reached.map(|nodes| nodes.unwrap_or_else(|| proposal.stored.clone())));
-            proposal.finish(&steps, has_hints);
+            proposal.finish_in_background(&steps, has_hints);
         }
         let copies: Vec<Nodes> = copies.into_iter().collect::<Result<_, _>>()?;
         Ok(copies.into_iter().next().unwrap_or_default())
     }
 
     /// Gives up the terms of the step's regions, so that the next command claims a new term and resolves the step.
-    fn resign(&self) {
+    fn resign_terms(&self) {
         for part in self.proposals.iter().flat_map(|it| it.intent.parts()) {
             self.steps.fences.resign(part.region, part.term);
         }
@@ -349,9 +352,14 @@ impl Drop for Ballot {
         // If the step is undecided, give up the term before unregistering the step. While this node holds the term, it reports
         // unregistered steps as rejected, although this one may still commit.
         if self.is_undecided {
-            self.resign();
+            self.resign_terms();
             let parts = self.proposals.iter().flat_map(|it| it.intent.parts());
-            parts.for_each(|part| self.steps.replica.evaluator().close_shares(part.region));
+            parts.for_each(|part| {
+                self.steps
+                    .replica
+                    .evaluator()
+                    .start_new_counter_shares(part.region)
+            });
         }
         if let Some(first) = &self.first {
             self.steps.ballots.close(first);
@@ -387,16 +395,19 @@ impl Proposal {
         for part in intent.parts() {
             if regions
                 .iter()
-                .all(|known| view.owner_set(*known) != view.owner_set(part.region))
+                .all(|known| view.owner_set_key(*known) != view.owner_set_key(part.region))
             {
                 regions.push(part.region);
             }
         }
-        let mut holders: Nodes = regions.iter().flat_map(|it| view.holders(*it)).collect();
+        let mut holders: Nodes = regions
+            .iter()
+            .flat_map(|it| view.joint_owners(*it))
+            .collect();
         holders.sort_unstable();
         holders.dedup();
         let (answers, me, mut asked) = (FuturesUnordered::new(), view.me, Nodes::new());
-        let mut numbers = steps.intent_numbers.for_sending();
+        let mut numbers = steps.intent_numbers.lock_next_numbers();
         for peer in holders.into_iter().filter(|it| *it != me) {
             let next = numbers.entry(peer).or_default();
             let number = std::mem::replace(next, *next + 1);
@@ -404,7 +415,7 @@ impl Proposal {
                 continue;
             }
             let intent = Intent::clone(&intent);
-            let request = if view.can(peer, SYNCED_STEPS) && view.way_to(peer) == peer {
+            let request = if view.supports(peer, SYNCED_STEPS) && view.next_hop(peer) == peer {
                 StepRequest::AcceptNumbered {
                     intent,
                     number,
@@ -419,11 +430,11 @@ impl Proposal {
         }
         drop(numbers);
         answers.push(
-            calls::stored(steps, ticket, intent.needs_sync() && !is_divisible)
+            calls::ack_when_stored(steps, ticket, intent.needs_sync() && !is_divisible)
                 .map(move |answer| (me, answer))
                 .boxed(),
         );
-        trace::note(Step::Replicates(asked.len()));
+        trace::note(TraceEvent::Replicates(asked.len()));
         Ok(Proposal {
             intent,
             deltas,
@@ -445,7 +456,7 @@ impl Proposal {
 
     /// Collects the owners' responses until `enough` returns true. Returns false on timeout, if this coordinator is deposed, or
     /// if too few owners accept.
-    async fn collect(
+    async fn collect_acks(
         &mut self,
         steps: &StepEngine,
         deadline: Instant,
@@ -457,9 +468,9 @@ impl Proposal {
                 self.answered.push(node);
                 if let StepResponse::Done = answer {
                     trace::note(if node == self.view.me {
-                        Step::Stored
+                        TraceEvent::Stored
                     } else {
-                        Step::Has(node, None)
+                        TraceEvent::Has(node, None)
                     });
                     enforce!(
                         !self.stored.contains(&node),
@@ -468,7 +479,7 @@ impl Proposal {
                     self.stored.push(node);
                     continue;
                 }
-                trace::note(Step::Refused(node));
+                trace::note(TraceEvent::Refused(node));
                 if calls::is_deposed(steps, &answer) {
                     return None;
                 }
@@ -480,7 +491,7 @@ impl Proposal {
     }
 
     /// Sends the step's outcome to the owners that were sent its intent, except those still fetching a large intent.
-    fn announce(&self, steps: &Arc<StepEngine>, committed: bool) {
+    fn announce_outcome(&self, steps: &Arc<StepEngine>, committed: bool) {
         let id = self.intent.id;
         for peer in &self.asked {
             if !self.intent.is_large() || self.answered.contains(peer) {
@@ -499,10 +510,10 @@ impl Proposal {
 
     /// Waits until the step is stored on the quorum `need`, which may be larger than a majority. Returns `None` if enough owners
     /// store it in time. Otherwise resends the deltas, to stand-ins too, and returns the nodes that stored them.
-    async fn reach(
+    async fn await_quorum(
         &mut self,
         steps: &Arc<StepEngine>,
-        need: Need,
+        need: RequiredQuorum,
     ) -> Result<Option<Nodes>, WriteError> {
         let is_met = |it: &Proposal| {
             it.regions.iter().all(|region| {
@@ -517,7 +528,7 @@ impl Proposal {
             })
         };
         let deadline = Instant::now() + STAND_IN_AFTER.of(steps.core.timeout);
-        if self.collect(steps, deadline, is_met).await {
+        if self.collect_acks(steps, deadline, is_met).await {
             return Ok(None);
         }
         gaps::sync_nodes(steps, &self.stored, Duration::ZERO).await;
@@ -532,16 +543,16 @@ impl Proposal {
             .try_fold(None, |first, nodes| Ok(first.or(Some(nodes?))))
     }
 
-    fn note_acknowledged(&self, need: Need, began: Instant, commands: usize) {
+    fn note_acknowledged(&self, need: RequiredQuorum, began: Instant, commands: usize) {
         let took = began.elapsed();
         for node in self
             .asked
             .iter()
             .filter(|node| !self.answered.contains(node))
         {
-            trace::note(Step::Leaves(*node));
+            trace::note(TraceEvent::Leaves(*node));
         }
-        trace::note(Step::Enough(self.stored.len()));
+        trace::note(TraceEvent::Enough(self.stored.len()));
         metrics::STREAM_BATCHES.add(self.asked.len() as u64);
         metrics::STREAM_CHANGES.add((self.asked.len() * commands) as u64);
         for _ in 0..commands {
@@ -558,7 +569,7 @@ impl Proposal {
 
     /// Awaits the remaining owners' responses to an intent in a background task. The task tells those owners the outcome of a
     /// large intent, and stores hints for owners that missed the intent.
-    fn finish(mut self, steps: &Arc<StepEngine>, has_hints: bool) {
+    fn finish_in_background(mut self, steps: &Arc<StepEngine>, has_hints: bool) {
         let region = self.intent.id.region;
         let needs_hints = !has_hints && !self.view.ring.stand_ins_of(region).is_empty();
         if !needs_hints && !self.intent.is_large() {
@@ -566,7 +577,7 @@ impl Proposal {
         }
         // Keep the deltas as possible hints for owners that do not respond, unless they are large or too many writes are still
         // replicating. Without a hint, anti-entropy repairs such an owner.
-        let weight = self.deltas.iter().map(Delta::weight).sum();
+        let weight = self.deltas.iter().map(Delta::approx_bytes).sum();
         let entered = (needs_hints && weight <= COUNTED_FROM)
             .then(|| steps.behind.enter(weight))
             .flatten();
@@ -575,22 +586,23 @@ impl Proposal {
         }
         let steps = steps.clone();
         steps.core.env.clone().spawn(Box::pin(async move {
-            self.collect(&steps, steps.core.call_deadline(), |_| false)
+            self.collect_acks(&steps, steps.core.call_deadline(), |_| false)
                 .await;
             if self.intent.is_large() {
-                self.announce(&steps, true);
+                self.announce_outcome(&steps, true);
             }
-            self.leave_hints(&steps).await;
+            self.send_hints(&steps).await;
             drop(entered);
         }));
     }
 
-    async fn leave_hints(self, steps: &Arc<StepEngine>) {
+    async fn send_hints(self, steps: &Arc<StepEngine>) {
         let (view, mut hints) = (steps.core.view.load_full(), Vec::new());
         for delta in self.deltas {
-            let holders = self.view.holders(delta.region);
+            let holders = self.view.joint_owners(delta.region);
             let stand_ins = view.ring.stand_ins_of(delta.region).iter();
-            let stand_ins = stand_ins.filter(|node| view.counts(**node) && !holders.contains(node));
+            let stand_ins =
+                stand_ins.filter(|node| view.counts_in_quorum(**node) && !holders.contains(node));
             let missing = holders
                 .iter()
                 .filter(|node| **node != view.me && !self.stored.contains(node));
@@ -612,7 +624,7 @@ impl Proposal {
         let kept = Vec::from_iter(hints.into_iter().map(send));
         let _ = steps
             .core
-            .within(None, steps.core.timeout, join_all(kept))
+            .with_extendable_timeout(None, steps.core.timeout, join_all(kept))
             .await;
     }
 }

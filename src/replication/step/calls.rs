@@ -26,8 +26,10 @@ pub(crate) fn call(steps: &Arc<StepEngine>, node: NodeId, mut request: StepReque
     if node == view.me {
         return acceptor::answer(steps, node, request);
     }
-    let next = view.way_to(node);
-    if !view.nodes.contains_key(&next) || lend(steps, next, request.intents_mut()).is_err() {
+    let next = view.next_hop(node);
+    if !view.nodes.contains_key(&next)
+        || lend_large_data(steps, next, request.intents_mut()).is_err()
+    {
         return ready(StepResponse::Declined).boxed();
     }
     if next != node {
@@ -71,9 +73,9 @@ pub async fn ask(
     }
 }
 
-/// Waits for the commit of `ticket`, and returns `Done`. With `syncs`, also waits until it is [on disk](synced). Returns
+/// Waits for the commit of `ticket`, and returns `Done`. With `syncs`, also waits until it is [on disk](await_disk_sync). Returns
 /// `Declined` on failure, or if this node is amnesiac and so must not count towards a quorum.
-pub(crate) fn stored(
+pub(crate) fn ack_when_stored(
     steps: &StepEngine,
     ticket: Ticket,
     syncs: bool,
@@ -82,7 +84,7 @@ pub(crate) fn stored(
         steps.replica.committer().clone(),
         !steps.replica.identity().is_amnesiac(),
     );
-    let syncing = syncs.then(|| Box::pin(synced(steps, ticket)));
+    let syncing = syncs.then(|| Box::pin(await_disk_sync(steps, ticket)));
     async move {
         let is_stored = match syncing {
             Some(syncing) => syncing.await,
@@ -94,7 +96,10 @@ pub(crate) fn stored(
 
 /// Waits for the commit of `ticket`, and syncs it now instead of within the next second. Does not sync under `appendfsync no`.
 /// Returns false on failure. See rule 23 (power cuts).
-pub(super) fn synced(steps: &StepEngine, ticket: Ticket) -> impl Future<Output = bool> + use<> {
+pub(super) fn await_disk_sync(
+    steps: &StepEngine,
+    ticket: Ticket,
+) -> impl Future<Output = bool> + use<> {
     let committer = steps.replica.committer().clone();
     let syncs = committer.policy() != SyncPolicy::No;
     if syncs {
@@ -134,7 +139,11 @@ pub(crate) fn is_deposed(steps: &StepEngine, response: &StepResponse) -> bool {
 }
 
 /// Replaces the large data in `intents` with references (loans), by which `peer` fetches it separately.
-pub(crate) fn lend(steps: &StepEngine, peer: NodeId, intents: &mut [Intent]) -> Result<(), Fault> {
+pub(crate) fn lend_large_data(
+    steps: &StepEngine,
+    peer: NodeId,
+    intents: &mut [Intent],
+) -> Result<(), Fault> {
     let lend = |it: &mut Intent| {
         steps
             .transfers
@@ -145,7 +154,11 @@ pub(crate) fn lend(steps: &StepEngine, peer: NodeId, intents: &mut [Intent]) -> 
 
 /// Fetches from `peer` the large values and encoded deltas that `intents` hold only by reference. Returns whether all were
 /// received.
-pub(crate) async fn fetch(steps: &StepEngine, peer: NodeId, intents: &mut [Intent]) -> bool {
+pub(crate) async fn fetch_large_data(
+    steps: &StepEngine,
+    peer: NodeId,
+    intents: &mut [Intent],
+) -> bool {
     for intent in intents {
         let known = steps.replica.intents().get(&intent.id);
         let known = known.as_ref().map(|it| &it.pieces[..]);

@@ -2,36 +2,29 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::locks::{Guard, KeyIds, Mode, Waiter};
-use super::takeover::{self, Unfenced};
-use super::{StepEngine, across, is_overdue, resend, round};
-use crate::base::id::{Db, Region, Term};
+use super::{StepEngine, round};
+use crate::base::id::{Db, Region};
 use crate::cluster::{ClusterView, INTERNAL_STEPS};
 use crate::commands::CommandError;
-use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Handler;
 use crate::metrics;
 use crate::model::intent::KeyId;
-use crate::model::key_reader::has_expired_part;
-use crate::replication::read::rows_of;
-use crate::replication::shared::core::Onwards;
-use crate::replication::shared::load::Entered;
 use crate::replication::shared::quorum::check_quorum;
-use crate::replication::shared::transaction;
-use crate::replication::{CoordinatorCore, Finished, MAX_HOPS, Started, Task};
+use crate::replication::{CoordinatorCore, Finished, Task};
 use crate::ring::Token;
 
-pub(crate) const LOCKED: &str = "another command keeps these keys locked";
-pub(in crate::replication) const NO_TAKEOVER: &str = "no node could take over these keys in time";
+pub(crate) const KEYS_LOCKED_ERROR: &str = "another command keeps these keys locked";
+pub(in crate::replication) const NO_TAKEOVER_ERROR: &str =
+    "no node could take over these keys in time";
 
 /// Returns the region whose coordinator runs a step: that of its first key.
-pub(crate) fn home_of(steps: &StepEngine, task: &Task) -> Region {
+pub(crate) fn home_region(steps: &StepEngine, task: &Task) -> Region {
     match task.named_keys().first() {
         Some((db, key)) => steps.core.region_of(*db, key),
         None => steps.core.region_of(task.db, b""),
@@ -51,7 +44,7 @@ pub(crate) fn key_ids(task: &Task) -> KeyIds {
 }
 
 /// Returns whether the quorums are too small to guarantee overlap: W is not a majority of the owners or, for a read, R + W <= N.
-pub(crate) fn is_weak(
+pub(crate) fn has_weak_quorums(
     core: &CoordinatorCore,
     view: &ClusterView,
     region: Region,
@@ -59,11 +52,11 @@ pub(crate) fn is_weak(
     is_read: bool,
 ) -> bool {
     if region.db == Db::OWN {
-        return !view.all_can(INTERNAL_STEPS);
+        return !view.all_support(INTERNAL_STEPS);
     }
     let (quorums, owners) = (&core.quorums, view.ring.owner_count(region));
     if is_read {
-        let write = quorums.write_all(region.db, owners).replicas;
+        let write = quorums.default_write(region.db, owners).replicas;
         write <= owners / 2
             || quorums.read_with(region.db, quorum, owners).replicas + write <= owners
     } else {
@@ -83,7 +76,7 @@ pub(crate) fn may_go_unfenced(
         .strict
         .unwrap_or(steps.core.quorums.is_strict(region.db));
     view.is_sole_everywhere()
-        || is_weak(&steps.core, &view, region, quorum, is_read)
+        || has_weak_quorums(&steps.core, &view, region, quorum, is_read)
         || !is_strict && view.has_stand_ins(region)
 }
 
@@ -111,11 +104,11 @@ pub(in crate::replication) fn no_majority(
     }
     match check_quorum(&view, region, need) {
         Err(why) => Finished::not_done(why),
-        Ok(()) => Finished::not_done(NO_TAKEOVER),
+        Ok(()) => Finished::not_done(NO_TAKEOVER_ERROR),
     }
 }
 
-pub(in crate::replication) fn mode_of(task: &Task) -> Mode {
+pub(in crate::replication) fn lock_mode_of(task: &Task) -> Mode {
     let reads =
         |(_, call): (_, crate::commands::Call)| matches!(call.spec.in_step(), Handler::Read(_));
     if task.calls().all(reads) {
@@ -135,12 +128,16 @@ pub(crate) async fn lock(
     if let Some(guard) = steps.locks.try_lock(&keys, mode) {
         return Some(guard);
     }
-    let granted = queue(steps, keys, mode);
+    let granted = queue_lock_request(steps, keys, mode);
     let in_time = steps.core.progress.timeout_at(None, deadline, granted);
     in_time.await.ok()?.ok()
 }
 
-pub(super) fn queue(steps: &Arc<StepEngine>, keys: KeyIds, mode: Mode) -> oneshot::Receiver<Guard> {
+pub(super) fn queue_lock_request(
+    steps: &Arc<StepEngine>,
+    keys: KeyIds,
+    mode: Mode,
+) -> oneshot::Receiver<Guard> {
     metrics::STEP_WAITS.increment();
     let (turn, granted) = oneshot::channel();
     round::enqueue(steps, Waiter::Turn(keys, mode, turn), false);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::StepEngine;
-use super::entry::{LOCKED, NO_TAKEOVER};
-use super::runner::{Ended, LockDeadline, Runner};
+use super::entry::{KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR};
+use super::runner::{LockDeadline, Runner, StepTryError};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{LOCK_ALL, STALLED_OWNERS};
 use crate::causality::Dot;
@@ -46,25 +46,25 @@ pub(crate) async fn clear(
                 *regions = unfenced;
                 return Ok(dots);
             }
-            Err(Ended::With(finished)) => return Err(finished),
-            Err(Ended::Contended) => LOCKED,
-            Err(Ended::Aborted) if client.is_some_and(|it| !it.allows_retry(false)) => {
+            Err(StepTryError::With(finished)) => return Err(finished),
+            Err(StepTryError::Contended) => KEYS_LOCKED_ERROR,
+            Err(StepTryError::Aborted) if client.is_some_and(|it| !it.allows_retry(false)) => {
                 return Err(Box::new(Finished::abandoned()));
             }
-            Err(Ended::Aborted) => NO_TAKEOVER,
+            Err(StepTryError::Aborted) => NO_TAKEOVER_ERROR,
         };
         patient_until.get_or_insert(Instant::now() + STALLED_OWNERS.of(steps.core.timeout));
         if !deadline.allows_retry(&steps.core) {
             return Err(Box::new(Finished::not_done(why)));
         }
-        steps.terms.step_back(4).await;
+        steps.terms.back_off(4).await;
     }
 }
 
 /// Returns whether the region can be flushed atomically in a step: W is a majority, and no stand-ins are needed.
 fn is_fenced(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
     let owners = view.ring.owner_count(region);
-    let need = steps.core.quorums.write_all(region.db, owners);
+    let need = steps.core.quorums.default_write(region.db, owners);
     !view.is_sole_everywhere()
         && view.is_member(view.me)
         && need.replicas > owners / 2
@@ -78,7 +78,7 @@ pub(super) async fn lock_all(
     regions: Vec<Region>,
     deadline: &mut LockDeadline,
     patient_until: Option<Instant>,
-) -> Result<(), Ended> {
+) -> Result<(), StepTryError> {
     let mut by_node = BTreeMap::<NodeId, Vec<Region>>::new();
     for region in regions {
         let view = steps.core.view.load();
@@ -88,9 +88,13 @@ pub(super) async fn lock_all(
         {
             Some(node) => node,
             None if steps.core.is_view_fresh() || Some(Instant::now()) < patient_until => {
-                return Err(Ended::Aborted);
+                return Err(StepTryError::Aborted);
             }
-            None => return Err(Ended::with(Finished::not_done(WriteError::NoMajority))),
+            None => {
+                return Err(StepTryError::from_result(Finished::not_done(
+                    WriteError::NoMajority,
+                )));
+            }
         };
         runner.enlist(node);
         runner.coordinators.insert(region, node);
@@ -104,7 +108,7 @@ pub(super) async fn lock_all(
     };
     // Finish all takeovers first, so that no node holds its locks while it waits for another's takeover.
     runner
-        .act(actions(|regions| Action::TakeOver { regions }))
+        .send_actions(actions(|regions| Action::TakeOver { regions }))
         .await?;
     runner
         .await_locks(actions(|regions| Action::LockAll { regions }), deadline)
@@ -116,7 +120,7 @@ async fn try_to_clear(
     regions: Vec<Region>,
     deadline: &mut LockDeadline,
     patient_until: Option<Instant>,
-) -> Result<Vec<(Region, Dot)>, Ended> {
+) -> Result<Vec<(Region, Dot)>, StepTryError> {
     let mut runner = Runner::new(steps, Quorum::PLAIN);
     lock_all(steps, &mut runner, regions, deadline, patient_until).await?;
     let counts = runner
@@ -125,7 +129,7 @@ async fn try_to_clear(
         .keys()
         .map(|region| (*region, 1))
         .collect();
-    runner.reserve(&counts, |_| false).await?;
+    runner.reserve_dots(&counts, |_| false).await?;
     let mut deltas = Vec::new();
     for (region, (term, dots)) in std::mem::take(&mut runner.rows.regions) {
         let dot = Dot::new(dots.last.actor, dots.last.counter + 1);

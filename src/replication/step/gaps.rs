@@ -23,11 +23,11 @@ use crate::peer::{StepRequest, StepResponse};
 #[derive(Default)]
 pub(super) struct IntentNumbers {
     sent: Mutex<BTreeMap<NodeId, u64>>,
-    received: Mutex<BTreeMap<NodeId, Received>>,
+    received: Mutex<BTreeMap<NodeId, ReceivedIntents>>,
 }
 
 #[derive(Default)]
-struct Received {
+struct ReceivedIntents {
     next: u64,
     /// Keeps the intents and outcomes that wait behind a gap in order. Each of them holds a clone.
     queue: Arc<tokio::sync::Mutex<()>>,
@@ -35,7 +35,7 @@ struct Received {
 
 impl IntentNumbers {
     /// Returns the number of the next intent for each peer. Send under this lock, so that intents leave in order.
-    pub(super) fn for_sending(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
+    pub(super) fn lock_next_numbers(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
         self.sent.lock()
     }
 }
@@ -79,7 +79,9 @@ pub(super) fn wait_if_after_gap(
 pub(super) async fn sync_nodes(steps: &Arc<StepEngine>, nodes: &[NodeId], delay: Duration) -> bool {
     let (view, deadline) = (steps.core.view.load_full(), steps.core.call_deadline());
     let delay_ms = delay.as_millis() as u64;
-    let able = nodes.iter().filter(|node| view.can(**node, SYNCED_STEPS));
+    let able = nodes
+        .iter()
+        .filter(|node| view.supports(**node, SYNCED_STEPS));
     let asked = able.map(|node| calls::ask(steps, *node, StepRequest::Sync { delay_ms }, deadline));
     let answers = join_all(asked.collect::<Vec<_>>()).await;
     answers.iter().all(|it| matches!(it, StepResponse::Done))
@@ -103,7 +105,7 @@ impl StepEngine {
         let last = self.replica.committer().last();
         let is_due =
             !self.core.view.load().is_sole_everywhere() && self.replica.committer().synced() < last;
-        let syncing = is_due.then(|| calls::synced(self, last));
+        let syncing = is_due.then(|| calls::await_disk_sync(self, last));
         async move {
             if let Some(syncing) = syncing {
                 syncing.await;

@@ -6,14 +6,13 @@ use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
 
-use super::entry::{self, LOCKED};
+use super::entry;
 use super::locks::KeyIds;
 use super::{StepEngine, is_overdue};
-use crate::base::id::{Db, Region};
+use crate::base::id::Region;
 use crate::cluster::ClusterView;
 use crate::model::intent::Intent;
-use crate::replication::shared::transaction;
-use crate::replication::{Started, Task};
+use crate::replication::Task;
 
 /// Returns whether steps may still be unfinished although the cluster has shrunk to this node.
 #[inline]
@@ -23,33 +22,33 @@ fn may_exist(steps: &StepEngine, view: &ClusterView) -> bool {
 
 /// Returns whether a task must wait for a step that was still running when the cluster shrank to this node.
 #[inline]
-pub(crate) fn hold_up(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
-    may_exist(steps, view) && concern_task(steps, task)
+pub(crate) fn must_wait(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
+    may_exist(steps, view) && affect_task(steps, task)
 }
 
 /// Returns whether `region` may still be changed by a step that was open when the cluster shrank to this node.
-pub(crate) fn are_in(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
+pub(crate) fn may_change_region(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
     may_exist(steps, view)
-        && (concern(steps, |it| it == region) || steps.locks.has_doubts_in(region))
+        && (affect_regions(steps, |it| it == region) || steps.locks.has_in_doubt_keys(region))
 }
 
-/// Waits until a task is no longer [held up](hold_up). Returns false if its time is up first.
+/// Waits until a task is no longer [held up](must_wait). Returns false if its time is up first.
 pub(crate) async fn wait(steps: &StepEngine, task: &Task) -> bool {
     let deadline = task.deadline(&steps.core, Instant::now());
-    let is_blocked = || hold_up(steps, &steps.core.view.load(), task);
+    let is_blocked = || must_wait(steps, &steps.core.view.load(), task);
     steps
         .locks
         .wait_while(is_blocked, || is_overdue(&steps.core, deadline))
         .await
 }
 
-fn concern_task(steps: &StepEngine, task: &Task) -> bool {
+fn affect_task(steps: &StepEngine, task: &Task) -> bool {
     let (locks, partitions) = (&steps.locks, steps.replica.partitions());
     if task.has_script() || task.uses_all_keys() {
-        return concern(steps, |_| true) || locks.is_in_use();
+        return affect_regions(steps, |_| true) || locks.is_in_use();
     }
     let keys: KeyIds = entry::key_ids(task);
-    concern(steps, |region| {
+    affect_regions(steps, |region| {
         keys.iter().any(|key| key.region(partitions) == region)
     }) || locks.is_busy(|| keys)
 }
@@ -57,7 +56,7 @@ fn concern_task(steps: &StepEngine, task: &Task) -> bool {
 /// Returns whether commands must wait for a step that was left unfinished when steps were disabled. That is so if any step holds
 /// key locks, or if a region selected by `is_meant` has an intent whose keys are not yet locked. Clears `may_have_leftovers` once
 /// no unfinished step remains.
-fn concern(steps: &StepEngine, is_meant: impl Fn(Region) -> bool) -> bool {
+fn affect_regions(steps: &StepEngine, is_meant: impl Fn(Region) -> bool) -> bool {
     // Read the locks before the intents. A step appears in those before it releases its locks, so the opposite order
     // could miss it.
     let (is_running, has_locks) = (steps.locks.has_holders(), steps.locks.is_in_use());
@@ -67,7 +66,7 @@ fn concern(steps: &StepEngine, is_meant: impl Fn(Region) -> bool) -> bool {
         steps.may_have_leftovers.store(false, Ordering::SeqCst);
     }
     let is_open = |intent: &Arc<Intent>| {
-        !steps.awaits(intent) && intent.parts().any(|part| is_meant(part.region))
+        !steps.awaits_outcome_of(intent) && intent.parts().any(|part| is_meant(part.region))
     };
     is_running || intents.iter().any(is_open)
 }

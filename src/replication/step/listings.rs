@@ -3,22 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use futures_util::future::try_join_all;
-
 use super::StepEngine;
-use super::runner::Ended;
-use super::scanner::{Sources, first_of};
+use super::runner::StepTryError;
+use super::scanner::{Sources, truncate_page};
 use super::sweep_error::SweepError;
 use crate::base::id::{Db, NodeId, Region};
-use crate::commands::core::outcome::Obstacle;
 use crate::memory::HEADROOM;
 use crate::model::Fault;
 use crate::model::key_list::{Flush, KeyFilter, KeyPage, PageRequest};
 use crate::replication::Finished;
-use crate::ring::Token;
 
 /// The most keys that are requested from a node at once.
-const KEYS_AT_ONCE: usize = 2_000;
+const MAX_KEYS_PER_REQUEST: usize = 2_000;
 /// The memory that a listed key takes besides its name.
 const KEY_BYTES: usize = 128;
 
@@ -34,11 +30,11 @@ pub(super) struct Listings {
     pages: BTreeMap<KeyFilter, BTreeMap<u64, KeyPage>>,
     counts: BTreeMap<Db, u64>,
     /// What the last evaluation lacked.
-    missing: BTreeSet<Missing>,
+    missing: BTreeSet<MissingListing>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Missing {
+enum MissingListing {
     Page(PageRequest),
     Count(Db),
 }
@@ -53,20 +49,20 @@ impl Listings {
         else {
             // Double the fetched amount, so that a script that scans in a loop is evaluated only a few times.
             let fetched = pages.values().map(|(keys, _)| keys.len()).sum();
-            self.missing.insert(Missing::Page(PageRequest {
+            self.missing.insert(MissingListing::Page(PageRequest {
                 count: request.count.max(fetched),
                 ..request.clone()
             }));
             return Err(Fault::Stopped);
         };
         let rest = &keys[keys.partition_point(|(token, _)| *token < request.from)..];
-        Ok(first_of((rest, *next), request.count))
+        Ok(truncate_page((rest, *next), request.count))
     }
 
     /// Returns the fetched number of keys in a database. Otherwise notes it as missing, and stops the evaluation.
     pub(super) fn count(&mut self, db: Db) -> Result<u64, Fault> {
         self.counts.get(&db).copied().ok_or_else(|| {
-            self.missing.insert(Missing::Count(db));
+            self.missing.insert(MissingListing::Count(db));
             Fault::Stopped
         })
     }
@@ -86,9 +82,9 @@ impl Listings {
 
     /// Returns the databases of which the last evaluation lacked a page or the count.
     pub(super) fn missing_databases(&self) -> BTreeSet<Db> {
-        let db_of = |missing: &Missing| match missing {
-            Missing::Page(request) => request.filter.db,
-            Missing::Count(db) => *db,
+        let db_of = |missing: &MissingListing| match missing {
+            MissingListing::Page(request) => request.filter.db,
+            MissingListing::Count(db) => *db,
         };
         self.missing.iter().map(db_of).collect()
     }
@@ -98,20 +94,20 @@ impl Listings {
         &mut self,
         steps: &Arc<StepEngine>,
         home: Region,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), StepTryError> {
         for missing in std::mem::take(&mut self.missing) {
             match missing {
-                Missing::Page(request) => {
+                MissingListing::Page(request) => {
                     let page = self.fetch_page(steps, home, &request).await?;
                     let pages = self.pages.entry(request.filter).or_default();
                     pages.insert(request.from, page);
                 }
-                Missing::Count(db) => {
+                MissingListing::Count(db) => {
                     let tally = steps
                         .scanner()
                         .tally_at(self.sources_of(db))
                         .await
-                        .map_err(ended)?;
+                        .map_err(to_try_error)?;
                     self.counts.insert(db, tally.keys);
                 }
             }
@@ -128,10 +124,10 @@ impl Listings {
             from,
             count,
         }: &PageRequest,
-    ) -> Result<KeyPage, Ended> {
+    ) -> Result<KeyPage, StepTryError> {
         let (sources, wanted) = (
             self.sources_of(filter.db),
-            ((*count).min(KEYS_AT_ONCE) as u32, filter.kind),
+            ((*count).min(MAX_KEYS_PER_REQUEST) as u32, filter.kind),
         );
         let (mut found, mut growth, mut next) = (Vec::new(), HEADROOM.growth(), Some(*from));
         let began = tokio::time::Instant::now();
@@ -140,7 +136,7 @@ impl Listings {
                 .scanner()
                 .page_from(sources, from, wanted)
                 .await
-                .map_err(ended)?;
+                .map_err(to_try_error)?;
             for (token, key) in keys.into_iter().filter(|it| filter.admits_name(&it.1)) {
                 growth.keep(KEY_BYTES + key.len())?;
                 found.push((token, key));
@@ -155,9 +151,11 @@ impl Listings {
 }
 
 /// Another try may succeed, unless no owner could read its data.
-pub(super) fn ended(error: SweepError) -> Ended {
+pub(super) fn to_try_error(error: SweepError) -> StepTryError {
     match error {
-        SweepError::Fault(_) | SweepError::NoReplica => Ended::with(Finished::not_done(error)),
-        _ => Ended::Aborted,
+        SweepError::Fault(_) | SweepError::NoReplica => {
+            StepTryError::from_result(Finished::not_done(error))
+        }
+        _ => StepTryError::Aborted,
     }
 }

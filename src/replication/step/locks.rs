@@ -25,7 +25,7 @@ use crate::ring::partition::Partitions;
 
 pub type KeyIds = SmallVec<[KeyId; 2]>;
 
-type Doubts = BTreeMap<Region, BTreeMap<Part, KeySet>>;
+type InDoubtKeys = BTreeMap<Region, BTreeMap<Part, KeySet>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
@@ -52,9 +52,9 @@ struct Table {
     entries: HashMap<KeyId, Entry, BuildHasherDefault<TokenHasher>>,
     queue: VecDeque<Waiter>,
     /// The keys of intents whose outcome this node does not know, by region and intent.
-    doubts: Doubts,
-    /// The keys of undecided intents that were [released](Locks::release_doubt). Only strict commands wait for these.
-    released: Doubts,
+    doubts: InDoubtKeys,
+    /// The keys of undecided intents that were [released](Locks::release_in_doubt_early). Only strict commands wait for these.
+    released: InDoubtKeys,
     guards: usize,
     /// How many requests hold or await the lock on all keys ([`Mode::Everything`]), and whether one holds it now.
     everything: (usize, bool),
@@ -89,7 +89,7 @@ pub enum Waiter {
 
 /// The result of one scan of the lock queue: the requests that were granted their locks, and the commands that gave up waiting.
 #[derive(Default)]
-pub struct Pass {
+pub struct QueueScan {
     pub(crate) rounds: Vec<Round>,
     pub(crate) turns: Vec<(Guard, oneshot::Sender<Guard>)>,
     pub(crate) expelled: Vec<Job>,
@@ -149,9 +149,9 @@ impl Locks {
 
     /// Locks keys if they have no conflicting holder and no waiter.
     pub(crate) fn try_lock(self: &Arc<Self>, keys: &[KeyId], mode: Mode) -> Option<Guard> {
-        self.with(|table| {
+        self.with_table(|table| {
             table.is_free(keys, mode).then(|| {
-                let mut guard = table.guard(self, mode);
+                let mut guard = table.new_guard(self, mode);
                 table.grant(&mut guard, keys);
                 guard
             })
@@ -160,8 +160,8 @@ impl Locks {
 
     /// Queues a lock request, at the front if `first` is set. Returns whether the caller must start the task that grants locks.
     pub(crate) fn enqueue(&self, waiter: Waiter, first: bool) -> bool {
-        let has_dispatcher = self.with(|table| {
-            let (keys, mode) = waiter.wants();
+        let has_dispatcher = self.with_table(|table| {
+            let (keys, mode) = waiter.requested_locks();
             keys.iter()
                 .for_each(|key| table.entries.entry(*key).or_default().waiters += 1);
             table.everything.0 += usize::from(mode == Mode::Everything);
@@ -181,12 +181,12 @@ impl Locks {
     /// Scans the lock queue once: grants every request that can be granted, and removes the commands for which `gives_up` is
     /// true. Commands for which `is_urgent` is true move ahead of multi-coordinator steps, which hold locks longer and can wait
     /// longer.
-    pub(crate) fn pass(
+    pub(crate) fn grant_waiting(
         self: &Arc<Self>,
         is_urgent: impl Fn(&Job) -> bool,
         gives_up: impl Fn(&Job) -> bool,
-    ) -> Pass {
-        self.with(|table| {
+    ) -> QueueScan {
+        self.with_table(|table| {
             let goes_first = |waiter: &Waiter| matches!(waiter, Waiter::Job(job) if is_urgent(job));
             // Move urgent commands ahead of the multi-coordinator steps. All commands queued before them move too, so that
             // commands keep their order of arrival.
@@ -195,29 +195,29 @@ impl Locks {
                     .sort_by_key(|waiter| matches!(waiter, Waiter::Turn(..)));
             }
 
-            let (mut pass, mut is_closed) = (Pass::default(), table.everything.1);
+            let (mut pass, mut is_closed) = (QueueScan::default(), table.everything.1);
             table.last += 1;
             let number = table.last;
             for _ in 0..table.queue.len() {
                 let Some(waiter) = table.queue.pop_front() else {
                     break;
                 };
-                let is_barrier = waiter.wants().1 == Mode::Everything;
+                let is_barrier = waiter.requested_locks().1 == Mode::Everything;
                 let left = if is_closed {
                     Some(waiter)
                 } else {
-                    table.offer(self, waiter, number, &mut pass)
+                    table.try_grant(self, waiter, number, &mut pass)
                 };
                 match left {
                     Some(Waiter::Job(job)) if gives_up(&job) => {
-                        table.leave(&job.keys, Mode::Exclusive);
+                        table.uncount_waiter(&job.keys, Mode::Exclusive);
                         pass.expelled.push(*job);
                     }
                     Some(Waiter::Turn(keys, mode, turn)) if turn.is_closed() => {
-                        table.leave(&keys, mode)
+                        table.uncount_waiter(&keys, mode)
                     }
                     Some(waiter) => {
-                        for key in waiter.wants().0 {
+                        for key in waiter.requested_locks().0 {
                             table.update(*key, |entry| entry.blocked_in = number);
                         }
                         table.queue.push_back(waiter);
@@ -227,7 +227,7 @@ impl Locks {
                 is_closed |= is_barrier;
             }
             table.has_dispatcher = !table.queue.is_empty();
-            Pass {
+            QueueScan {
                 goes_on: table.has_dispatcher,
                 ..pass
             }
@@ -235,27 +235,27 @@ impl Locks {
     }
 
     /// Returns the number of queued lock requests granted so far. Waiters use it to detect progress.
-    pub(crate) fn turns(&self) -> u64 {
+    pub(crate) fn grant_count(&self) -> u64 {
         self.table.lock().turns
     }
 
-    /// Keeps `keys` locked while it is unknown whether the intent that writes them has committed. [`Locks::end_doubt`] releases
+    /// Keeps `keys` locked while it is unknown whether the intent that writes them has committed. [`Locks::resolve_in_doubt`] releases
     /// them.
-    pub(crate) fn begin_doubt(&self, id: Part, region: Region, keys: KeySet) {
-        self.with(|table| table.doubts.entry(region).or_default().insert(id, keys));
+    pub(crate) fn lock_in_doubt(&self, id: Part, region: Region, keys: KeySet) {
+        self.with_table(|table| table.doubts.entry(region).or_default().insert(id, keys));
     }
 
-    pub(crate) fn end_doubt(&self, id: &Part) {
-        self.unlock_doubt(id, false);
+    pub(crate) fn resolve_in_doubt(&self, id: &Part) {
+        self.unlock_in_doubt(id, false);
     }
 
     /// Lets sloppy commands use the keys of an intent whose outcome is still unknown. See rule 20 (sloppy parts).
-    pub(super) fn release_doubt(&self, id: &Part) {
-        self.unlock_doubt(id, true);
+    pub(super) fn release_in_doubt_early(&self, id: &Part) {
+        self.unlock_in_doubt(id, true);
     }
 
-    fn unlock_doubt(&self, id: &Part, is_open: bool) {
-        let had_doubts = self.with(|table| {
+    fn unlock_in_doubt(&self, id: &Part, is_open: bool) {
+        let had_doubts = self.with_table(|table| {
             let had_doubts = !table.doubts.is_empty();
             table.doubts.retain(|region, doubts| {
                 if let Some(keys) = doubts.remove(id) {
@@ -276,13 +276,13 @@ impl Locks {
     }
 
     /// Returns whether one of `keys` was released although the outcome of an intent that writes it is unknown.
-    pub(in crate::replication) fn was_released(&self, keys: &[KeyId]) -> bool {
+    pub(in crate::replication) fn was_released_in_doubt(&self, keys: &[KeyId]) -> bool {
         let table = self.table.lock();
         keys.iter().any(|key| table.has_key(&table.released, *key))
     }
 
     /// Returns whether the keys of an intent are locked or were released.
-    pub(super) fn knows_doubt(&self, id: &Part) -> bool {
+    pub(super) fn is_in_doubt(&self, id: &Part) -> bool {
         let table = self.table.lock();
         let mut all = table.doubts.values().chain(table.released.values());
         all.any(|doubts| doubts.contains_key(id))
@@ -312,7 +312,7 @@ impl Locks {
         }
     }
 
-    pub(crate) fn has_doubt(&self, id: &Part) -> bool {
+    pub(crate) fn is_locked_in_doubt(&self, id: &Part) -> bool {
         self.table
             .lock()
             .doubts
@@ -320,17 +320,17 @@ impl Locks {
             .any(|doubts| doubts.contains_key(id))
     }
 
-    pub(crate) fn has_doubts_in(&self, region: Region) -> bool {
+    pub(crate) fn has_in_doubt_keys(&self, region: Region) -> bool {
         self.table.lock().doubts.contains_key(&region)
     }
 
     /// Returns the regions with keys that are locked until the outcome of an intent is known.
-    pub(crate) fn doubted_regions(&self) -> Vec<Region> {
+    pub(crate) fn in_doubt_regions(&self) -> Vec<Region> {
         self.table.lock().doubts.keys().copied().collect()
     }
 
     /// Runs `change` under the table's mutex. Dropping a guard inside `change` would deadlock.
-    fn with<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
+    fn with_table<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
         let mut table = self.table.lock();
         let changed = change(&mut table);
         let is_in_use = table.guards > 0 || !table.queue.is_empty() || !table.doubts.is_empty();
@@ -342,11 +342,11 @@ impl Locks {
 }
 
 impl Table {
-    fn is_doubted(&self, key: KeyId) -> bool {
+    fn is_key_in_doubt(&self, key: KeyId) -> bool {
         self.has_key(&self.doubts, key)
     }
 
-    fn has_key(&self, doubts: &Doubts, key: KeyId) -> bool {
+    fn has_key(&self, doubts: &InDoubtKeys, key: KeyId) -> bool {
         !doubts.is_empty()
             && doubts
                 .get(&key.region(self.partitions))
@@ -357,43 +357,43 @@ impl Table {
     }
 
     /// Returns whether the keys can be locked: no undecided intent holds one, and `admits` accepts each key's entry.
-    fn admits(&self, keys: &[KeyId], mode: Mode, mut admits: impl FnMut(&Entry) -> bool) -> bool {
+    fn can_lock(&self, keys: &[KeyId], mode: Mode, mut admits: impl FnMut(&Entry) -> bool) -> bool {
         let mut admits =
             |entry: &Entry| (mode == Mode::Shared || entry.readers == 0) && admits(entry);
         (mode != Mode::Everything || self.guards == 0)
-            && keys
-                .iter()
-                .all(|key| !self.is_doubted(*key) && self.entries.get(key).is_none_or(&mut admits))
+            && keys.iter().all(|key| {
+                !self.is_key_in_doubt(*key) && self.entries.get(key).is_none_or(&mut admits)
+            })
     }
 
     fn is_free(&self, keys: &[KeyId], mode: Mode) -> bool {
         self.everything.0 == 0
-            && self.admits(keys, mode, |entry| entry.owner == 0 && entry.waiters == 0)
+            && self.can_lock(keys, mode, |entry| entry.owner == 0 && entry.waiters == 0)
     }
 
     /// Tries to grant a queued request its key locks. `number` identifies the current pass over the queue. Returns the request if
     /// it must keep waiting.
-    fn offer(
+    fn try_grant(
         &mut self,
         locks: &Arc<Locks>,
         waiter: Waiter,
         number: u64,
-        pass: &mut Pass,
+        pass: &mut QueueScan,
     ) -> Option<Waiter> {
-        let (keys, mode) = waiter.wants();
+        let (keys, mode) = waiter.requested_locks();
         // A command whose keys are locked may join the round that holds them, if there is only one such round and it has not
         // started. Only rounds created in the current pass over the queue have not started; their ids are greater than `number`.
         let mut holder = None;
-        let may_go = self.admits(keys, mode, |entry| {
+        let may_go = self.can_lock(keys, mode, |entry| {
             entry.blocked_in != number
                 && (entry.owner == 0
                     || entry.owner > number && *holder.get_or_insert(entry.owner) == entry.owner)
         });
         match waiter {
             Waiter::Turn(keys, mode, turn) if may_go && holder.is_none() => {
-                let mut guard = self.guard(locks, mode);
+                let mut guard = self.new_guard(locks, mode);
                 self.grant(&mut guard, &keys);
-                self.leave(&keys, mode);
+                self.uncount_waiter(&keys, mode);
                 self.turns += 1;
                 pass.turns.push((guard, turn));
                 None
@@ -401,18 +401,18 @@ impl Table {
             Waiter::Job(job) if may_go => {
                 let fits = |round: &Round| {
                     holder.is_none_or(|it| it == round.guard.number)
-                        && round.takes(&job, holder.is_some())
+                        && round.accepts(&job, holder.is_some())
                 };
                 let at = match pass.rounds.iter().rposition(fits) {
                     Some(at) => at,
                     None if holder.is_some() => return Some(Waiter::Job(job)),
                     None => {
-                        pass.rounds.push(Round::new(self.guard(locks, mode)));
+                        pass.rounds.push(Round::new(self.new_guard(locks, mode)));
                         pass.rounds.len() - 1
                     }
                 };
                 self.grant(&mut pass.rounds[at].guard, &job.keys);
-                self.leave(&job.keys, mode);
+                self.uncount_waiter(&job.keys, mode);
                 pass.rounds[at].push(job);
                 None
             }
@@ -420,7 +420,7 @@ impl Table {
         }
     }
 
-    fn guard(&mut self, locks: &Arc<Locks>, mode: Mode) -> Guard {
+    fn new_guard(&mut self, locks: &Arc<Locks>, mode: Mode) -> Guard {
         enforce!(
             !self.everything.1 && (mode != Mode::Everything || self.guards == 0),
             "a lock is granted beside the lock on all keys"
@@ -455,7 +455,7 @@ impl Table {
     }
 
     /// Updates the waiter counts after a waiter has left the queue.
-    fn leave(&mut self, keys: &[KeyId], mode: Mode) {
+    fn uncount_waiter(&mut self, keys: &[KeyId], mode: Mode) {
         self.everything.0 -= usize::from(mode == Mode::Everything);
         keys.iter()
             .for_each(|key| self.update(*key, |entry| entry.waiters -= 1));
@@ -478,7 +478,7 @@ impl Table {
 }
 
 impl Waiter {
-    fn wants(&self) -> (&[KeyId], Mode) {
+    fn requested_locks(&self) -> (&[KeyId], Mode) {
         match self {
             Waiter::Job(job) => (&job.keys, Mode::Exclusive),
             Waiter::Turn(keys, mode, _) => (keys, *mode),
@@ -501,10 +501,10 @@ impl Guard {
         if self.mode == Mode::Everything {
             return self
                 .locks
-                .with(|table| !keys.iter().any(|key| table.is_doubted(*key)));
+                .with_table(|table| !keys.iter().any(|key| table.is_key_in_doubt(*key)));
         }
-        self.locks.clone().with(|table| {
-            let may_go = table.admits(keys, self.mode, |entry| {
+        self.locks.clone().with_table(|table| {
+            let may_go = table.can_lock(keys, self.mode, |entry| {
                 [0, self.number].contains(&entry.owner)
             });
             if may_go {
@@ -519,7 +519,7 @@ impl Drop for Guard {
     fn drop(&mut self) {
         /// The capacity to which the table shrinks after a large step.
         const KEPT: usize = 4_096;
-        let has_waiters = self.locks.with(|table| {
+        let has_waiters = self.locks.with_table(|table| {
             for key in &self.keys {
                 table.update(*key, |entry| match self.mode {
                     Mode::Shared => entry.readers -= 1,

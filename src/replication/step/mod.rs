@@ -53,8 +53,9 @@ pub(crate) mod verdict;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
+use super::CoordinatorCore;
 use super::fan_out::Replicator;
 use super::leadership::lease::{GivenLeases, HeldLeases};
 use super::leadership::term::HeldTerms;
@@ -64,15 +65,13 @@ use super::shared::evaluator::Evaluator;
 use super::shared::hooks::{BlockedClients, Subscribers};
 use super::shared::large::Transfers;
 use super::shared::lost_copies::LostCopies;
-use super::shared::watched::Watched;
-use super::{CoordinatorCore, Task};
+use super::shared::watched::KeyWatcher;
 use crate::base::id::{Region, Term};
-use crate::base::timeouts::replication::{REPLIES_KEPT, REPLY_MARGIN, STEP};
+use crate::base::timeouts::replication::REPLIES_KEPT;
 use crate::cluster::ClusterView;
 use crate::memory::Budget;
 use crate::model::Fault;
 use crate::model::intent::{Intent, Part};
-use crate::peer::StepOptions;
 use crate::replica::Replica;
 
 /// The state of steps, and the components that they use.
@@ -86,7 +85,7 @@ pub struct StepEngine {
     syncs: Arc<Syncs>,
     transfers: Arc<Transfers>,
     lost_copies: Arc<LostCopies>,
-    watched: Arc<Watched>,
+    watched: Arc<KeyWatcher>,
     waiters: Arc<dyn BlockedClients>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
@@ -98,12 +97,12 @@ pub struct StepEngine {
     intent_numbers: gaps::IntentNumbers,
     replies: resend::RecentReplies,
     participants: participant::Participants,
-    running: runner::Running,
+    running: runner::RunningSteps,
     /// Cloned by [`StepEngine::hold_membership`].
     membership_holds: Arc<()>,
     /// The last id given to a step or attempt. Starts at a random value, so that ids do not collide across nodes or restarts.
     last_number: AtomicU64,
-    script_turns: script_turns::ScriptTurns,
+    script_turns: script_turns::SlowScriptLimiter,
     spanning_scripts: across::SpanningScripts,
     /// Held during a sync of the disk, so that the steps that need one share the next.
     syncing: Arc<tokio::sync::Mutex<()>>,
@@ -121,7 +120,7 @@ impl StepEngine {
         syncs: &Arc<Syncs>,
         transfers: &Arc<Transfers>,
         lost_copies: &Arc<LostCopies>,
-        watched: &Arc<Watched>,
+        watched: &Arc<KeyWatcher>,
         waiters: &Arc<dyn BlockedClients>,
         reader: &Arc<QuorumReader>,
         evaluator: &Arc<Evaluator>,
@@ -160,7 +159,7 @@ impl StepEngine {
         }
     }
 
-    pub(super) fn watched(&self) -> &Watched {
+    pub(super) fn watched(&self) -> &KeyWatcher {
         &self.watched
     }
 
@@ -186,21 +185,21 @@ impl StepEngine {
     }
 
     /// Returns a new id for an attempt or a step.
-    pub(in crate::replication) fn next_number(&self) -> u64 {
+    pub(in crate::replication) fn next_id(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Handles a change of the cluster view: stops running steps in the regions that this node no longer coordinates.
-    pub(crate) fn follow(&self, old: &ClusterView, new: &ClusterView) {
-        self.fences.follow(old, new);
+    pub(crate) fn on_view_change(&self, old: &ClusterView, new: &ClusterView) {
+        self.fences.on_view_change(old, new);
         if !old.is_sole_everywhere() && new.is_sole_everywhere() {
             self.may_have_leftovers.store(true, Ordering::SeqCst);
         }
     }
 
     /// Returns whether keys are locked here until the outcome of this intent is known.
-    pub fn awaits(&self, intent: &Intent) -> bool {
-        self.locks.has_doubt(&intent.id)
+    pub fn awaits_outcome_of(&self, intent: &Intent) -> bool {
+        self.locks.is_locked_in_doubt(&intent.id)
     }
 
     /// Publishes the messages of a committed step, if its coordinator was replaced without having reported the commit.
@@ -224,25 +223,29 @@ impl StepEngine {
 
     /// Waits until a takeover by this node finds intents that an earlier coordinator left unresolved. Used to wake the task that
     /// resolves them.
-    pub(crate) async fn until_awaited(&self) {
-        self.fences.until_intents_found().await;
+    pub(crate) async fn await_unresolved_intents(&self) {
+        self.fences.await_unresolved_intents().await;
     }
 }
 
 /// Removes an intent whose deltas are applied, or whose step is aborted.
-pub(crate) fn forget(steps: &StepEngine, intent: &Intent, committed: bool) -> Result<(), Fault> {
+pub(crate) fn remove_intent(
+    steps: &StepEngine,
+    intent: &Intent,
+    committed: bool,
+) -> Result<(), Fault> {
     // Save the replies of forwarded commands before removing the intent that holds them. A concurrent lookup of a lost reply
     // checks intents first and saved replies second, and could otherwise find it in neither.
     if committed {
-        steps.replies.keep(intent);
+        steps.replies.store(intent);
     }
     steps.replica.intents().remove(&intent.id)?;
     steps.publisher.note_intent(intent, false);
-    steps.locks.end_doubt(&intent.id);
+    steps.locks.resolve_in_doubt(&intent.id);
     Ok(())
 }
 
 /// Returns whether `deadline` has passed. It is extended while a large command or transfer is making progress in any region.
 pub(in crate::replication) fn is_overdue(core: &CoordinatorCore, deadline: Instant) -> bool {
-    Instant::now() >= deadline && core.progress.later(None).is_none()
+    Instant::now() >= deadline && core.progress.extended_deadline(None).is_none()
 }

@@ -13,14 +13,14 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::acceptor::{done_if, now};
+use super::acceptor::{done_if, ready_response};
 use super::ballot::{self, Ballot, Failure};
 use super::calls::{Pending, ask};
 use super::locks::{Guard, KeyIds, Mode};
-use super::takeover::{self, Unfenced};
-use super::verdict::OutOfReach;
+use super::takeover::{self, TakeoverError};
+use super::verdict::StuckRegions;
 use super::{StepEngine, entry, remote_rows, sloppy};
-use crate::base::id::{Db, NodeId, Region, Term};
+use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::LIVENESS_CHECK;
 use crate::causality::{Dot, KeySummary};
 use crate::commands::CommandError;
@@ -28,9 +28,9 @@ use crate::commands::core::session::Quorum;
 use crate::model::intent::{Intent, KeyId, Part};
 use crate::model::{Fault, KeySet, RowKey, RowSource};
 use crate::peer::{Action, Found, Query, StepRequest, StepResponse};
-use crate::replica::{Intake, Pinned};
-use crate::replication::read::vetted::Vetted;
-use crate::replication::shared::hooks::FedKeys;
+use crate::replica::{Intake, RegionPin};
+use crate::replication::read::vetted::CheckedVersions;
+use crate::replication::shared::hooks::ReadyKeys;
 use crate::replication::shared::write_error::WriteError;
 use crate::replication::{Finished, Started};
 use crate::resp::Reply;
@@ -62,13 +62,18 @@ struct Participant {
     /// The step's parts that use a sloppy quorum, because no majority of their region's owners is available.
     sloppy: Vec<Part>,
     /// Prevents handoff from dropping the regions that this node serves as a stand-in.
-    pinned: Vec<Pinned>,
+    pinned: Vec<RegionPin>,
 }
 
 impl Participants {
     /// Passes a two-phase commit request to the task that serves step `id` on this node. The task's channel needs no size limit,
     /// because the runner awaits each response before it sends another request.
-    pub(super) fn act(&self, steps: &Arc<StepEngine>, id: StepId, action: Action) -> Pending {
+    pub(super) fn dispatch_action(
+        &self,
+        steps: &Arc<StepEngine>,
+        id: StepId,
+        action: Action,
+    ) -> Pending {
         let mut all = self.0.lock();
         if matches!(action, Action::Lock { .. } | Action::TakeOver { .. }) && !all.contains_key(&id)
         {
@@ -96,7 +101,7 @@ impl Participants {
             Some(Ok(())) => answered
                 .map(|it| it.unwrap_or(StepResponse::Declined))
                 .boxed(),
-            _ => now(StepResponse::Declined),
+            _ => ready_response(StepResponse::Declined),
         }
     }
 
@@ -114,9 +119,9 @@ impl Participant {
                 Action::Commit { .. } | Action::Confirm | Action::Leave
             );
             let response = self
-                .take(action)
+                .handle_action(action)
                 .await
-                .unwrap_or_else(|error| failed(error.into()));
+                .unwrap_or_else(|error| failure_response(error.into()));
             let goes_on = !is_last
                 && matches!(
                     response,
@@ -134,12 +139,12 @@ impl Participant {
             if committed {
                 ballot.publish_for_runner();
             }
-            ballot.conclude(committed).await;
+            ballot.apply_outcome(committed).await;
         }
         self.unlock();
     }
 
-    async fn take(&mut self, action: Action) -> Result<StepResponse, CommandError> {
+    async fn handle_action(&mut self, action: Action) -> Result<StepResponse, CommandError> {
         match action {
             Action::Lock {
                 waits,
@@ -161,7 +166,7 @@ impl Participant {
             Action::TakeOver { regions } => self.take_over(regions).await,
             Action::LockAll { regions } => self.lock_all(regions).await,
             Action::Reserve { counts, grows } => {
-                self.reserve(BTreeMap::from_iter(counts), grows).await
+                self.reserve_dots(BTreeMap::from_iter(counts), grows).await
             }
             Action::Prepare { intents } => self.prepare(intents).await,
             Action::Commit {
@@ -169,30 +174,37 @@ impl Participant {
                 fed,
                 blocking,
             } => Ok(self.commit(quorum, fed, blocking).await),
-            Action::Confirm => Ok(done_if(self.confirm(|_| true).await)),
+            Action::Confirm => Ok(done_if(self.confirm_terms(|_| true).await)),
             Action::Leave => Ok(StepResponse::Done),
         }
     }
 
     /// Records this node's term for each region, taking the region over if needed. Returns false if that fails, or if a term has
     /// changed during the step.
-    async fn enter(
+    async fn acquire_terms(
         &mut self,
         regions: &BTreeSet<Region>,
         deadline: Instant,
     ) -> Result<bool, CommandError> {
         let (steps, is_read) = (&self.steps, self.mode == Mode::Shared);
-        if regions.iter().any(|region| !steps.replica.knows(*region)) {
+        if regions
+            .iter()
+            .any(|region| !steps.replica.is_valid_region(*region))
+        {
             return Ok(false);
         }
         regions
             .iter()
-            .for_each(|region| _ = takeover::term_or_begin(steps, *region));
+            .for_each(|region| _ = takeover::term_or_start_takeover(steps, *region));
         for &region in regions {
-            steps.core.running_scripts.wait_for(region).await?;
+            steps
+                .core
+                .running_scripts
+                .await_release_or_busy(region)
+                .await?;
             let term = match takeover::await_own_fence(steps, region, deadline).await {
                 Ok(term) => term,
-                Err(Unfenced::NoMajority)
+                Err(TakeoverError::NoMajority)
                     if self.mode != Mode::Everything
                         && entry::may_go_unfenced(steps, region, self.quorum, is_read) =>
                 {
@@ -218,17 +230,18 @@ impl Participant {
             self.guard = locks.try_lock(keys, self.mode);
         }
         if let Some(deadline) = until.filter(|_| self.guard.is_none()) {
-            let turns = locks.turns();
+            let turns = locks.grant_count();
             let place = self
                 .place
-                .get_or_insert_with(|| entry::queue(steps, keys.clone(), self.mode));
+                .get_or_insert_with(|| entry::queue_lock_request(steps, keys.clone(), self.mode));
             match timeout_at(deadline, place).await {
                 Ok(granted) => self.guard = granted.ok(),
                 // Keep waiting only while the lock queue advances. The step may hold locks on other nodes, so it must not wait
                 // behind an intent whose outcome cannot be determined.
                 Err(_)
-                    if locks.turns() > turns && !self.has_doubts()
-                        || OutOfReach::find(steps).allows_extension(self.terms.keys().copied()) =>
+                    if locks.grant_count() > turns && !self.has_in_doubt_keys()
+                        || StuckRegions::find(steps)
+                            .allows_extension(self.terms.keys().copied()) =>
                 {
                     return Some(StepResponse::Queued);
                 }
@@ -238,10 +251,10 @@ impl Participant {
         self.guard.is_none().then_some(StepResponse::Contended)
     }
 
-    fn has_doubts(&self) -> bool {
+    fn has_in_doubt_keys(&self) -> bool {
         self.terms
             .keys()
-            .any(|region| self.steps.locks.has_doubts_in(*region))
+            .any(|region| self.steps.locks.has_in_doubt_keys(*region))
     }
 
     /// Releases the step's locks. A part that was written with a sloppy quorum, and is not applied here yet, may still arrive and
@@ -252,9 +265,9 @@ impl Participant {
         for part in self
             .sloppy
             .drain(..)
-            .filter(|part| !replica.has(part.region, part.dot))
+            .filter(|part| !replica.has_seen_dot(part.region, part.dot))
         {
-            replica.evaluator().close_shares(part.region);
+            replica.evaluator().start_new_counter_shares(part.region);
         }
         drop(self.ballot.take());
         self.guard = None;
@@ -262,12 +275,12 @@ impl Participant {
 
     async fn take_over(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
         let has_all = self
-            .enter(
+            .acquire_terms(
                 &regions.into_iter().collect(),
                 self.steps.core.call_deadline(),
             )
             .await?;
-        // Discard the terms that `enter` recorded, since they may already be outdated: taking over one region can start a new
+        // Discard the terms that `acquire_terms` recorded, since they may already be outdated: taking over one region can start a new
         // term for all databases of its partition. The step would otherwise fail when it notices that the term has changed.
         self.terms.clear();
         Ok(done_if(has_all))
@@ -278,13 +291,13 @@ impl Participant {
             BTreeSet::from_iter(regions),
             self.steps.core.call_deadline(),
         );
-        if !self.enter(&regions, deadline).await? {
+        if !self.acquire_terms(&regions, deadline).await? {
             return Ok(StepResponse::Declined);
         }
         if let Some(refusal) = self.lock(&KeyIds::new(), Some(deadline)).await {
             return Ok(refusal);
         }
-        if self.has_doubts() {
+        if self.has_in_doubt_keys() {
             return Ok(StepResponse::Contended);
         }
         regions.retain(|region| !self.steps.replica.clock(*region).is_empty());
@@ -306,26 +319,28 @@ impl Participant {
             .iter()
             .map(|key| key.region(replica.partitions()))
             .collect();
-        if !self.enter(&regions, deadline).await? {
+        if !self.acquire_terms(&regions, deadline).await? {
             return Ok(StepResponse::Declined);
         }
         if let Some(refusal) = self.lock(&keys, waits.then_some(deadline)).await {
             return Ok(refusal);
         }
-        if self.quorum.strict == Some(true) && steps.locks.was_released(&keys) {
-            return Ok(failed(Finished::not_done(entry::LOCKED)));
+        if self.quorum.strict == Some(true) && steps.locks.was_released_in_doubt(&keys) {
+            return Ok(failure_response(Finished::not_done(
+                entry::KEYS_LOCKED_ERROR,
+            )));
         }
         let vetted = match self.merge_sloppy(queries).await {
             Ok(vetted) => vetted,
             Err(_) if steps.core.is_view_fresh() => return Ok(StepResponse::Declined),
-            Err(why) => return Ok(failed(Finished::not_done(why))),
+            Err(why) => return Ok(failure_response(Finished::not_done(why))),
         };
 
         let is_large = queries.len() >= crate::replication::MANY_ARGUMENTS;
         let _in_progress = regions
             .first()
             .filter(|_| is_large)
-            .map(|region| steps.core.begin_large(*region));
+            .map(|region| steps.core.begin_large_operation(*region));
         let (mut found, now) = (Vec::new(), steps.core.env.now_ms());
         for (query, key) in queries.iter().zip(keys) {
             let (region, head) = (
@@ -338,14 +353,14 @@ impl Participant {
                 .await;
             let cell = replica.evaluator().read_rows(key, |rows| {
                 remote_rows::answer(rows, query, &mut found)?;
-                rows.head(&head)
+                rows.read_row(&head)
             })?;
             // Abort the step if the key has changed since the step first read it. This can happen despite the key's lock, because
             // hint delivery and anti-entropy do not take it. See also rule 12 (late versions).
             let digest = cell.summary().map_or(0, KeySummary::digest);
-            let is_late = |it: &Vetted| {
-                it.unsure_of(&cell)
-                    .chain(it.asked_too_early(replica.arrivals()))
+            let is_late = |it: &CheckedVersions| {
+                it.unchecked_peers(&cell)
+                    .chain(it.peers_with_stale_answers(replica.arrivals()))
                     .next()
                     .is_some()
             };
@@ -360,13 +375,16 @@ impl Participant {
                     head: head.clone(),
                     offset,
                 }));
-                RowKey::decode(head)
-                    .iter()
-                    .for_each(|it| replica.access_stats().note(it.db, &it.key, now, false));
+                RowKey::decode(head).iter().for_each(|it| {
+                    replica
+                        .access_stats()
+                        .record_access(it.db, &it.key, now, false)
+                });
             }
         }
         let reapable = regions.iter().filter(|region| {
-            !vetted.contains_key(region) && steps.lost_copies.decides_expiry(&steps.core, **region)
+            !vetted.contains_key(region)
+                && steps.lost_copies.may_delete_expired(&steps.core, **region)
         });
         found.extend(reapable.map(|&region| Found::Reapable { region }));
         Ok(self.response(&regions, found)?)
@@ -377,7 +395,7 @@ impl Participant {
     fn merge_sloppy(
         &self,
         queries: &[Query],
-    ) -> impl Future<Output = Result<BTreeMap<Region, Vetted>, WriteError>> {
+    ) -> impl Future<Output = Result<BTreeMap<Region, CheckedVersions>, WriteError>> {
         let (steps, quorum, writes) = (&self.steps, self.quorum, self.mode != Mode::Shared);
         let mut heads = BTreeMap::<Region, BTreeSet<Bytes>>::new();
         for row in queries.iter().map(Query::row) {
@@ -418,23 +436,25 @@ impl Participant {
 
     /// Reserves `counts` dots in the regions that the step writes. For regions that the step only read, confirms that this node
     /// is still the coordinator; that is enough, because the step already holds all its locks.
-    async fn reserve(
+    async fn reserve_dots(
         &mut self,
         counts: BTreeMap<Region, u64>,
         grows: bool,
     ) -> Result<StepResponse, CommandError> {
         let (steps, replica) = (&self.steps, &self.steps.replica);
         let is_held = |(region, term): (&Region, &Term)| match *term {
-            Term::NONE => steps.core.may_give_dots(),
+            Term::NONE => steps.core.may_issue_dots(),
             term => steps.fences.term(*region) == Some(term),
         };
-        if !self.confirm(|region| !counts.contains_key(region)).await
+        if !self
+            .confirm_terms(|region| !counts.contains_key(region))
+            .await
             || !self.terms.iter().all(is_held)
         {
             return Ok(StepResponse::Declined);
         }
         if grows {
-            replica.intake().check_takes(Intake::Leaving)?;
+            replica.intake().check_accepts(Intake::Leaving)?;
         }
         let (mut regions, mut parts) = (Vec::new(), Vec::new());
         for (&region, &term) in &self.terms {
@@ -480,22 +500,25 @@ impl Participant {
             return StepResponse::Declined;
         };
         ballot.contents.writer = quorum.writer;
-        ballot.conclude(true).await;
+        ballot.apply_outcome(true).await;
         self.unlock();
-        let reached = ballot.reach(quorum).await;
+        let reached = ballot.await_quorum(quorum).await;
         let (waiters, done) = (self.steps.waiters.clone(), Started::Done(Reply::Nil.into()));
         self.steps
             .core
-            .finish(waiters.serve_before_reply(FedKeys::Heads(fed), blocking, done))
+            .finish(waiters.serve_before_reply(ReadyKeys::Heads(fed), blocking, done))
             .await;
         if self.mode == Mode::Everything {
             // Wake the clients that are blocked on a deleted consumer group.
             self.steps.waiters.clone().recheck().await;
         }
-        reached.map_or_else(|why| failed(ballot::unknown(&why)), |_| StepResponse::Done)
+        reached.map_or_else(
+            |why| failure_response(ballot::unknown_outcome(&why)),
+            |_| StepResponse::Done,
+        )
     }
 
-    fn confirm(&self, is_meant: impl Fn(&Region) -> bool) -> impl Future<Output = bool> {
+    fn confirm_terms(&self, is_meant: impl Fn(&Region) -> bool) -> impl Future<Output = bool> {
         let steps = &self.steps;
         let terms: Vec<_> = self
             .terms
@@ -503,7 +526,7 @@ impl Participant {
             .filter(|it| *it.1 != Term::NONE && is_meant(it.0))
             .map(|it| (*it.0, *it.1))
             .collect();
-        async move { takeover::confirm(steps, &terms).await }
+        async move { takeover::confirm_terms(steps, &terms).await }
     }
 }
 
@@ -532,6 +555,6 @@ async fn next_request(
     }
 }
 
-fn failed(Finished { outcome, reply, .. }: Finished) -> StepResponse {
+fn failure_response(Finished { outcome, reply, .. }: Finished) -> StepResponse {
     StepResponse::Failed { outcome, reply }
 }

@@ -15,36 +15,36 @@ use super::listings::Listings;
 use crate::base::id::{ActorId, Db, Region, Term};
 use crate::base::rng::Rng;
 use crate::base::type_settings::TypeSettings;
-use crate::causality::text::Paged;
+use crate::causality::text::PagedText;
 use crate::causality::{Cell, Clock, Dot, Moment, Text};
 use crate::model::compact::CompactLimits;
 use crate::model::intent::DotSource;
 use crate::model::key_list::{Flush, KeyPage, PageRequest};
 use crate::model::key_reader::RowPage;
-use crate::model::rank::{RankedRows, has_place};
-use crate::model::row::after;
+use crate::model::rank::{RankedRows, has_rank};
+use crate::model::row::next_row_key;
 use crate::model::view::{KeyUsage, SharedFeatures};
 use crate::model::{Backing, DraftContext, Fault, ReadText, RowKey, RowSource, TextSizes};
 use crate::peer::{Found, Query};
 use crate::replica::Replica;
 
 /// A collection of up to this many rows is sent together with its head row.
-const SMALL: usize = 32;
+const SMALL_COLLECTION_ROWS: usize = 32;
 
 /// The initial byte limit of a request for rows from another coordinator. The limit grows with the amount that the step has
 /// already fetched.
-const LEAST_BYTES: usize = 64 << 10;
+const MIN_FETCH_BYTES: usize = 64 << 10;
 
 /// After a command reads a row that has not been fetched from its coordinator, it may make this many more reads, so that other
 /// missing rows are found and fetched in the same round trip. Each argument and fetched row raises the limit.
-const GUESSES: usize = 256;
+const MAX_READS_AFTER_MISS: usize = 256;
 
 /// For estimating the cost of a step's fetches, one round trip counts as much as fetching this many rows.
-const ROUND_TRIP: usize = 32;
+const ROUND_TRIP_COST_ROWS: usize = 32;
 
 /// A step is evaluated again whenever it needs rows that were not fetched yet. After this many evaluations, a miss in one
 /// collection also prefetches the step's other collections.
-const MANY_EVALUATIONS: usize = 6;
+const PREFETCH_AFTER_EVALUATIONS: usize = 6;
 
 /// The rows fetched so far for a step's keys, all of which are locked.
 pub(super) struct RemoteRows {
@@ -102,16 +102,16 @@ impl RemoteRows {
 
     /// Prepares to evaluate the step's commands, which is repeated as missing rows are fetched. With the same `seed`, the
     /// commands pick the same random elements each time.
-    pub(crate) fn rewind(&mut self, seed: u64, arguments: usize) {
+    pub(crate) fn begin_evaluation(&mut self, seed: u64, arguments: usize) {
         self.rng = Rng::new(seed);
         self.listings.flushed.clear();
         self.evaluations += 1;
-        self.cost += ROUND_TRIP + arguments;
-        self.guesses = GUESSES + 4 * (arguments + self.rows.len() + self.known.len());
+        self.cost += ROUND_TRIP_COST_ROWS + arguments;
+        self.guesses = MAX_READS_AFTER_MISS + 4 * (arguments + self.rows.len() + self.known.len());
     }
 
     pub(crate) fn add(&mut self, found: Found) {
-        self.bytes += found.weight();
+        self.bytes += found.approximate_bytes();
         match found {
             Found::Rows {
                 mut from,
@@ -155,7 +155,7 @@ impl RemoteRows {
     }
 
     /// Returns the end of the fetched range that contains `row`.
-    fn known_until(&self, row: &Bytes) -> Option<&Bytes> {
+    fn fetched_range_end(&self, row: &Bytes) -> Option<&Bytes> {
         self.known
             .range::<Bytes, _>(..=row)
             .next_back()
@@ -164,13 +164,14 @@ impl RemoteRows {
     }
 
     /// Returns an index by rank over the collection that contains `row`, if all its rows have been fetched.
-    fn order_of(&mut self, row: &Bytes) -> Option<&RankedRows> {
-        let (first, end) = RowKey::kin_of(row)?;
-        self.known_until(&first).filter(|until| **until >= end)?;
+    fn rank_index_of(&mut self, row: &Bytes) -> Option<&RankedRows> {
+        let (first, end) = RowKey::collection_bounds(row)?;
+        self.fetched_range_end(&first)
+            .filter(|until| **until >= end)?;
         let ranked = self
             .rows
             .range(first.clone()..end)
-            .filter(|(_, cell)| has_place(cell));
+            .filter(|(_, cell)| has_rank(cell));
         Some(
             self.orders
                 .entry(first)
@@ -180,15 +181,17 @@ impl RemoteRows {
 
     /// Requests all rows of the collection that contains the missing `row`, to avoid evaluating the step again for each one.
     /// After many evaluations, also requests the step's other collections. The total number of rows is limited to `self.cost`.
-    fn ask_for_whole(&mut self, row: &Bytes) -> Option<()> {
+    fn request_whole_collection(&mut self, row: &Bytes) -> Option<()> {
         let (tag, mut budget) = (
-            RowKey::split(row).filter(|_| !RowKey::is_head(row))?.0,
+            RowKey::tag_and_element(row)
+                .filter(|_| !RowKey::is_head(row))?
+                .0,
             self.cost,
         );
         let others = self
             .sizes
             .iter()
-            .take_while(|_| self.evaluations > MANY_EVALUATIONS);
+            .take_while(|_| self.evaluations > PREFETCH_AFTER_EVALUATIONS);
         for (head, size) in self
             .sizes
             .get_key_value(&RowKey::head_of(row)?)
@@ -197,12 +200,12 @@ impl RemoteRows {
         {
             let (first, to) = (
                 RowKey::element(head, tag, b""),
-                RowKey::after_tag(head, tag),
+                RowKey::tag_upper_bound(head, tag),
             );
-            let row = self.known_until(&first).cloned().unwrap_or(first);
+            let row = self.fetched_range_end(&first).cloned().unwrap_or(first);
             if row < to && *size <= budget {
                 budget -= size;
-                let bytes = self.bytes.max(LEAST_BYTES);
+                let bytes = self.bytes.max(MIN_FETCH_BYTES);
                 self.missing.insert(Query::Range {
                     row,
                     to,
@@ -217,7 +220,7 @@ impl RemoteRows {
 
     /// Counts one row read. After a command hits an unfetched row, it may read on to discover more rows to fetch; this fails with
     /// [`Fault::Stopped`] once that allowance is used up.
-    fn spend(&mut self) -> Result<(), Fault> {
+    fn count_read(&mut self) -> Result<(), Fault> {
         self.cost += 1;
         self.guesses = self
             .guesses
@@ -226,8 +229,8 @@ impl RemoteRows {
         Ok(())
     }
 
-    fn miss<T>(&mut self, query: Query) -> Result<T, Fault> {
-        self.ask_for_whole(query.row());
+    fn record_miss<T>(&mut self, query: Query) -> Result<T, Fault> {
+        self.request_whole_collection(query.row());
         self.missing.insert(query);
         Err(Fault::Stopped)
     }
@@ -238,7 +241,7 @@ impl RemoteRows {
         descends: bool,
         limit: usize,
     ) -> Result<RowPage, Fault> {
-        self.spend()?;
+        self.count_read()?;
         let is_guessed =
             RowKey::head_of(from).is_some_and(|row| self.missing.contains(&Query::Row { row }));
         if from >= to || is_guessed {
@@ -249,14 +252,18 @@ impl RemoteRows {
             last.filter(|(_, end)| *end >= to)
                 .map(|(start, _)| (start.max(from), to))
         } else {
-            self.known_until(from).map(|end| (from, end.min(to)))
+            self.fetched_range_end(from).map(|end| (from, end.min(to)))
         };
         let Some((start, end)) = known else {
             let limit = limit
-                .max(self.rows.range::<Bytes, _>(kin_or_all(from, to)).count())
+                .max(
+                    self.rows
+                        .range::<Bytes, _>(collection_range_or_bounds(from, to))
+                        .count(),
+                )
                 .max(4);
-            let bytes = self.bytes.max(LEAST_BYTES);
-            return self.miss(Query::Range {
+            let bytes = self.bytes.max(MIN_FETCH_BYTES);
+            return self.record_miss(Query::Range {
                 row: from.clone(),
                 to: to.clone(),
                 descends,
@@ -275,7 +282,7 @@ impl RemoteRows {
             all.take(limit).collect()
         };
         let next = match rows.last().filter(|_| rows.len() == limit) {
-            Some((last, _)) => Some(beyond(last, descends)),
+            Some((last, _)) => Some(resume_bound(last, descends)),
             None if descends => (start > from).then(|| start.clone()),
             None => (end < to).then(|| end.clone()),
         };
@@ -284,21 +291,26 @@ impl RemoteRows {
 }
 
 /// Returns the row range of the whole collection that contains `from`, or `from..to` if there is none.
-fn kin_or_all(from: &Bytes, to: &Bytes) -> Range<Bytes> {
-    RowKey::kin_of(from).map_or_else(|| from.clone()..to.clone(), |(first, end)| first..end)
+fn collection_range_or_bounds(from: &Bytes, to: &Bytes) -> Range<Bytes> {
+    RowKey::collection_bounds(from)
+        .map_or_else(|| from.clone()..to.clone(), |(first, end)| first..end)
 }
 
 /// Returns the bound at which a range scan resumes after `row`.
-fn beyond(row: &Bytes, descends: bool) -> Bytes {
-    if descends { row.clone() } else { after(row) }
+fn resume_bound(row: &Bytes, descends: bool) -> Bytes {
+    if descends {
+        row.clone()
+    } else {
+        next_row_key(row)
+    }
 }
 
 impl RowSource for RemoteRows {
-    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.spend()?;
-        if self.known_until(row).is_none() {
-            if self.missing.is_empty() && self.evaluations > MANY_EVALUATIONS {
-                self.ask_for_whole(row);
+    fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        self.count_read()?;
+        if self.fetched_range_end(row).is_none() {
+            if self.missing.is_empty() && self.evaluations > PREFETCH_AFTER_EVALUATIONS {
+                self.request_whole_collection(row);
             }
             self.missing.insert(Query::Row { row: row.clone() });
         }
@@ -318,16 +330,16 @@ impl RowSource for RemoteRows {
             .ranks
             .get(row)
             .copied()
-            .or_else(|| Some(self.order_of(row)?.rank(row)));
-        known.map_or_else(|| self.miss(Query::Rank { row: row.clone() }), Ok)
+            .or_else(|| Some(self.rank_index_of(row)?.rank(row)));
+        known.map_or_else(|| self.record_miss(Query::Rank { row: row.clone() }), Ok)
     }
 
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         let known = self.at_ranks.get(&(kin.clone(), rank)).cloned();
-        let known = known.or_else(|| Some(self.order_of(kin)?.at_rank(rank).cloned()));
+        let known = known.or_else(|| Some(self.rank_index_of(kin)?.at_rank(rank).cloned()));
         known.map_or_else(
             || {
-                self.miss(Query::AtRank {
+                self.record_miss(Query::AtRank {
                     row: kin.clone(),
                     rank,
                 })
@@ -336,7 +348,7 @@ impl RowSource for RemoteRows {
         )
     }
 
-    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
         let (row, parts) = self.pages.get(&paged.id).ok_or_else(|| {
             Fault::Store(
                 "cannot find the row of a large value that is being read from another node".into(),
@@ -352,13 +364,13 @@ impl RowSource for RemoteRows {
             .iter()
             .map(|(_, bytes)| bytes.len())
             .sum::<usize>()
-            .max(LEAST_BYTES);
+            .max(MIN_FETCH_BYTES);
         let (start, end) = if more >= paged.len {
             (0, paged.len)
         } else {
             (range.start, paged.len.min(range.end + more))
         };
-        self.miss(Query::Pages {
+        self.record_miss(Query::Pages {
             row: row.clone(),
             id: paged.id,
             start,
@@ -366,7 +378,7 @@ impl RowSource for RemoteRows {
         })
     }
 
-    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
+    fn open_pages(&mut self, paged: &PagedText) -> Result<Text, Fault> {
         self.read_pages(paged, 0..paged.len).map(Text::from)
     }
 
@@ -384,7 +396,7 @@ impl RowSource for RemoteRows {
 
     /// Returns the state that a draft needs to write to `region`. If nothing has been fetched from the region yet, the actor and
     /// counter are placeholders. That is safe, because the draft will then need an unfetched row and be discarded.
-    fn enter(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
+    fn lock_region(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
         let fetched = self.regions.get(&region);
         let dots = fetched.map(|(_, dots)| (dots.last, dots.forgot));
         let (Dot { actor, counter }, forgot) = dots.unwrap_or((Dot::new(ActorId(0), 0), 0));
@@ -414,7 +426,7 @@ impl RowSource for RemoteRows {
         Ok(self.listings.flush(db))
     }
 
-    fn chance(&mut self) -> u64 {
+    fn next_random(&mut self) -> u64 {
         self.rng.next_u64()
     }
 
@@ -431,7 +443,7 @@ impl RowSource for RemoteRows {
     }
 
     fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
-        self.replica.access_stats().of(db, key, now)
+        self.replica.access_stats().usage_of(db, key, now)
     }
 }
 
@@ -445,23 +457,28 @@ pub(super) fn answer(
     let row = query.row().clone();
     let answer = match *query {
         Query::Row { .. } => {
-            let cell = source.head(&row)?;
+            let cell = source.read_row(&row)?;
             let parts = cell.summary().map(|summary| &summary.parts[..]);
             for part in parts
                 .unwrap_or_default()
                 .iter()
-                .filter(|part| part.rows <= SMALL as u64)
+                .filter(|part| part.rows <= SMALL_COLLECTION_ROWS as u64)
             {
                 let kin = (
                     RowKey::element(&row, part.kind.tag(), b""),
-                    RowKey::after_tag(&row, part.kind.tag()),
+                    RowKey::tag_upper_bound(&row, part.kind.tag()),
                 );
-                found.push(read_range(source, kin, false, (SMALL + 1, 0))?);
+                found.push(read_range(
+                    source,
+                    kin,
+                    false,
+                    (SMALL_COLLECTION_ROWS + 1, 0),
+                )?);
             }
             let to = if RowKey::is_head(&row) && parts.is_none() {
-                RowKey::after_key(&row)
+                RowKey::key_upper_bound(&row)
             } else {
-                after(&row)
+                next_row_key(&row)
             };
             let cell = source.load_element(&row, cell)?;
             Found::Rows {
@@ -488,7 +505,7 @@ pub(super) fn answer(
             rank,
         },
         Query::Pages { id, start, end, .. } => {
-            let cell = source.head(&row)?;
+            let cell = source.read_row(&row)?;
             let text = cell.texts().find(|text| {
                 text.paged()
                     .is_some_and(|it| it.id == id && start <= end && end <= it.len)
@@ -525,12 +542,12 @@ fn read_range(
     }
     for at in 0..rows.len() {
         let (row, cell) = &mut rows[at];
-        if cell.has_large() && loaded >= bytes {
-            next = Some(beyond(row, !descends));
+        if cell.has_large_value() && loaded >= bytes {
+            next = Some(resume_bound(row, !descends));
             rows.truncate(at);
             break;
         }
-        if cell.has_large() {
+        if cell.has_large_value() {
             loaded += cell.texts().map(Text::len).sum::<usize>();
             *cell = source.load_element(row, cell.clone())?;
         }

@@ -6,34 +6,30 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use tokio::time::{Duration, Instant, sleep, sleep_until};
+use tokio::time::{Duration, Instant, sleep};
 
 use super::calls::ask;
-use super::runner::LockDeadline;
-use super::{StepEngine, across, entry, is_overdue, verdict};
+use super::{StepEngine, is_overdue, verdict};
 use crate::base::codec::put_bytes;
 use crate::base::id::{Region, Term};
 use crate::base::invariant::check;
 use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP_POLL};
 use crate::base::wire::Wire;
 use crate::causality::Dot;
-use crate::cluster::{ClusterView, Health};
-use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
-use crate::commands::core::spec::{Flags, Handler};
-use crate::commands::{Answer, CommandError};
-use crate::metrics;
+use crate::cluster::ClusterView;
+use crate::commands::Answer;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::model::intent::{Intent, Part, replies_in, reply_to};
 use crate::peer::{Attempt, StepRequest, StepResponse};
 use crate::replication::shared::quorum::Nodes;
-use crate::replication::shared::transaction;
 use crate::replication::{Finished, Task};
 use crate::resp::Reply;
 
 /// The largest reply that is stored for recovery after a failover.
-const REPLY_BYTES: usize = 256 << 10;
+const MAX_REPLY_BYTES: usize = 256 << 10;
 
 /// The size limit for all stored replies on a node.
-const KEPT_BYTES: usize = 8 << 20;
+const MAX_STORED_BYTES: usize = 8 << 20;
 
 /// A reply up to this size is kept as long as its step is. Longer ones are dropped first when space runs out, so that long
 /// replies to some clients do not leave the writes of all others in doubt.
@@ -48,13 +44,13 @@ const STEP_BYTES: usize = 128;
 /// The replies of recently committed steps, for forwarding nodes that lost the response.
 pub(super) struct RecentReplies {
     kept_for: Duration,
-    state: Mutex<Kept>,
+    state: Mutex<StoredReplies>,
 }
 
 /// A step's dot in each of its regions, for a later `WAIT`.
 type StepDots = Vec<(Region, Dot)>;
 
-struct Kept {
+struct StoredReplies {
     steps: VecDeque<(Instant, StepDots, Bytes)>,
     bytes: usize,
     /// The number of steps at the front of `steps` whose long replies were dropped.
@@ -65,7 +61,7 @@ struct Kept {
 
 impl RecentReplies {
     pub(crate) fn new(kept_for: Duration) -> RecentReplies {
-        let state = Kept {
+        let state = StoredReplies {
             steps: VecDeque::new(),
             bytes: 0,
             shortened: 0,
@@ -88,7 +84,7 @@ impl RecentReplies {
         (found, kept.complete_since.elapsed().as_millis() as u64)
     }
 
-    pub(crate) fn keep(&self, intent: &Intent) {
+    pub(crate) fn store(&self, intent: &Intent) {
         let (_, replies) = intent.messages_and_replies();
         if replies.is_empty() {
             return;
@@ -105,8 +101,8 @@ impl RecentReplies {
         );
         kept.bytes += STEP_BYTES + size_of_val(&dots[..]) + replies.len();
         kept.steps.push_back((now, dots, replies));
-        kept.shorten();
-        while (kept.bytes > KEPT_BYTES
+        kept.drop_long_replies();
+        while (kept.bytes > MAX_STORED_BYTES
             || kept
                 .steps
                 .front()
@@ -120,7 +116,7 @@ impl RecentReplies {
     }
 }
 
-impl Kept {
+impl StoredReplies {
     /// Returns whether one of the last few steps, other than the one with `dots`, has answered an attempt in `replies`.
     fn has_other_step(&self, dots: &StepDots, replies: &Bytes) -> bool {
         let attempts = BTreeSet::from_iter(replies_in(replies).map(|it| it.0));
@@ -130,8 +126,8 @@ impl Kept {
     }
 
     /// Drops long replies, oldest first, while there are too many bytes. Their attempts stay known as committed.
-    fn shorten(&mut self) {
-        while self.bytes > KEPT_BYTES
+    fn drop_long_replies(&mut self) {
+        while self.bytes > MAX_STORED_BYTES
             && let Some((_, _, replies)) = self.steps.get_mut(self.shortened)
         {
             self.shortened += 1;
@@ -153,8 +149,9 @@ impl Kept {
 /// lost. For an oversized reply, only the attempt's number is stored.
 pub(super) fn put_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
     if let (Some(attempt), Ok(reply)) = (task.step_options().attempt, answer) {
-        let fits =
-            !matches!(reply, Reply::Long(_)) && !reply.has_long() && reply.weight() <= REPLY_BYTES;
+        let fits = !matches!(reply, Reply::Long(_))
+            && !reply.has_long()
+            && reply.weight() <= MAX_REPLY_BYTES;
         replies.put_u64(attempt.number);
         put_bytes(replies, &if fits { reply.to_bytes() } else { Bytes::new() });
     }
@@ -162,7 +159,7 @@ pub(super) fn put_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
 
 /// Refuses a forwarded write whose sender assumed the wrong coordinator term. The reply carries `term`: the current term, or
 /// `None` if the write would run unfenced.
-pub(in crate::replication) fn other_term(term: Option<Term>) -> Finished {
+pub(in crate::replication) fn wrong_term_error(term: Option<Term>) -> Finished {
     let reply = Reply::bulk_or_nil(term.map(|term| term.to_bytes()));
     Finished {
         outcome: CommandOutcome::NotDone(Obstacle::OtherTerm),
@@ -171,10 +168,12 @@ pub(in crate::replication) fn other_term(term: Option<Term>) -> Finished {
 }
 
 /// Reports what this node knows of a forwarded write whose response was lost ([`StepRequest::Recall`]).
-pub(super) fn recall_here(steps: &StepEngine, attempt: u64) -> StepResponse {
+pub(super) fn local_attempt_outcome(steps: &StepEngine, attempt: u64) -> StepResponse {
     let intents = steps.replica.intents().all().into_iter();
     let open = intents
-        .filter_map(|it| reply_to(&it.replies, attempt).map(|reply| (it.step(), reply)))
+        .filter_map(|it| {
+            reply_to(&it.replies, attempt).map(|reply| (it.fenced_step_parts(), reply))
+        })
         .collect();
     let (committed, complete_ms) = steps.replies.find(attempt);
     StepResponse::Recalled {
@@ -184,7 +183,7 @@ pub(super) fn recall_here(steps: &StepEngine, attempt: u64) -> StepResponse {
     }
 }
 
-/// Handles a write refused for naming the [wrong term](other_term). Adopts the coordinator's term if it is later, and otherwise
+/// Handles a write refused for naming the [wrong term](wrong_term_error). Adopts the coordinator's term if it is later, and otherwise
 /// makes the coordinator claim a new one. Returns the term for the next attempt.
 pub(in crate::replication) async fn agree_on_term(
     steps: &Arc<StepEngine>,
@@ -198,13 +197,13 @@ pub(in crate::replication) async fn agree_on_term(
             term
         }
         _ => {
-            supersede(steps, region, attempt.term).await;
+            request_later_term(steps, region, attempt.term).await;
             attempt.term
         }
     }
 }
 
-async fn supersede(steps: &Arc<StepEngine>, region: Region, term: Term) -> bool {
+async fn request_later_term(steps: &Arc<StepEngine>, region: Region, term: Term) -> bool {
     let Some(node) = steps.core.view.load().coordinator(region.partition) else {
         return false;
     };
@@ -217,18 +216,18 @@ async fn supersede(steps: &Arc<StepEngine>, region: Region, term: Term) -> bool 
 
 /// The outcome of a forwarded write whose reply was lost: `None` if unknown, `Some(None)` if it did not commit, and
 /// `Some(Some((dots, reply)))` if it did.
-type Recalled = Option<Option<(StepDots, Reply)>>;
+type RecoveredOutcome = Option<Option<(StepDots, Reply)>>;
 
-pub(in crate::replication) async fn recall(
+pub(in crate::replication) async fn recover_outcome(
     steps: &Arc<StepEngine>,
     then: &ClusterView,
     region: Region,
     attempt: Attempt,
     sent: Instant,
-) -> Recalled {
+) -> RecoveredOutcome {
     let (deadline, mut is_closed) = (Instant::now() + OUTCOME.of(steps.core.timeout), false);
     loop {
-        is_closed = is_closed || supersede(steps, region, attempt.term).await;
+        is_closed = is_closed || request_later_term(steps, region, attempt.term).await;
         if is_closed && let Some(recalled) = ask_owners(steps, then, region, attempt, sent).await {
             return recalled;
         }
@@ -250,12 +249,12 @@ async fn ask_owners(
     region: Region,
     attempt: Attempt,
     sent: Instant,
-) -> Option<Recalled> {
+) -> Option<RecoveredOutcome> {
     let (view, deadline) = (steps.core.view.load_full(), steps.core.call_deadline());
     let mut owners: Nodes = view
-        .holders(region)
+        .joint_owners(region)
         .into_iter()
-        .chain(then.holders(region))
+        .chain(then.joint_owners(region))
         .collect();
     owners.sort_unstable();
     owners.dedup();
@@ -340,10 +339,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn long_replies_displace_neither_short_ones_nor_the_record_of_any_commit() {
         let replies = RecentReplies::new(Duration::from_secs(10));
-        replies.keep(&committed(1, b"short"));
+        replies.store(&committed(1, b"short"));
         sleep(Duration::from_secs(1)).await;
         let long = vec![b'x'; 200_000];
-        (2..200).for_each(|attempt| replies.keep(&committed(attempt, &long)));
+        (2..200).for_each(|attempt| replies.store(&committed(attempt, &long)));
         let kept = |attempt| replies.find(attempt).0.map(|(_, reply)| reply.len());
         assert_eq!(
             [1, 2, 199, 200].map(kept),
@@ -354,6 +353,6 @@ mod tests {
             1_000,
             "an absent attempt did not commit"
         );
-        assert!(replies.state.lock().bytes <= KEPT_BYTES);
+        assert!(replies.state.lock().bytes <= MAX_STORED_BYTES);
     }
 }

@@ -10,9 +10,9 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use super::ballot::{self, Ballot, Contents, Failure};
-use super::entry::{self, LOCKED};
+use super::entry::{self, KEYS_LOCKED_ERROR};
 use super::locks::{Guard, KeyIds, Waiter};
-use super::verdict::OutOfReach;
+use super::verdict::StuckRegions;
 use super::{StepEngine, resend, takeover};
 use crate::base::id::{Db, Partition, Region, Term};
 use crate::base::invariant::{check, enforce};
@@ -26,18 +26,19 @@ use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::model::intent::{KeyId, Part};
 use crate::model::{Delta, Draft, Fault, KeySet, View};
-use crate::replica::{Demand, Length, StepScope};
-use crate::replication::shared::effects::Noted;
-use crate::replication::shared::hooks::FedKeys;
-use crate::replication::shared::load::Entered;
+use crate::replica::{AccessRequest, ExpectedDuration, StepScope};
+use crate::replication::shared::effects::PendingEffects;
+use crate::replication::shared::hooks::ReadyKeys;
+use crate::replication::shared::load::LoadGuard;
 use crate::replication::shared::progress::ProgressGuard;
-use crate::replication::shared::trace::{self, Step, Trace};
+use crate::replication::shared::trace::{self, Trace, TraceEvent};
 use crate::replication::shared::transaction::{self, Queue};
 use crate::replication::{Finished, MANY_ARGUMENTS, Started, Task};
 use crate::resp::Reply;
 
 /// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
-const MOST: (usize, usize) = (128, 256 << 10);
+const MAX_ROUND_COMMANDS: usize = 128;
+const MAX_ROUND_BYTES: usize = 256 << 10;
 
 /// The bytes that each argument adds to a round's size besides its length, since each may become a collection element.
 const ARGUMENT_BYTES: usize = 128;
@@ -60,7 +61,7 @@ pub struct Job {
     is_in_time: bool,
     trace: Option<Trace>,
     done: oneshot::Sender<JobEnd>,
-    _entered: Entered,
+    _entered: LoadGuard,
 }
 
 /// How a command has left its round.
@@ -84,7 +85,7 @@ pub struct Round {
 }
 
 /// The result of evaluating a round's commands.
-struct Evaluated {
+struct RoundEvaluation {
     answers: Vec<Answer>,
     terms: BTreeMap<Region, Term>,
     /// The head rows of the collections that were changed.
@@ -92,7 +93,7 @@ struct Evaluated {
 }
 
 /// Why a draft was dropped.
-enum Dropped {
+enum DraftDropReason {
     /// The round's command at this index failed, and its changes cannot be removed from the shared draft.
     Job(usize, CommandError),
     /// A key is locked by another step, or this node has not taken over its region as coordinator.
@@ -102,9 +103,9 @@ enum Dropped {
     Fault(Fault),
 }
 
-impl From<Fault> for Dropped {
-    fn from(fault: Fault) -> Dropped {
-        Dropped::Fault(fault)
+impl From<Fault> for DraftDropReason {
+    fn from(fault: Fault) -> DraftDropReason {
+        DraftDropReason::Fault(fault)
     }
 }
 
@@ -115,19 +116,19 @@ pub(in crate::replication) fn submit(
     home: Region,
     task: Task,
     keys: KeyIds,
-    entered: Entered,
+    entered: LoadGuard,
 ) -> oneshot::Receiver<JobEnd> {
     let (done, started) = oneshot::channel();
     let trace = Trace::current();
     let is_internal = task.spec.name.starts_with('.') && task.is_command();
     let class = (
         task.db,
-        view.group(home.partition),
+        view.owner_group(home.partition),
         task.quorum,
         task.step_options().one_database,
     );
     let job = Job {
-        class: (trace.is_none() && steps.script_turns.may_share(&task)).then_some(class),
+        class: (trace.is_none() && steps.script_turns.may_share_round(&task)).then_some(class),
         has_script: task.has_script(),
         needs_stored_rows: is_internal
             || task.spec.group == Group::Dynamo
@@ -161,7 +162,7 @@ fn requeue(
     for mut job in jobs.into_iter().rev() {
         job.class = job
             .class
-            .filter(|_| steps.script_turns.may_share(&job.task));
+            .filter(|_| steps.script_turns.may_share_round(&job.task));
         job.is_in_time = false;
         enqueue(steps, Waiter::Job(job), true);
     }
@@ -175,31 +176,33 @@ async fn dispatch(steps: Arc<StepEngine>) {
         steps
             .core
             .running_scripts
-            .busy_in(|region| job.keys.iter().any(|key| key.region(partitions) == region))
+            .busy_error_in(|region| job.keys.iter().any(|key| key.region(partitions) == region))
     };
     loop {
         // Let other ready connections queue their commands first, so that they share a round.
         yield_now().await;
         let now = Instant::now();
-        let out_of_reach = OutOfReach::find(&steps);
+        let out_of_reach = StuckRegions::find(&steps);
         let is_late = |job: &Job| {
             now > job.began + STEP_POLL
                 && now >= job.task.deadline(&steps.core, job.began)
                 && !out_of_reach.allows_extension(job.keys.iter().map(|key| key.region(partitions)))
         };
         let is_urgent = |job: &Job| now > job.began + URGENT_AFTER.of(steps.core.timeout);
-        let pass = locks.pass(is_urgent, |job| is_late(job) || busy(job).is_some());
+        let pass = locks.grant_waiting(is_urgent, |job| is_late(job) || busy(job).is_some());
         for (guard, turn) in pass.turns {
             drop(turn.send(guard));
         }
         for job in pass.expelled {
-            let refusal =
-                busy(&job).map_or_else(|| entry::timed_out(&job.task, LOCKED), Finished::from);
+            let refusal = busy(&job).map_or_else(
+                || entry::timed_out(&job.task, KEYS_LOCKED_ERROR),
+                Finished::from,
+            );
             job.end(Started::Done(refusal));
         }
         let mut rounds = pass.rounds.into_iter().map(|round| {
             let trace = round.jobs.first().and_then(|job| job.trace.clone());
-            Trace::within(trace, round.run(steps.clone()))
+            Trace::instrument(trace, round.run(steps.clone()))
         });
         // If this task is about to exit, it runs the last round itself, which saves waking a thread.
         let own = (!pass.goes_on).then(|| rounds.next_back());
@@ -215,7 +218,7 @@ async fn dispatch(steps: Arc<StepEngine>) {
 
 /// The fast path for an atomic multi-key read, which takes no key locks and asks no peer. Returns `None` unless the keys are
 /// unlocked, and this node is the sole owner of their regions or holds read leases on them.
-pub(in crate::replication) fn read_at_once(
+pub(in crate::replication) fn try_read_without_locks(
     steps: &StepEngine,
     view: &ClusterView,
     task: &Task,
@@ -223,7 +226,10 @@ pub(in crate::replication) fn read_at_once(
     read: fn(&Call, &mut View) -> Answer,
 ) -> Option<Finished> {
     let is_busy = || steps.locks.is_busy(|| keys.clone());
-    if task.call().reads_undeclared_keys() || transaction::sees(task.spec) || is_busy() {
+    if task.call().reads_undeclared_keys()
+        || transaction::is_fingerprint_command(task.spec)
+        || is_busy()
+    {
         return None;
     }
     let regions: BTreeSet<Region> = keys
@@ -231,16 +237,16 @@ pub(in crate::replication) fn read_at_once(
         .map(|key| key.region(steps.replica.partitions()))
         .collect();
     let is_leased = |region: &Region| {
-        (view.is_sole(*region) || steps.leases.hold_and_renew(view, *region))
+        (view.is_sole_replica(*region) || steps.leases.check_and_renew(view, *region))
             && steps.fences.term(*region).is_some()
     };
     let scope = StepScope {
         db: task.db,
         databases: 0,
         regions: regions.clone(),
-        demand: Demand {
+        demand: AccessRequest {
             keys: &|| keys.iter().map(|key| key.1).collect(),
-            length: task.length(&steps.replica),
+            length: task.predicted_length(&steps.replica),
             may_refuse: true,
         },
         now: &|| steps.core.env.now_ms(),
@@ -251,10 +257,10 @@ pub(in crate::replication) fn read_at_once(
     let answer = steps.replica.evaluator().view_step(scope, |rows| {
         (regions.iter().all(is_leased) && !is_busy())
             .then(|| {
-                misses = steps.publisher.misses_of(task, rows);
+                misses = steps.publisher.key_miss_events(task, rows);
                 read(&task.call(), rows)
             })
-            .filter(|_| !rows.has_met_expired())
+            .filter(|_| !rows.has_read_expired())
             .transpose()
     });
     let answer = answer.transpose()?;
@@ -263,7 +269,7 @@ pub(in crate::replication) fn read_at_once(
         steps.publisher.notify(misses);
     }
     metrics::LEASED_READS.increment();
-    trace::note(Step::Leased);
+    trace::note(TraceEvent::Leased);
     Some(finished_with(task, answer))
 }
 
@@ -273,31 +279,33 @@ pub(super) fn perform(
     steps: &StepEngine,
     task: &Task,
     draft: &mut Draft,
-    noted: &mut Noted,
+    noted: &mut PendingEffects,
     digest_offset: &dyn Fn(&Bytes) -> u128,
 ) -> Result<Answer, CommandError> {
     let call = task.call();
-    draft.editor().save();
+    draft.editor().set_savepoint();
     let answer = match task.spec.in_step() {
-        Handler::Read(_) if transaction::sees(task.spec) => {
-            draft.read(|view| steps.watched.see(&call, view))
+        Handler::Read(_) if transaction::is_fingerprint_command(task.spec) => {
+            draft.read(|view| steps.watched.watch_key(&call, view))
         }
         Handler::Read(read) => draft.read(|view| {
-            noted.events.extend(steps.publisher.misses_of(task, view));
+            noted
+                .events
+                .extend(steps.publisher.key_miss_events(task, view));
             read(&call, view)
         }),
-        Handler::Write(_) => steps.evaluator.unless_damaged(task, || {
+        Handler::Write(_) => steps.evaluator.fail_if_damaged(task, || {
             draft.in_database(task.db, |draft| {
                 steps
                     .evaluator
-                    .change_watched(task, draft, noted, digest_offset)
+                    .run_write_with_offsets(task, draft, noted, digest_offset)
             })
         }),
         _ => Err(Obstacle::OtherRegion.into()),
     };
     match answer {
         Err(error) if !task.is_command() || matches!(error, CommandError::Fault(_)) => Err(error),
-        answer => Ok(answer.inspect_err(|_| draft.editor().go_back())),
+        answer => Ok(answer.inspect_err(|_| draft.editor().roll_back())),
     }
 }
 
@@ -319,7 +327,7 @@ impl Job {
         drop(self.done.send(JobEnd::Ran(started)));
     }
 
-    fn displace(self) {
+    fn return_for_rerouting(self) {
         drop(
             self.done
                 .send(JobEnd::Displaced(Box::new(self.task), self.began)),
@@ -349,10 +357,10 @@ impl Job {
         &self,
         steps: &StepEngine,
         draft: &mut Draft,
-        noted: &mut Noted,
+        noted: &mut PendingEffects,
     ) -> Result<Answer, CommandError> {
         if !self.is_in_time
-            && let Err(late) = steps.evaluator.check_time(&self.task)
+            && let Err(late) = steps.evaluator.check_deadline(&self.task)
         {
             return Ok(Err(late));
         }
@@ -361,7 +369,9 @@ impl Job {
             steps.watched.digest_offset(head)
         })?;
         if let Some(began) = began {
-            steps.script_turns.note(&self.task, began.elapsed());
+            steps
+                .script_turns
+                .record_duration(&self.task, began.elapsed());
         }
         Ok(answer)
     }
@@ -380,13 +390,13 @@ impl Round {
 
     /// Returns whether a job may join the round. Scripts may be slow, so they are batched with plain commands only if they share
     /// keys.
-    pub(crate) fn takes(&self, job: &Job, shares_keys: bool) -> bool {
+    pub(crate) fn accepts(&self, job: &Job, shares_keys: bool) -> bool {
         job.class.is_some()
             && self
                 .jobs
                 .first()
                 .is_some_and(|first| first.class == job.class)
-            && (self.jobs.len() < MOST.0 && self.bytes + job.bytes <= MOST.1)
+            && (self.jobs.len() < MAX_ROUND_COMMANDS && self.bytes + job.bytes <= MAX_ROUND_BYTES)
             && (shares_keys || self.has_script == job.has_script)
             && !(job.needs_stored_rows && (shares_keys || self.has_script))
     }
@@ -398,14 +408,14 @@ impl Round {
     }
 
     async fn run(mut self, steps: Arc<StepEngine>) {
-        trace::note(Step::Locked);
-        self.in_progress = note_if_large(&steps, &self.jobs);
+        trace::note(TraceEvent::Locked);
+        self.in_progress = report_progress_if_large(&steps, &self.jobs);
         let (mut noted, mut turn) = (Vec::new(), None);
         if let [job] = &mut self.jobs[..]
-            && !steps.script_turns.may_share(&job.task)
+            && !steps.script_turns.may_share_round(&job.task)
         {
-            job.is_in_time = steps.evaluator.check_time(&job.task).is_ok();
-            turn = Box::pin(steps.script_turns.wait(&steps.core, job.home)).await;
+            job.is_in_time = steps.evaluator.check_deadline(&job.task).is_ok();
+            turn = Box::pin(steps.script_turns.acquire_permit(&steps.core, job.home)).await;
         }
         while !self.jobs.is_empty() {
             let dropped = match self.evaluate(&steps, &mut noted) {
@@ -423,16 +433,16 @@ impl Round {
                 .for_each(|noted| steps.evaluator.discard(noted));
             metrics::STEP_RESTARTS.increment();
             let (at, error) = match dropped {
-                Dropped::Job(at, error) => (at, error),
-                Dropped::Fault(fault) if self.jobs.len() == 1 => (0, fault.into()),
+                DraftDropReason::Job(at, error) => (at, error),
+                DraftDropReason::Fault(fault) if self.jobs.len() == 1 => (0, fault.into()),
                 // Retry the jobs separately: a single one may fit in memory, or be a deletion, which a full disk still accepts.
-                Dropped::Fault(_) => {
+                DraftDropReason::Fault(_) => {
                     self.jobs.iter_mut().for_each(|job| job.class = None);
-                    return self.start_over(&steps);
+                    return self.retry_jobs(&steps);
                 }
-                Dropped::Contended => return self.start_over(&steps),
-                Dropped::InDoubt(at) => {
-                    let refusal = Started::Done(Finished::not_done(LOCKED));
+                DraftDropReason::Contended => return self.retry_jobs(&steps),
+                DraftDropReason::InDoubt(at) => {
+                    let refusal = Started::Done(Finished::not_done(KEYS_LOCKED_ERROR));
                     self.jobs.remove(at).end(refusal);
                     continue;
                 }
@@ -444,7 +454,7 @@ impl Round {
                 && !job.task.is_batch()
             {
                 job.task.step_mut().spans = true;
-                job.displace();
+                job.return_for_rerouting();
             } else {
                 job.end(Started::Done(error.into()));
             }
@@ -453,7 +463,7 @@ impl Round {
 
     /// Retries this round's commands. Those whose regions this node still coordinates return to the front of the lock queue; the
     /// others are routed again.
-    fn start_over(self, steps: &Arc<StepEngine>) {
+    fn retry_jobs(self, steps: &Arc<StepEngine>) {
         let mut staying = Vec::new();
         let partitions = steps.replica.partitions();
         let is_fenced = |key: &KeyId| steps.fences.term(key.region(partitions)).is_some();
@@ -463,12 +473,12 @@ impl Round {
                 .term(job.home)
                 .is_some_and(|term| job.may_run_under(term));
             if !is_at_home {
-                job.displace();
+                job.return_for_rerouting();
             } else if job.keys.iter().all(is_fenced) {
                 staying.push(job);
             } else {
                 job.task.step_mut().spans = true;
-                job.displace();
+                job.return_for_rerouting();
             }
         }
         requeue(steps, staying);
@@ -477,8 +487,8 @@ impl Round {
     fn evaluate(
         &mut self,
         steps: &StepEngine,
-        noted: &mut Vec<Noted>,
-    ) -> Result<(Evaluated, Vec<(Part, Delta)>), Dropped> {
+        noted: &mut Vec<PendingEffects>,
+    ) -> Result<(RoundEvaluation, Vec<(Part, Delta)>), DraftDropReason> {
         let Round {
             guard,
             jobs,
@@ -494,12 +504,12 @@ impl Round {
             db: first.db,
             databases: first.reachable_databases(&steps.core),
             regions: regions.chain(jobs.iter().map(|job| job.home)).collect(),
-            demand: Demand {
+            demand: AccessRequest {
                 keys: &|| KeySet::clone(&keys),
                 length: if alone {
-                    first.length(&steps.replica)
+                    first.predicted_length(&steps.replica)
                 } else {
-                    Length::Any
+                    ExpectedDuration::Any
                 },
                 may_refuse: true,
             },
@@ -510,7 +520,7 @@ impl Round {
             .filter(|_| !alone)
             .filter_map(|job| job.task.spec.keys.single(&job.task.args));
         replica.reader().prefetch(first.db, prefetched);
-        noted.resize_with(jobs.len(), Noted::default);
+        noted.resize_with(jobs.len(), PendingEffects::default);
         let used = RefCell::default();
         let (evaluated, deltas) = replica.evaluator().draft_step(scope, &used, |draft| {
             let (mut answers, began) = (Vec::with_capacity(jobs.len()), Instant::now());
@@ -520,17 +530,18 @@ impl Round {
                 }
                 let performed = job.perform(steps, draft, noted);
                 add_keys(&mut job.keys, &mut used.borrow_mut());
-                answers.push(performed.map_err(|error| Dropped::Job(at, error))?);
+                answers.push(performed.map_err(|error| DraftDropReason::Job(at, error))?);
             }
-            *in_progress = note_if_large(steps, jobs);
+            *in_progress = report_progress_if_large(steps, jobs);
             // Read the terms before checking the locks. A takeover locks the keys of undecided steps before it publishes its
             // term, so in the other order this round could see the new term but miss those locks.
             let terms = draft
                 .regions()
                 .iter()
                 .map(|region| Some((*region, steps.fences.term(*region)?)));
-            let terms: BTreeMap<Region, Term> =
-                terms.collect::<Option<_>>().ok_or(Dropped::Contended)?;
+            let terms: BTreeMap<Region, Term> = terms
+                .collect::<Option<_>>()
+                .ok_or(DraftDropReason::Contended)?;
             let is_in_place = |job: &Job| {
                 terms
                     .get(&job.home)
@@ -538,24 +549,26 @@ impl Round {
             };
             let all: Vec<KeyId> = jobs.iter().flat_map(|job| &job.keys).copied().collect();
             if !jobs.iter().all(|job| is_in_place(job)) || !guard.extend(&all) {
-                return Err(Dropped::Contended);
+                return Err(DraftDropReason::Contended);
             }
             let is_in_doubt = |job: &Job| {
-                job.task.quorum.strict == Some(true) && steps.locks.was_released(&job.keys)
+                job.task.quorum.strict == Some(true) && steps.locks.was_released_in_doubt(&job.keys)
             };
             if let Some(at) = jobs.iter().position(|job| is_in_doubt(job)) {
-                return Err(Dropped::InDoubt(at));
+                return Err(DraftDropReason::InDoubt(at));
             }
-            steps.publisher.reap_met(draft, &mut noted[0], |region| {
-                steps.lost_copies.decides_expiry(&steps.core, region)
-            })?;
-            Ok(Evaluated {
+            steps
+                .publisher
+                .reap_encountered_keys(draft, &mut noted[0], |region| {
+                    steps.lost_copies.may_delete_expired(&steps.core, region)
+                })?;
+            Ok(RoundEvaluation {
                 answers,
                 terms,
                 heads: draft.working_set().changed_collections().cloned().collect(),
             })
         })?;
-        trace::note(Step::Evaluated);
+        trace::note(TraceEvent::Evaluated);
         // `deltas` and `terms` are both sorted by region, and cover every region of the draft.
         let parts = deltas.into_iter().zip(&evaluated.terms);
         let parts = parts
@@ -567,9 +580,9 @@ impl Round {
     async fn commit(
         self,
         steps: &Arc<StepEngine>,
-        evaluated: Evaluated,
+        evaluated: RoundEvaluation,
         deltas: Vec<(Part, Delta)>,
-        mut noted: Vec<Noted>,
+        mut noted: Vec<PendingEffects>,
     ) {
         let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
         check!(
@@ -590,7 +603,7 @@ impl Round {
         );
         let committed = if deltas.is_empty() {
             let terms = Vec::from_iter(evaluated.terms.iter().map(|(at, term)| (*at, *term)));
-            takeover::confirm(steps, &terms)
+            takeover::confirm_terms(steps, &terms)
                 .await
                 .then_some(None)
                 .ok_or(Failure::Aborted)
@@ -598,7 +611,7 @@ impl Round {
             let (mut replies, mut commands) = (BytesMut::new(), 0);
             let messages = steps
                 .publisher
-                .take_for_step(&mut noted, &mut replies, &|| steps.next_number());
+                .take_for_step(&mut noted, &mut replies, &|| steps.next_id());
             for (job, answer) in self.jobs.iter().zip(&evaluated.answers) {
                 resend::put_reply(&job.task, answer, &mut replies);
                 commands += match answer {
@@ -619,7 +632,7 @@ impl Round {
             Ok(ballot) => {
                 noted
                     .into_iter()
-                    .for_each(|noted| steps.publisher.publish_noted(noted));
+                    .for_each(|noted| steps.publisher.publish_effects(noted));
                 return self.reply(steps, evaluated, &parts, ballot).await;
             }
             Err(failure) => failure,
@@ -629,11 +642,11 @@ impl Round {
             .for_each(|noted| steps.evaluator.discard(noted));
         for job in self.jobs {
             match (&failure, job.task.spec.in_step()) {
-                (Failure::Aborted, _) | (_, Handler::Read(_)) => job.displace(),
+                (Failure::Aborted, _) | (_, Handler::Read(_)) => job.return_for_rerouting(),
                 (Failure::Fault(fault), _) => {
                     job.end(Started::Done(CommandError::from(fault.clone()).into()))
                 }
-                (Failure::Unknown(why), _) => job.end(Started::Done(ballot::unknown(why))),
+                (Failure::Unknown(why), _) => job.end(Started::Done(ballot::unknown_outcome(why))),
             }
         }
     }
@@ -650,7 +663,7 @@ impl Round {
     async fn reply(
         self,
         steps: &Arc<StepEngine>,
-        evaluated: Evaluated,
+        evaluated: RoundEvaluation,
         parts: &[Part],
         ballot: Option<Ballot>,
     ) {
@@ -658,7 +671,7 @@ impl Round {
         drop(guard);
         metrics::LOCAL_STEPS.add(jobs.len() as u64);
         let copies = match ballot {
-            Some(ballot) => ballot.reach(jobs[0].task.quorum).await,
+            Some(ballot) => ballot.await_quorum(jobs[0].task.quorum).await,
             None => Ok([steps.core.view.load().me].into_iter().collect()),
         };
         let partitions = steps.replica.partitions();
@@ -691,12 +704,15 @@ impl Round {
                 Ok(nodes) if job.task.quorum.report => {
                     let owners = steps.core.view.load().ring.owner_count(job.home);
                     let need = steps.core.quorums.write(&job.task, owners);
-                    steps
-                        .core
-                        .reported(finished, job.home, need.replicas, nodes.iter().copied())
+                    steps.core.with_quorum_report(
+                        finished,
+                        job.home,
+                        need.replicas,
+                        nodes.iter().copied(),
+                    )
                 }
                 Ok(_) => finished,
-                Err(why) => ballot::unknown(why),
+                Err(why) => ballot::unknown_outcome(why),
             };
             let mut started = Started::Done(finished);
             if steps.waiters.any() {
@@ -710,7 +726,7 @@ impl Round {
                 };
                 let heads = evaluated.heads.iter().filter(is_own).cloned().collect();
                 let (fed, is_blocking) = (
-                    FedKeys::Heads(job.task.fed_heads(heads)),
+                    ReadyKeys::Heads(job.task.ready_heads(heads)),
                     job.task.spec.waits.is_some(),
                 );
                 started = steps
@@ -724,15 +740,15 @@ impl Round {
 }
 
 fn have_same_owners(view: &ClusterView, regions: impl Iterator<Item = Region>) -> bool {
-    let mut owners = regions.map(|region| view.owner_set(region));
+    let mut owners = regions.map(|region| view.owner_set_key(region));
     let first = owners.next();
     owners.all(|it| Some(it) == first)
 }
 
 /// Reports a job with very many keys as a large operation, so that other nodes extend their timeouts.
-fn note_if_large(steps: &StepEngine, jobs: &[Box<Job>]) -> Option<ProgressGuard> {
+fn report_progress_if_large(steps: &StepEngine, jobs: &[Box<Job>]) -> Option<ProgressGuard> {
     let large = jobs.iter().find(|job| job.keys.len() >= MANY_ARGUMENTS)?;
-    Some(steps.core.begin_large(large.home))
+    Some(steps.core.begin_large_operation(large.home))
 }
 
 /// Adds the keys that a command accessed (`used`) to those that it must lock (`keys`), and clears `used`.

@@ -25,19 +25,19 @@ use crate::commands::core::session::Quorum;
 use crate::model::intent::{DotSource, Part};
 use crate::model::{Delta, RowKey};
 use crate::peer::{Action, StepRequest, StepResponse};
-use crate::replication::shared::trace::{self, Step};
+use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::shared::write_error::WriteError;
 use crate::replication::{CoordinatorCore, Finished};
 
 /// The maximum number of tries after the original deadline. Without it, failing steps could extend each other's deadlines
 /// forever, since each looks like progress to the others.
-const LATE_TRIES: u32 = 8;
+const MAX_LATE_TRIES: u32 = 8;
 
 /// The ids of the steps that this node is running.
 #[derive(Default)]
-pub(super) struct Running(Mutex<BTreeSet<u64>>);
+pub(super) struct RunningSteps(Mutex<BTreeSet<u64>>);
 
-impl Running {
+impl RunningSteps {
     fn begin(&self, step: u64) {
         self.0.lock().insert(step);
     }
@@ -89,14 +89,14 @@ impl LockDeadline {
     pub(crate) fn allows_retry(&mut self, core: &CoordinatorCore) -> bool {
         let now = Instant::now();
         self.late_tries += u32::from(now >= self.first);
-        now < self.at || self.late_tries <= LATE_TRIES && !is_overdue(core, self.at)
+        now < self.at || self.late_tries <= MAX_LATE_TRIES && !is_overdue(core, self.at)
     }
 }
 
 pub(super) type Actions = Vec<(NodeId, Action)>;
 
 /// Why a try at a step across coordinators ended early.
-pub(super) enum Ended {
+pub(super) enum StepTryError {
     /// Another step holds a key.
     Contended,
     /// A participant has failed or lost its term. Nothing was done.
@@ -105,20 +105,20 @@ pub(super) enum Ended {
     With(Box<Finished>),
 }
 
-impl<E: Into<CommandError>> From<E> for Ended {
-    fn from(error: E) -> Ended {
-        Ended::with(error.into().into())
+impl<E: Into<CommandError>> From<E> for StepTryError {
+    fn from(error: E) -> StepTryError {
+        StepTryError::from_result(error.into().into())
     }
 }
 
-impl Ended {
-    pub(crate) fn with(finished: Finished) -> Ended {
-        Ended::With(Box::new(finished))
+impl StepTryError {
+    pub(crate) fn from_result(finished: Finished) -> StepTryError {
+        StepTryError::With(Box::new(finished))
     }
 }
 
 /// A step's deltas, grouped into the intents that its owners must store.
-pub(super) struct Packed {
+pub(super) struct PackedIntents {
     /// The last dot that the step issued in each region.
     pub(crate) dots: Vec<(Region, Dot)>,
     /// The parts that need a majority of owners. They alone decide whether the step commits.
@@ -129,7 +129,7 @@ pub(super) struct Packed {
 
 impl<'a> Runner<'a> {
     pub(crate) fn new(steps: &'a Arc<StepEngine>, quorum: Quorum) -> Runner<'a> {
-        let number = steps.next_number();
+        let number = steps.next_id();
         steps.running.begin(number);
         Runner {
             steps,
@@ -145,13 +145,13 @@ impl<'a> Runner<'a> {
     pub(crate) fn enlist(&mut self, node: NodeId) -> bool {
         let is_new = self.participants.insert(node);
         if is_new {
-            trace::note(Step::Participant(node));
+            trace::note(TraceEvent::Participant(node));
         }
         is_new
     }
 
     /// Sends actions to participants concurrently, and records the rows that they return.
-    pub(crate) async fn act(&mut self, actions: Actions) -> Result<(), Ended> {
+    pub(crate) async fn send_actions(&mut self, actions: Actions) -> Result<(), StepTryError> {
         let reserves = matches!(actions.first(), Some((_, Action::Reserve { .. })));
         let requests: Vec<_> = actions
             .into_iter()
@@ -160,7 +160,7 @@ impl<'a> Runner<'a> {
         join_all(requests)
             .await
             .into_iter()
-            .try_for_each(|response| self.take_in(response, reserves))
+            .try_for_each(|response| self.record_response(response, reserves))
     }
 
     /// Sends each participant its lock request, and waits for the response before asking the next participant.
@@ -168,44 +168,44 @@ impl<'a> Runner<'a> {
         &mut self,
         actions: Actions,
         deadline: &mut LockDeadline,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), StepTryError> {
         for (node, action) in actions {
             let response = loop {
                 let until = deadline.is_fixed.then_some(deadline.at);
                 match self.ask(node, action.clone(), until).await {
                     StepResponse::Queued
-                        if !deadline.is_fixed && deadline.late_tries <= LATE_TRIES =>
+                        if !deadline.is_fixed && deadline.late_tries <= MAX_LATE_TRIES =>
                     {
                         deadline.at = deadline
                             .at
                             .max(Instant::now() + STEP.of(self.steps.core.timeout));
                     }
                     StepResponse::Queued if is_overdue(&self.steps.core, deadline.at) => {
-                        return Err(Ended::Contended);
+                        return Err(StepTryError::Contended);
                     }
                     StepResponse::Queued => {}
                     response => break response,
                 }
             };
-            self.take_in(response, false)?;
+            self.record_response(response, false)?;
         }
         Ok(())
     }
 
     /// Ends a read-only step. Fails unless every participant confirms that its locks were held throughout.
-    pub(crate) async fn confirm(&mut self) -> Result<(), Ended> {
+    pub(crate) async fn confirm_locks_held(&mut self) -> Result<(), StepTryError> {
         let participants = std::mem::take(&mut self.participants).into_iter();
-        self.act(participants.map(|node| (node, Action::Confirm)).collect())
+        self.send_actions(participants.map(|node| (node, Action::Confirm)).collect())
             .await
     }
 
     /// Asks each region's coordinator to reserve `counts` dots. Returns false if the reserved dots differ from those with which
     /// the draft numbered its writes.
-    pub(crate) async fn reserve(
+    pub(crate) async fn reserve_dots(
         &mut self,
         counts: &BTreeMap<Region, u64>,
         grows: impl Fn(&Region) -> bool,
-    ) -> Result<bool, Ended> {
+    ) -> Result<bool, StepTryError> {
         let starts =
             |rows: &RemoteRows| Vec::from_iter(rows.regions.values().map(|(_, dots)| dots.last));
         let action = |node: &NodeId| {
@@ -220,7 +220,7 @@ impl<'a> Runner<'a> {
             starts(&self.rows),
             self.participants.iter().map(action).collect(),
         );
-        self.act(actions).await?;
+        self.send_actions(actions).await?;
         Ok(before == starts(&self.rows))
     }
 
@@ -230,7 +230,7 @@ impl<'a> Runner<'a> {
         &self,
         deltas: Vec<(Part, Delta)>,
         replies: Option<(Region, Bytes)>,
-    ) -> Result<Packed, Ended> {
+    ) -> Result<PackedIntents, StepTryError> {
         let dots = deltas
             .iter()
             .map(|(part, _)| (part.region, part.dot))
@@ -240,7 +240,10 @@ impl<'a> Runner<'a> {
         let fenced: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
         let mut by_node = BTreeMap::<NodeId, Vec<(Part, Delta)>>::new();
         for (part, delta) in deltas {
-            let node = self.coordinators.get(&part.region).ok_or(Ended::Aborted)?;
+            let node = self
+                .coordinators
+                .get(&part.region)
+                .ok_or(StepTryError::Aborted)?;
             by_node.entry(*node).or_default().push((part, delta));
         }
         let mut prepares = Vec::new();
@@ -249,12 +252,12 @@ impl<'a> Runner<'a> {
                 .iter()
                 .find(|(home, _)| self.coordinators.get(home) == Some(&node));
             let own = own.map(|(_, replies)| replies.clone()).unwrap_or_default();
-            let intents = ballot::pack(self.steps, deltas, &fenced, &own)?;
+            let intents = ballot::pack_intents(self.steps, deltas, &fenced, &own)?;
             let intents = intents.into_iter().map(|(intent, _)| intent).collect();
             prepares.push((node, Action::Prepare { intents }));
         }
         let sloppy = SloppyParts::of(self.steps, sloppy, &fenced)?;
-        Ok(Packed {
+        Ok(PackedIntents {
             dots,
             fenced,
             prepares,
@@ -263,7 +266,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Sends the intents to the participants. The step has committed once this succeeds.
-    pub(crate) async fn prepare(&mut self, packed: &mut Packed) -> Result<(), Ended> {
+    pub(crate) async fn prepare(&mut self, packed: &mut PackedIntents) -> Result<(), StepTryError> {
         let steps = self.steps;
         if let Some(sloppy) = &mut packed.sloppy
             && let Err(why) = Box::pin(sloppy.store(steps, self.quorum)).await
@@ -272,21 +275,28 @@ impl<'a> Runner<'a> {
             // a node that did store the intent may still apply it. Otherwise the step is aborted, because its other parts were
             // never sent.
             return Err(if packed.fenced.is_empty() {
-                Ended::with(ballot::unknown(&why))
+                StepTryError::from_result(ballot::unknown_outcome(&why))
             } else {
-                Ended::Aborted
+                StepTryError::Aborted
             });
         }
-        if let Err(ended) = self.act(std::mem::take(&mut packed.prepares)).await {
-            self.leave();
+        if let Err(ended) = self
+            .send_actions(std::mem::take(&mut packed.prepares))
+            .await
+        {
+            self.release_participants();
             let deadline = Instant::now() + OUTCOME.of(steps.core.timeout);
             match Box::pin(verdict::await_outcome(steps, &packed.fenced, deadline)).await {
                 Some(true) => {}
                 Some(false) => return Err(ended),
-                None => return Err(Ended::with(ballot::unknown(&WriteError::NoMajority))),
+                None => {
+                    return Err(StepTryError::from_result(ballot::unknown_outcome(
+                        &WriteError::NoMajority,
+                    )));
+                }
             }
         }
-        trace::note(Step::Prepared(packed.dots.len()));
+        trace::note(TraceEvent::Prepared(packed.dots.len()));
         Ok(())
     }
 
@@ -294,10 +304,10 @@ impl<'a> Runner<'a> {
     /// quorum may not have been reached.
     pub(crate) async fn commit(
         &mut self,
-        packed: &Packed,
+        packed: &PackedIntents,
         fed: &[Bytes],
         blocking: bool,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), StepTryError> {
         let (steps, quorum, mut is_delivered) = (self.steps, self.quorum, true);
         if let Some(sloppy) = &packed.sloppy {
             let participant = |region| self.coordinators.get(&region).copied();
@@ -318,7 +328,9 @@ impl<'a> Runner<'a> {
                 },
             )
         };
-        let applied = self.act(participants.iter().map(action).collect()).await;
+        let applied = self
+            .send_actions(participants.iter().map(action).collect())
+            .await;
         let needs_more = |part: &Part| {
             let owners = steps.core.view.load().ring.owner_count(part.region);
             let need = steps
@@ -328,7 +340,7 @@ impl<'a> Runner<'a> {
             need.exceeds_majority(owners)
         };
         match &applied {
-            Err(Ended::With(finished))
+            Err(StepTryError::With(finished))
                 if matches!(finished.outcome, CommandOutcome::Unknown(_)) =>
             {
                 applied
@@ -337,7 +349,9 @@ impl<'a> Runner<'a> {
                 || (applied.is_err() || participants.is_empty())
                     && packed.fenced.iter().any(needs_more) =>
             {
-                Err(Ended::with(ballot::unknown(&WriteError::Unconfirmed)))
+                Err(StepTryError::from_result(ballot::unknown_outcome(
+                    &WriteError::Unconfirmed,
+                )))
             }
             _ => Ok(()),
         }
@@ -359,7 +373,11 @@ impl<'a> Runner<'a> {
 
     /// Stores the rows and region states from a participant's response. The draft numbers its writes from each region's last
     /// issued dot; once known, that dot is updated only if the request reserved dots (`reserves`).
-    fn take_in(&mut self, response: StepResponse, reserves: bool) -> Result<(), Ended> {
+    fn record_response(
+        &mut self,
+        response: StepResponse,
+        reserves: bool,
+    ) -> Result<(), StepTryError> {
         match response {
             StepResponse::Done => Ok(()),
             StepResponse::Read { regions, found } => {
@@ -373,12 +391,12 @@ impl<'a> Runner<'a> {
                 found.into_iter().for_each(|found| self.rows.add(found));
                 Ok(())
             }
-            StepResponse::Contended => Err(Ended::Contended),
-            StepResponse::Failed { outcome, reply } => Err(Ended::with(Finished {
+            StepResponse::Contended => Err(StepTryError::Contended),
+            StepResponse::Failed { outcome, reply } => Err(StepTryError::from_result(Finished {
                 outcome,
                 ..Finished::reply(reply)
             })),
-            _ => Err(Ended::Aborted),
+            _ => Err(StepTryError::Aborted),
         }
     }
 
@@ -390,7 +408,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    fn leave(&mut self) {
+    fn release_participants(&mut self) {
         self.steps.running.end(self.number);
         for node in std::mem::take(&mut self.participants) {
             drop(call(self.steps, node, self.request(Action::Leave)));
@@ -400,6 +418,6 @@ impl<'a> Runner<'a> {
 
 impl Drop for Runner<'_> {
     fn drop(&mut self) {
-        self.leave();
+        self.release_participants();
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::sweep_error::SweepError;
 use super::{StepEngine, takeover};
@@ -17,24 +17,18 @@ use crate::base::glob;
 use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
 use crate::base::timeouts::replication::{SCAN_PAGE, STEP};
-use crate::causality::Dot;
 use crate::cluster::{ClusterView, SCANS_OF_REGIONS};
-use crate::commands::core::errors::{CommandError, DB_OUT_OF_RANGE};
-use crate::commands::core::session::ClientMode;
-use crate::commands::core::spec::{ClusterCall, Flags};
 use crate::env::blocking;
 use crate::memory::HEADROOM;
 use crate::model::key_list::KeyPage;
-use crate::model::{Fault, RowKey};
 use crate::peer::{CommandRequest, Request, Response};
-use crate::replica::Tally;
-use crate::replication::shared::write_error::WriteError;
-use crate::replication::{ConnectionWrites, CoordinatorCore, Finished, Started, Task};
+use crate::replica::KeyCounts;
+use crate::replication::CoordinatorCore;
 use crate::resp::Reply;
-use crate::ring::{MemberRole, Slot, Token};
+use crate::ring::{Slot, Token};
 
 /// The maximum number of keys requested per page.
-const PAGE: u32 = 10_000;
+const MAX_PAGE_KEYS: u32 = 10_000;
 
 /// Regions of one database in ascending order, each with the node at which it is read.
 pub(super) type Sources = [(Region, NodeId)];
@@ -49,7 +43,7 @@ pub enum ScanScope {
 }
 
 /// Returns whether `scope` includes a partition. All slots of a partition belong to one node, so the first slot decides.
-pub(crate) fn is_asked(scope: ScanScope, view: &ClusterView, partition: Partition) -> bool {
+pub(crate) fn is_in_scope(scope: ScanScope, view: &ClusterView, partition: Partition) -> bool {
     let first = view.ring.partitions().slots(partition).start;
     scope == ScanScope::Everywhere || view.slots.node_of(first) == Some(view.me)
 }
@@ -92,12 +86,12 @@ impl KeyScanner<'_> {
         let are_short = self.core.view.load().has_short_cursors();
         let (mut from, mut left, mut found) = (
             Some(Token::ORDER.position_of(cursor, are_short)),
-            count.clamp(1, u64::from(PAGE)) as u32,
+            count.clamp(1, u64::from(MAX_PAGE_KEYS)) as u32,
             Vec::new(),
         );
         while let Some(token) = from.filter(|_| left > 0) {
             let (keys, next) = self.page(scope, db, token, (left, of)).await?;
-            let (keys, next) = first_of((&keys, next), left as usize);
+            let (keys, next) = truncate_page((&keys, next), left as usize);
             left = left.saturating_sub(keys.len() as u32);
             found.extend(keys.into_iter().map(|(_, key)| key));
             from = next;
@@ -120,7 +114,7 @@ impl KeyScanner<'_> {
         let mut from = Some(0);
         let (mut found, mut growth) = (Vec::new(), HEADROOM.growth());
         while let Some(token) = from {
-            let (keys, next) = self.page(scope, db, token, (PAGE, None)).await?;
+            let (keys, next) = self.page(scope, db, token, (MAX_PAGE_KEYS, None)).await?;
             for (_, key) in keys {
                 if all || glob::matches(pattern, &key) {
                     let key = Reply::bulk(key);
@@ -136,7 +130,7 @@ impl KeyScanner<'_> {
     }
 
     /// Retries `ask` while a coordinator is unresponsive and enough owners remain to replace it.
-    async fn across_failovers<T, F: Future<Output = Result<T, SweepError>>>(
+    async fn retry_across_failovers<T, F: Future<Output = Result<T, SweepError>>>(
         self,
         db: Db,
         ask: impl Fn() -> F,
@@ -157,7 +151,7 @@ impl KeyScanner<'_> {
                     if error.may_be_failover() && Instant::now() < deadline && may_recover() => {}
                 answer => return answer,
             }
-            self.steps.terms.step_back(4).await;
+            self.steps.terms.back_off(4).await;
         }
     }
 
@@ -173,7 +167,7 @@ impl KeyScanner<'_> {
             self.page_from(&self.sources(scope, db)?, token, wanted)
                 .await
         };
-        self.across_failovers(db, once).await
+        self.retry_across_failovers(db, once).await
     }
 
     /// Fetches about `count` live keys from each node, optionally of one type, starting at the token `from`.
@@ -193,9 +187,9 @@ impl KeyScanner<'_> {
         let Some(&(first, node)) = sources.first() else {
             return Ok(KeyPage::default());
         };
-        let mut width = if !self.core.view.load().all_can(SCANS_OF_REGIONS) {
+        let mut width = if !self.core.view.load().all_support(SCANS_OF_REGIONS) {
             1
-        } else if from > self.start_of(first) {
+        } else if from > self.first_token_of(first) {
             // The last page ended within a region, which may well fill this page too.
             sources.iter().take_while(|it| it.1 == node).count()
         } else {
@@ -208,7 +202,7 @@ impl KeyScanner<'_> {
                 .ring
                 .owners_of(first)
                 .iter()
-                .filter(|it| **it != node && view.counts(**it));
+                .filter(|it| **it != node && view.counts_in_quorum(**it));
             for node in Vec::from_iter([node].into_iter().chain(others.copied())) {
                 if page.is_err() {
                     (page, width) = (
@@ -221,7 +215,7 @@ impl KeyScanner<'_> {
         let (keys, next) = page?;
         Ok((
             keys,
-            next.or_else(|| Some(self.start_of(sources.get(width)?.0))),
+            next.or_else(|| Some(self.first_token_of(sources.get(width)?.0))),
         ))
     }
 
@@ -243,7 +237,7 @@ impl KeyScanner<'_> {
         Ok((keys, next))
     }
 
-    fn start_of(self, region: Region) -> u64 {
+    fn first_token_of(self, region: Region) -> u64 {
         let tokens = self.core.replica.partitions().tokens(region.partition);
         tokens.map_or(0, |it| it.start().raw())
     }
@@ -262,7 +256,7 @@ impl KeyScanner<'_> {
         let request = match regions[..] {
             [region] => CommandRequest::Scan {
                 region,
-                from: from.max(self.start_of(region)),
+                from: from.max(self.first_token_of(region)),
                 count,
                 of,
             },
@@ -275,7 +269,7 @@ impl KeyScanner<'_> {
         };
         let call = self.core.env.call(node, &Request::Command(request));
         let limit = SCAN_PAGE.of(self.core.timeout);
-        match self.core.within(None, limit, call).await {
+        match self.core.with_extendable_timeout(None, limit, call).await {
             Ok(Ok(Response::Keys { keys, next })) => Ok((keys, next)),
             Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
             _ => Err(SweepError::ScanUnanswered(node)),
@@ -292,7 +286,7 @@ impl KeyScanner<'_> {
     ) -> Result<KeyPage, SweepError> {
         let (replica, mut expected) = (self.core.replica.clone(), 0);
         let fills_page = |region: &Region| {
-            expected += replica.tally(*region).keys;
+            expected += replica.key_counts(*region).keys;
             expected >= count.into()
         };
         let (regions, rest) = regions.split_at(
@@ -301,23 +295,23 @@ impl KeyScanner<'_> {
                 .position(fills_page)
                 .map_or(regions.len(), |last| last + 1),
         );
-        let end = rest.first().map(|region| self.start_of(*region));
+        let end = rest.first().map(|region| self.first_token_of(*region));
         let _pinned = self.steps.syncs.pin(regions);
         // Request leases, so that later pages need not confirm the term with peers.
         for region in regions {
             self.steps
                 .leases
-                .cover_read(&self.core.view.load(), *region, 2);
+                .allow_local_read(&self.core.view.load(), *region, 2);
         }
-        if !takeover::await_settled(self.steps, regions).await {
+        if !takeover::await_earlier_steps_applied(self.steps, regions).await {
             return Err(SweepError::Unsettled);
         }
         self.steps.syncs.catch_up_to_read(regions).await?;
         let filled = regions
             .iter()
-            .filter(|region| replica.tally(**region).keys > 0);
+            .filter(|region| replica.key_counts(**region).keys > 0);
         let starts =
-            Vec::from_iter(filled.map(|region| (*region, from.max(self.start_of(*region)))));
+            Vec::from_iter(filled.map(|region| (*region, from.max(self.first_token_of(*region)))));
         if starts.is_empty() {
             return Ok((Vec::new(), end));
         }
@@ -360,7 +354,7 @@ impl KeyScanner<'_> {
                     ScanScope::Everywhere,
                     db,
                     token,
-                    (found.len().clamp(64, PAGE as usize) as u32, None),
+                    (found.len().clamp(64, MAX_PAGE_KEYS as usize) as u32, None),
                 )
                 .await?;
             found.extend(
@@ -375,12 +369,14 @@ impl KeyScanner<'_> {
     }
 
     pub(crate) async fn random_key(self, scope: ScanScope, db: Db) -> Result<Reply, SweepError> {
-        const TRIES: u64 = 64;
+        const MAX_RANDOM_KEY_TRIES: u64 = 64;
         let start = self.core.env.random() & Token::MAX.raw();
         let mut from = start;
         let mut wrapped = false;
         loop {
-            let (keys, next) = self.page(scope, db, from, (TRIES as u32, None)).await?;
+            let (keys, next) = self
+                .page(scope, db, from, (MAX_RANDOM_KEY_TRIES as u32, None))
+                .await?;
             if !keys.is_empty() {
                 let at = (self.core.env.random() % keys.len() as u64) as usize;
                 return Ok(Reply::bulk_or_nil(
@@ -397,18 +393,18 @@ impl KeyScanner<'_> {
     }
 
     /// Returns a database's key statistics, summed over all partitions.
-    pub(crate) async fn db_tally(self, db: Db) -> Result<Tally, SweepError> {
+    pub(crate) async fn db_tally(self, db: Db) -> Result<KeyCounts, SweepError> {
         self.tally_of(ScanScope::Everywhere, db).await
     }
 
     pub(crate) async fn count(self, scope: ScanScope, db: Db) -> Result<u64, SweepError> {
         let tally = self
-            .across_failovers(db, || self.tally_of(scope, db))
+            .retry_across_failovers(db, || self.tally_of(scope, db))
             .await?;
         Ok(tally.keys)
     }
 
-    async fn tally_of(self, scope: ScanScope, db: Db) -> Result<Tally, SweepError> {
+    async fn tally_of(self, scope: ScanScope, db: Db) -> Result<KeyCounts, SweepError> {
         let _epoch = self.core.view.load().epoch.clone();
         self.tally_at(&self.sources(scope, db)?).await
     }
@@ -417,8 +413,8 @@ impl KeyScanner<'_> {
     pub(in crate::replication) async fn tally_at(
         self,
         sources: &Sources,
-    ) -> Result<Tally, SweepError> {
-        let mut sum = Tally::default();
+    ) -> Result<KeyCounts, SweepError> {
+        let mut sum = KeyCounts::default();
         let asked = by_node(sources)
             .into_iter()
             .map(|(node, regions)| async move {
@@ -429,7 +425,11 @@ impl KeyScanner<'_> {
                     .core
                     .env
                     .call(node, &Request::Command(CommandRequest::Tally(regions)));
-                match self.core.within(None, self.core.timeout, call).await {
+                match self
+                    .core
+                    .with_extendable_timeout(None, self.core.timeout, call)
+                    .await
+                {
                     Ok(Ok(Response::Tally(tally))) => Some(tally),
                     _ => None,
                 }
@@ -441,18 +441,18 @@ impl KeyScanner<'_> {
     }
 
     /// Returns the local key statistics, summed over `regions`.
-    pub(crate) async fn tally_here(self, regions: &[Region]) -> Result<Tally, SweepError> {
-        self.core.replica.intake().check_sound()?;
+    pub(crate) async fn tally_here(self, regions: &[Region]) -> Result<KeyCounts, SweepError> {
+        self.core.replica.intake().check_operational()?;
         let _pinned = self.steps.syncs.pin(regions);
-        if !takeover::await_settled(self.steps, regions).await {
+        if !takeover::await_earlier_steps_applied(self.steps, regions).await {
             return Err(SweepError::Unsettled);
         }
         self.steps.syncs.catch_up_to_read(regions).await?;
         let known = regions
             .iter()
-            .filter(|region| self.core.replica.knows(**region));
-        Ok(known.fold(Tally::default(), |mut sum, region| {
-            sum.add(&self.core.replica.tally(*region));
+            .filter(|region| self.core.replica.is_valid_region(**region));
+        Ok(known.fold(KeyCounts::default(), |mut sum, region| {
+            sum.add(&self.core.replica.key_counts(*region));
             sum
         }))
     }
@@ -466,11 +466,11 @@ impl KeyScanner<'_> {
         let view = self.core.view.load();
         let source = |partition| {
             let node = view.coordinator(partition).ok_or(SweepError::NoReplica)?;
-            Ok((Region { db, partition }, view.way_to(node)))
+            Ok((Region { db, partition }, view.next_hop(node)))
         };
         let partitions = view.ring.partitions().iter();
         partitions
-            .filter(|at| is_asked(scope, &view, *at))
+            .filter(|at| is_in_scope(scope, &view, *at))
             .map(source)
             .collect()
     }
@@ -485,7 +485,7 @@ pub(in crate::replication) fn by_node(sources: &Sources) -> BTreeMap<NodeId, Vec
 }
 
 /// Shortens a page to about `count` keys. It ends only where a cursor can.
-pub(super) fn first_of((keys, next): (&[(u64, Bytes)], Option<u64>), count: usize) -> KeyPage {
+pub(super) fn truncate_page((keys, next): (&[(u64, Bytes)], Option<u64>), count: usize) -> KeyPage {
     let may_end = |at: &usize| Token::ORDER.may_split(keys[at - 1].0, keys[*at].0);
     match (count.max(1)..keys.len()).find(may_end) {
         Some(end) => (keys[..end].to_vec(), Some(keys[end].0)),

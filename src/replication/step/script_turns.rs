@@ -15,28 +15,28 @@ use crate::replication::shared::script_call;
 use crate::replication::{CoordinatorCore, Task};
 
 /// The most scripts that run at once without being known as quick.
-const SLOW_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_SLOW_SCRIPTS: usize = 4;
 /// The number of scripts that are remembered as quick.
-const REMEMBERED: usize = 1_024;
+const MAX_QUICK_SCRIPTS: usize = 1_024;
 
-pub(super) struct ScriptTurns {
+pub(super) struct SlowScriptLimiter {
     /// Hashes of the scripts whose last run on this node was quick. If a script that never ends shared a round, the other
     /// commands would hang instead of getting a `BUSY` error.
     quick: Vec<AtomicU64>,
     turns: Semaphore,
 }
 
-impl Default for ScriptTurns {
-    fn default() -> ScriptTurns {
-        ScriptTurns {
-            quick: (0..REMEMBERED).map(|_| AtomicU64::new(0)).collect(),
-            turns: Semaphore::new(SLOW_AT_ONCE),
+impl Default for SlowScriptLimiter {
+    fn default() -> SlowScriptLimiter {
+        SlowScriptLimiter {
+            quick: (0..MAX_QUICK_SCRIPTS).map(|_| AtomicU64::new(0)).collect(),
+            turns: Semaphore::new(MAX_CONCURRENT_SLOW_SCRIPTS),
         }
     }
 }
 
-impl ScriptTurns {
-    fn place_of(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
+impl SlowScriptLimiter {
+    fn entry_and_hash(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
         let hash = task
             .is_script()
             .then(|| xxh3_64(&script_call::name_of(&task.call())))?;
@@ -44,14 +44,14 @@ impl ScriptTurns {
     }
 
     /// Returns whether a task may share a round: it is no script, or a quick one.
-    pub(super) fn may_share(&self, task: &Task) -> bool {
-        self.place_of(task)
+    pub(super) fn may_share_round(&self, task: &Task) -> bool {
+        self.entry_and_hash(task)
             .is_none_or(|(place, hash)| place.load(Ordering::Relaxed) == hash)
     }
 
     /// Records that a task ran to its end, and how long that `took`.
-    pub(super) fn note(&self, task: &Task, took: Duration) {
-        if let Some((place, hash)) = self.place_of(task) {
+    pub(super) fn record_duration(&self, task: &Task, took: Duration) {
+        if let Some((place, hash)) = self.entry_and_hash(task) {
             let is_quick = took <= SHARED_SCRIPT;
             place.store(if is_quick { hash } else { 0 }, Ordering::Relaxed);
         }
@@ -59,7 +59,7 @@ impl ScriptTurns {
 
     /// Waits until another slow script may run. Reports progress in `home` meanwhile, so that the node that forwarded the script
     /// keeps waiting, and does not ask for a new term.
-    pub(super) async fn wait(
+    pub(super) async fn acquire_permit(
         &self,
         core: &CoordinatorCore,
         home: Region,

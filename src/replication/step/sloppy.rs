@@ -23,7 +23,7 @@ use crate::metrics;
 use crate::model::intent::{Intent, Part};
 use crate::model::{Delta, Fault};
 use crate::peer::{StepRequest, StepResponse};
-use crate::replication::read::vetted::Vetted;
+use crate::replication::read::vetted::CheckedVersions;
 use crate::replication::shared::quorum::{Nodes, check_quorum};
 use crate::replication::shared::write_error::WriteError;
 
@@ -49,7 +49,7 @@ impl SloppyParts {
         let Some((&id, further)) = parts.split_first() else {
             return Ok(None);
         };
-        let pieces = steps.replica.pages().pieces_of(&mut deltas)?;
+        let pieces = steps.replica.pages().encode_intent_payload(&mut deltas)?;
         let intent = Intent {
             id,
             further: further.to_vec(),
@@ -156,11 +156,11 @@ pub(crate) fn is_delivering(steps: &StepEngine) -> bool {
 /// Stops an undecided step from locking its keys here, if its outcome cannot be learned before owners return and its databases
 /// are sloppy. Should it prove committed, it is merged with the later writes like any concurrent one.
 pub(crate) fn release_if_stuck(steps: &StepEngine, intent: &Intent) {
-    let (view, step) = (steps.core.view.load(), intent.step());
+    let (view, step) = (steps.core.view.load(), intent.fenced_step_parts());
     let is_sloppy = |part: &Part| {
         !steps.core.quorums.is_strict(part.region.db) && view.has_stand_ins(part.region)
     };
-    if steps.awaits(intent)
+    if steps.awaits_outcome_of(intent)
         && step.iter().all(is_sloppy)
         && step.iter().any(|part| !view.reaches_majority(part.region))
         && !steps.core.is_view_fresh()
@@ -169,13 +169,13 @@ pub(crate) fn release_if_stuck(steps: &StepEngine, intent: &Intent) {
         let evaluator = steps.replica.evaluator();
         intent
             .parts()
-            .for_each(|it| evaluator.close_shares(it.region));
-        steps.locks.release_doubt(&intent.id);
+            .for_each(|it| evaluator.start_new_counter_shares(it.region));
+        steps.locks.release_in_doubt_early(&intent.id);
     }
 }
 
 /// Delivers a committed intent that the node running its step failed to deliver. Returns whether it may be removed.
-pub(crate) async fn finish(steps: &Arc<StepEngine>, intent: &Intent) -> bool {
+pub(crate) async fn finish_delivery(steps: &Arc<StepEngine>, intent: &Intent) -> bool {
     let mut parts = SloppyParts::new(steps, intent.clone());
     let receiver = |region: Region| steps.core.view.load().coordinator(region.partition);
     parts.store(steps, Quorum::PLAIN).await.is_ok()
@@ -199,7 +199,7 @@ pub(super) async fn receive(
     }
     acceptor::apply(steps, &deltas, None).await?;
     // The intent is removed once all its parts are delivered, so from then on this copy must survive a power cut.
-    if !calls::synced(steps, steps.replica.committer().last()).await {
+    if !calls::await_disk_sync(steps, steps.replica.committer().last()).await {
         return Err(WriteError::Unconfirmed);
     }
     let mut copies = Vec::new();
@@ -223,20 +223,20 @@ pub(super) async fn merge_sloppy(
     (region, heads): (Region, &[Bytes]),
     quorum: Quorum,
     writes: bool,
-) -> Result<Vetted, WriteError> {
+) -> Result<CheckedVersions, WriteError> {
     let (view, quorums) = (steps.core.view.load_full(), &steps.core.quorums);
     let owners = view.ring.owner_count(region);
     let (_, mut asking) =
         steps
             .reader
-            .to_read(&view, region, quorums.read_with(region.db, quorum, owners));
+            .plan_read(&view, region, quorums.read_with(region.db, quorum, owners));
     if writes {
         let need = quorums.write_with(region.db, quorum, owners);
         check_quorum(&view, region, need)
             .inspect_err(|_| metrics::WRITE_QUORUM_FAILURES.increment())?;
         let others = steps
             .terms
-            .others_to_read(region, quorums.write_of(region.db).into());
+            .others_to_read(region, quorums.configured_w(region.db).into());
         asking.others = others.min(asking.candidates.len());
     }
     let (responders, vetted) = steps

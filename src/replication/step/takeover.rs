@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::calls::{self, ask};
-use super::verdict::OutOfReach;
+use super::verdict::StuckRegions;
 use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::{check, enforce};
@@ -33,10 +33,10 @@ use crate::replica::Intake;
 use crate::replication::CoordinatorCore;
 use crate::replication::shared::quorum::Nodes;
 use crate::replication::shared::throttle::Work;
-use crate::replication::shared::trace::{self, Step};
+use crate::replication::shared::trace::{self, TraceEvent};
 
 /// The number of regions pulled from one peer concurrently.
-const SIDE_BY_SIDE: usize = 16;
+const MAX_CONCURRENT_PULLS: usize = 16;
 
 /// Tracks the regions that this node has taken over as coordinator, that is, those for which a majority of the owners have stored
 /// its fence.
@@ -53,7 +53,7 @@ pub(super) struct Fences {
 
 /// Why this node could not take over a region as its coordinator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::replication) enum Unfenced {
+pub(in crate::replication) enum TakeoverError {
     /// Another node coordinates the region.
     Moved,
     /// Too few owners are reachable, or this node cannot act as an owner.
@@ -80,26 +80,26 @@ impl Fences {
     #[inline]
     pub(crate) fn term(&self, region: Region) -> Option<Term> {
         let term = Term {
-            number: self.place(region)?.load(Ordering::SeqCst),
+            number: self.term_entry(region)?.load(Ordering::SeqCst),
             node: self.me,
         };
         let replica = &self.core.replica;
         (term.number > 0
             && replica.terms().latest(region.partition) == term
-            && !replica.identity().is_doubted()
-            && replica.intake().check_sound().is_ok())
+            && !replica.identity().is_actor_suspended()
+            && replica.intake().check_operational().is_ok())
         .then_some(term)
     }
 
     /// Stops running steps in `region` under this term. The next step needs a new term and fence.
     pub(crate) fn resign(&self, region: Region, term: Term) {
-        if let Some(place) = self.place(region).filter(|_| term.node == self.me) {
+        if let Some(place) = self.term_entry(region).filter(|_| term.node == self.me) {
             let _ = place.compare_exchange(term.number, 0, Ordering::SeqCst, Ordering::SeqCst);
         }
     }
 
-    pub(crate) fn follow(&self, old: &ClusterView, new: &ClusterView) {
-        let may_serve = !new.is_sole_everywhere() && new.counts(self.me);
+    pub(crate) fn on_view_change(&self, old: &ClusterView, new: &ClusterView) {
+        let may_serve = !new.is_sole_everywhere() && new.counts_in_quorum(self.me);
         for partition in new.ring.partitions().iter() {
             let has_moved = old.coordinator(partition) == Some(self.me)
                 && new.coordinator(partition) != Some(self.me);
@@ -109,7 +109,7 @@ impl Fences {
             {
                 let region = Region { db, partition };
                 if let Some(place) = self
-                    .place(region)
+                    .term_entry(region)
                     .filter(|place| place.load(Ordering::SeqCst) > 0)
                     && (!may_serve
                         || has_moved
@@ -122,11 +122,11 @@ impl Fences {
         }
     }
 
-    pub(super) async fn until_intents_found(&self) {
+    pub(super) async fn await_unresolved_intents(&self) {
         self.found_intents.notified().await;
     }
 
-    fn place(&self, region: Region) -> Option<&AtomicU64> {
+    fn term_entry(&self, region: Region) -> Option<&AtomicU64> {
         let partitions = usize::from(self.core.replica.partitions().count());
         // The internal database comes first.
         let db = if region.db == Db::OWN {
@@ -141,11 +141,11 @@ impl Fences {
 
 /// Returns whether this node could take a region over now.
 fn is_possible(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
-    (region.db != Db::OWN || view.all_can(INTERNAL_STEPS))
+    (region.db != Db::OWN || view.all_support(INTERNAL_STEPS))
         && view.owns_region(region)
-        && view.counts(view.me)
+        && view.counts_in_quorum(view.me)
         && view.has_majority(region)
-        && steps.replica.intake().takes(Intake::Removals)
+        && steps.replica.intake().accepts(Intake::Removals)
 }
 
 /// Waits until this node has taken over a region as coordinator, retrying until `deadline` while `is_wanted` is true. Fails at
@@ -157,7 +157,7 @@ pub(in crate::replication) async fn await_fence(
     (deadline, insists): (Instant, bool),
     is_invited: bool,
     is_wanted: impl Fn() -> bool,
-) -> Result<Term, Unfenced> {
+) -> Result<Term, TakeoverError> {
     let (fences, mut has_begun) = (&steps.fences, false);
     loop {
         let mut ended = pin!(fences.ended.notified());
@@ -166,23 +166,23 @@ pub(in crate::replication) async fn await_fence(
             let view = steps.core.view.load();
             match fences.term(region) {
                 Some(term) if view.has_majority(region) => return Ok(term),
-                _ if !is_wanted() => return Err(Unfenced::Moved),
-                _ if is_overdue(&steps.core, deadline) => return Err(Unfenced::Late),
+                _ if !is_wanted() => return Err(TakeoverError::Moved),
+                _ if is_overdue(&steps.core, deadline) => return Err(TakeoverError::Late),
                 _ if is_possible(steps, &view, region) => begin(steps, &view, region, is_invited),
                 _ if insists && steps.core.is_view_fresh() => {}
                 // This node does not own the region, and coordinates it only until one of its owners is ready. A majority of the
                 // owners is reachable, so keep waiting instead of failing.
-                _ if view.is_proxy(region) && view.has_majority(region) => {}
+                _ if view.owns_partition_but_not_region(region) && view.has_majority(region) => {}
                 // Other nodes reach the owners. Either this node's links return, or it is replaced as coordinator.
-                _ if view.has_demotions()
+                _ if view.all_support_demotions()
                     && view.owns_region(region)
                     && !view.has_majority(region)
                     && view.reaches_majority(region) => {}
-                _ => return Err(Unfenced::NoMajority),
+                _ => return Err(TakeoverError::NoMajority),
             }
         }
         if !std::mem::replace(&mut has_begun, true) {
-            trace::note(Step::Claims(region.partition));
+            trace::note(TraceEvent::Claims(region.partition));
         }
         let _ = timeout(STEP_POLL, ended).await;
     }
@@ -193,17 +193,21 @@ pub(super) async fn await_own_fence(
     steps: &Arc<StepEngine>,
     region: Region,
     deadline: Instant,
-) -> Result<Term, Unfenced> {
+) -> Result<Term, TakeoverError> {
     let is_own = || steps.core.view.load().coordinator(region.partition) == Some(steps.fences.me);
     await_fence(steps, region, (deadline, false), false, is_own).await
 }
 
 /// Waits until all committed steps of earlier terms are applied, in those regions that this node can fence. Returns false on
 /// timeout.
-pub(crate) async fn await_settled(steps: &Arc<StepEngine>, regions: &[Region]) -> bool {
+pub(crate) async fn await_earlier_steps_applied(
+    steps: &Arc<StepEngine>,
+    regions: &[Region],
+) -> bool {
     let deadline = Instant::now() + STEP.of(steps.core.timeout);
     let locks = &steps.locks;
-    let has_leftovers = |at: &Region| leftovers::are_in(steps, &steps.core.view.load(), *at);
+    let has_leftovers =
+        |at: &Region| leftovers::may_change_region(steps, &steps.core.view.load(), *at);
     let is_blocked = || regions.iter().any(has_leftovers);
     let is_late = || is_overdue(&steps.core, deadline);
     if !locks.wait_while(is_blocked, is_late).await {
@@ -214,13 +218,13 @@ pub(crate) async fn await_settled(steps: &Arc<StepEngine>, regions: &[Region]) -
     }
     regions
         .iter()
-        .for_each(|region| _ = term_or_begin(steps, *region));
+        .for_each(|region| _ = term_or_start_takeover(steps, *region));
     for region in regions {
         let fenced = await_own_fence(steps, *region, deadline).await;
-        let is_blocked = || fenced.is_ok() && locks.has_doubts_in(*region);
+        let is_blocked = || fenced.is_ok() && locks.has_in_doubt_keys(*region);
         let is_late =
-            || Instant::now() >= deadline && !OutOfReach::find(steps).allows_extension([*region]);
-        if fenced == Err(Unfenced::Late) || !locks.wait_while(is_blocked, is_late).await {
+            || Instant::now() >= deadline && !StuckRegions::find(steps).allows_extension([*region]);
+        if fenced == Err(TakeoverError::Late) || !locks.wait_while(is_blocked, is_late).await {
             return false;
         }
     }
@@ -229,20 +233,23 @@ pub(crate) async fn await_settled(steps: &Arc<StepEngine>, regions: &[Region]) -
 
 /// Returns the terms under which this node has applied every committed step of `regions`, or `None` if it may lack one. The caller
 /// holds the lock on all keys. A region in which no step can commit needs no term.
-pub(crate) fn settled_terms(steps: &StepEngine, regions: &[Region]) -> Option<Vec<(Region, Term)>> {
+pub(crate) fn fully_applied_terms(
+    steps: &StepEngine,
+    regions: &[Region],
+) -> Option<Vec<(Region, Term)>> {
     let (view, intents) = (steps.core.view.load(), steps.replica.intents().all());
     let is_still = |region: Region| {
         let mut parts = intents.iter().flat_map(|it| it.parts());
         !parts.any(|part| part.region == region)
             && (view.is_sole_everywhere()
                 || view.ring.owner_count(region) == 2 && !view.has_majority(region)
-                || !steps.replica.intake().takes(Intake::Removals))
+                || !steps.replica.intake().accepts(Intake::Removals))
     };
     let mut terms = Vec::new();
     for &region in regions {
         // Read the term first: a takeover locks the keys of undecided steps before it publishes its term.
         match steps.fences.term(region) {
-            Some(term) if !steps.locks.has_doubts_in(region) => terms.push((region, term)),
+            Some(term) if !steps.locks.has_in_doubt_keys(region) => terms.push((region, term)),
             None if is_still(region) => {}
             _ => return None,
         }
@@ -252,7 +259,7 @@ pub(crate) fn settled_terms(steps: &StepEngine, regions: &[Region]) -> Option<Ve
 
 /// Returns the term under which this node has fenced `region`. If there is none, returns `None`, and starts a takeover if this
 /// node is the region's coordinator.
-pub(crate) fn term_or_begin(steps: &Arc<StepEngine>, region: Region) -> Option<Term> {
+pub(crate) fn term_or_start_takeover(steps: &Arc<StepEngine>, region: Region) -> Option<Term> {
     let (term, view) = (steps.fences.term(region), steps.core.view.load());
     if term.is_none()
         && view.coordinator(region.partition) == Some(view.me)
@@ -265,29 +272,41 @@ pub(crate) fn term_or_begin(steps: &Arc<StepEngine>, region: Region) -> Option<T
 
 /// Returns whether this node can confirm that, before this call, no coordinator with a later term had committed anything in these
 /// regions. Relies on read leases if it holds them, and otherwise asks the owners.
-pub(crate) async fn confirm(steps: &StepEngine, terms: &[(Region, Term)]) -> bool {
+pub(crate) async fn confirm_terms(steps: &StepEngine, terms: &[(Region, Term)]) -> bool {
     let view = steps.core.view.load_full();
     let mut unleased = BTreeMap::new();
     for &(region, term) in terms {
         // Ask enough peers that, together with this node, they include a member of every majority that could have granted a later
         // term.
         let others = view.ring.owner_count(region).saturating_sub(1) / 2;
-        if others > 0 && !steps.leases.hold_and_renew(&view, region) {
+        if others > 0 && !steps.leases.check_and_renew(&view, region) {
             unleased.insert((region.partition, others), (region, term, others));
         }
     }
     let unleased: Vec<_> = unleased.into_values().collect();
-    (unleased.is_empty() || Box::pin(steps.terms.outlived(&unleased)).await.is_empty())
+    (unleased.is_empty()
+        || Box::pin(steps.terms.unconfirmed_regions(&unleased))
+            .await
+            .is_empty())
         && terms
             .iter()
             .all(|(region, term)| steps.fences.term(*region) == Some(*term))
 }
 
 /// Fences a region with a term later than `term`, so that no further write can commit under `term`.
-pub(super) async fn supersede(steps: &Arc<StepEngine>, region: Region, term: Term) -> bool {
+pub(super) async fn fence_with_later_term(
+    steps: &Arc<StepEngine>,
+    region: Region,
+    term: Term,
+) -> bool {
     // Refuse while a script runs in the region. A new term would abort the script, and it may be the forwarded command whose
     // outcome the requesting peer awaits.
-    if steps.core.running_scripts.holding(region).is_some() {
+    if steps
+        .core
+        .running_scripts
+        .slow_script_holding(region)
+        .is_some()
+    {
         return false;
     }
     steps.terms.adopt(region.partition, term);
@@ -302,7 +321,7 @@ pub(super) async fn supersede(steps: &Arc<StepEngine>, region: Region, term: Ter
 }
 
 /// Copies a peer's fences and intents to this node, a new or recovering owner. Call before pulling that peer's rows.
-pub(crate) async fn inherit(
+pub(crate) async fn copy_fences_and_intents(
     steps: &Arc<StepEngine>,
     peer: NodeId,
     partitions: &[Partition],
@@ -314,19 +333,22 @@ pub(crate) async fn inherit(
         .iter()
         .map(|partition| (*partition, Term::NONE))
         .collect();
-    gather(steps, peer, None, claims).await.is_some() && steps.core.await_stored().await.is_ok()
+    claim_and_merge_from(steps, peer, None, claims)
+        .await
+        .is_some()
+        && steps.core.await_stored().await.is_ok()
 }
 
 /// Waits asynchronously while a slow script or a long command holds a region.
-pub(super) async fn await_region(steps: &StepEngine, region: Region) {
-    steps.core.running_scripts.until_released(region).await;
+pub(super) async fn await_region_release(steps: &StepEngine, region: Region) {
+    steps.core.running_scripts.await_release(region).await;
     steps.transfers.await_keys(region, KeySet::all).await;
 }
 
 fn begin(steps: &Arc<StepEngine>, view: &ClusterView, region: Region, is_invited: bool) {
-    let group = (region.db, view.group(region.partition));
-    if !steps.core.may_give_dots()
-        || steps.given_leases.may_have_forgotten()
+    let group = (region.db, view.owner_group(region.partition));
+    if !steps.core.may_issue_dots()
+        || steps.given_leases.may_have_pre_restart_leases()
         || !steps.fences.in_progress.lock().insert(group)
     {
         return;
@@ -337,7 +359,7 @@ fn begin(steps: &Arc<StepEngine>, view: &ClusterView, region: Region, is_invited
         if take_over(&steps, region, is_invited).await.is_none() {
             // Back off, so that a competing takeover can finish.
             fences.ended.notify_waiters();
-            steps.terms.step_back(4).await;
+            steps.terms.back_off(4).await;
         }
         fences.in_progress.lock().remove(&group);
         fences.ended.notify_waiters();
@@ -356,9 +378,13 @@ async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) ->
     let is_due = |at: &Partition| {
         (*at == wanted.partition
             || view.coordinator(*at) == Some(view.me)
-                && view.group(*at) == view.group(wanted.partition))
+                && view.owner_group(*at) == view.owner_group(wanted.partition))
             && fences.term(region(*at)).is_none()
-            && steps.core.running_scripts.holding(region(*at)).is_none()
+            && steps
+                .core
+                .running_scripts
+                .slow_script_holding(region(*at))
+                .is_none()
     };
     // Find the term of each region's existing fence, so that it is not reused. Two fences of the same term could disagree about
     // which parts are accepted.
@@ -378,14 +404,14 @@ async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) ->
     let is_supported = |at, others: &[NodeId]| {
         is_invited || view.is_majority(region(at), |node| node == view.me || others.contains(&node))
     };
-    let claims = steps.terms.claim_after(&spent, is_supported).await;
+    let claims = steps.terms.claim_later_terms(&spent, is_supported).await;
     claims.first()?;
     metrics::TAKEOVERS.increment();
     // The takeover may follow a network partition that this node did not notice, so assume that stand-ins hold writes that the
     // owners lack.
-    steps.lost_copies.doubt();
+    steps.lost_copies.mark_handoff_incomplete();
     let terms = gather_from_majority(steps, &view, wanted, claims).await;
-    let (decided, intents) = decide(steps, terms).await;
+    let (decided, intents) = compute_fences(steps, terms).await;
     decided.first()?;
     store_on_majority(steps, &view, wanted, &decided, &intents).await?;
     for intent in &intents {
@@ -396,7 +422,7 @@ async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) ->
     check!(
         intents
             .iter()
-            .all(|it| steps.locks.knows_doubt(&it.id) || log.get(&it.id).is_none()),
+            .all(|it| steps.locks.is_in_doubt(&it.id) || log.get(&it.id).is_none()),
         "a takeover ends although the keys of an open intent are not locked"
     );
     for (region, fence) in decided.iter().filter(|_| is_same) {
@@ -407,7 +433,7 @@ async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) ->
             fence.term
         );
         fences
-            .place(*region)?
+            .term_entry(*region)?
             .store(fence.term.number, Ordering::SeqCst);
     }
     if !intents.is_empty() {
@@ -425,14 +451,14 @@ async fn gather_from_majority(
 ) -> BTreeMap<Region, Term> {
     let claims = &claims;
     let pull = |peer| async move {
-        let gathered = gather(steps, peer, Some(wanted.db), claims.clone())
+        let gathered = claim_and_merge_from(steps, peer, Some(wanted.db), claims.clone())
             .await
             .filter(|it| it.votes)?;
         let pulls = gathered
             .digests
             .into_iter()
             .map(|(region, digest)| async move {
-                await_region(steps, region).await;
+                await_region_release(steps, region).await;
                 let has_all = steps.replica.reclaimer().digest(region) == digest
                     || steps
                         .syncs
@@ -442,7 +468,7 @@ async fn gather_from_majority(
                 (!has_all).then_some(region)
             });
         let missed: Vec<_> = stream::iter(pulls.collect::<Vec<_>>())
-            .buffer_unordered(SIDE_BY_SIDE)
+            .buffer_unordered(MAX_CONCURRENT_PULLS)
             .collect()
             .await;
         Box::pin(adopt_watches(steps, peer, wanted.db, claims)).await;
@@ -451,7 +477,11 @@ async fn gather_from_majority(
             missed.into_iter().flatten().collect::<BTreeSet<Region>>(),
         ))
     };
-    let mut pulls: FuturesUnordered<_> = view.live_holders(wanted).into_iter().map(pull).collect();
+    let mut pulls: FuturesUnordered<_> = view
+        .live_joint_peers(wanted)
+        .into_iter()
+        .map(pull)
+        .collect();
     let mut responders = BTreeMap::from([(view.me, BTreeSet::new())]);
     loop {
         let db = wanted.db;
@@ -483,7 +513,7 @@ async fn adopt_watches(
     db: Db,
     claims: &[(Partition, Term)],
 ) {
-    if !steps.core.view.load().can(peer, WATCHES) {
+    if !steps.core.view.load().supports(peer, WATCHES) {
         return;
     }
     let regions = claims
@@ -501,7 +531,7 @@ async fn adopt_watches(
 }
 
 /// Asks a peer to grant the terms in `claims`, and merges the peer's fences and intents into the local ones.
-async fn gather(
+async fn claim_and_merge_from(
     steps: &Arc<StepEngine>,
     peer: NodeId,
     db: Option<Db>,
@@ -521,8 +551,8 @@ async fn gather(
         && gathered
             .digests
             .iter()
-            .all(|(region, _)| replica.knows(*region));
-    if !is_valid || !calls::fetch(steps, peer, &mut gathered.intents).await {
+            .all(|(region, _)| replica.is_valid_region(*region));
+    if !is_valid || !calls::fetch_large_data(steps, peer, &mut gathered.intents).await {
         return None;
     }
     let (fences, intents) = (
@@ -534,7 +564,7 @@ async fn gather(
     intents
         .iter()
         .flat_map(Intent::parts)
-        .for_each(|part| _ = replica.has(part.region, part.dot));
+        .for_each(|part| _ = replica.has_seen_dot(part.region, part.dot));
     replica
         .intents()
         .merge(fences, intents)
@@ -543,7 +573,7 @@ async fn gather(
 }
 
 /// Computes the new fences of these regions, and returns them with the intents that they accept.
-async fn decide(
+async fn compute_fences(
     steps: &StepEngine,
     mut terms: BTreeMap<Region, Term>,
 ) -> (Vec<(Region, Fence)>, Vec<Intent>) {
@@ -551,12 +581,12 @@ async fn decide(
     let (former, mut intents) = steps
         .replica
         .intents()
-        .of(|region| terms.contains_key(&region));
+        .snapshot_regions(|region| terms.contains_key(&region));
     let former = BTreeMap::from_iter(former);
     terms.retain(|region, term| former.get(region).is_none_or(|fence| fence.term < *term));
     let mut fences = BTreeMap::new();
     for (region, term) in terms {
-        await_region(steps, region).await;
+        await_region_release(steps, region).await;
         let mut kept = steps.replica.clock(region);
         former.get(&region).inspect(|fence| kept.join(&fence.kept));
         fences.insert(region, Fence { term, kept });
@@ -604,8 +634,11 @@ async fn store_on_majority(
     };
     // Store the fences locally first, so that this node never reuses their terms.
     let mut stored = Nodes::from_slice(&[store(view.me).await?]);
-    let mut others: FuturesUnordered<_> =
-        view.live_holders(wanted).into_iter().map(store).collect();
+    let mut others: FuturesUnordered<_> = view
+        .live_joint_peers(wanted)
+        .into_iter()
+        .map(store)
+        .collect();
     while !view.is_majority(wanted, |node| stored.contains(&node)) {
         stored.extend(others.next().await?);
     }
@@ -619,13 +652,13 @@ async fn lock_keys_of(steps: &StepEngine, intent: &Intent) {
         calls::deltas_of(steps, intent).await.unwrap_or_default(),
     );
     for (at, part) in intent.parts().enumerate() {
-        locks.begin_doubt(
+        locks.lock_in_doubt(
             intent.id,
             part.region,
             deltas.get(at).map_or_else(KeySet::all, |it| it.keys()),
         );
     }
     if steps.replica.intents().get(&intent.id).is_none() {
-        locks.end_doubt(&intent.id);
+        locks.resolve_in_doubt(&intent.id);
     }
 }

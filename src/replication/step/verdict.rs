@@ -67,7 +67,7 @@ pub(super) async fn await_outcome(
         if let Some(committed) = outcome(steps, parts).await {
             return Some(committed);
         }
-        if is_cut_off(&steps.core, parts) && !steps.core.is_view_fresh()
+        if lacks_majority(&steps.core, parts) && !steps.core.is_view_fresh()
             || is_overdue(&steps.core, deadline)
         {
             return None;
@@ -80,41 +80,43 @@ pub(super) async fn await_outcome(
 /// available.
 ///
 /// This is a snapshot, so it can be used while the lock table's mutex is held.
-pub(super) struct OutOfReach<'a> {
+pub(super) struct StuckRegions<'a> {
     core: &'a CoordinatorCore,
     regions: Vec<Region>,
 }
 
-impl OutOfReach<'_> {
-    pub(crate) fn find(steps: &StepEngine) -> OutOfReach<'_> {
-        let (core, mut regions) = (&*steps.core, steps.locks.doubted_regions());
+impl StuckRegions<'_> {
+    pub(crate) fn find(steps: &StepEngine) -> StuckRegions<'_> {
+        let (core, mut regions) = (&*steps.core, steps.locks.in_doubt_regions());
         if !regions.is_empty() {
             let mut intents = core.replica.intents().all();
-            intents.retain(|it| steps.awaits(it) && is_cut_off(core, &it.step()));
+            intents.retain(|it| {
+                steps.awaits_outcome_of(it) && lacks_majority(core, &it.fenced_step_parts())
+            });
             let parts = || intents.iter().flat_map(|it| it.parts());
             regions.retain(|region| parts().any(|part| part.region == *region));
         }
-        OutOfReach { core, regions }
+        StuckRegions { core, regions }
     }
 
     /// Returns whether a command may keep waiting for locks past its deadline. It may while a large operation is in progress,
     /// unless keys in `regions` are locked by a step that cannot reach a majority of its owners. Waiting for such a step could
     /// deadlock: the layout change that would restore its majority waits for running commands.
     pub(crate) fn allows_extension(&self, regions: impl IntoIterator<Item = Region>) -> bool {
-        self.core.progress.later(None).is_some()
+        self.core.progress.extended_deadline(None).is_some()
             && !regions.into_iter().any(|it| self.regions.contains(&it))
     }
 }
 
 /// Returns whether a step includes a region in which this node cannot reach a majority of the owners.
-fn is_cut_off(core: &CoordinatorCore, parts: &[Part]) -> bool {
+fn lacks_majority(core: &CoordinatorCore, parts: &[Part]) -> bool {
     let view = core.view.load();
     parts.iter().any(|part| !view.reaches_majority(part.region))
 }
 
 /// Returns the state of a step's `parts`, which this node coordinates: already applied, accepted by a majority of owners,
 /// rejected, or still undecided.
-pub(super) async fn judge(steps: &Arc<StepEngine>, parts: &[Part]) -> PartState {
+pub(super) async fn state_of_parts(steps: &Arc<StepEngine>, parts: &[Part]) -> PartState {
     let (deadline, mut verdict) = (
         Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout),
         PartState::Chosen,
@@ -127,19 +129,24 @@ pub(super) async fn judge(steps: &Arc<StepEngine>, parts: &[Part]) -> PartState 
             return PartState::Committed;
         }
         let _ = takeover::await_own_fence(steps, part.region, deadline).await;
-        verdict = verdict.max(judge_one(steps, part).unwrap_or(PartState::Open));
+        verdict = verdict.max(state_of_part(steps, part).unwrap_or(PartState::Open));
     }
     verdict
 }
 
-fn judge_one(steps: &StepEngine, part: &Part) -> Option<PartState> {
+fn state_of_part(steps: &StepEngine, part: &Part) -> Option<PartState> {
     // Read `ballots` before the clock and the fence. A part leaves `ballots` only after its deltas are applied or its fence is
     // given up, so the opposite order could miss a part that commits meanwhile.
     let is_chosen = steps.ballots.is_chosen(part);
-    if steps.core.running_scripts.holding(part.region).is_some() {
+    if steps
+        .core
+        .running_scripts
+        .slow_script_holding(part.region)
+        .is_some()
+    {
         return None;
     }
-    if steps.replica.has(part.region, part.dot) {
+    if steps.replica.has_seen_dot(part.region, part.dot) {
         return Some(PartState::Committed);
     }
     let term = steps
@@ -161,6 +168,10 @@ fn judge_one(steps: &StepEngine, part: &Part) -> Option<PartState> {
 }
 
 fn is_applied(steps: &StepEngine, part: &Part) -> bool {
-    steps.core.running_scripts.holding(part.region).is_none()
-        && steps.replica.has(part.region, part.dot)
+    steps
+        .core
+        .running_scripts
+        .slow_script_holding(part.region)
+        .is_none()
+        && steps.replica.has_seen_dot(part.region, part.dot)
 }

@@ -24,25 +24,24 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::{Duration, Instant, timeout_at};
 
-use super::fan_out::{FanOut, FanOutResult, Replicator, Under};
+use super::fan_out::{FanOut, FanOutResult, Replicator, SendOptions};
 use super::leadership::lease::{GivenLeases, HeldLeases};
 use super::leadership::term::{GrantedTerm, HeldTerms};
-use super::read::vetted::Vetted;
-use super::read::{Asking, QuorumReader, rows_of};
-use super::repair::sync::{CatchUpError, Syncs};
-use super::shared::core::Onwards;
-use super::shared::effects::Noted;
+use super::read::vetted::CheckedVersions;
+use super::read::{QuorumReadPlan, QuorumReader, rows_of};
+use super::repair::sync::Syncs;
+use super::shared::core::NextHop;
+use super::shared::effects::PendingEffects;
 use super::shared::evaluator::Evaluator;
 use super::shared::hooks::Subscribers;
 use super::shared::large::Transfers;
-use super::shared::load::Entered;
-use super::shared::quorum::{Need, Nodes, check_quorum, check_slots};
-use super::shared::trace::{self, Step};
-use super::shared::transaction;
+use super::shared::load::LoadGuard;
+use super::shared::quorum::{Nodes, RequiredQuorum, check_quorum, check_slots};
+use super::shared::trace::{self, TraceEvent};
 use super::shared::write_error::WriteError;
 use super::step::locks::Mode;
 use super::step::{StepEngine, entry};
-use super::{CoordinatorCore, Finished, Started, Task, WriteCommand};
+use super::{CoordinatorCore, Finished, Started, Task};
 use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::{
     ABANDONED_WRITE, DOTS_MARGIN, READ_BEFORE_WRITE, RETRY_MARGIN, TAKEOVER_MARGIN,
@@ -50,16 +49,16 @@ use crate::base::timeouts::replication::{
 use crate::causality::{Cell, Dot};
 use crate::cluster::ClusterView;
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
+use crate::commands::CommandError;
 use crate::commands::core::outcome::CommandOutcome;
-use crate::commands::{Call, CommandError};
 use crate::memory::{Budget, COUNTED_FROM};
 use crate::metrics::{self, Acknowledged};
 use crate::model::{Backing, Delta, Draft};
-use crate::replica::{Commit, Pinned};
+use crate::replica::{Commit, RegionPin};
 use crate::resp::Reply;
 
 /// A locally committed write, with the state of its replication to the other replicas.
-type Replicated = Commit<Box<FanOut>>;
+type ReplicatingCommit = Commit<Box<FanOut>>;
 
 /// An unfenced write after its synchronous part has run.
 pub(super) enum UnfencedWrite {
@@ -71,10 +70,10 @@ pub(super) enum UnfencedWrite {
 type FinishedOrMoved = Result<Finished, Box<Task>>;
 
 /// The state of an unfenced write in progress.
-pub(super) struct Writing {
+pub(super) struct WriteInProgress {
     pub(crate) region: Region,
     pub(crate) task: Task,
-    pub(crate) need: Need,
+    pub(crate) need: RequiredQuorum,
     pub(crate) deadline: Instant,
     /// Whether the client has already received `UNKNOWN`.
     pub(crate) abandoned: bool,
@@ -83,9 +82,9 @@ pub(super) struct Writing {
     /// How many times the write has been restarted.
     repeats: u32,
     /// Counts the write towards this node's load.
-    _entered: Entered,
+    _entered: LoadGuard,
     /// Prevents a region that this node does not own from being dropped while the write uses the rows fetched into it.
-    _pinned: Vec<Pinned>,
+    _pinned: Vec<RegionPin>,
 }
 
 /// A write that was evaluated and committed here, and is being replicated.
@@ -167,14 +166,14 @@ impl UnfencedWriter {
         if let Err(why) = &slots_filled
             && !self.core.is_view_fresh()
         {
-            return UnfencedWrite::Done(too_few(why));
+            return UnfencedWrite::Done(quorum_failure(why));
         }
-        let entered = match Entered::admit(&self.load, view, &task.args) {
+        let entered = match LoadGuard::admit(&self.load, view, &task.args) {
             Ok(entered) => entered,
             Err(overloaded) => return UnfencedWrite::Done(overloaded),
         };
         let deadline = Instant::now() + self.core.timeout_for(&task.args);
-        let writing = Writing {
+        let writing = WriteInProgress {
             region,
             task,
             need,
@@ -187,17 +186,19 @@ impl UnfencedWriter {
         };
         let authoritative = self
             .terms
-            .authoritative_in(view, region)
-            .filter(|_| slots_filled.is_ok() && self.core.may_give_dots());
+            .authoritative_term_in(view, region)
+            .filter(|_| slots_filled.is_ok() && self.core.may_issue_dots());
         let Some(term) = authoritative else {
-            return UnfencedWrite::Later(Box::pin(self.clone().write_after_asking(writing)));
+            return UnfencedWrite::Later(Box::pin(self.clone().write_after_quorum_read(writing)));
         };
         let this = self.clone();
         match self.evaluate(&writing, &replica_slots, term, |_| Ok(())) {
-            Ok((_, Some(attempt))) => {
-                UnfencedWrite::Later(Box::pin(this.conclude(writing, attempt).map(Ok)))
+            Ok((_, Some(attempt))) => UnfencedWrite::Later(Box::pin(
+                this.await_quorum_and_reply(writing, attempt).map(Ok),
+            )),
+            unchanged => {
+                this.start_confirm_unchanged(view, writing, unchanged.map(|it| it.0), term)
             }
-            unchanged => this.start_found(view, writing, unchanged.map(|it| it.0), term),
         }
     }
 
@@ -209,7 +210,7 @@ impl UnfencedWriter {
             let need = self
                 .core
                 .quorums
-                .write_all(db, view.ring.owner_count(region));
+                .default_write(db, view.ring.owner_count(region));
             let slots = view.replica_slots(region);
             need.is_met_by(slots.owners, &slots)
         })
@@ -221,52 +222,55 @@ impl UnfencedWriter {
         let reported = |finished| {
             if task.quorum.report {
                 self.core
-                    .reported(finished, region, 1, [self.core.view.load().me])
+                    .with_quorum_report(finished, region, 1, [self.core.view.load().me])
             } else {
                 finished
             }
         };
-        let (mut noted, mut turn) = (Noted::default(), None);
+        let (mut noted, mut turn) = (PendingEffects::default(), None);
         let change = |draft: &mut Draft| {
             drop(turn.take());
-            let answer = self.evaluator.change(task, draft, &mut noted);
-            turn = self.evaluator.take_turn(&noted);
+            let answer = self.evaluator.run_write(task, draft, &mut noted);
+            turn = self.evaluator.lock_publish_order(&noted);
             answer
         };
         let had_failed = self.core.replica.committer().has_failed();
         match self.evaluator.update(region, task, change, nobody) {
             Ok((reply, None)) => {
-                self.publisher.publish_noted(noted);
-                self.core.once_stored(
+                self.publisher.publish_effects(noted);
+                self.core.reply_once_stored(
                     reported(Finished::done(reply, None)),
                     Some(region),
                     had_failed,
                 )
             }
             Ok((reply, Some(commit))) => {
-                trace::note(Step::Replicates(0));
-                self.publisher.publish_noted(noted);
+                trace::note(TraceEvent::Replicates(0));
+                self.publisher.publish_effects(noted);
                 let finished = reported(Finished::done(reply, Some((region, commit.last))));
                 Started::Committed(finished, commit.ticket)
             }
             Err(error) => self
                 .core
-                .once_stored(error.into(), Some(region), had_failed),
+                .reply_once_stored(error.into(), Some(region), had_failed),
         }
     }
 
     /// Runs a write on a coordinator that may lack acknowledged writes: claims a term and reads from peers, then evaluates the
     /// command.
-    pub(super) async fn write_after_asking(self: Arc<Self>, writing: Writing) -> FinishedOrMoved {
-        self.await_dots(writing.deadline).await;
+    pub(super) async fn write_after_quorum_read(
+        self: Arc<Self>,
+        writing: WriteInProgress,
+    ) -> FinishedOrMoved {
+        self.await_writable(writing.deadline).await;
         if let Err(why) = self.await_replica_slots(&writing).await {
-            return Ok(too_few(why));
+            return Ok(quorum_failure(why));
         }
         let has_script = writing.task.has_script();
         if has_script {
             self.await_authority(&writing).await;
         }
-        if let Onwards::Elsewhere = self.core.onwards(writing.region, &writing.task) {
+        if let NextHop::Elsewhere = self.core.next_hop(writing.region, &writing.task) {
             return Err(Box::new(writing.task));
         }
         let taking_over = self.take_over(&writing, None, &[]);
@@ -277,13 +281,13 @@ impl UnfencedWriter {
             .await
         {
             Ok(Ok(taken)) => taken,
-            Ok(Err(why)) => return Ok(too_few(why)),
-            Err(_) => return Ok(too_few(WriteError::SlowTakeover)),
+            Ok(Err(why)) => return Ok(quorum_failure(why)),
+            Err(_) => return Ok(quorum_failure(WriteError::SlowTakeover)),
         };
         let keys = entry::key_ids(&writing.task);
         let Some(guard) = entry::lock(&self.steps, keys, Mode::Exclusive, writing.deadline).await
         else {
-            return Ok(Finished::not_done(entry::LOCKED));
+            return Ok(Finished::not_done(entry::KEYS_LOCKED_ERROR));
         };
         self.transfers
             .await_keys(writing.region, || writing.task.key_set())
@@ -294,7 +298,7 @@ impl UnfencedWriter {
         let check = |draft: &mut Draft| {
             is_vetted = self
                 .reader
-                .is_vetted(&vetted, &writing.task, |key| draft.stored(key));
+                .are_versions_checked(&vetted, &writing.task, |key| draft.stored_head(key));
             is_vetted
                 .then_some(())
                 .ok_or_else(|| "ERR ask again".into())
@@ -302,37 +306,37 @@ impl UnfencedWriter {
         let evaluated = self.evaluate(&writing, &replica_slots, term, check);
         drop(guard);
         match evaluated {
-            Ok((_, Some(attempt))) => Ok(self.conclude(writing, attempt).await),
-            Ok((reply, None)) => self.found(writing, Ok(reply), term).await,
-            Err(_) if !is_vetted => self.decide_again(writing).await,
-            Err(error) => self.found(writing, Err(error), term).await,
+            Ok((_, Some(attempt))) => Ok(self.await_quorum_and_reply(writing, attempt).await),
+            Ok((reply, None)) => self.confirm_unchanged(writing, Ok(reply), term).await,
+            Err(_) if !is_vetted => self.retry_write(writing).await,
+            Err(error) => self.confirm_unchanged(writing, Err(error), term).await,
         }
     }
 
     /// Waits until this node may write: read leases granted before its restart must have expired, and its actor id must be
     /// confirmed as safe to use. Both take little time, so commands wait instead of failing. Gives up `DOTS_MARGIN` before
     /// `deadline`.
-    async fn await_dots(&self, deadline: Instant) {
-        let latest = before(deadline, DOTS_MARGIN.of(self.core.timeout));
+    async fn await_writable(&self, deadline: Instant) {
+        let latest = earlier_by(deadline, DOTS_MARGIN.of(self.core.timeout));
         let may_write = async {
-            self.given_leases.outlast_forgotten().await;
-            self.core.replica.identity().until_trusted().await;
+            self.given_leases.await_pre_restart_leases().await;
+            self.core.replica.identity().wait_until_actor_usable().await;
         };
         let _ = timeout_at(latest, may_write).await;
     }
 
     /// Checks that enough replicas are live. Shortly after a view change, waits for the next view, which may have more replicas
     /// or another coordinator.
-    async fn await_replica_slots(&self, writing: &Writing) -> Result<(), WriteError> {
-        let Writing { region, need, .. } = *writing;
-        let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
+    async fn await_replica_slots(&self, writing: &WriteInProgress) -> Result<(), WriteError> {
+        let WriteInProgress { region, need, .. } = *writing;
+        let latest = earlier_by(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
         loop {
-            let changed = self.core.standing_changed();
+            let changed = self.core.view_or_authority_changed();
             let view = self.core.view.load_full();
             let Err(why) = check_quorum(&view, region, need) else {
                 return Ok(());
             };
-            if let Onwards::Elsewhere = self.core.onwards(region, &writing.task) {
+            if let NextHop::Elsewhere = self.core.next_hop(region, &writing.task) {
                 return Ok(());
             }
             let until = latest.min(self.core.view_fresh_until());
@@ -345,16 +349,21 @@ impl UnfencedWriter {
 
     /// Waits until the whole partition has been pulled from peers, because a script's keys are not known in advance. After a
     /// timeout, the script runs on the local rows.
-    async fn await_authority(&self, writing: &Writing) {
-        let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
-        if self.core.view.load().is_proxy(writing.region) {
+    async fn await_authority(&self, writing: &WriteInProgress) {
+        let latest = earlier_by(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
+        if self
+            .core
+            .view
+            .load()
+            .owns_partition_but_not_region(writing.region)
+        {
             // This node does not own the region, and coordinates it only because no owner is ready. It never becomes
             // authoritative, so it must pull the region from peers before every script.
             let _ = timeout_at(latest, self.syncs.catch_up(&[writing.region])).await;
             return;
         }
         while Instant::now() < latest {
-            let changed = self.core.standing_changed();
+            let changed = self.core.view_or_authority_changed();
             if self.terms.is_authoritative_in(writing.region) {
                 return;
             }
@@ -366,10 +375,10 @@ impl UnfencedWriter {
     /// from the extra nodes in `also`. The reachable replicas suffice.
     pub(super) async fn take_over(
         &self,
-        writing: &Writing,
+        writing: &WriteInProgress,
         deposed: Option<Term>,
         also: &[NodeId],
-    ) -> Result<(Term, Vetted), WriteError> {
+    ) -> Result<(Term, CheckedVersions), WriteError> {
         if let Some(term) = deposed {
             self.terms.adopt(writing.region.partition, term);
         }
@@ -381,7 +390,7 @@ impl UnfencedWriter {
                     return Err(why);
                 }
                 // Back off and retry, since a live replica may respond next time.
-                Err(_) => self.terms.step_back(tried + 2).await,
+                Err(_) => self.terms.back_off(tried + 2).await,
                 term => return term,
             }
         }
@@ -390,12 +399,12 @@ impl UnfencedWriter {
 
     async fn try_to_take_over(
         &self,
-        writing: &Writing,
+        writing: &WriteInProgress,
         also: &[NodeId],
-    ) -> Result<(Term, Vetted), WriteError> {
+    ) -> Result<(Term, CheckedVersions), WriteError> {
         let region = writing.region;
-        trace::note(Step::Claims(region.partition));
-        let write = self.core.quorums.write_of(region.db);
+        trace::note(TraceEvent::Claims(region.partition));
+        let write = self.core.quorums.configured_w(region.db);
         let others = self.terms.others_to_read(region, write.into());
         let granted_term = self
             .terms
@@ -410,8 +419,9 @@ impl UnfencedWriter {
         }
         // Too few of the owners that granted the term have responded. Forget their grants, so that the next write can request the
         // term from other owners.
-        self.terms.let_go(region.partition, granted_term.term);
-        Ok((granted_term.term, Vetted::default()))
+        self.terms
+            .forget_grants(region.partition, granted_term.term);
+        Ok((granted_term.term, CheckedVersions::default()))
     }
 
     /// Returns the replicas to read before a write is evaluated: the owners that granted the term, then, in a sloppy quorum, the
@@ -420,13 +430,13 @@ impl UnfencedWriter {
         &self,
         granted_term: &GrantedTerm,
         others: usize,
-        writing: &Writing,
+        writing: &WriteInProgress,
         also: &[NodeId],
-    ) -> Asking {
+    ) -> QuorumReadPlan {
         let mut candidates: Nodes = also.iter().copied().collect();
         let view = self.core.view.load();
         let region = writing.region;
-        let mut granted = self.terms.live_of(region.partition, granted_term);
+        let mut granted = self.terms.live_grantors(region.partition, granted_term);
         granted.retain(|node| view.ring.owners_of(region).contains(node) && !also.contains(node));
         let others = also.len() + others.saturating_sub(also.len());
         candidates.extend(granted);
@@ -441,12 +451,12 @@ impl UnfencedWriter {
                 .collect();
             candidates.extend(more);
         }
-        self.asking(others.min(candidates.len()), candidates)
+        self.read_plan(others.min(candidates.len()), candidates)
     }
 
     /// Returns the options of the quorum read that precedes a write, which needs responses from `others` of the `candidates`.
-    fn asking(&self, others: usize, candidates: Nodes) -> Asking {
-        Asking {
+    fn read_plan(&self, others: usize, candidates: Nodes) -> QuorumReadPlan {
+        QuorumReadPlan {
             others,
             candidates,
             timeout: READ_BEFORE_WRITE.of(self.core.timeout),
@@ -463,42 +473,45 @@ impl UnfencedWriter {
     /// first, under the region's lock, and may refuse the write.
     fn evaluate(
         &self,
-        writing: &Writing,
+        writing: &WriteInProgress,
         replica_slots: &ReplicaSlots,
         term: Term,
         mut check: impl FnMut(&mut Draft) -> Result<(), CommandError>,
     ) -> Result<(Reply, Option<Attempt>), CommandError> {
-        let under = Under {
+        let under = SendOptions {
             term: Some(term),
             stand_ins_check: !writing.need.strict,
         };
-        let mut noted = Noted::default();
+        let mut noted = PendingEffects::default();
         let replicate = |delta, conditional| {
             self.replicator
                 .start_fan_out(replica_slots, delta, under, conditional)
         };
         let change = |draft: &mut Draft| {
             check(draft)?;
-            draft.set_backing(self.backing(writing.region, replica_slots));
-            let answer = self.evaluator.unless_damaged(&writing.task, || {
-                self.evaluator.change(&writing.task, draft, &mut noted)
+            draft.set_backing(self.write_backing(writing.region, replica_slots));
+            let answer = self.evaluator.fail_if_damaged(&writing.task, || {
+                self.evaluator.run_write(&writing.task, draft, &mut noted)
             });
             self.evaluator.mark_removals(draft);
-            trace::note(Step::Evaluated);
+            trace::note(TraceEvent::Evaluated);
             answer
         };
         let (reply, commit) =
             self.evaluator
                 .update(writing.region, &writing.task, change, Some(replicate))?;
-        self.publisher.publish_noted(noted);
-        Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
+        self.publisher.publish_effects(noted);
+        Ok(self.reply_and_attempt(writing.region, replica_slots, term, reply, commit))
     }
 
     /// Returns what an unfenced write to these replicas rests on.
-    fn backing(&self, region: Region, replica_slots: &ReplicaSlots) -> Backing {
+    fn write_backing(&self, region: Region, replica_slots: &ReplicaSlots) -> Backing {
         let owners = replica_slots.owners[0];
-        let reached = replica_slots.iter().filter(|it| it.counts(0, true)).count();
-        let write = usize::from(self.core.quorums.write_of(region.db)).min(owners);
+        let reached = replica_slots
+            .iter()
+            .filter(|it| it.counts_in_quorum(0, true))
+            .count();
+        let write = usize::from(self.core.quorums.configured_w(region.db)).min(owners);
         if reached + write <= owners && !self.terms.is_authoritative_in(region) {
             Backing::PartialCopy
         } else if reached < write {
@@ -510,13 +523,13 @@ impl UnfencedWriter {
 
     /// Returns the reply of a locally committed write, and the `Attempt` that tracks its replication. There is no `Attempt` if
     /// the write changed nothing.
-    pub(super) fn attempted(
+    pub(super) fn reply_and_attempt(
         &self,
         region: Region,
         replica_slots: &ReplicaSlots,
         term: Term,
         reply: Reply,
-        commit: Option<Replicated>,
+        commit: Option<ReplicatingCommit>,
     ) -> (Reply, Option<Attempt>) {
         let Some(Commit {
             last,
@@ -529,8 +542,8 @@ impl UnfencedWriter {
             return (reply, None);
         };
         self.replicator
-            .commit_here(&mut fan_out, replica_slots, ticket);
-        self.replicator.doubt_if_deposed(region, term, &mut fan_out);
+            .add_local_commit(&mut fan_out, replica_slots, ticket);
+        self.replicator.mark_if_deposed(region, term, &mut fan_out);
         (
             reply.clone(),
             Some(Attempt {
@@ -545,12 +558,12 @@ impl UnfencedWriter {
     }
 
     /// Waits for a write quorum, resolving any conflicts, and returns the write's result.
-    pub(super) async fn conclude(
+    pub(super) async fn await_quorum_and_reply(
         self: Arc<Self>,
-        writing: Writing,
+        writing: WriteInProgress,
         mut attempt: Attempt,
     ) -> Finished {
-        let Need {
+        let RequiredQuorum {
             replicas, strict, ..
         } = writing.need;
         for tried in 0.. {
@@ -561,7 +574,7 @@ impl UnfencedWriter {
             {
                 FanOutResult::Enough => break,
                 FanOutResult::Short => {
-                    let why = attempt.fan_out.shortfall(&self.replicator, writing.need);
+                    let why = attempt.fan_out.quorum_error(&self.replicator, writing.need);
                     return self.give_up(writing, attempt, why);
                 }
                 FanOutResult::Doubted => {
@@ -579,13 +592,13 @@ impl UnfencedWriter {
             ..
         } = attempt;
         fan_out
-            .waited_for()
-            .for_each(|node| trace::note(Step::Leaves(node)));
-        trace::note(Step::Enough(fan_out.have(0, strict)));
-        metrics::write_waited(replicas, fan_out.took());
-        self.note_acknowledged(fan_out.stored());
-        let stored = fan_out.stored().iter().copied();
-        let finished = self.finished(&writing, reply, Some(last), stored);
+            .pending_nodes()
+            .for_each(|node| trace::note(TraceEvent::Leaves(node)));
+        trace::note(TraceEvent::Enough(fan_out.ack_count(0, strict)));
+        metrics::write_waited(replicas, fan_out.elapsed());
+        self.note_acknowledged(fan_out.acked_slots());
+        let stored = fan_out.acked_slots().iter().copied();
+        let finished = self.build_result(&writing, reply, Some(last), stored);
         self.replicator.finish_fan_out(fan_out);
         Finished {
             outcome,
@@ -610,7 +623,7 @@ impl UnfencedWriter {
     /// writes would seem to have succeeded.
     fn give_up(
         self: Arc<Self>,
-        writing: Writing,
+        writing: WriteInProgress,
         mut attempt: Attempt,
         why: WriteError,
     ) -> Finished {
@@ -619,30 +632,30 @@ impl UnfencedWriter {
             return Finished::unknown(why);
         }
         metrics::UNKNOWN_OUTCOMES.increment();
-        let weight = attempt.fan_out.delta().weight().min(COUNTED_FROM);
+        let weight = attempt.fan_out.delta().approx_bytes().min(COUNTED_FROM);
         if let Some(entered) = self.behind.enter(weight) {
             let deadline = Instant::now() + ABANDONED_WRITE.of(self.core.timeout);
-            let writing = Writing {
+            let writing = WriteInProgress {
                 deadline,
                 abandoned: true,
                 _entered: entered.into(),
                 ..writing
             };
             self.core.env.clone().spawn(Box::pin(async move {
-                drop(Box::pin(self.conclude(writing, attempt)).await)
+                drop(Box::pin(self.await_quorum_and_reply(writing, attempt)).await)
             }));
         }
         Finished::unknown(why)
     }
 
-    fn finished(
+    fn build_result(
         &self,
-        writing: &Writing,
+        writing: &WriteInProgress,
         reply: Reply,
         last: Option<Dot>,
         stored: impl IntoIterator<Item = ReplicaSlot>,
     ) -> Finished {
-        let Writing {
+        let WriteInProgress {
             region, task, need, ..
         } = writing;
         let finished = Finished::done(reply, last.map(|last| (*region, last)));
@@ -657,15 +670,16 @@ impl UnfencedWriter {
             // A write that changed nothing was sent to no replica, so its `REPORT` reply lists only this node.
             nodes.push(self.core.view.load().me);
         }
-        self.core.reported(finished, *region, need.replicas, nodes)
+        self.core
+            .with_quorum_report(finished, *region, need.replicas, nodes)
     }
 }
 
-fn too_few(why: impl Display) -> Finished {
+fn quorum_failure(why: impl Display) -> Finished {
     metrics::WRITE_QUORUM_FAILURES.increment();
     Finished::not_done(why)
 }
 
-fn before(deadline: Instant, time: Duration) -> Instant {
+fn earlier_by(deadline: Instant, time: Duration) -> Instant {
     deadline.checked_sub(time).unwrap_or(deadline)
 }

@@ -18,8 +18,8 @@ use std::convert::identity;
 
 use tokio::time::Instant;
 
-use super::{Attempt, UnfencedWriter, Writing};
-use crate::base::id::{Region, Term};
+use super::{Attempt, UnfencedWriter, WriteInProgress};
+use crate::base::id::Term;
 use crate::causality::counter::share_of;
 use crate::causality::{Dot, Payload, RowChange, Version};
 use crate::cluster::view::ReplicaSlots;
@@ -28,19 +28,18 @@ use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::metrics;
 use crate::model::{Delta, Draft, Fault, RowKey, WriteOutcome};
-use crate::replication::fan_out::Under;
-use crate::replication::shared::effects::Noted;
-use crate::replication::shared::trace::{self, Step};
-use crate::replication::shared::transaction;
+use crate::replication::fan_out::SendOptions;
+use crate::replication::shared::effects::PendingEffects;
+use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::shared::write_error::WriteError;
 use crate::resp::Reply;
 
 /// The maximum number of tries to resolve a write's conflict after its deadline. Each try extends the deadline, so without this
 /// limit the write might never time out.
-const LATE_TRIES: u32 = 3;
+const MAX_LATE_TRIES: u32 = 3;
 
 /// The decision about a write that met a conflict or a later term.
-enum Judgement {
+enum ConflictDecision {
     /// The write and its reply remain valid.
     Stands,
     /// The write remains valid, with this corrected reply.
@@ -51,20 +50,20 @@ enum Judgement {
 
 impl UnfencedWriter {
     /// Resolves a write's conflict with a concurrent write, or fails if the deadline has passed. While a large operation makes
-    /// progress in the region, the first `LATE_TRIES` tries may run past the deadline.
+    /// progress in the region, the first `MAX_LATE_TRIES` tries may run past the deadline.
     pub(super) async fn resolve_in_time(
         &self,
-        writing: &Writing,
+        writing: &WriteInProgress,
         attempt: &mut Attempt,
         tried: u32,
     ) -> Result<(), WriteError> {
         let region = Some(writing.region);
         let has_time = Instant::now() <= writing.deadline
-            || tried < LATE_TRIES && self.core.progress.later(region).is_some();
+            || tried < MAX_LATE_TRIES && self.core.progress.extended_deadline(region).is_some();
         if !has_time {
             return Err(WriteError::Rival);
         }
-        trace::note(Step::ResolvesConflict);
+        trace::note(TraceEvent::ResolvesConflict);
         let resolving = Box::pin(self.resolve_conflict(writing, attempt, tried));
         let resolved = self
             .core
@@ -77,12 +76,12 @@ impl UnfencedWriter {
     /// replaces `attempt` with a new one. `tried` is the number of earlier calls for this write.
     async fn resolve_conflict(
         &self,
-        writing: &Writing,
+        writing: &WriteInProgress,
         attempt: &mut Attempt,
         tried: u32,
     ) -> Result<(), WriteError> {
         let region = writing.region;
-        let deposed = attempt.fan_out.deposed();
+        let deposed = attempt.fan_out.deposing_term();
         let conflicts = attempt.fan_out.conflicts().to_vec();
         // A node that takes over first waits for the previous coordinator's large writes. If another node is competing for the
         // term, stop counting this write as in progress, or each node could wait for the other.
@@ -92,7 +91,7 @@ impl UnfencedWriter {
         if deposed.is_some() {
             metrics::DEPOSALS.increment();
             // Back off, so that two coordinators do not depose each other in lockstep.
-            self.terms.step_back(tried).await;
+            self.terms.back_off(tried).await;
         } else {
             metrics::CONFLICTS.increment();
         }
@@ -103,71 +102,80 @@ impl UnfencedWriter {
             attempt.fan_out.depose(term);
         }
         let replica_slots = self.core.view.load().replica_slots(region);
-        let outcome =
-            self.core
-                .replica
-                .outcome(region, attempt.fan_out.delta(), self.core.env.now_ms())?;
-        let under = Under::plain(Some(term));
-        *attempt = match self.judge(writing, attempt, outcome) {
-            Judgement::Stands => self.replicated_again(&replica_slots, attempt, under, None),
-            Judgement::Replies(reply) => {
-                self.replicated_again(&replica_slots, attempt, under, Some(reply))
+        let outcome = self.core.replica.write_outcome(
+            region,
+            attempt.fan_out.delta(),
+            self.core.env.now_ms(),
+        )?;
+        let under = SendOptions::plain(Some(term));
+        *attempt = match self.decide_conflict(writing, attempt, outcome) {
+            ConflictDecision::Stands => self.replicate_again(&replica_slots, attempt, under, None),
+            ConflictDecision::Replies(reply) => {
+                self.replicate_again(&replica_slots, attempt, under, Some(reply))
             }
-            Judgement::Again if Instant::now() > writing.deadline && !writing.abandoned => {
+            ConflictDecision::Again if Instant::now() > writing.deadline && !writing.abandoned => {
                 return Err(WriteError::Rival);
             }
-            Judgement::Again => self.evaluate_again(writing, &replica_slots, attempt, term)?,
+            ConflictDecision::Again => {
+                self.evaluate_again(writing, &replica_slots, attempt, term)?
+            }
         };
         Ok(())
     }
 
-    fn judge(&self, writing: &Writing, attempt: &Attempt, outcome: WriteOutcome) -> Judgement {
+    fn decide_conflict(
+        &self,
+        writing: &WriteInProgress,
+        attempt: &Attempt,
+        outcome: WriteOutcome,
+    ) -> ConflictDecision {
         let (delta, conditional) = (attempt.fan_out.delta(), attempt.fan_out.is_conditional());
         // A pending owner reports a conflict for a stale row too. Then this node has received no new version meanwhile.
         let is_spurious = || {
-            attempt.fan_out.deposed().is_none()
+            attempt.fan_out.deposing_term().is_none()
                 && !self
                     .core
                     .replica
-                    .has_learned_since(writing.region, attempt.last)
+                    .has_remote_changes_since(writing.region, attempt.last)
         };
         // A client's context defines what its write replaces, and the write's dot may already be in another client's context.
-        if names_its_context(writing) || is_spurious() {
-            return Judgement::Stands;
+        if has_client_context(writing) || is_spurious() {
+            return ConflictDecision::Stands;
         }
         let is_contested = outcome == WriteOutcome::Contested;
-        let mut removals = delta.rows.iter().map(|(_, change)| removes(change));
+        let mut removals = delta.rows.iter().map(|(_, change)| is_pure_delete(change));
         let runs_again = if !writing.task.is_command() {
             // An increment would count twice. A second run might also write other keys, and lose the values that the first replaced.
             let counts = new_versions(delta).any(|version| share_of(version).is_some());
-            is_contested && !(counts || conditional && (attempt.took_sums || supersedes(delta)))
-        } else if delta.only_shares() {
+            is_contested
+                && !(counts || conditional && (attempt.took_sums || supersedes_any_version(delta)))
+        } else if delta.has_only_increments() {
             return self
-                .count_again(delta)
-                .map_or(Judgement::Stands, Judgement::Replies);
+                .recompute_counter_reply(delta)
+                .map_or(ConflictDecision::Stands, ConflictDecision::Replies);
         } else if conditional && (attempt.took_sums || removals.clone().any(identity)) {
             // A second run would not find the removed data. Only a plain deletion is repeated, for the versions that it had not seen.
             !(writing.abandoned || attempt.took_sums)
                 && removals.all(identity)
-                && (is_contested || self.has_left_something(delta))
+                && (is_contested || self.has_undeleted_versions(delta))
         } else {
             // Undoing a write also loses the value that it replaced, which the competing write may never have seen.
-            is_contested && !(conditional && supersedes(delta))
+            is_contested && !(conditional && supersedes_any_version(delta))
         };
         if runs_again {
-            Judgement::Again
+            ConflictDecision::Again
         } else {
-            Judgement::Stands
+            ConflictDecision::Stands
         }
     }
 
     /// Returns whether a row that `delta` deletes still holds a concurrent version, which the deleting command had not seen.
-    fn has_left_something(&self, delta: &Delta) -> bool {
+    fn has_undeleted_versions(&self, delta: &Delta) -> bool {
         let now = self.core.env.now_ms();
         delta
             .rows
             .iter()
-            .filter(|(_, change)| removes(change))
+            .filter(|(_, change)| is_pure_delete(change))
             .any(|(row, change)| {
                 let cell = self.core.replica.reader().cell(delta.region, row);
                 cell.is_ok_and(|cell| delta.conflicts(change, &cell, now))
@@ -177,7 +185,7 @@ impl UnfencedWriter {
     /// Recomputes the reply to the increment in `delta` after other replicas' versions were merged: the counter's current value,
     /// minus the increments that this node made later. Returns `None` if the counter has since been deleted by a command that saw
     /// this increment.
-    fn count_again(&self, delta: &Delta) -> Option<Reply> {
+    fn recompute_counter_reply(&self, delta: &Delta) -> Option<Reply> {
         let [(row, change)] = delta.rows.as_slice() else {
             return None;
         };
@@ -193,7 +201,9 @@ impl UnfencedWriter {
         let shown = self
             .core
             .replica
-            .view(delta.region, self.core.env.now_ms(), |view| view.text(&key))
+            .view(delta.region, self.core.env.now_ms(), |view| {
+                view.string_bytes(&key)
+            })
             .ok()??;
         let shown = i128::from(crate::base::num::parse_i64(&shown)?);
         i64::try_from(shown - (now - then.sum)).ok().map(Reply::Int)
@@ -201,11 +211,11 @@ impl UnfencedWriter {
 
     /// Resends the delta under another term. Concurrent versions that conflict resolution decided to keep are marked as seen, so
     /// that owners stop reporting them as conflicts.
-    fn replicated_again(
+    fn replicate_again(
         &self,
         replica_slots: &ReplicaSlots,
         attempt: &Attempt,
-        under: Under,
+        under: SendOptions,
         reply: Option<Reply>,
     ) -> Attempt {
         let fan_out = &attempt.fan_out;
@@ -213,7 +223,7 @@ impl UnfencedWriter {
         let mut delta = fan_out.delta().clone();
         let conditional = fan_out.is_conditional();
         if conditional {
-            self.keep_what_is_known(&mut delta);
+            self.mark_local_versions_kept(&mut delta);
         }
         let region = delta.region;
         let mut fan_out = self
@@ -221,12 +231,12 @@ impl UnfencedWriter {
             .start_fan_out(replica_slots, delta, under, conditional);
         // Count this node towards the quorum once the delta is committed here. The delta is already in the commit queue, so
         // waiting for the queue's last ticket suffices.
-        self.replicator.commit_here(
+        self.replicator.add_local_commit(
             &mut fan_out,
             replica_slots,
             self.core.replica.committer().last(),
         );
-        self.replicator.doubt_if_deposed(region, term, &mut fan_out);
+        self.replicator.mark_if_deposed(region, term, &mut fan_out);
         Attempt {
             reply: reply.unwrap_or_else(|| attempt.reply.clone()),
             term,
@@ -237,7 +247,7 @@ impl UnfencedWriter {
 
     /// Adds to `delta.kept` the other versions that this replica now has in the delta's rows. Replicas then treat them as seen by
     /// the write, and do not report them as conflicts.
-    fn keep_what_is_known(&self, delta: &mut Delta) {
+    fn mark_local_versions_kept(&self, delta: &mut Delta) {
         for (row, change) in &delta.rows {
             let Ok(cell) = self.core.replica.reader().cell(delta.region, row) else {
                 continue;
@@ -254,7 +264,7 @@ impl UnfencedWriter {
     /// Undoes a write that had a conflict, and runs its command again. Both happen in one draft, and so commit atomically.
     fn evaluate_again(
         &self,
-        writing: &Writing,
+        writing: &WriteInProgress,
         replica_slots: &ReplicaSlots,
         attempt: &Attempt,
         term: Term,
@@ -262,14 +272,14 @@ impl UnfencedWriter {
         let former = attempt.fan_out.delta();
         // Discard the keyspace events of this evaluation, because the command's first evaluation has already published them.
         let change = |draft: &mut Draft| {
-            draft.set_backing(self.backing(former.region, replica_slots));
-            let answer = self
-                .evaluator
-                .change(&writing.task, draft, &mut Noted::default());
+            draft.set_backing(self.write_backing(former.region, replica_slots));
+            let answer =
+                self.evaluator
+                    .run_write(&writing.task, draft, &mut PendingEffects::default());
             self.evaluator.mark_removals(draft);
             answer
         };
-        let under = Under::plain(Some(term));
+        let under = SendOptions::plain(Some(term));
         let (replica, replicator) = (&self.core.replica, &self.replicator);
         let replicate = Some(|delta, conditional| {
             replicator.start_fan_out(replica_slots, delta, under, conditional)
@@ -280,7 +290,7 @@ impl UnfencedWriter {
             // be undone below.
             Err(CommandError::from("ERR given up"))
         } else {
-            replica.update_again(former.region, now, former, change, replicate)
+            replica.retry_update(former.region, now, former, change, replicate)
         };
         let outcome = again
             .as_ref()
@@ -293,12 +303,12 @@ impl UnfencedWriter {
                 let nothing = |_: &mut Draft| Ok::<(), Fault>(());
                 let now = self.core.env.now_ms();
                 let ((), commit) =
-                    replica.update_again(former.region, now, former, nothing, replicate)?;
+                    replica.retry_update(former.region, now, former, nothing, replicate)?;
                 (error.into_reply(), commit)
             }
         };
         let again = self
-            .attempted(writing.region, replica_slots, term, reply, commit)
+            .reply_and_attempt(writing.region, replica_slots, term, reply, commit)
             .1;
         let again = again.ok_or(WriteError::NothingToWithdraw)?;
         Ok(Attempt {
@@ -310,7 +320,7 @@ impl UnfencedWriter {
 }
 
 /// Returns whether a change deletes versions without writing a new value.
-fn removes(change: &RowChange) -> bool {
+fn is_pure_delete(change: &RowChange) -> bool {
     let leaves_counter_tombstone =
         |version: &Version| matches!(version.payload, Payload::CounterTombstone(_));
     !change.superseded.is_empty() && change.new.iter().all(leaves_counter_tombstone)
@@ -318,11 +328,11 @@ fn removes(change: &RowChange) -> bool {
 
 /// Returns whether a client's causal context defines what the command replaces, as in `DYNAMO PUT` and `DYNAMO DEL`. False for
 /// internal commands.
-fn names_its_context(writing: &Writing) -> bool {
+fn has_client_context(writing: &WriteInProgress) -> bool {
     writing.task.spec.has(Mark::NamesContext)
 }
 
-fn supersedes(delta: &Delta) -> bool {
+fn supersedes_any_version(delta: &Delta) -> bool {
     delta.rows.iter().any(|it| !it.1.superseded.is_empty())
 }
 

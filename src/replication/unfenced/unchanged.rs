@@ -9,26 +9,26 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::{FinishedOrMoved, UnfencedWrite, UnfencedWriter, Writing, too_few};
+use super::{FinishedOrMoved, UnfencedWrite, UnfencedWriter, WriteInProgress, quorum_failure};
 use crate::base::id::{Region, Term};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::{Answer, CommandError};
 use crate::replication::read::rows_of;
-use crate::replication::shared::quorum::{Need, Nodes};
+use crate::replication::shared::quorum::{Nodes, RequiredQuorum};
 use crate::replication::shared::write_error::WriteError;
-use crate::replication::{Finished, Started, Task};
+use crate::replication::{Finished, Task};
 
 /// From this many retries on, a write backs off before each one, since it may have to wait for a read lease to expire.
-const REPEATS_AT_ONCE: u32 = 8;
+const RETRIES_BEFORE_BACKOFF: u32 = 8;
 /// The maximum number of times that a write is restarted. This bounds stack use, since each retry's future nests in the previous
 /// one.
-const MAX_REPEATS: u32 = 64;
+const MAX_RETRIES: u32 = 64;
 
 /// Returns whether peers must confirm the result of a write that changed nothing. They must if the result depends on stored data,
 /// which may be stale here, and the quorum is larger than one.
-fn needs_peers(need: Need, answer: &Answer) -> bool {
+fn needs_peer_confirmation(need: RequiredQuorum, answer: &Answer) -> bool {
     let is_about_rows = matches!(
         answer,
         Ok(_) | Err(CommandError::Refused(_) | CommandError::Hindered(Obstacle::NoGroup, _))
@@ -38,64 +38,67 @@ fn needs_peers(need: Need, answer: &Answer) -> bool {
 
 impl UnfencedWriter {
     /// Replies to a write that changed nothing. Its result may be based on stale data, so the reply waits until [peers confirm
-    /// it](UnfencedWriter::found), unless it needs no peers or is covered by read leases.
-    pub(super) fn start_found(
+    /// it](UnfencedWriter::confirm_unchanged), unless it needs no peers or is covered by read leases.
+    pub(super) fn start_confirm_unchanged(
         self: Arc<Self>,
         view: &ClusterView,
-        writing: Writing,
+        writing: WriteInProgress,
         answer: Answer,
         term: Term,
     ) -> UnfencedWrite {
-        let Writing { region, need, .. } = writing;
-        if !needs_peers(need, &answer) || self.leases.hold_and_renew(view, region) {
+        let WriteInProgress { region, need, .. } = writing;
+        if !needs_peer_confirmation(need, &answer) || self.leases.check_and_renew(view, region) {
             UnfencedWrite::Done(self.answer_unchanged(&writing, answer))
         } else {
-            UnfencedWrite::Later(Box::pin(self.found(writing, answer, term)))
+            UnfencedWrite::Later(Box::pin(self.confirm_unchanged(writing, answer, term)))
         }
     }
 
     /// Replies to a write command that changed nothing. If its term cannot be confirmed and replicas have newer
     /// data, the command is evaluated again.
-    pub(super) async fn found(
+    pub(super) async fn confirm_unchanged(
         self: Arc<Self>,
-        mut writing: Writing,
+        mut writing: WriteInProgress,
         answer: Answer,
         term: Term,
     ) -> FinishedOrMoved {
-        let Writing { region, need, .. } = writing;
-        if !needs_peers(need, &answer) {
+        let WriteInProgress { region, need, .. } = writing;
+        if !needs_peer_confirmation(need, &answer) {
             return Ok(self.answer_unchanged(&writing, answer));
         }
-        let before = self.known_of(region, &writing.task);
+        let before = self.local_dots_and_digests(region, &writing.task);
         if self.is_confirmed(region, term).await {
             return Ok(self.answer_unchanged(&writing, answer));
         }
         // If the term has changed, evaluate the command again. Do so only once: with sloppy quorums, two coordinators could
         // keep deposing each other.
         if writing.repeats == 0 && self.core.replica.terms().latest(region.partition) != term {
-            return self.decide_again(writing).await;
+            return self.retry_write(writing).await;
         }
         if let Err(error) = self
             .core
             .replica
             .committer()
-            .wait(self.core.replica.submitted(region))
+            .wait(self.core.replica.last_ticket(region))
             .await
         {
             return Ok(Finished::not_done(error));
         }
         // During an ownership change, a quorum of the pending owners (side 1) must have the data too.
         for side in [0, 1] {
-            if let Err(finished) = self.find_on(side, region, need, &writing.task).await {
+            if let Err(finished) = self
+                .read_quorum_of_side(side, region, need, &writing.task)
+                .await
+            {
                 return Ok(finished);
             }
         }
         // Run the command again if its rows have changed since it was evaluated. Do so at most once, since concurrent writes
         // could keep changing them.
         if !std::mem::replace(&mut writing.reevaluated, true)
-            && self.known_of(region, &writing.task) != before
+            && self.local_dots_and_digests(region, &writing.task) != before
         {
-            return self.decide_again(writing).await;
+            return self.retry_write(writing).await;
         }
         Ok(self.answer_unchanged(&writing, answer))
     }
@@ -103,35 +106,38 @@ impl UnfencedWriter {
     /// Returns whether this node is still the coordinator under `term`: enough owners know no later term, or have given it a read
     /// lease.
     async fn is_confirmed(&self, region: Region, term: Term) -> bool {
-        self.leases.unconfirmed(&[(region, term)]).await.is_empty()
+        self.leases
+            .unconfirmed_regions(&[(region, term)])
+            .await
+            .is_empty()
     }
 
-    fn answer_unchanged(&self, writing: &Writing, answer: Answer) -> Finished {
+    fn answer_unchanged(&self, writing: &WriteInProgress, answer: Answer) -> Finished {
         answer.map_or_else(Finished::from, |reply| {
-            self.finished(writing, reply, None, [])
+            self.build_result(writing, reply, None, [])
         })
     }
 
-    /// Evaluates a write again after a try that committed nothing. Repeated tries back off, and fail after `MAX_REPEATS` or at
+    /// Evaluates a write again after a try that committed nothing. Repeated tries back off, and fail after `MAX_RETRIES` or at
     /// the deadline.
-    pub(super) fn decide_again(
+    pub(super) fn retry_write(
         self: Arc<Self>,
-        mut writing: Writing,
+        mut writing: WriteInProgress,
     ) -> BoxFuture<'static, FinishedOrMoved> {
         Box::pin(async move {
             writing.repeats += 1;
-            if let Some(tried) = writing.repeats.checked_sub(REPEATS_AT_ONCE) {
-                if writing.repeats > MAX_REPEATS || Instant::now() >= writing.deadline {
-                    return Ok(too_few(WriteError::Rival));
+            if let Some(tried) = writing.repeats.checked_sub(RETRIES_BEFORE_BACKOFF) {
+                if writing.repeats > MAX_RETRIES || Instant::now() >= writing.deadline {
+                    return Ok(quorum_failure(WriteError::Rival));
                 }
-                self.terms.step_back(tried).await;
+                self.terms.back_off(tried).await;
             }
-            self.write_after_asking(writing).await
+            self.write_after_quorum_read(writing).await
         })
     }
 
     /// Returns, for each of a command's keys, the dots in its head row and the digest of its collection elements on this node.
-    fn known_of(&self, region: Region, task: &Task) -> Vec<(Vec<Dot>, u128)> {
+    fn local_dots_and_digests(&self, region: Region, task: &Task) -> Vec<(Vec<Dot>, u128)> {
         let known = |row: &Bytes| {
             let cell = self.cell_or_empty(region, row);
             let digest = cell.summary().map_or(0, |local| local.digest());
@@ -140,11 +146,11 @@ impl UnfencedWriter {
         rows_of(region, task).iter().map(known).collect()
     }
 
-    async fn find_on(
+    async fn read_quorum_of_side(
         &self,
         side: usize,
         region: Region,
-        need: Need,
+        need: RequiredQuorum,
         task: &Task,
     ) -> Result<(), Finished> {
         let view = self.core.view.load_full();
@@ -152,7 +158,7 @@ impl UnfencedWriter {
         let replicas = need.asked.min(replica_slots.owners[side]);
         let counting = replica_slots
             .iter()
-            .filter(|replica_slot| replica_slot.counts(side, need.strict))
+            .filter(|replica_slot| replica_slot.counts_in_quorum(side, need.strict))
             .map(|replica_slot| replica_slot.node);
         let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
         let have = here.len();
@@ -162,10 +168,10 @@ impl UnfencedWriter {
         } else {
             replicas.saturating_sub(have)
         };
-        let asking = self.asking(others, candidates);
+        let asking = self.read_plan(others, candidates);
         match self.reader.merge_from_peers(region, &rows, &asking).await {
             Ok((responders, _)) if responders.len() >= others => Ok(()),
-            Ok((responders, _)) => Err(too_few(format!(
+            Ok((responders, _)) => Err(quorum_failure(format!(
                 "{} of {replicas} replicas answered",
                 have + responders.len()
             ))),

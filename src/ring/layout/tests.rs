@@ -71,7 +71,7 @@ proptest! {
 /// Plans the next layout with the replication factor of database 5 set to `own`.
 fn with_own(previous: &Layout, own: Option<u8>) -> Layout {
     let mut replicas = previous.replicas().clone();
-    replicas.set_own(Db(5), own);
+    replicas.set_override(Db(5), own);
     plan(
         previous.members(),
         previous.partitions(),
@@ -84,7 +84,10 @@ fn with_own(previous: &Layout, own: Option<u8>) -> Layout {
 fn layout_encoding_changes_format_only_if_a_database_has_its_own_replication_factor() {
     let alike = layout(&[1, 1, 1, 1]);
     let own = with_own(&alike, Some(2));
-    assert_eq!((alike.encode()[0], own.encode()[0]), (FORMAT, WITH_OWN));
+    assert_eq!(
+        (alike.encode()[0], own.encode()[0]),
+        (FORMAT, FORMAT_WITH_OVERRIDES)
+    );
     assert_eq!(with_own(&own, None).encode()[0], FORMAT);
     let again = |change: &dyn Fn(&mut Replicas)| {
         let mut other = own.clone();
@@ -92,13 +95,13 @@ fn layout_encoding_changes_format_only_if_a_database_has_its_own_replication_fac
         Layout::decode(&other.encode().into())
     };
     assert_eq!(again(&|_| ()), Ok(own.clone()));
-    assert!(again(&|replicas| replicas.set_own(Db(5), Some(0))).is_err());
+    assert!(again(&|replicas| replicas.set_override(Db(5), Some(0))).is_err());
     assert!(
-        again(&|replicas| replicas.set_own(Db::OWN, Some(2))).is_err(),
+        again(&|replicas| replicas.set_override(Db::OWN, Some(2))).is_err(),
         "the cluster's own goes with all others"
     );
     assert!(
-        again(&|replicas| replicas.set_own(Db(6), Some(4))).is_err(),
+        again(&|replicas| replicas.set_override(Db(6), Some(4))).is_err(),
         "lists are too short then"
     );
 }
@@ -108,12 +111,12 @@ fn a_partition_keeps_the_old_replication_factor_until_it_switches_layouts() {
     let one = layout(&[1, 1, 1, 1, 1]);
     let two = with_own(&one, Some(1));
     assert_eq!(
-        one.changes_to(&two).count(),
+        one.changed_partitions(&two).count(),
         16,
         "owners go, although the list stays"
     );
     let kept: BTreeSet<Partition> = (0..4).map(Partition).collect();
-    let ring = super::super::Ring::new(one.between(&two, &kept));
+    let ring = super::super::Ring::new(one.transitional(&two, &kept));
     for partition in one.partitions().iter() {
         let own = Region {
             db: Db(5),
@@ -131,21 +134,23 @@ fn a_partition_keeps_the_old_replication_factor_until_it_switches_layouts() {
         assert_eq!(
             (
                 ring.owner_count(own),
-                ring.others_of(own, two.owners(partition)).len()
+                ring.owners_in_other_layout(own, two.owners(partition))
+                    .len()
             ),
             counts
         );
         assert_eq!(
             (
                 ring.owner_count(other),
-                ring.others_of(other, two.owners(partition)).len()
+                ring.owners_in_other_layout(other, two.owners(partition))
+                    .len()
             ),
             (3, 3)
         );
         assert_eq!(ring.owners_of(own), ring.layout().owners_of(own));
         assert_eq!(
             ring.stand_ins_of(own),
-            &ring.preference(partition)[counts.0..]
+            &ring.preference_list(partition)[counts.0..]
         );
     }
 }
@@ -156,7 +161,10 @@ fn reordering_owners_moves_data_only_for_a_database_that_uses_a_prefix_of_the_ow
     let mut two = one.clone();
     two.owners[3].swap(0, 2);
     two.owners[4].swap(1, 2);
-    assert_eq!(one.changes_to(&two).collect::<Vec<_>>(), [Partition(3)]);
+    assert_eq!(
+        one.changed_partitions(&two).collect::<Vec<_>>(),
+        [Partition(3)]
+    );
     let moved = Move {
         partition: Partition(3),
         db: Some(Db(5)),
@@ -164,7 +172,7 @@ fn reordering_owners_moves_data_only_for_a_database_that_uses_a_prefix_of_the_ow
         to: one.owners[3][2],
     };
     assert_eq!(one.moves(&two), [moved]);
-    assert_eq!(one.gainers(Partition(3), &two), [moved.to].into());
+    assert_eq!(one.new_owners(Partition(3), &two), [moved.to].into());
 }
 
 #[test]
@@ -229,7 +237,7 @@ fn a_non_canonical_layout_encoding_is_rejected() {
 #[test]
 fn an_unknown_layout_format_is_rejected() {
     let mut bytes = layout(&[1]).encode();
-    bytes[0] = WITH_OWN + 1;
+    bytes[0] = FORMAT_WITH_OVERRIDES + 1;
     assert_eq!(
         Layout::decode(&bytes.into()),
         Err(DecodeError::Unknown("layout format"))
@@ -241,7 +249,7 @@ fn check_detects_zone_and_load_imbalance_in_a_well_formed_layout() {
     let check = |change: &dyn Fn(&mut Vec<Vec<NodeId>>)| {
         let mut layout = layout(&[1, 1, 1, 1, 1, 1]);
         change(&mut layout.owners);
-        layout.check_form().and(layout.check())
+        layout.check_structure().and(layout.check())
     };
     let zone = |parity: u64| {
         (1..=6)

@@ -46,7 +46,7 @@ prop_compose! {
 /// Returns the default replication factor `all`, overridden with `own` for database 5.
 fn with_own(all: u8, own: u8) -> Replicas {
     let mut replicas = Replicas::from(all);
-    replicas.set_own(Db(5), Some(own));
+    replicas.set_override(Db(5), Some(own));
     replicas
 }
 
@@ -69,7 +69,7 @@ proptest! {
             prop_assert_eq!(layout.check(), Ok(()));
         }
         prop_assert_eq!((three.version(), three.parent()), (3, two.hash()));
-        prop_assert!(two.moves(&three).len() as u64 >= three.least_moves(&two));
+        prop_assert!(two.moves(&three).len() as u64 >= three.min_moves(&two));
     }
 
     #[test]
@@ -120,7 +120,7 @@ proptest! {
 
 /// Finds by brute force the fewest moves from `previous` to any valid layout of the members of `next`.
 fn least_moves_naively(previous: &Layout, next: &Layout) -> Option<u64> {
-    let ideal = next.ideal();
+    let ideal = next.ideal_loads();
     let nodes: Vec<&super::super::ideal::Node> = ideal.nodes().collect();
     let zone = |at: usize| {
         ideal
@@ -166,11 +166,11 @@ fn least_moves_naively(previous: &Layout, next: &Layout) -> Option<u64> {
         loads
             .iter()
             .zip(&nodes)
-            .all(|(load, node)| node.share.allows(*load))
+            .all(|(load, node)| node.share.rounds_to(*load))
             && zone_loads(loads)
                 .iter()
                 .zip(&ideal.zones)
-                .all(|(load, zone)| zone.share.allows(*load))
+                .all(|(load, zone)| zone.share.rounds_to(*load))
     });
     ideal_loads.map(|(_, moves)| moves).min()
 }
@@ -190,7 +190,7 @@ fn changing_one_databases_replication_factor_moves_no_other_database() {
         );
         let more = u64::from(own).min(count).saturating_sub(3);
         assert_eq!(
-            (moves.len() as u64, other.least_moves(&alike)),
+            (moves.len() as u64, other.min_moves(&alike)),
             (64 * more, 64 * more)
         );
     }
@@ -203,10 +203,7 @@ fn a_cluster_grows_from_one_to_eight_and_shrinks_to_three_with_the_least_moves()
         let next = plan(&even(count, 1), cut(256), 3, Some(&last));
         assert_eq!(next.check(), Ok(()));
         let moves = last.moves(&next);
-        assert_eq!(
-            (count, moves.len() as u64),
-            (count, next.least_moves(&last))
-        );
+        assert_eq!((count, moves.len() as u64), (count, next.min_moves(&last)));
         assert_eq!((count, moves.len()), (count, due));
         last = next;
     }
@@ -232,7 +229,7 @@ fn single_member_changes_move_at_most_two_percent_more_replicas_than_the_minimum
         }
         let two = plan(&members, cut(64), replicas, Some(&one));
         moved += one.moves(&two).len() as u64;
-        least += two.least_moves(&one);
+        least += two.min_moves(&one);
     }
     assert!(moved * 100 <= least * 102, "{moved} moves, not {least}");
 }
@@ -365,7 +362,7 @@ fn a_failed_coordinators_partitions_are_spread_evenly_over_its_co_owners() {
                 .for_each(|id| *shared.entry(*id).or_default() += 1);
         }
         assert!(shared.iter().all(|(id, count)| {
-            Share::new((*count).into(), 2).allows(*replacements.get(id).unwrap_or(&0))
+            Share::new((*count).into(), 2).rounds_to(*replacements.get(id).unwrap_or(&0))
         }));
         assert!(
             replacements.len() >= 8,
@@ -403,7 +400,7 @@ fn each_node_shares_partitions_with_many_peers_in_new_and_grown_clusters() {
 
 #[test]
 fn the_planners_fixed_point_unit_divides_exactly_among_any_number_of_owners() {
-    assert!((1..=u128::from(MAX_REPLICAS)).all(|owners| WHOLE.is_multiple_of(owners)));
+    assert!((1..=u128::from(MAX_REPLICAS)).all(|owners| SHARE_DENOMINATOR.is_multiple_of(owners)));
 }
 
 /// Efficiency is mean load divided by maximum load. Figure 8 of the Dynamo paper reports 0.86 to 0.99 for strategy 3 with 30

@@ -19,7 +19,7 @@ pub(super) fn try_pay(
     let credit = node.coordinator.credit();
     !credit.is_on()
         || adding(session, spec, args).is_none()
-        || !credit.is_full() && credit.try_spend(args)
+        || !credit.is_data_limit_reached() && credit.try_spend(args)
 }
 
 /// Delays a command that may add data until eviction has freed space for it, and fails if the data limit is still exceeded. A

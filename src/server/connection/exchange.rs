@@ -29,7 +29,7 @@ use crate::memory::{HEADROOM, Share};
 use crate::metrics;
 use crate::node::Node;
 use crate::replication::Finished;
-use crate::replication::shared::large::long_replies::{count, read_on};
+use crate::replication::shared::large::long_replies::{count_remaining, encode_next_elements};
 use crate::resp::{Long, Protocol, Reply};
 use crate::server::clients::Unread;
 use crate::server::listener::close_and_drain;
@@ -373,7 +373,7 @@ impl Connection {
         let mut more = true;
         let shape = long.shape();
         shape.put_head(
-            count(&*env, long).await.ok_or(End::Gone)?,
+            count_remaining(&*env, long).await.ok_or(End::Gone)?,
             protocol,
             &mut part,
         );
@@ -381,7 +381,7 @@ impl Connection {
             let put = move |item: &Reply, left, out: &mut BytesMut| {
                 shape.put_item(item, left, protocol, out)
             };
-            let read = read_on(&*env, long, part, FLUSH_BYTES, put).await;
+            let read = encode_next_elements(&*env, long, part, FLUSH_BYTES, put).await;
             (part, more) = read.map_err(|broken| {
                 tracing::info!("Client id={} closed: {broken}", self.session.id);
                 End::Gone

@@ -5,7 +5,6 @@ use super::Connection;
 use crate::commands::core::spec::Flags;
 use crate::commands::{Session, Spec};
 use crate::coordinator::tracking::HoldBack;
-use crate::node::Node;
 
 impl Connection {
     /// Appends the invalidations that have arrived to the output.

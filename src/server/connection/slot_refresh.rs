@@ -120,7 +120,7 @@ impl Connection {
             .slots
             .node_of(slot.number())
             .into_iter()
-            .chain(view.ring.preference(partition).iter().copied());
+            .chain(view.ring.preference_list(partition).iter().copied());
         let fits = |id: &crate::base::id::NodeId| {
             let standing = view
                 .nodes

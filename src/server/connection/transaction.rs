@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{Called, Connection, Running, credit};
-use crate::base::id::{Db, Region};
-use crate::base::limits::MAX_KEY_BYTES;
+use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::cluster::NUMBERED_MESSAGES;
 use crate::commands::core::caching::TrackingMode;
 use crate::commands::core::errors::{check_key_length, miscounted};
-use crate::commands::core::handling::{InMulti, InScript, Mark};
+use crate::commands::core::handling::{InMulti, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Group, Handler};
@@ -24,7 +23,6 @@ use crate::commands::{Call, CommandError, Prefixed, Session, Spec};
 use crate::coordinator::scripts::read_keys;
 use crate::memory::HEADROOM;
 use crate::node::Node;
-use crate::replication::routing::pipeline::Pipeline;
 use crate::replication::shared::transaction;
 use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
@@ -239,7 +237,7 @@ impl Connection {
                 .collect();
             Box::pin(self.server.wait_out_pause(node, &self.client, &runs)).await;
         }
-        node.replica().keep_up().await;
+        node.replica().wait_for_commit_queue().await;
         let queue = self.placed(queue);
         running.metered = self.server.key_costs.begin(queue.iter().map(Queued::call));
         queue.iter().for_each(|queued| {
@@ -261,7 +259,7 @@ impl Connection {
         if early > 0 {
             match node
                 .coordinator
-                .is_unchanged(self.session.quorum, watched)
+                .are_watched_keys_unchanged(self.session.quorum, watched)
                 .await
             {
                 Ok(true) => {}
@@ -269,8 +267,12 @@ impl Connection {
                 Err(failed) => return (failed, None),
             }
         }
-        let publishes =
-            publishes_in_step(&queue) && node.coordinator.view().load().all_can(NUMBERED_MESSAGES);
+        let publishes = publishes_in_step(&queue)
+            && node
+                .coordinator
+                .view()
+                .load()
+                .all_support(NUMBERED_MESSAGES);
         let (mut selected, mut quorum) = (db, self.session.quorum);
         for (at, queued) in queue.iter_mut().enumerate() {
             self.refresh();
@@ -281,7 +283,7 @@ impl Connection {
                 quorum = node
                     .coordinator
                     .quorums()
-                    .raised(queued.db, quorum, queued.prefix);
+                    .stricter_of(queued.db, quorum, queued.prefix);
             }
             if at < early && matches!(queued.role, Role::Deferred) {
                 queued.role = Role::Answered(self.run_queued(node, queued).await);
@@ -302,7 +304,7 @@ impl Connection {
         if !queued.uses_keys() {
             let news = News::of(&queued.call()).filter(|_| publishes);
             return news.map_or(Role::Deferred, |it| {
-                Role::InStep(Some(transaction::publishing(it)))
+                Role::InStep(Some(transaction::publish_arguments(it)))
             });
         }
         if let Some(Prefixed { quorum, inner }) = Prefixed::of(&queued.call()) {
@@ -350,10 +352,10 @@ impl Connection {
         let session = &self.session;
         let task = || Task {
             requester: session.requester.clone(),
-            ..transaction::task(db, quorum, watched, commands())
+            ..transaction::exec_task(db, quorum, watched, commands())
         };
         match finished(node.coordinator.start_step(task(), session.mode)).await {
-            (data, _) if data.needs_more() => (
+            (data, _) if data.needs_wider_scope() => (
                 Box::pin(self.server.run_with_questions(node, session, task())).await,
                 None,
             ),
@@ -414,7 +416,7 @@ impl Connection {
             return data;
         };
         // Record the transaction's writes first, so that a `WAIT` in the same transaction includes them.
-        self.wrote.note(&data.wrote, self.is_alone);
+        self.wrote.record(&data.wrote, self.is_alone);
         let lists_reads = lists_reads(&self.session, self.session.quorum);
         let tracked = self.session.tracking.as_ref().map(|it| it.options.clone());
         let mut replies = replies.into_iter();
@@ -423,7 +425,11 @@ impl Connection {
             all.push(if queued.in_step().is_some() {
                 let mut reply = replies.next().unwrap_or(Reply::Nil);
                 if lists_reads && matches!(queued.spec.run, Handler::Script(_)) {
-                    reply = read_keys::detach(reply, &self.server.tracking, self.session.id);
+                    reply = read_keys::track_and_strip_keys(
+                        reply,
+                        &self.server.tracking,
+                        self.session.id,
+                    );
                 }
                 // A `CLIENT TRACKING` inside `MULTI` runs after the transaction's data commands, so the keys that they read were
                 // not tracked. Invalidate the client's whole cache.
@@ -460,7 +466,7 @@ impl Connection {
             &self.wrote,
         );
         let (finished, _) = finished(started).await;
-        self.wrote.note(&finished.wrote, self.is_alone);
+        self.wrote.record(&finished.wrote, self.is_alone);
         self.server
             .stats
             .ran(spec, began.elapsed(), finished.reply.is_error());
@@ -505,6 +511,6 @@ pub(super) async fn finished(started: Started) -> (Finished, Option<Ticket>) {
     match started {
         Started::Done(finished) => (finished, None),
         Started::Committed(finished, ticket) => (finished, Some(ticket)),
-        Started::Later(later) => (later.await.gathered().await, None),
+        Started::Later(later) => (later.await.fetch_whole_reply().await, None),
     }
 }

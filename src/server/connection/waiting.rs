@@ -39,7 +39,7 @@ impl Waiting {
     /// Prepares the command for blocking after its first attempt has found no data.
     pub(super) fn after(self, found: Reply, held: Option<HeldArguments>) -> Waiting {
         Waiting {
-            task: waiting::from_then_on(self.task, found),
+            task: waiting::task_for_retry(self.task, found),
             held,
             ..self
         }
@@ -110,7 +110,9 @@ impl Connection {
             }
         };
         self.client.state.lock().unblock = None;
-        server.tracking.remember_late(self.session.id, &tracked);
+        server
+            .tracking
+            .track_keys_after_read(self.session.id, &tracked);
         let (finished, ran) = match waited {
             Ok(finished) => (finished, Some(spec)),
             Err(Some((reply, ran))) => (Finished::reply(reply), ran),

@@ -178,7 +178,7 @@ impl Sender<'_> {
         };
         tokio::select! {
             sent = sending => sent,
-            error = export.keep() => Err(error.into()),
+            error = export.keep_alive() => Err(error.into()),
         }
     }
 
@@ -240,7 +240,7 @@ impl Sender<'_> {
         loop {
             let began = Instant::now();
             let mut sent = 0;
-            let mut changes = export.round();
+            let mut changes = export.next_pass();
             while let Some(bytes) = changes.next().await? {
                 self.send(&bytes).await?;
                 sent += bytes.len();

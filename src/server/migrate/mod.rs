@@ -15,8 +15,8 @@ use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::dump::migrate::Migration;
 use crate::config::Requirement;
 use crate::coordinator::Coordinator;
-use crate::coordinator::migrate::Dumped;
-use crate::replication::{Finished, Started, Task, Wrote};
+use crate::coordinator::migrate::DumpedKey;
+use crate::replication::{CommandWrites, Finished, Started, Task};
 use crate::resp::{Reply, encode_command};
 
 /// The number of keys that are held in memory at once.
@@ -58,7 +58,7 @@ pub(super) struct Transfer {
     link: Option<Link>,
     /// The first error that affected only one key. The remaining keys are still migrated.
     refused: Option<MigrateError>,
-    wrote: Wrote,
+    wrote: CommandWrites,
 }
 
 impl Server {
@@ -69,7 +69,7 @@ impl Server {
         migration: Migration,
     ) -> Started {
         let mut transfer = Transfer::new(self, coordinator, task, migration);
-        Started::Later(coordinator.detached(async move {
+        Started::Later(coordinator.spawn_detached(async move {
             let result = transfer.run().await;
             let outcome = match result {
                 Err(MigrateError::Here(_, outcome)) => outcome,
@@ -98,7 +98,7 @@ impl Transfer {
             migration,
             link: None,
             refused: None,
-            wrote: Wrote::default(),
+            wrote: CommandWrites::default(),
         }
     }
 
@@ -106,8 +106,8 @@ impl Transfer {
     /// `MIGRATE`, and the keys that the target has accepted.
     pub(super) async fn send_only(
         mut self,
-        new: Vec<Dumped>,
-        resent: Vec<Dumped>,
+        new: Vec<DumpedKey>,
+        resent: Vec<DumpedKey>,
     ) -> (Reply, Vec<Bytes>) {
         let mut accepted = Vec::new();
         let sending = async {
@@ -164,7 +164,7 @@ impl Transfer {
                 .map(|key| self.coordinator.dump(&self.task, key)),
         )
         .await?;
-        let dumps: Vec<Dumped> = dumps.into_iter().flatten().collect();
+        let dumps: Vec<DumpedKey> = dumps.into_iter().flatten().collect();
         if dumps.is_empty() {
             return Ok(Vec::new());
         }
@@ -188,9 +188,9 @@ impl Transfer {
     /// Sends `RESTORE` for each key, and returns the keys that the target has accepted.
     async fn restore(
         &mut self,
-        dumps: Vec<Dumped>,
+        dumps: Vec<DumpedKey>,
         replace: bool,
-    ) -> Result<Vec<Dumped>, MigrateError> {
+    ) -> Result<Vec<DumpedKey>, MigrateError> {
         let link = match &mut self.link {
             Some(link) => link,
             unopened => {

@@ -3,8 +3,8 @@
 use super::stats::{CommandStats, Stats, Sum};
 use super::system::{self, Process};
 use crate::base::id::{Db, NodeId, Region};
-use crate::cluster::Reason;
-use crate::cluster::view::Standing;
+use crate::cluster::DemotionReason;
+use crate::cluster::view::MemberStatus;
 use crate::commands::core::facts::{
     ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, EvictionFacts, Facts, Histogram,
     KeyspaceFacts, MemoryFacts, PersistenceFacts, ReplicationFacts, ServerFacts, StatsFacts,
@@ -42,12 +42,15 @@ pub fn of(server: &Server) -> Facts {
 }
 
 fn eviction(server: &Server) -> EvictionFacts {
-    let (config, fill) = (server.settings.config(), server.node().evictor.fill());
+    let (config, fill) = (
+        server.settings.config(),
+        server.node().evictor.fill_report(),
+    );
     let evicts = config.eviction.policy.is_some();
     EvictionFacts {
         policy: evicts.then(|| config.maxmemory_policy.clone()),
         data: fill.data,
-        bound: fill.bound().unwrap_or(0),
+        bound: fill.eviction_threshold().unwrap_or(0),
         evicted_keys: metrics::EVICTED_KEYS.get(),
     }
 }
@@ -75,7 +78,7 @@ pub fn cluster(node: &Node) -> ClusterFacts {
         .filter(|standing| standing.member.cluster_port > 0);
     let ids: Vec<NodeId> = members.clone().map(|it| it.member.id).collect();
     let nodes: Vec<ClusterNode> = members
-        .map(|Standing { member, live, .. }| ClusterNode {
+        .map(|MemberStatus { member, live, .. }| ClusterNode {
             // The node id, padded to the 40 characters that clients expect.
             id: format!("{:016x}{:024}", member.id.0, 0),
             name: member.name.clone(),
@@ -179,7 +182,7 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
             .iter()
             .map(|client| client.total_memory)
             .sum(),
-        dataset: server.node().replica().row_cache().weight(),
+        dataset: server.node().replica().row_cache().memory_bytes(),
         ..facts
     }
 }
@@ -190,7 +193,12 @@ fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
         loading: server.is_starting(),
         unsynced_changes: committer.last().0.saturating_sub(committer.synced().0),
         last_sync_s: server.sampler.synced_s(server.sampler.samples().synced_s),
-        writable: server.node().replica().intake().check_healthy().is_ok(),
+        writable: server
+            .node()
+            .replica()
+            .intake()
+            .check_unrestricted()
+            .is_ok(),
         disk_bytes: usage.disk_bytes,
         buffered_bytes: committer.bytes_pending() as u64,
         delayed_syncs: 0,
@@ -213,7 +221,7 @@ fn stats(server: &Server) -> StatsFacts {
         channels,
         patterns,
         shards,
-        tracking: server.tracking.facts(),
+        tracking: server.tracking.stats(),
         connections: stats.total(|all| &all.connections),
         access_denied: crate::metrics::ACCESS_DENIED.all().collect(),
         rejected_connections: stats.total(|all| &all.rejected_connections),
@@ -340,7 +348,7 @@ fn own(
 
 fn identity(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let config = server.settings.config();
-    let member = node.member();
+    let member = node.own_member();
     let text =
         |get: fn(crate::cluster::Member) -> String| member.clone().map(get).unwrap_or_default();
     vec![
@@ -368,8 +376,8 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let census = Census::of(node);
     let layout = node.coordinator.view().load().ring.clone();
     let (left, eta) = to_take_over(node);
-    let sickness = node.coordinator.view().load().sickness(node.me);
-    let sickness = sickness.filter(|it| Reason::AILMENTS.contains(it));
+    let sickness = node.coordinator.view().load().active_fault(node.me);
+    let sickness = sickness.filter(|it| DemotionReason::RUNNING_FAULTS.contains(it));
     let change = node.leadership.last_change();
     vec![
         ("transfer_partitions_left", left.to_string()),
@@ -391,11 +399,11 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
             "writes_refused",
             node.replica()
                 .intake()
-                .check_healthy()
+                .check_unrestricted()
                 .err()
                 .map_or(String::new(), |why| why.to_string()),
         ),
-        ("sick", sickness.map_or("", Reason::word).to_owned()),
+        ("sick", sickness.map_or("", DemotionReason::name).to_owned()),
         (
             "coordinator_changed_seconds_ago",
             change.as_ref().map_or_else(String::new, |it| {
@@ -408,10 +416,19 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
         ),
         ("nodes", census.nodes.to_string()),
         ("nodes_live", census.live.to_string()),
-        ("lonely", flag(node.members.is_lonely())),
-        ("layout_disputes", node.gossip.disputed().len().to_string()),
-        ("replicas", layout.layout().replicas().all().to_string()),
-        ("database_replicas", layout.layout().replicas().own_text()),
+        ("lonely", flag(node.members.has_lost_all_peers())),
+        (
+            "layout_disputes",
+            node.gossip.peers_with_other_layout().len().to_string(),
+        ),
+        (
+            "replicas",
+            layout.layout().replicas().default_factor().to_string(),
+        ),
+        (
+            "database_replicas",
+            layout.layout().replicas().format_overrides(),
+        ),
         ("partitions", layout.partitions().count().to_string()),
         ("partitions_owned", census.owned.to_string()),
         ("partitions_coordinated", census.coordinated.to_string()),
@@ -446,7 +463,7 @@ fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static
             "storage_index_limit_bytes",
             index_limit(server.settings.config().maxmemory, usage.index_limit_bytes).unwrap_or(0),
         ),
-        ("row_cache_bytes", replica.row_cache().weight()),
+        ("row_cache_bytes", replica.row_cache().memory_bytes()),
         ("row_cache_misses", replica.row_cache().misses()),
         ("commit_batches", totals.batches),
         ("commit_rows", totals.changes),
@@ -523,7 +540,7 @@ fn health(node: &Node) -> Vec<(&'static str, String)> {
     vec![
         ("counted", flag(node.health().votes)),
         ("amnesiac", flag(node.replica().identity().is_amnesiac())),
-        ("alone", flag(node.members.is_lonely())),
+        ("alone", flag(node.members.has_lost_all_peers())),
         ("hints", sum(|stats| stats.count)),
         ("hint_bytes", sum(|stats| stats.bytes)),
         ("hints_oldest_seconds", age.to_string()),
@@ -548,7 +565,7 @@ fn health(node: &Node) -> Vec<(&'static str, String)> {
 }
 
 fn background(node: &Node) -> Vec<(&'static str, String)> {
-    let slice = node.coordinator.throttle().slice();
+    let slice = node.coordinator.throttle().current_rate();
     let micros =
         |time: Option<std::time::Duration>| time.map_or(0, |time| time.as_micros()).to_string();
     vec![
@@ -561,7 +578,7 @@ fn background(node: &Node) -> Vec<(&'static str, String)> {
             "background_waited_ms",
             node.coordinator
                 .throttle()
-                .throttled()
+                .total_wait()
                 .as_millis()
                 .to_string(),
         ),
@@ -602,7 +619,10 @@ impl Census {
         let with_fewer_than = |least: &dyn Fn(Db) -> usize| {
             let lacks = |region: Region| {
                 let owners = view.ring.owners_of(region);
-                let counting = owners.iter().filter(|owner| view.counts(**owner)).count();
+                let counting = owners
+                    .iter()
+                    .filter(|owner| view.counts_in_quorum(**owner))
+                    .count();
                 owners.contains(&view.me) && counting < least(region.db).min(owners.len())
             };
             let databases = || (0..coordinator.databases()).map(|db| Db(db as u8));
@@ -619,7 +639,7 @@ impl Census {
                 .filter(|partition| !coordinator.terms().is_authoritative(*partition))
                 .count() as u64,
             short: with_fewer_than(&|_| usize::MAX),
-            without_quorum: with_fewer_than(&|db| coordinator.quorums().write_of(db).into()),
+            without_quorum: with_fewer_than(&|db| coordinator.quorums().configured_w(db).into()),
         }
     }
 }

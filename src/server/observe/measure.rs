@@ -10,7 +10,7 @@ use super::slow::SlowLog;
 use super::stats::{Stats, Sum, ThreadCounts};
 use super::system::{self, Process, now_ms};
 use crate::base::id::Db;
-use crate::cluster::Reason;
+use crate::cluster::DemotionReason;
 use crate::commands::Spec;
 use crate::commands::core::spec::Flags;
 use crate::commands::node::info::OWN_VERSION;
@@ -128,13 +128,13 @@ fn disk(node: &Node, space: DiskSpace, page: &mut MetricsPage) {
     page.set(&m::DISK_FREE_BYTES, free);
     page.set(&m::DISK_SIZE_BYTES, size);
     page.set(&m::DISK_LEAST_BYTES, least);
-    let fill = node.evictor.fill();
+    let fill = node.evictor.fill_report();
     page.set(&m::DATA_BYTES, fill.data);
-    page.set(&m::DATA_LIMIT_BYTES, fill.bound().unwrap_or(0));
+    page.set(&m::DATA_LIMIT_BYTES, fill.eviction_threshold().unwrap_or(0));
 }
 
 fn identity(node: &Node, config: &Config, page: &mut MetricsPage) {
-    let member = node.member();
+    let member = node.own_member();
     let (name, zone) = member
         .map(|member| (member.name, member.zone))
         .unwrap_or_default();
@@ -142,17 +142,17 @@ fn identity(node: &Node, config: &Config, page: &mut MetricsPage) {
     page.whole(&m::BUILD_INFO, &[OWN_VERSION], 1);
     page.whole(&m::NODE_INFO, &[&id, &name, &zone, &config.cluster_name], 1);
     page.set(&m::READY, node.is_ready());
-    let sickness = node.coordinator.view().load().sickness(node.me);
-    for reason in Reason::AILMENTS {
+    let sickness = node.coordinator.view().load().active_fault(node.me);
+    for reason in DemotionReason::RUNNING_FAULTS {
         page.whole(
             &m::SICK,
-            &[reason.word()],
+            &[reason.name()],
             (sickness == Some(reason)).into(),
         );
     }
     page.set(
         &m::WRITABLE,
-        node.replica().intake().check_healthy().is_ok(),
+        node.replica().intake().check_unrestricted().is_ok(),
     );
     page.set(&m::MEMORY_ALLOCATED, system::allocated());
 }
@@ -227,9 +227,12 @@ fn cluster(node: &Node, page: &mut MetricsPage) {
         &["down"],
         census.nodes.saturating_sub(census.live),
     );
-    page.set(&m::LONELY, node.members.is_lonely());
-    page.set(&m::LAYOUT_DISPUTES, node.gossip.disputed().len());
-    page.set(&m::REPLICAS, ring.layout().replicas().all());
+    page.set(&m::LONELY, node.members.has_lost_all_peers());
+    page.set(
+        &m::LAYOUT_DISPUTES,
+        node.gossip.peers_with_other_layout().len(),
+    );
+    page.set(&m::REPLICAS, ring.layout().replicas().default_factor());
     for db in (0..node.options().databases).map(|db| db as u8) {
         page.whole(
             &m::DATABASE_REPLICAS,
@@ -247,13 +250,13 @@ fn cluster(node: &Node, page: &mut MetricsPage) {
     page.set(&m::TRANSFERS_LEFT, left);
     page.gauge(&m::TRANSFERS_ETA, &[], seconds(eta));
     let members = node.membership();
-    page.set(&m::LAYOUT_LATEST, members.latest().version());
-    page.set(&m::LAYOUT_LEFT, members.left().len());
+    page.set(&m::LAYOUT_LATEST, members.latest_layout().version());
+    page.set(&m::LAYOUT_LEFT, members.unswitched_partitions().len());
 }
 
 fn background(node: &Node, page: &mut MetricsPage) {
     let throttle = node.coordinator.throttle();
-    let slice = throttle.slice();
+    let slice = throttle.current_rate();
 
     page.set(&m::THROTTLE_SLICE, slice.bytes_per_s);
     for reason in ThrottleReason::ALL {
@@ -263,7 +266,7 @@ fn background(node: &Node, page: &mut MetricsPage) {
             (slice.reason == reason).into(),
         );
     }
-    page.fractions(&m::THROTTLE_THROTTLED, throttle.throttled().as_secs_f64());
+    page.fractions(&m::THROTTLE_THROTTLED, throttle.total_wait().as_secs_f64());
     page.gauge(&m::FOREGROUND, &[], seconds(slice.foreground));
     page.gauge(&m::FOREGROUND_CALM, &[], seconds(slice.calm));
     page.gauge(&m::FOREGROUND_LIMIT, &[], seconds(slice.limit));
@@ -278,7 +281,7 @@ fn standing(node: &Node, page: &mut MetricsPage) {
         &m::DAMAGED,
         damage.parts().len() as u64 + u64::from(damage.is_refilling()),
     );
-    page.set(&m::ALONE, node.members.is_lonely());
+    page.set(&m::ALONE, node.members.has_lost_all_peers());
     page.gauge(
         &m::CLOCK_SKEW_LIMIT,
         &[],
@@ -305,7 +308,10 @@ fn standing(node: &Node, page: &mut MetricsPage) {
 /// Adds one series per peer, labelled with its node name.
 fn peers(node: &Node, page: &mut MetricsPage) {
     let view = node.coordinator.view().load_full();
-    let (hints, opinions) = (node.replica().hints().stats(), node.liveness.opinions());
+    let (hints, opinions) = (
+        node.replica().hints().stats(),
+        node.liveness.peer_diagnoses(),
+    );
     for standing in view
         .nodes
         .values()
@@ -348,7 +354,7 @@ fn commits(node: &Node, page: &mut MetricsPage) {
     page.set(&m::COMMIT_PENDING, last.saturating_sub(committed));
     page.set(&m::COMMIT_UNSYNCED, committed.saturating_sub(synced));
     page.set(&m::IN_FLIGHT_BYTES, replica.pages().budget().used());
-    page.set(&m::ROW_CACHE_BYTES, replica.row_cache().weight());
+    page.set(&m::ROW_CACHE_BYTES, replica.row_cache().memory_bytes());
     page.set(&m::ROW_CACHE_HITS, replica.row_cache().hits());
     page.set(&m::ROW_CACHE_MISSES, replica.row_cache().misses());
 }

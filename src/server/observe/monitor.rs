@@ -38,7 +38,10 @@ impl Server {
             &session.addr
         };
         let line = line(self.now_us(), db, from, spec, args);
-        self.node().coordinator.publisher().show(&[line]);
+        self.node()
+            .coordinator
+            .publisher()
+            .send_to_monitors(&[line]);
     }
 }
 

@@ -14,7 +14,7 @@ use super::system::now_ms;
 use crate::base::id::{Db, Region};
 use crate::commands::core::facts::KeyspaceFacts;
 use crate::node::CurrentNode;
-use crate::replica::Tally;
+use crate::replica::KeyCounts;
 use crate::server::Server;
 
 const PAUSE: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(crate) struct Samples {
     /// When all writes were last observed to be synced, in seconds since the epoch.
     pub(crate) synced_s: u64,
     /// The cluster-wide key counts per database.
-    pub(crate) keyspace: BTreeMap<Db, Tally>,
+    pub(crate) keyspace: BTreeMap<Db, KeyCounts>,
     last: Sums,
     /// The database that the current sample counts in addition to those known to have keys. It cycles through all databases, so
     /// that one with keys only on other nodes is eventually found.
@@ -160,7 +160,7 @@ impl Sampler {
             self.samples.lock().keyspace.clone()
         };
         let ttls = self.mean_ttls_ms();
-        let facts = |(db, tally): (Db, Tally)| KeyspaceFacts {
+        let facts = |(db, tally): (Db, KeyCounts)| KeyspaceFacts {
             db,
             keys: tally.keys,
             expires: tally.expiring,
@@ -175,18 +175,18 @@ impl Sampler {
     }
 
     /// Counts the keys that this node coordinates, per database. The counts of all nodes add up to the cluster's.
-    pub(super) fn coordinated_keyspace(&self) -> BTreeMap<Db, Tally> {
+    pub(super) fn coordinated_keyspace(&self) -> BTreeMap<Db, KeyCounts> {
         let view = self.current.get().coordinator.view().load_full();
         self.tallies(|region| view.coordinator(region.partition) == Some(view.me))
     }
 
-    fn local_keyspace(&self) -> BTreeMap<Db, Tally> {
+    fn local_keyspace(&self) -> BTreeMap<Db, KeyCounts> {
         self.tallies(|_| true)
     }
 
-    fn tallies(&self, counts: impl Fn(Region) -> bool) -> BTreeMap<Db, Tally> {
+    fn tallies(&self, counts: impl Fn(Region) -> bool) -> BTreeMap<Db, KeyCounts> {
         let replica = self.current.get().replica().clone();
-        let mut tallies: BTreeMap<Db, Tally> = BTreeMap::new();
+        let mut tallies: BTreeMap<Db, KeyCounts> = BTreeMap::new();
         let regions = replica
             .regions()
             .filter(|region| region.db != Db::OWN && counts(*region));
@@ -194,7 +194,7 @@ impl Sampler {
             tallies
                 .entry(region.db)
                 .or_default()
-                .add(&replica.tally(region))
+                .add(&replica.key_counts(region))
         });
         tallies
     }
@@ -205,7 +205,10 @@ impl Sampler {
         let (replica, now) = (self.current.get().replica().clone(), u128::from(now_ms()));
         let mut sums: BTreeMap<Db, (u128, u128)> = BTreeMap::new();
         for region in replica.regions() {
-            let (ends, (keys, ms)) = (replica.ends(region), sums.entry(region.db).or_default());
+            let (ends, (keys, ms)) = (
+                replica.expiry_sum(region),
+                sums.entry(region.db).or_default(),
+            );
             (*keys, *ms) = (*keys + u128::from(ends.keys), *ms + ends.ms);
         }
         let mean =

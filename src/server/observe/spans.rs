@@ -102,7 +102,7 @@ impl Spans {
             }
             let name = current
                 .get()
-                .member()
+                .own_member()
                 .map(|member| member.name)
                 .unwrap_or_default();
             let body = export_body(&followed, &name);

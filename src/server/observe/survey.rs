@@ -12,10 +12,9 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use crate::base::timeouts::replication::PROBE_WAIT;
-use crate::cluster::is_supported;
 use crate::commands::core::host::Host;
 use crate::commands::node::info::render;
-use crate::node::{Describes, Node};
+use crate::node::{Node, StatusSource};
 use crate::replication::Started;
 use crate::resp::Reply;
 use crate::resp::parts::{field, int, items, text};
@@ -186,7 +185,7 @@ impl Own {
 }
 
 /// Reports this node's `INFO`, settings and member list to a peer. Only the settings that `doctor` compares are included.
-impl Describes for Server {
+impl StatusSource for Server {
     fn describe(&self) -> Reply {
         let compared: Vec<Bytes> = doctor::ALIKE
             .iter()
@@ -208,7 +207,7 @@ impl Describes for Server {
 impl Server {
     /// Lets `node` use this server to describe itself to peers, and to look up users and settings.
     pub(in crate::server) fn register_with(self: &Arc<Self>, node: &Node) {
-        let this: Arc<dyn Describes> = self.clone();
+        let this: Arc<dyn StatusSource> = self.clone();
         node.set_description(Arc::downgrade(&this));
         node.coordinator.set_access(Arc::<Server>::downgrade(self));
         node.backups.set_host(Arc::<Server>::downgrade(self));

@@ -15,10 +15,10 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
 
 /// The file name suffix of data files.
-pub(crate) const DATA: &str = ".backup";
-const MANIFEST: &str = ".json";
+pub(crate) const DATA_SUFFIX: &str = ".backup";
+const MANIFEST_SUFFIX: &str = ".json";
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
-const SCHEDULED: &str = "auto-";
+const SCHEDULED_PREFIX: &str = "auto-";
 
 /// The moment of the cluster that a data file shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,18 +69,18 @@ pub(crate) struct Manifest {
 impl Manifest {
     /// Writes the manifest, replacing the node's previous manifest for this backup.
     pub(crate) fn write(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
-        let mut upload = location.create(backup, &format!("{}{MANIFEST}", self.node))?;
+        let mut upload = location.create(backup, &format!("{}{MANIFEST_SUFFIX}", self.node))?;
         upload.write_all(self.encode().as_bytes())?;
         upload.commit()
     }
 
     /// Removes the node's previous manifest for this backup, if any.
     pub(crate) fn remove_previous(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
-        location.remove(backup, &format!("{}{MANIFEST}", self.node))
+        location.remove(backup, &format!("{}{MANIFEST_SUFFIX}", self.node))
     }
 
     /// Returns the id of the moment that the data file shows.
-    pub(crate) fn moment(&self) -> Option<u64> {
+    pub(crate) fn cut_id(&self) -> Option<u64> {
         self.cut.as_ref().map(|cut| cut.number)
     }
 
@@ -92,7 +92,7 @@ impl Manifest {
     ) -> io::Result<()> {
         let node = self.node.to_string();
         let superseded = |file: &&String| {
-            file.starts_with(&node) && !file.ends_with(MANIFEST) && **file != self.file
+            file.starts_with(&node) && !file.ends_with(MANIFEST_SUFFIX) && **file != self.file
         };
         location
             .files(backup)?
@@ -188,7 +188,7 @@ impl CatalogEntry {
         let mut files = location.files(name)?;
         let mut manifests = Vec::new();
         files.sort();
-        for file in files.iter().filter(|file| file.ends_with(MANIFEST)) {
+        for file in files.iter().filter(|file| file.ends_with(MANIFEST_SUFFIX)) {
             let mut bytes = Vec::new();
             match location
                 .open(name, file)
@@ -200,7 +200,7 @@ impl CatalogEntry {
                 Err(error) => return Err(error),
             }
         }
-        files.retain(|file| file.ends_with(DATA));
+        files.retain(|file| file.ends_with(DATA_SUFFIX));
         manifests.retain(|manifest| files.contains(&manifest.file));
         Ok(CatalogEntry {
             name: name.to_owned(),
@@ -217,7 +217,7 @@ impl CatalogEntry {
     }
 
     /// Returns whether the backup has a verified data file from `node`.
-    pub fn has(&self, node: NodeId) -> bool {
+    pub fn has_file_from(&self, node: NodeId) -> bool {
         self.manifests.iter().any(|manifest| manifest.node == node)
     }
 
@@ -252,16 +252,22 @@ impl CatalogEntry {
 /// cluster.
 pub(crate) fn scheduled_name(cluster: ClusterId, second: u64) -> String {
     let time = Timestamp::from_second(second.cast_signed()).unwrap_or_default();
-    format!("{SCHEDULED}{}-{cluster}", time.strftime("%Y%m%dT%H%M%SZ"))
+    format!(
+        "{SCHEDULED_PREFIX}{}-{cluster}",
+        time.strftime("%Y%m%dT%H%M%SZ")
+    )
 }
 
 /// Returns whether `name` is that of a scheduled backup of `cluster`.
 pub(crate) fn is_scheduled(cluster: ClusterId, name: &str) -> bool {
-    name.starts_with(SCHEDULED) && name.ends_with(&format!("Z-{cluster}"))
+    name.starts_with(SCHEDULED_PREFIX) && name.ends_with(&format!("Z-{cluster}"))
 }
 
 /// Lists the cluster's scheduled backups, newest first.
-pub(crate) fn scheduled(location: &dyn Location, cluster: ClusterId) -> io::Result<Vec<String>> {
+pub(crate) fn list_scheduled(
+    location: &dyn Location,
+    cluster: ClusterId,
+) -> io::Result<Vec<String>> {
     let mut names = location.backups()?;
     names.retain(|name| is_scheduled(cluster, name));
     names.sort();
@@ -292,7 +298,7 @@ mod tests {
                 holders: vec![vec![NodeId(1)], vec![NodeId(0), NodeId(2)]],
             }),
             settings: [("timeout".to_owned(), "5".to_owned())].into(),
-            file: format!("{node}{DATA}"),
+            file: format!("{node}{DATA_SUFFIX}"),
             summary: FileSummary {
                 bytes: 5,
                 checksum: u64::MAX,
@@ -328,7 +334,7 @@ mod tests {
             store(&location, &name, 3);
         }
         assert_eq!(
-            scheduled(&location, CLUSTER).unwrap(),
+            list_scheduled(&location, CLUSTER).unwrap(),
             [2, 1, 0].map(of_day)
         );
     }

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::super::capacity::DiskCapacity;
-use super::super::format::{sync_dir, unless_absent};
+use super::super::format::{ignore_not_found, sync_dir};
 use super::{Location, Upload};
 
 #[derive(Debug, Clone)]
@@ -24,7 +24,7 @@ impl BackupDirectory {
 
     /// Makes backups leave `bytes` of disk space free if this directory is on the same disk as `data`, so that a backup cannot
     /// fill the disk and stop the node's writes.
-    pub(crate) fn sparing(self, data: &Path, bytes: u64) -> BackupDirectory {
+    pub(crate) fn with_disk_reserve(self, data: &Path, bytes: u64) -> BackupDirectory {
         let device = |path: &Path| {
             let path = std::path::absolute(path).ok()?;
             path.ancestors()
@@ -84,7 +84,7 @@ impl Location for BackupDirectory {
 
     fn remove(&self, backup: &str, file: &str) -> io::Result<()> {
         let directory = self.root.join(backup);
-        unless_absent(fs::remove_file(directory.join(file)))?;
+        ignore_not_found(fs::remove_file(directory.join(file)))?;
         // Removing the directory fails harmlessly while it contains other files.
         let _ = fs::remove_dir(directory);
         Ok(())
@@ -113,7 +113,8 @@ struct NewFile {
 impl Write for NewFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let BackupDirectory { root, reserve } = &self.directory;
-        if *reserve > 0 && DiskCapacity::at(root)?.free < reserve.saturating_add(bytes.len() as u64)
+        if *reserve > 0
+            && DiskCapacity::measure(root)?.free < reserve.saturating_add(bytes.len() as u64)
         {
             let why = "the disk is too full: the node needs the remaining space for its data (disk-free-min)";
             return Err(io::Error::new(ErrorKind::StorageFull, why));

@@ -8,7 +8,6 @@
 //! In format 2, a frame holds its uncompressed length and an LZ4 block. Frames are compressed independently, so that a peer can
 //! resume reading at any frame.
 
-use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
@@ -117,7 +116,7 @@ impl BackupWriter {
             .filter(|len| frame.len().max(*len as usize) <= MAX_FRAME_BYTES)
             .ok_or_else(too_long)?;
         let checksum = xxh3_64(&stored);
-        self.header(len, checksum)?;
+        self.write_header(len, checksum)?;
         self.file.write_all(&stored)?;
         self.frames += 1;
         self.summary.add(stored.len(), checksum);
@@ -126,12 +125,12 @@ impl BackupWriter {
 
     /// Writes the trailer and commits the file.
     pub(crate) fn finish(mut self) -> io::Result<FileSummary> {
-        self.header(0, self.frames)?;
+        self.write_header(0, self.frames)?;
         self.file.commit()?;
         Ok(self.summary)
     }
 
-    fn header(&mut self, len: u32, checksum: u64) -> io::Result<()> {
+    fn write_header(&mut self, len: u32, checksum: u64) -> io::Result<()> {
         self.file
             .write_all(&[&len.to_be_bytes()[..], &checksum.to_be_bytes()].concat())
     }
@@ -204,7 +203,7 @@ impl BackupReader {
     }
 
     /// Returns the position of the next frame.
-    pub(crate) fn place(&self) -> FramePosition {
+    pub(crate) fn position(&self) -> FramePosition {
         self.place
     }
 
@@ -216,11 +215,11 @@ impl BackupReader {
             return if sum == self.place.frames {
                 Ok(None)
             } else {
-                Err(damage("the backup file is missing frames"))
+                Err(corruption_error("the backup file is missing frames"))
             };
         }
         if len > MAX_FRAME_BYTES {
-            return Err(damage("a frame exceeds the maximum length"));
+            return Err(corruption_error("a frame exceeds the maximum length"));
         }
         let mut frame = Vec::new();
         // Grow the buffer while reading, so that a corrupt length cannot cause a large allocation.
@@ -231,15 +230,15 @@ impl BackupReader {
             .read_to_end(&mut frame)?
             < len
         {
-            return Err(damage("it is truncated"));
+            return Err(corruption_error("it is truncated"));
         }
         if xxh3_64(&frame) != sum {
-            return Err(damage("a frame does not match its checksum"));
+            return Err(corruption_error("a frame does not match its checksum"));
         }
         let frame = self
             .format
             .unpack(frame)
-            .ok_or_else(|| damage("a frame cannot be decompressed"))?;
+            .ok_or_else(|| corruption_error("a frame cannot be decompressed"))?;
         self.summary.add(len, sum);
         self.place = FramePosition {
             at: self.place.at + HEADER_BYTES + len as u64,
@@ -255,7 +254,9 @@ fn read_magic(file: &mut impl Read) -> io::Result<(BackupFormat, FramePosition)>
     let format = [BackupFormat::Plain, BackupFormat::Compressed]
         .into_iter()
         .find(|format| *format.magic() == magic)
-        .ok_or_else(|| damage("the file is not a backup, or was written by a newer version"))?;
+        .ok_or_else(|| {
+            corruption_error("the file is not a backup, or was written by a newer version")
+        })?;
     let first = FramePosition {
         at: MAGIC_BYTES as u64,
         frames: 0,
@@ -267,14 +268,14 @@ fn read_array<const LEN: usize>(file: &mut impl Read) -> io::Result<[u8; LEN]> {
     let mut bytes = [0; LEN];
     match file.read_exact(&mut bytes) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            Err(damage("it is truncated"))
+            Err(corruption_error("it is truncated"))
         }
         read => read.map(|()| bytes),
     }
 }
 
 /// Creates the error for a corrupt file, as opposed to an inaccessible one.
-pub(crate) fn damage(what: &str) -> io::Error {
+pub(crate) fn corruption_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 

@@ -97,7 +97,7 @@ impl S3Error {
     }
 
     /// Returns whether the error may mean that the credentials expired. Some services report an expired temporary key as invalid.
-    fn may_be_expiry(&self) -> bool {
+    fn may_be_expired_credentials(&self) -> bool {
         [
             "ExpiredToken",
             "InvalidToken",
@@ -177,7 +177,8 @@ impl Client {
                 }
                 signed(action)
             })?;
-            let (page, token) = xml::page(response.body()).ok_or(S3Error::Malformed("listing"))?;
+            let (page, token) =
+                xml::parse_listing_page(response.body()).ok_or(S3Error::Malformed("listing"))?;
             all.keys.extend(page.keys);
             all.prefixes.extend(page.prefixes);
             match token {
@@ -283,7 +284,11 @@ impl Client {
         let mut renewed = false;
         for pause in S3_BACKOFF_MS {
             match self.attempt(body, sign) {
-                Err(error) if error.may_be_expiry() && !renewed && self.credentials.discard() => {
+                Err(error)
+                    if error.may_be_expired_credentials()
+                        && !renewed
+                        && self.credentials.discard() =>
+                {
                     renewed = true
                 }
                 Err(error) if error.is_transient() => {

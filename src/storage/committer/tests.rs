@@ -97,7 +97,7 @@ impl Store for Gated {
     fn blobs(&self) -> Arc<dyn crate::storage::Blobs> {
         self.rows.blobs()
     }
-    fn is_ready(&self) -> bool {
+    fn can_write_without_stall(&self) -> bool {
         self.ready.load(Ordering::Relaxed)
     }
     fn sync(&self) -> Result<(), StoreError> {
@@ -115,8 +115,8 @@ impl Store for Gated {
     fn usage(&self) -> crate::storage::StoreUsage {
         self.rows.usage()
     }
-    fn tend(&self) -> Result<(), StoreError> {
-        self.rows.tend()
+    fn run_maintenance(&self) -> Result<(), StoreError> {
+        self.rows.run_maintenance()
     }
 }
 
@@ -133,7 +133,7 @@ fn queued_submissions_are_committed_in_one_write() {
     assert_eq!(committer.commit_pending(), 10);
     assert_eq!(committer.committed(), Ticket(10));
     assert_eq!(committer.commit_pending(), 0);
-    assert_eq!(store.counts(), (1, 0));
+    assert_eq!(store.write_and_sync_counts(), (1, 0));
     assert_eq!(
         committer.totals(),
         Totals {
@@ -233,13 +233,13 @@ fn checkpoint_deletes_only_earlier_clock_log_records() {
 #[test]
 fn checkpoint_truncates_a_long_clock_log_in_bounded_batches() {
     let (store, committer) = setup(SyncPolicy::No);
-    for _ in 0..3 * DROPPED_AT_ONCE {
+    for _ in 0..3 * MAX_NOTES_DROPPED_PER_BATCH {
         committer.submit([], b"n").unwrap();
         committer.commit_pending();
     }
     let (mut calls, mut most) = (1, 0);
     while committer
-        .checkpoint([], 3 * DROPPED_AT_ONCE - 500)
+        .checkpoint([], 3 * MAX_NOTES_DROPPED_PER_BATCH - 500)
         .unwrap()
         .1
     {
@@ -249,7 +249,7 @@ fn checkpoint_truncates_a_long_clock_log_in_bounded_batches() {
     committer.commit_pending();
     assert_eq!(
         (calls, most),
-        (3, DROPPED_AT_ONCE as usize + 1),
+        (3, MAX_NOTES_DROPPED_PER_BATCH as usize + 1),
         "those, and where the log begins now"
     );
     assert_eq!(logged(&*store).len(), 500);
@@ -324,7 +324,7 @@ fn sync_policy_can_change_at_run_time() {
     committer.submit(put("a", "1"), b"").unwrap();
     committer.commit_pending();
     assert_eq!(
-        (committer.policy(), store.unsynced()),
+        (committer.policy(), store.unsynced_batches()),
         (SyncPolicy::Always, 0)
     );
 }
@@ -341,7 +341,10 @@ fn sync_covers_committed_writes_and_a_redundant_sync_is_skipped() {
     committer.sync().unwrap();
     assert_eq!(poll(wait.as_mut(), &count), Poll::Ready(Ok(())));
     assert_eq!(count.0.load(Ordering::Relaxed), 1);
-    assert_eq!((store.counts(), store.unsynced()), ((1, 1), 0));
+    assert_eq!(
+        (store.write_and_sync_counts(), store.unsynced_batches()),
+        ((1, 1), 0)
+    );
 }
 
 #[test]
@@ -364,7 +367,7 @@ fn failed_write_makes_all_later_submissions_and_syncs_fail() {
     store.heal();
     assert_eq!(committer.submit(put("c", "1"), b""), Err(failed.clone()));
     assert_eq!(committer.sync(), Err(failed.clone()));
-    assert_eq!(committer.failed(), Some(failed));
+    assert_eq!(committer.failure(), Some(failed));
     assert_eq!(
         poll(pin!(committer.wait(good)), &count),
         Poll::Ready(Ok(()))
@@ -422,7 +425,7 @@ fn commit_queue_reports_exceeding_its_byte_limit_until_its_writes_are_committed(
 fn submission_wakes_the_task_that_waits_for_pending_work() {
     let (_, committer) = setup(SyncPolicy::No);
     let count = Arc::new(Count::default());
-    let mut pending = pin!(committer.pending());
+    let mut pending = pin!(committer.wait_for_pending());
     assert!(poll(pending.as_mut(), &count).is_pending());
     committer.submit(put("a", "1"), b"").unwrap();
     committer.submit(put("b", "1"), b"").unwrap();
@@ -449,14 +452,17 @@ fn panic_during_a_write_returns_an_error_to_waiters() {
 #[test]
 fn first_task_to_wait_for_a_commit_writes_all_queued_changes_in_one_batch() {
     let (store, committer) = setup(SyncPolicy::EverySec);
-    committer.let_waiters_lead();
+    committer.enable_commit_by_waiters();
     let first = committer.submit(put("a", "1"), b"").unwrap();
     let second = committer.submit(put("b", "1"), b"").unwrap();
     let count = Arc::new(Count::default());
     let mut wait = pin!(committer.wait(first));
     assert!(poll(wait.as_mut(), &count).is_pending(), "others go first");
     assert_eq!(
-        (store.counts(), count.0.load(Ordering::Relaxed)),
+        (
+            store.write_and_sync_counts(),
+            count.0.load(Ordering::Relaxed)
+        ),
         ((0, 0), 1)
     );
     assert_eq!(poll(wait, &count), Poll::Ready(Ok(())));
@@ -465,7 +471,10 @@ fn first_task_to_wait_for_a_commit_writes_all_queued_changes_in_one_batch() {
         Poll::Ready(Ok(()))
     );
     assert_eq!(
-        (store.counts(), count.0.load(Ordering::Relaxed)),
+        (
+            store.write_and_sync_counts(),
+            count.0.load(Ordering::Relaxed)
+        ),
         ((1, 0), 1)
     );
     committer.stop();
@@ -478,7 +487,7 @@ fn first_task_to_wait_for_a_commit_writes_all_queued_changes_in_one_batch() {
 fn waiting_task_leaves_large_blocking_or_fsynced_commits_to_the_commit_thread() {
     let store = Arc::new(Gated::new(|| {}));
     let committer = Committer::new(store.clone(), SyncPolicy::Always).unwrap();
-    committer.let_waiters_lead();
+    committer.enable_commit_by_waiters();
     let ticket = committer.submit(put("a", "1"), b"").unwrap();
     let count = Arc::new(Count::default());
     let mut wait = pin!(committer.wait(ticket));
@@ -494,7 +503,10 @@ fn waiting_task_leaves_large_blocking_or_fsynced_commits_to_the_commit_thread() 
     );
     store.ready.store(true, Ordering::Relaxed);
     let ticket = committer
-        .submit([Change::put(Space::Data, "b", vec![0; LED_BYTES])], b"")
+        .submit(
+            [Change::put(Space::Data, "b", vec![0; MAX_LEADER_BYTES])],
+            b"",
+        )
         .unwrap();
     let mut wait = pin!(committer.wait(ticket));
     assert!(
@@ -518,7 +530,7 @@ fn group_commit_leader_also_commits_submissions_that_arrive_during_its_write() {
         left.lock().recv().unwrap();
     });
     let committer = Committer::new(Arc::new(store), SyncPolicy::No).unwrap();
-    committer.let_waiters_lead();
+    committer.enable_commit_by_waiters();
     let first = committer.submit(put("a", "1"), b"").unwrap();
     thread::scope(|scope| {
         let leader = scope.spawn(|| {
@@ -548,7 +560,7 @@ fn group_commit_leader_also_commits_submissions_that_arrive_during_its_write() {
 #[test]
 fn commit_thread_commits_submissions_that_have_no_waiter() {
     let (_, committer) = setup(SyncPolicy::EverySec);
-    committer.let_waiters_lead();
+    committer.enable_commit_by_waiters();
     let thread = running(&committer);
     for round in 0..20 {
         let ticket = committer.submit(put("a", &round.to_string()), b"").unwrap();
@@ -612,7 +624,7 @@ fn many_tasks(lead_group_commit: bool) {
     const ROUNDS: usize = 200;
     let (store, committer) = setup(SyncPolicy::EverySec);
     if lead_group_commit {
-        committer.let_waiters_lead();
+        committer.enable_commit_by_waiters();
     }
     let thread = running(&committer);
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::storage::memtable::{Memtable, RowCursor, Rows};
 use crate::storage::tables::FrozenTables;
-use crate::storage::wal::Sealed;
-use crate::storage::{Frozen, RangeResult, Space, StoreError};
+use crate::storage::wal::SealedSegment;
+use crate::storage::{KeyspaceSnapshot, RangeResult, Space, StoreError};
 
 /// The active and sealed memtables.
 pub(super) struct Layers {
@@ -16,7 +16,7 @@ pub(super) struct Layers {
     /// The id of the separate file of a large batch, if the active WAL segment starts with a reference to one.
     pub(crate) staged: Option<u64>,
     /// The memtables of sealed segments, oldest first.
-    pub(crate) sealed: Vec<Arc<Sealed>>,
+    pub(crate) sealed: Vec<Arc<SealedSegment>>,
 }
 
 /// A snapshot of one keyspace across the memtables and tables.
@@ -40,7 +40,7 @@ impl FrozenLayers {
     }
 }
 
-impl Frozen for FrozenLayers {
+impl KeyspaceSnapshot for FrozenLayers {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let mut memtables = self.memtables.iter();
         match memtables.find_map(|rows| rows.get(self.space, key)) {
@@ -52,7 +52,7 @@ impl Frozen for FrozenLayers {
     fn range(&self, from: &[u8], to: &[u8]) -> RangeResult {
         let memtables = self.memtables.iter();
         let layers = memtables.map(|rows| rows.range(self.space, from, to));
-        Merged::new(layers.collect(), self.tables.rows(from, to)).collect()
+        MergeIterator::new(layers.collect(), self.tables.rows(from, to)).collect()
     }
 }
 
@@ -76,14 +76,14 @@ impl Layers {
 }
 
 /// Merges the memtables and tables in key order. The newest entry for a key wins.
-pub(super) struct Merged<L, I> {
+pub(super) struct MergeIterator<L, I> {
     layers: Vec<L>,
     next: Option<Result<(Bytes, Bytes), StoreError>>,
     stored: I,
 }
 
 impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator
-    for Merged<L, I>
+    for MergeIterator<L, I>
 {
     type Item = Result<(Bytes, Bytes), StoreError>;
 
@@ -97,14 +97,14 @@ impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Itera
                 .min_by(|a, b| L::order(a.key(), b.key()))
                 .cloned();
             let Some(row) = newest else {
-                return self.take_stored();
+                return self.next_table_row();
             };
             match &self.next {
-                Some(Err(_)) => return self.take_stored(),
+                Some(Err(_)) => return self.next_table_row(),
                 Some(Ok((key, _))) if L::order(key, row.key()).is_lt() => {
-                    return self.take_stored();
+                    return self.next_table_row();
                 }
-                Some(Ok((key, _))) if key[..] == *row.key() => drop(self.take_stored()),
+                Some(Ok((key, _))) if key[..] == *row.key() => drop(self.next_table_row()),
                 _ => {}
             }
             let alike = |rows: &&mut L| rows.peek().is_some_and(|other| other.key() == row.key());
@@ -116,17 +116,17 @@ impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Itera
     }
 }
 
-impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Merged<L, I> {
+impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> MergeIterator<L, I> {
     /// Merges the memtable cursors `layers`, given newest first, with the table rows `stored`.
     pub(crate) fn new(layers: Vec<L>, mut stored: I) -> Self {
-        Merged {
+        MergeIterator {
             layers,
             next: stored.next(),
             stored,
         }
     }
 
-    fn take_stored(&mut self) -> Option<Result<(Bytes, Bytes), StoreError>> {
+    fn next_table_row(&mut self) -> Option<Result<(Bytes, Bytes), StoreError>> {
         std::mem::replace(&mut self.next, self.stored.next())
     }
 }

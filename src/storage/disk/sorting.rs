@@ -13,48 +13,48 @@ use super::layers::Layers;
 use crate::storage::segment;
 
 /// The size of queued WAL frames at which the background thread is woken to insert their rows into the memtable.
-const WAKING_BYTES: usize = 128 << 10;
+const WAKE_THRESHOLD_BYTES: usize = 128 << 10;
 /// Above this many bytes of queued WAL frames, the writer inserts them into the memtable itself. This limits the backlog that a
 /// read has to process first.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_QUEUED_BYTES: usize = 1 << 20;
 
 /// The WAL frames that have been appended, but whose rows are not yet inserted into the memtable.
 #[derive(Default)]
-pub(super) struct Unsorted {
+pub(super) struct UnsortedFrames {
     frames: Mutex<Vec<Bytes>>,
     /// The total size of `frames`, changed only under its lock.
     bytes: AtomicUsize,
-    /// Signalled when the queue reaches `WAKING_BYTES`. Used with the store's `stopping` mutex.
+    /// Signalled when the queue reaches `WAKE_THRESHOLD_BYTES`. Used with the store's `stopping` mutex.
     pub(crate) enough: Condvar,
 }
 
 impl Shared {
     /// Queues a frame's rows for insertion into the memtable. The caller holds the WAL writer lock.
-    pub(super) fn sort_later(&self, rows: Bytes) {
+    pub(super) fn queue_for_memtable(&self, rows: Bytes) {
         let mut frames = self.unsorted.frames.lock();
         let before = self.unsorted.bytes.fetch_add(rows.len(), Ordering::SeqCst);
         let bytes = before + rows.len();
         frames.push(rows);
         drop(frames);
-        if bytes > MOST_BYTES {
-            drop(self.sorted_mut());
-        } else if before < WAKING_BYTES && bytes >= WAKING_BYTES {
+        if bytes > MAX_QUEUED_BYTES {
+            drop(self.current_memtables_mut());
+        } else if before < WAKE_THRESHOLD_BYTES && bytes >= WAKE_THRESHOLD_BYTES {
             drop(self.stopping.lock());
             self.unsorted.enough.notify_one();
         }
     }
 
     /// Inserts any queued rows and returns the memtables, locked for reading.
-    pub(super) fn sorted(&self) -> RwLockReadGuard<'_, Layers> {
+    pub(super) fn current_memtables(&self) -> RwLockReadGuard<'_, Layers> {
         // If the queue is empty, a read lock suffices to see every write: a thread that takes WAL frames from the queue holds the
         // write lock until it has inserted their rows.
         match self.unsorted.bytes.load(Ordering::SeqCst) {
             0 => self.rows.read(),
-            _ => RwLockWriteGuard::downgrade(self.sorted_mut()),
+            _ => RwLockWriteGuard::downgrade(self.current_memtables_mut()),
         }
     }
 
-    pub(super) fn sorted_mut(&self) -> RwLockWriteGuard<'_, Layers> {
+    pub(super) fn current_memtables_mut(&self) -> RwLockWriteGuard<'_, Layers> {
         let mut layers = self.rows.write();
         let mut queued = self.unsorted.frames.lock();
         let frames = std::mem::take(&mut *queued);
@@ -75,13 +75,13 @@ impl Shared {
         loop {
             let mut stopping = self.stopping.lock();
             self.unsorted.enough.wait_while(&mut stopping, |stopping| {
-                !*stopping && self.unsorted.bytes.load(Ordering::SeqCst) < WAKING_BYTES
+                !*stopping && self.unsorted.bytes.load(Ordering::SeqCst) < WAKE_THRESHOLD_BYTES
             });
             if *stopping {
                 return;
             }
             drop(stopping);
-            drop(self.sorted_mut());
+            drop(self.current_memtables_mut());
         }
     }
 }

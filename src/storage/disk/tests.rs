@@ -62,7 +62,7 @@ fn all(store: &DiskStore, space: Space) -> Vec<(Bytes, Bytes)> {
 fn eventually(store: &DiskStore, what: &str, is_so: impl Fn() -> bool) {
     let began = Instant::now();
     while !is_so() {
-        store.tend().unwrap();
+        store.run_maintenance().unwrap();
         let is_late = began.elapsed() > Duration::from_secs(120);
         assert!(!is_late, "never {what}: {:?}", store.usage());
         thread::sleep(Duration::from_millis(2));
@@ -217,7 +217,8 @@ fn crash_during_a_flush_neither_loses_nor_resurrects_rows() {
         // Simulate a partial flush: only one keyspace reaches the tables, and the flush position is not recorded.
         let dir = DataDir::open(&half).unwrap();
         let tables = Tables::open(&dir, &SMALL).unwrap();
-        let found = wal::recover(&dir.wal(), tables.marker().unwrap(), boot_id()).unwrap();
+        let found =
+            wal::recover(&dir.wal_dir(), tables.flush_position().unwrap(), boot_id()).unwrap();
         tables
             .ingest_space(Space::Hints, &found.sealed[0].memtable, None)
             .unwrap();
@@ -254,11 +255,11 @@ fn pending_flushes_and_memtable_size_stay_bounded_under_writes() {
     let store = DiskStore::open_without_threads(tmp.path(), options, boot_id()).unwrap();
     let write = || put(&store, Space::Data, vec![0; 4], "a value of some length");
     while store.usage().flushes_pending == 0 || !store.shared.is_full(&store.shared.wal.writer()) {
-        store.shared.wal.prepare().unwrap();
-        assert!(store.is_ready());
+        store.shared.wal.ensure_spare_segment().unwrap();
+        assert!(store.can_write_without_stall());
         write();
     }
-    assert!(store.shared.wal.writer().has_spare() && !store.is_ready());
+    assert!(store.shared.wal.writer().has_spare() && !store.can_write_without_stall());
     thread::scope(|scope| {
         let writer = scope.spawn(write);
         thread::sleep(Duration::from_millis(200));
@@ -266,7 +267,7 @@ fn pending_flushes_and_memtable_size_stay_bounded_under_writes() {
         let oldest = store.shared.rows.read().sealed[0].clone();
         store.shared.flush_one(Some(&oldest)).unwrap();
     });
-    assert!(store.is_ready());
+    assert!(store.can_write_without_stall());
 
     // With a flush thread, writes block until it catches up, which bounds the memtable size.
     let tmp = tempfile::tempdir().unwrap();
@@ -283,7 +284,7 @@ fn pending_flushes_and_memtable_size_stay_bounded_under_writes() {
         assert!(usage.memtable_bytes < 2 * 2_100, "{usage:?}");
     }
     flushed(&store);
-    eventually(&store, "ready", || store.is_ready());
+    eventually(&store, "ready", || store.can_write_without_stall());
     assert_eq!(all(&store, Space::Data).len(), 600);
 }
 
@@ -330,7 +331,7 @@ fn compacted_tables_are_deleted_when_their_last_reader_finishes() {
         put(&store, Space::Data, "k", "a value of some length");
         store.usage().tables > 0
     });
-    let reader = store.freeze(Space::Data).unwrap();
+    let reader = store.snapshot_keyspace(Space::Data).unwrap();
     (0..2_000).for_each(|_| put(&store, Space::Data, "k", "a value of some length"));
     flushed(&store);
     eventually(&store, "merged", || store.shared.tables.are_merged());
@@ -340,7 +341,7 @@ fn compacted_tables_are_deleted_when_their_last_reader_finishes() {
     drop(reader);
     eventually(&store, "deleted", || files() < kept / 2);
     eventually(&store, "at rest", || {
-        !store.shared.tables.has_files_to_let_go()
+        !store.shared.tables.has_deletable_files()
     });
 }
 
@@ -373,7 +374,7 @@ fn failed_flush_returns_an_error_to_the_writer_instead_of_blocking_it() {
             .contains("rows cannot be written into tables"),
         "{failed}"
     );
-    assert_eq!(store.tend(), Err(failed));
+    assert_eq!(store.run_maintenance(), Err(failed));
 }
 
 #[test]
@@ -398,7 +399,7 @@ fn failed_append_or_sync_makes_the_store_read_only_until_reopened() {
             "{failed}"
         );
         assert_eq!(store.sync(), Err(failed.clone()));
-        assert_eq!(store.tend(), Err(failed.clone()));
+        assert_eq!(store.run_maintenance(), Err(failed.clone()));
         assert_eq!(store.write(change(), Durability::Synced), Err(failed));
         assert_eq!(all(&store, Space::Data).len(), 200 + usize::from(synced));
         drop(store);
@@ -540,7 +541,7 @@ fn idle_store_frees_the_memtable_memory_of_deleted_rows() {
         },
     )
     .unwrap();
-    let keys = || (0..2 * MANY_REMOVED as u32).map(|n| n.to_be_bytes().to_vec());
+    let keys = || (0..2 * EARLY_FLUSH_TOMBSTONES as u32).map(|n| n.to_be_bytes().to_vec());
     store
         .write(
             keys()

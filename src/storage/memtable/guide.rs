@@ -11,74 +11,74 @@ use std::sync::LazyLock;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// An abbreviated key: eight bytes of the key, zero-padded, as a big-endian integer.
-pub(super) type Number = u64;
+pub(super) type AbbreviatedKey = u64;
 
 /// The size of an abbreviated key in bytes, and the minimum length of a common key prefix that is worth skipping.
-const BYTES: usize = size_of::<Number>();
+const ABBREVIATED_KEY_BYTES: usize = size_of::<AbbreviatedKey>();
 
 /// The prefix that all keys of a B+ tree node share. Their abbreviated keys, used for fast comparison, start after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Guide {
+pub(super) struct CommonPrefix {
     /// The length of the common prefix; 0 if it is too short to be worth skipping.
     common: u16,
     /// A hash of the common prefix, for testing whether a key starts with the prefix without storing it.
     seal: u64,
 }
 
-impl Guide {
+impl CommonPrefix {
     /// Computes the common prefix of all keys from `first` to `last`.
-    pub(crate) fn between(first: &[u8], last: &[u8]) -> Guide {
+    pub(crate) fn between(first: &[u8], last: &[u8]) -> CommonPrefix {
         let common = first.iter().zip(last).take_while(|(a, b)| a == b).count();
         match first.get(..common).zip(u16::try_from(common).ok()) {
-            Some((begin, common)) if usize::from(common) >= BYTES => Guide {
+            Some((begin, common)) if usize::from(common) >= ABBREVIATED_KEY_BYTES => CommonPrefix {
                 common,
-                seal: seal(begin),
+                seal: hash_prefix(begin),
             },
-            _ => Guide::default(),
+            _ => CommonPrefix::default(),
         }
     }
 
     /// Returns the eight bytes of `key` after the common prefix, as an integer for fast comparison; `None` if the key lacks that
     /// prefix.
-    pub(crate) fn number(self, key: &[u8]) -> Option<Number> {
+    pub(crate) fn abbreviate(self, key: &[u8]) -> Option<AbbreviatedKey> {
         if self.common == 0 {
-            return Some(number(key));
+            return Some(abbreviate(key));
         }
         let (begin, rest) = key.split_at_checked(self.common.into())?;
-        (seal(begin) == self.seal).then(|| number(rest))
+        (hash_prefix(begin) == self.seal).then(|| abbreviate(rest))
     }
 }
 
 /// Hashes a prefix with a random per-process seed, so that clients cannot construct collisions.
-fn seal(begin: &[u8]) -> u64 {
+fn hash_prefix(begin: &[u8]) -> u64 {
     static SEED: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(0));
     xxh3_64_with_seed(begin, *SEED)
 }
 
-fn number(key: &[u8]) -> Number {
+fn abbreviate(key: &[u8]) -> AbbreviatedKey {
     if let Some(first) = key.first_chunk() {
-        return Number::from_be_bytes(*first);
+        return AbbreviatedKey::from_be_bytes(*first);
     }
-    let mut first = [0; BYTES];
+    let mut first = [0; ABBREVIATED_KEY_BYTES];
     first.iter_mut().zip(key).for_each(|(to, from)| *to = *from);
-    Number::from_be_bytes(first)
+    AbbreviatedKey::from_be_bytes(first)
 }
 
 /// A tree node whose sorted entries can be searched by abbreviated key.
-pub(super) trait Neighbours {
+pub(super) trait SortedEntries {
     /// Returns the common prefix of the entries' keys.
-    fn guide(&self) -> Guide;
+    fn common_prefix(&self) -> CommonPrefix;
 
     /// Returns the abbreviated key of each entry.
-    fn numbers(&self) -> &[Number];
+    fn abbreviated_keys(&self) -> &[AbbreviatedKey];
 
     /// Returns the full first key of entry `at`, which breaks ties between abbreviated keys.
     fn key(&self, at: usize) -> Option<&[u8]>;
 
     /// Searches the entries' first keys for `key`, with the same result as `binary_search`.
     fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let numbers = self.numbers();
-        let Some(number) = self.guide().number(key) else {
+        let numbers = self.abbreviated_keys();
+        let Some(number) = self.common_prefix().abbreviate(key) else {
             return Err(if self.key(0).is_some_and(|first| key < first) {
                 0
             } else {
@@ -116,22 +116,22 @@ pub(super) trait Neighbours {
     }
 
     /// Returns whether there are several entries and all have the same abbreviated key.
-    fn is_lost(&self) -> bool {
-        let numbers = self.numbers();
+    fn all_abbreviations_collide(&self) -> bool {
+        let numbers = self.abbreviated_keys();
         numbers.len() > 1 && numbers.first() == numbers.last()
     }
 
     /// Computes the common prefix of the current entries.
-    fn new_guide(&self) -> Guide {
+    fn compute_prefix(&self) -> CommonPrefix {
         let last = self
-            .numbers()
+            .abbreviated_keys()
             .len()
             .checked_sub(1)
             .and_then(|last| self.key(last));
         self.key(0)
             .zip(last)
-            .map_or(Guide::default(), |(first, last)| {
-                Guide::between(first, last)
+            .map_or(CommonPrefix::default(), |(first, last)| {
+                CommonPrefix::between(first, last)
             })
     }
 }
@@ -148,14 +148,18 @@ mod tests {
             "a collection: carla",
         ]
         .map(str::as_bytes);
-        let guide = Guide::between(first, last);
+        let guide = CommonPrefix::between(first, last);
         assert!(
-            guide.number(first) < guide.number(inner) && guide.number(inner) < guide.number(last)
+            guide.abbreviate(first) < guide.abbreviate(inner)
+                && guide.abbreviate(inner) < guide.abbreviate(last)
         );
         assert_eq!(
-            [&b"a collection"[..], b"another key", b""].map(|key| guide.number(key)),
+            [&b"a collection"[..], b"another key", b""].map(|key| guide.abbreviate(key)),
             [None; 3]
         );
-        assert_eq!(Guide::between(b"short 1", b"short 2"), Guide::default());
+        assert_eq!(
+            CommonPrefix::between(b"short 1", b"short 2"),
+            CommonPrefix::default()
+        );
     }
 }

@@ -1,31 +1,31 @@
 //! A leaf of the memtable's B+ tree: adjacent rows in one allocation.
 
 use super::Row;
-use super::guide::{Guide, Neighbours, Number};
+use super::guide::{AbbreviatedKey, CommonPrefix, SortedEntries};
 
 /// The maximum number of rows in a leaf.
 pub(super) const LEAF_ROWS: usize = 32;
 
 /// The size of a CPU cache line.
-const LINE_BYTES: usize = 64;
+const CACHE_LINE_BYTES: usize = 64;
 
 /// A leaf node of the memtable's tree. Rows stay in insertion order; only their abbreviated keys and indexes are sorted. An
 /// insert thus touches five cold CPU cache lines, instead of twenty if the rows were sorted too.
 #[derive(Debug, Clone)]
 pub(super) struct Leaf {
     len: usize,
-    guide: Guide,
+    guide: CommonPrefix,
     places: [u8; LEAF_ROWS],
-    numbers: [Number; LEAF_ROWS],
+    numbers: [AbbreviatedKey; LEAF_ROWS],
     rows: [Option<Row>; LEAF_ROWS],
 }
 
-impl Neighbours for Leaf {
-    fn guide(&self) -> Guide {
+impl SortedEntries for Leaf {
+    fn common_prefix(&self) -> CommonPrefix {
         self.guide
     }
 
-    fn numbers(&self) -> &[Number] {
+    fn abbreviated_keys(&self) -> &[AbbreviatedKey] {
         self.numbers.get(..self.len).unwrap_or_default()
     }
 
@@ -37,12 +37,12 @@ impl Neighbours for Leaf {
 impl Leaf {
     /// Creates a leaf with one row.
     pub(crate) fn of(row: Row) -> Leaf {
-        let mut leaf = Leaf::empty(Guide::default());
+        let mut leaf = Leaf::empty(CommonPrefix::default());
         leaf.insert(0, row);
         leaf
     }
 
-    fn empty(guide: Guide) -> Leaf {
+    fn empty(guide: CommonPrefix) -> Leaf {
         let (places, numbers) = ([0; LEAF_ROWS], [0; LEAF_ROWS]);
         Leaf {
             len: 0,
@@ -64,17 +64,17 @@ impl Leaf {
     }
 
     /// Returns the number of rows that sort before `key`.
-    pub(crate) fn place(&self, key: &[u8]) -> usize {
+    pub(crate) fn lower_bound(&self, key: &[u8]) -> usize {
         self.search(key).unwrap_or_else(|at| at)
     }
 
     /// Prefetches every cache line that a search needs. Does not branch on the loaded data, so loads for several leaves can
     /// overlap.
-    pub(crate) fn touch(&self) -> u64 {
+    pub(crate) fn prefetch(&self) -> u64 {
         let lines = self
             .numbers
             .iter()
-            .step_by(LINE_BYTES / size_of::<Number>());
+            .step_by(CACHE_LINE_BYTES / size_of::<AbbreviatedKey>());
         lines.fold(
             self.len as u64 ^ u64::from(self.places[0]),
             |seen, number| seen ^ number,
@@ -82,9 +82,10 @@ impl Leaf {
     }
 
     /// Prefetches the row that this key would replace, if there is one.
-    pub(crate) fn touch_row(&self, key: &[u8]) -> u64 {
-        let at = self.guide.number(key).map_or(0, |number| {
-            self.numbers().partition_point(|other| *other < number)
+    pub(crate) fn prefetch_row(&self, key: &[u8]) -> u64 {
+        let at = self.guide.abbreviate(key).map_or(0, |number| {
+            self.abbreviated_keys()
+                .partition_point(|other| *other < number)
         });
         let key = self.key(at).unwrap_or_default();
         key.first()
@@ -116,31 +117,31 @@ impl Leaf {
         }
         [self, &mut upper]
             .into_iter()
-            .filter(|leaf| leaf.is_lost())
-            .for_each(Leaf::rebuild_guide);
+            .filter(|leaf| leaf.all_abbreviations_collide())
+            .for_each(Leaf::rebuild_prefix);
         Some(upper)
     }
 
     fn insert(&mut self, at: usize, row: Row) {
-        let number = self.guide.number(row.key());
+        let number = self.guide.abbreviate(row.key());
         self.numbers.copy_within(at..self.len, at + 1);
         self.places.copy_within(at..self.len, at + 1);
         self.numbers[at] = number.unwrap_or_default();
         self.places[at] = self.len as u8;
         self.rows[self.len] = Some(row);
         self.len += 1;
-        if number.is_none() || (self.len.is_power_of_two() && self.is_lost()) {
-            self.rebuild_guide();
+        if number.is_none() || (self.len.is_power_of_two() && self.all_abbreviations_collide()) {
+            self.rebuild_prefix();
         }
     }
 
     /// Recomputes the rows' common prefix and abbreviated keys.
-    fn rebuild_guide(&mut self) {
-        self.guide = self.new_guide();
+    fn rebuild_prefix(&mut self) {
+        self.guide = self.compute_prefix();
         for at in 0..self.len {
             self.numbers[at] = self
                 .key(at)
-                .and_then(|key| self.guide.number(key))
+                .and_then(|key| self.guide.abbreviate(key))
                 .unwrap_or_default();
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::guide::Neighbours;
+use super::guide::SortedEntries;
 use super::{Group, Row};
 
 /// An ascending iterator over a snapshot of a key range, including tombstones.
@@ -24,8 +24,8 @@ impl Rows {
         let leaf = groups.first().map_or(0, |group| group.seek(from));
         let row = groups
             .first()
-            .and_then(|group| group.part(leaf))
-            .map_or(0, |leaf| leaf.place(from));
+            .and_then(|group| group.child(leaf))
+            .map_or(0, |leaf| leaf.lower_bound(from));
         let mut rows = Rows {
             groups,
             group: 0,
@@ -33,16 +33,16 @@ impl Rows {
             row,
             to: Bytes::copy_from_slice(to),
         };
-        rows.settle();
+        rows.skip_exhausted_leaf();
         rows
     }
 
-    fn settle(&mut self) {
+    fn skip_exhausted_leaf(&mut self) {
         let Some(group) = self.groups.get(self.group) else {
             return;
         };
         if group
-            .part(self.leaf)
+            .child(self.leaf)
             .is_some_and(|leaf| self.row < leaf.len())
         {
             return;
@@ -54,7 +54,7 @@ impl Rows {
     }
 
     /// Turns the range into a descending one.
-    pub(crate) fn back(self) -> RowsBack {
+    pub(crate) fn into_descending(self) -> RowsBack {
         let Rows {
             mut groups,
             group,
@@ -69,12 +69,15 @@ impl Rows {
             leaf: 0,
             left: 0,
         };
-        rows.enter();
+        rows.enter_last_group();
         if let Some(last) = rows.groups.last().filter(|_| !to.is_empty()) {
             let leaf = last.seek(&to);
-            (rows.leaf, rows.left) = (leaf, last.part(leaf).map_or(0, |leaf| leaf.place(&to)));
+            (rows.leaf, rows.left) = (
+                leaf,
+                last.child(leaf).map_or(0, |leaf| leaf.lower_bound(&to)),
+            );
         }
-        rows.settle();
+        rows.skip_exhausted_leaf();
         rows
     }
 }
@@ -92,7 +95,7 @@ pub(in crate::storage) struct RowsBack {
 }
 
 impl RowsBack {
-    fn settle(&mut self) {
+    fn skip_exhausted_leaf(&mut self) {
         while !self.groups.is_empty() {
             if self.groups.len() == 1 && (self.leaf, self.left) <= self.first {
                 return self.groups.clear();
@@ -104,14 +107,14 @@ impl RowsBack {
                 Some(leaf) => self.enter_leaf(leaf),
                 None => {
                     self.groups.pop();
-                    self.enter();
+                    self.enter_last_group();
                 }
             }
         }
     }
 
     /// Positions the iterator at the end of the last remaining group of B+ tree leaves.
-    fn enter(&mut self) {
+    fn enter_last_group(&mut self) {
         self.enter_leaf(
             self.groups
                 .last()
@@ -123,7 +126,7 @@ impl RowsBack {
         let rows = self
             .groups
             .last()
-            .and_then(|group| group.part(leaf))
+            .and_then(|group| group.child(leaf))
             .map_or(0, |leaf| leaf.len());
         (self.leaf, self.left) = (leaf, rows);
     }
@@ -156,14 +159,14 @@ impl RowCursor for Rows {
         let row = self
             .groups
             .get(self.group)?
-            .part(self.leaf)?
+            .child(self.leaf)?
             .row(self.row)?;
         (self.to.is_empty() || row.key() < &self.to[..]).then_some(row)
     }
 
     fn advance(&mut self) {
         self.row += 1;
-        self.settle();
+        self.skip_exhausted_leaf();
     }
 }
 
@@ -175,12 +178,12 @@ impl RowCursor for RowsBack {
     fn peek(&self) -> Option<&Row> {
         self.groups
             .last()?
-            .part(self.leaf)?
+            .child(self.leaf)?
             .row(self.left.checked_sub(1)?)
     }
 
     fn advance(&mut self) {
         self.left = self.left.saturating_sub(1);
-        self.settle();
+        self.skip_exhausted_leaf();
     }
 }

@@ -33,8 +33,8 @@ proptest! {
         for (key, value) in &rows {
             model.insert(Bytes::from(key.clone()), value.clone().map(Bytes::from));
         }
-        prop_assert_eq!(memtable.rows(Space::Data), model.len());
-        prop_assert_eq!(memtable.rows(Space::Node), 0);
+        prop_assert_eq!(memtable.row_count(Space::Data), model.len());
+        prop_assert_eq!(memtable.row_count(Space::Node), 0);
         for (key, _) in &rows {
             prop_assert_eq!(memtable.get(Space::Data, key).map(Row::value), model.get(&key[..]).cloned());
         }
@@ -42,7 +42,7 @@ proptest! {
         let within = model.iter().filter(|(k, _)| from[..] <= k[..] && k[..] < to[..]);
         let expected: Vec<_> = within.map(|(k, v)| (k.clone(), v.clone())).collect();
         prop_assert_eq!(&listed(memtable.range(Space::Data, &from, &to)), &expected);
-        let mut back = memtable.range(Space::Data, &from, &to).back();
+        let mut back = memtable.range(Space::Data, &from, &to).into_descending();
         for (key, value) in expected.iter().rev() {
             prop_assert_eq!(back.peek().map(|row| (row.key_bytes(), row.value())), Some((key.clone(), value.clone())));
             back.advance();
@@ -82,13 +82,13 @@ fn rows_are_sorted_regardless_of_insertion_order() {
             assert_eq!(keys, ascending.iter().map(key).collect::<Vec<_>>());
             let mut back = memtable
                 .range(Space::Hints, &key(&100), &key(&39_000))
-                .back();
+                .into_descending();
             for n in (100..39_000).rev() {
                 assert_eq!(back.peek().map(Row::key), Some(&key(&n)[..]));
                 back.advance();
             }
             assert!(back.peek().is_none());
-            assert_eq!(memtable.rows(Space::Hints), ascending.len());
+            assert_eq!(memtable.row_count(Space::Hints), ascending.len());
             assert!(
                 order
                     .iter()
@@ -109,5 +109,5 @@ fn range_iterator_does_not_see_later_writes() {
         .map(|n| (Bytes::from(vec![n]), Some(Bytes::from("old"))))
         .collect();
     assert_eq!(listed(rows), expected);
-    assert_eq!(memtable.rows(Space::Data), 400);
+    assert_eq!(memtable.row_count(Space::Data), 400);
 }

@@ -9,8 +9,8 @@ use ::fjall::config::CompressionPolicy;
 use ::fjall::{AbstractTree, CompressionType, Database, Keyspace, KeyspaceCreateOptions, Readable};
 
 use super::block_size::BLOCK_SIZES;
-use super::manifest::MOST_RUNS;
-use super::merging::{UNMERGED, leveled, runs};
+use super::manifest::MAX_RUNS;
+use super::merging::{RUNS_TO_MERGE, level_0_runs, leveled};
 use super::tests::{add_run, document, key, noise, quick_dir};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 
@@ -55,10 +55,10 @@ fn merge(tree: &Keyspace, table_bytes: u64) -> bool {
 fn fjall_ingests_more_than_255_runs_but_then_cannot_reopen() {
     let tmp = quick_dir();
     let (db, tree) = open(tmp.path());
-    (0..MOST_RUNS).for_each(|_| add_noise(&tree, [0]));
+    (0..MAX_RUNS).for_each(|_| add_noise(&tree, [0]));
     drop((tree, db));
     let (db, tree) = open(tmp.path());
-    assert_eq!(runs(&tree), MOST_RUNS);
+    assert_eq!(level_0_runs(&tree), MAX_RUNS);
     add_noise(&tree, [0]);
     drop((tree, db));
     assert!(!matches!(
@@ -90,7 +90,7 @@ fn ingested_tables_use_the_level_1_compression_set_at_keyspace_creation() {
     }
 }
 
-/// Snapshot reads (`Tables::snapshot`) and the estimate of obsolete data (`count_stale`) rely on this fjall behaviour.
+/// Snapshot reads (`Tables::snapshot`) and the estimate of obsolete data (`ingest_and_count_stale`) rely on this fjall behaviour.
 #[test]
 fn an_ingestion_has_one_new_sequence_number_which_older_snapshots_do_not_see() {
     let tmp = quick_dir();
@@ -149,7 +149,7 @@ fn item_count_includes_tombstones_and_blocks_are_sized_before_compression() {
     assert_eq!(tree.disk_space(), table.file_size);
 }
 
-/// Dropping compacted tables (`drop_tables`) and forcing a manifest rewrite (`Tables::confirm`) rely on this fjall behaviour.
+/// Dropping compacted tables (`drop_tables`) and forcing a manifest rewrite (`Tables::rewrite_manifests`) rely on this fjall behaviour.
 #[test]
 fn drop_range_removes_only_whole_tables_and_always_writes_a_manifest() {
     let tmp = quick_dir();
@@ -165,7 +165,7 @@ fn drop_range_removes_only_whole_tables_and_always_writes_a_manifest() {
     assert_eq!(tree.len().unwrap(), 10);
 }
 
-/// `forget_lists`, which deletes obsolete table files, relies on fjall keeping a dropped table until all snapshots are closed and
+/// `drop_old_manifests`, which deletes obsolete table files, relies on fjall keeping a dropped table until all snapshots are closed and
 /// an ingestion has run.
 #[test]
 fn dropped_tables_are_deleted_only_after_snapshots_close_and_an_ingestion_runs() {
@@ -205,11 +205,11 @@ fn level_0_is_not_merged_into_a_last_level_larger_than_eight_tables() {
             "the first table goes to the last level"
         );
         let last = levels(&tree).remove(6);
-        for _ in 0..UNMERGED {
+        for _ in 0..RUNS_TO_MERGE {
             assert!(!merge(&tree, TABLE));
             add_noise(&tree, [0, rows]);
         }
-        assert!(merge(&tree, TABLE) && runs(&tree) == 0);
+        assert!(merge(&tree, TABLE) && level_0_runs(&tree) == 0);
         assert_eq!(levels(&tree)[6] != last, is_merged_with);
     }
 }
@@ -222,7 +222,7 @@ fn compaction_picks_the_fullest_level_and_skips_tables_over_50_times_target_size
     add_noise(&tree, 0..1_000);
     assert!(merge(&tree, TABLE));
     let large = tree.disk_space();
-    let add_runs = |rows| (0..UNMERGED).for_each(|_| add_noise(&tree, 0..rows));
+    let add_runs = |rows| (0..RUNS_TO_MERGE).for_each(|_| add_noise(&tree, 0..rows));
     add_runs(50);
     assert!(merge(&tree, TABLE) && !levels(&tree)[5].is_empty());
     add_runs(1);
@@ -230,10 +230,10 @@ fn compaction_picks_the_fullest_level_and_skips_tables_over_50_times_target_size
         !merge(&tree, large / 51),
         "the next level is too large to merge into"
     );
-    assert!(merge(&tree, large / 49) && runs(&tree) == usize::from(UNMERGED));
+    assert!(merge(&tree, large / 49) && level_0_runs(&tree) == usize::from(RUNS_TO_MERGE));
 }
 
-/// fjall would silently lose data here, so `check_files` and `manifest::prepare` check for missing files before it opens.
+/// fjall would silently lose data here, so `check_files` and `manifest::verify_and_repair` check for missing files before it opens.
 #[test]
 fn fjall_deletes_a_keyspace_without_a_manifest_and_recreates_a_missing_database() {
     for missing in ["keyspaces/1/current", "keyspaces/0/current", ""] {
@@ -251,7 +251,7 @@ fn fjall_deletes_a_keyspace_without_a_manifest_and_recreates_a_missing_database(
     }
 }
 
-/// `Tables::change` relies on fjall deleting the table files of a failed update when the database is reopened, and no earlier.
+/// `Tables::run_update` relies on fjall deleting the table files of a failed update when the database is reopened, and no earlier.
 #[test]
 fn table_missing_from_the_manifest_is_deleted_on_open() {
     let tmp = quick_dir();

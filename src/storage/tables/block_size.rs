@@ -17,7 +17,7 @@ use std::time::Duration;
 use ::fjall::{AbstractTree, Keyspace, Slice};
 use bytes::Bytes;
 
-use super::moving::can_move;
+use super::moving::uses_copying_compaction;
 use super::{Space, Tables};
 
 /// The target sizes of a table block before compression.
@@ -79,9 +79,9 @@ impl Tables {
     }
 
     /// Returns whether a keyspace needs a copying compaction to change its block size, and none is running.
-    pub(super) fn needs_other_blocks(&self, space: Space) -> bool {
+    pub(super) fn needs_block_size_change(&self, space: Space) -> bool {
         let only = self.cuts.read().only_tree(space);
-        can_move(space)
+        uses_copying_compaction(space)
             && only.is_some_and(|it| block_bytes(self.next_tree(space, it)) != block_bytes(it))
     }
 
@@ -89,7 +89,7 @@ impl Tables {
     pub(super) fn awaits_larger_blocks(&self, space: Space) -> bool {
         let began = *self.enlarged_at[space as usize].lock();
         began.is_some_and(|at| at.elapsed() < MAX_FLUSH_DELAY)
-            && self.is_moving(space)
+            && self.is_copying(space)
             && self.index_bytes() > self.index_limit / 2
     }
 
@@ -115,7 +115,7 @@ mod tests {
     use std::ops::Range;
 
     use super::super::tests::{all, key, memtable, noise, open_with};
-    use super::super::{DiskCapacity, Marker};
+    use super::super::{DiskCapacity, FlushPosition};
     use super::*;
 
     const LIMIT: u64 = 512 << 10;
@@ -135,12 +135,14 @@ mod tests {
     }
 
     fn flush(tables: &Tables, rows: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) {
-        tables.ingest(&memtable(rows), Marker::default()).unwrap();
+        tables
+            .ingest(&memtable(rows), FlushPosition::default())
+            .unwrap();
     }
 
     /// Runs all due compactions, and returns the resulting block size in KB.
     fn tidy(tables: &Tables) -> u32 {
-        tables.tidy(&|| ROOM, &|| false, &|| false).unwrap();
+        tables.compact(&|| ROOM, &|| false, &|| false).unwrap();
         block_bytes(tables.cuts.read().only_tree(Space::Data).unwrap()) >> 10
     }
 
@@ -196,9 +198,9 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let (_dir, tables) = open_with(tmp.path(), LIMIT);
         flush(&tables, &rows(0..50, 8_000, Some(b"v")));
-        assert!(tables.behind());
+        assert!(tables.is_merging_behind());
         let full = DiskCapacity { free: 0, ..ROOM };
-        tables.tidy(&|| full, &|| false, &|| false).unwrap();
-        assert!(tables.needs_other_blocks(Space::Data) && !tables.behind());
+        tables.compact(&|| full, &|| false, &|| false).unwrap();
+        assert!(tables.needs_block_size_change(Space::Data) && !tables.is_merging_behind());
     }
 }

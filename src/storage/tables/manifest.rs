@@ -24,20 +24,20 @@ use std::path::{Path, PathBuf};
 use ::fjall::{AbstractTree, Error, Keyspace};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::super::damage::mismatch;
-use super::super::file_check::{BadFile, check_small};
+use super::super::damage::checksum_error;
+use super::super::file_check::{BadFile, check_small_file};
 use super::super::format::{DataDir, OpenError, replace_file, sync_dir};
 
 /// The maximum number of sorted runs per level that a manifest can encode.
-pub(super) const MOST_RUNS: usize = u8::MAX as usize;
+pub(super) const MAX_RUNS: usize = u8::MAX as usize;
 const LEVELS: usize = 7;
-const TABLE_BYTES: usize = 33;
+const TABLE_ENTRY_BYTES: usize = 33;
 const CURRENT: &str = "current";
 /// The size of a manifest or table trailer: magic and versions (6), then the xxh3 (16), offset (8) and length (8) of the table of
 /// contents.
 const TRAILER_BYTES: usize = 38;
 /// A generous upper bound on the size of a file's table of contents.
-const MOST_CONTENTS_BYTES: u64 = 4096;
+const MAX_TOC_BYTES: u64 = 4096;
 
 /// A table file listed in a manifest.
 #[derive(PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl ListedTable {
 
 /// Fails if the manifest cannot hold another level 0 run.
 pub(super) fn check_runs(tree: &Keyspace) -> Result<(), Error> {
-    if tree.tree.l0_run_count() < MOST_RUNS {
+    if tree.tree.l0_run_count() < MAX_RUNS {
         return Ok(());
     }
     let why = "too many tables wait to be merged; free some disk space";
@@ -63,17 +63,17 @@ pub(super) fn check_runs(tree: &Keyspace) -> Result<(), Error> {
 }
 
 /// Makes a new keyspace's directory entry durable by syncing its parent directory, which fjall does not do.
-pub(super) fn sync_names(tree: &Keyspace) -> io::Result<()> {
+pub(super) fn sync_parent_dir(tree: &Keyspace) -> io::Result<()> {
     tree.path().parent().map_or(Ok(()), sync_dir)
 }
 
 /// Verifies, syncs and repairs the manifests before fjall opens the database and deletes all unlisted files.
-pub(super) fn prepare(dir: &DataDir) -> Result<(), OpenError> {
+pub(super) fn verify_and_repair(dir: &DataDir) -> Result<(), OpenError> {
     let refused = |bad: BadFile| bad.into_open_error(dir.path());
-    for tree in trees(&dir.rows()).map_err(refused)? {
+    for tree in trees(&dir.tables_dir()).map_err(refused)? {
         for table in listed_tables(&tree).map_err(refused)? {
             let path = table.path();
-            check_contents(&path)
+            check_table_of_contents(&path)
                 .map_err(BadFile::at(&path))
                 .map_err(refused)?;
         }
@@ -81,7 +81,7 @@ pub(super) fn prepare(dir: &DataDir) -> Result<(), OpenError> {
             // Sync the directory to make the current manifest durable: the previous process may have crashed after installing it
             // but before syncing.
             sync_dir(&tree)
-                .and_then(|()| mend(&tree))
+                .and_then(|()| repair_run_overflow(&tree))
                 .map_err(OpenError::io(&tree))?;
         }
     }
@@ -90,7 +90,7 @@ pub(super) fn prepare(dir: &DataDir) -> Result<(), OpenError> {
 
 /// Checks fjall's format version file in `rows`.
 pub(in crate::storage) fn check_version(rows: &Path) -> Result<(), BadFile> {
-    check_small(&rows.join("version"), |raw| raw == b"FJL\x03")
+    check_small_file(&rows.join("version"), |raw| raw == b"FJL\x03")
 }
 
 /// Lists the directories of all LSM trees in `rows`.
@@ -111,16 +111,16 @@ pub(in crate::storage) fn listed_tables(tree: &Path) -> Result<Vec<ListedTable>,
     }
     loop {
         let current = fs::read(&path).map_err(BadFile::at(&path))?;
-        let listed = read_list(tree, &current);
+        let listed = read_manifest(tree, &current);
         if listed.is_ok() || fs::read(&path).map_err(BadFile::at(&path))? == current {
             return listed;
         }
     }
 }
 
-fn read_list(tree: &Path, current: &[u8]) -> Result<Vec<ListedTable>, BadFile> {
+fn read_manifest(tree: &Path, current: &[u8]) -> Result<Vec<ListedTable>, BadFile> {
     let number = take(&mut &current[..]).map(u64::from_le_bytes);
-    let number = number.ok_or_else(|| BadFile::at(&tree.join(CURRENT))(mismatch()))?;
+    let number = number.ok_or_else(|| BadFile::at(&tree.join(CURRENT))(checksum_error()))?;
     let path = tree.join(format!("v{number}"));
     let list = fs::read(&path).map_err(BadFile::at(&path))?;
     let table = |mut raw: &[u8]| {
@@ -131,7 +131,7 @@ fn read_list(tree: &Path, current: &[u8]) -> Result<Vec<ListedTable>, BadFile> {
             checksum: u128::from_le_bytes(checksum),
         })
     };
-    let section = tables_section(&list).filter(|_| current == naming(number, &list));
+    let section = tables_section(&list).filter(|_| current == encode_current_file(number, &list));
     let runs = section.and_then(|section| all_runs(list.get(section)?));
     let (_, runs) = runs.ok_or_else(|| {
         let what = format!(
@@ -142,16 +142,16 @@ fn read_list(tree: &Path, current: &[u8]) -> Result<Vec<ListedTable>, BadFile> {
     })?;
     let tables = runs
         .into_iter()
-        .flat_map(|run| run.rchunks_exact(TABLE_BYTES));
+        .flat_map(|run| run.rchunks_exact(TABLE_ENTRY_BYTES));
     Ok(tables.filter_map(table).collect())
 }
 
 /// Verifies a table file's table of contents. lsm-tree allocates memory from an unverified count in it, which could abort the
 /// process.
-fn check_contents(table: &Path) -> io::Result<()> {
+fn check_table_of_contents(table: &Path) -> io::Result<()> {
     let file = fs::File::open(table)?;
     let len = file.metadata()?.len();
-    let from = len.saturating_sub(MOST_CONTENTS_BYTES);
+    let from = len.saturating_sub(MAX_TOC_BYTES);
     let mut end = vec![0; (len - from) as usize];
     file.read_exact_at(&mut end, from)?;
     let check = || {
@@ -161,18 +161,18 @@ fn check_contents(table: &Path) -> io::Result<()> {
         let at = u64::from_le_bytes(take(&mut trailer)?).checked_sub(from)?;
         (xxh3_128(before.get(usize::try_from(at).ok()?..)?) == checksum).then_some(())
     };
-    check().ok_or_else(mismatch)
+    check().ok_or_else(checksum_error)
 }
 
 /// Repairs a manifest that lsm-tree cannot read because one level has more than 255 sorted runs, by spreading the runs over the
 /// levels. A manifest with a wrong checksum is left unchanged.
-fn mend(tree: &Path) -> io::Result<()> {
+fn repair_run_overflow(tree: &Path) -> io::Result<()> {
     let current = fs::read(tree.join(CURRENT))?;
     let Some(number) = take(&mut &current[..]).map(u64::from_le_bytes) else {
         return Ok(());
     };
     let mut list = fs::read(tree.join(format!("v{number}")))?;
-    let section = tables_section(&list).filter(|_| current == naming(number, &list));
+    let section = tables_section(&list).filter(|_| current == encode_current_file(number, &list));
     let Some(section) = section.and_then(|section| list.get_mut(section)) else {
         return Ok(());
     };
@@ -180,7 +180,7 @@ fn mend(tree: &Path) -> io::Result<()> {
         return Ok(());
     };
     let count = runs.len();
-    let spread = spread(&runs).ok_or_else(|| {
+    let spread = spread_runs_over_levels(&runs).ok_or_else(|| {
         io::Error::other(format!(
             "{count} sorted runs of tables are too many for the storage engine's manifest"
         ))
@@ -188,7 +188,7 @@ fn mend(tree: &Path) -> io::Result<()> {
     section.copy_from_slice(&spread);
     let next = number.saturating_add(1);
     replace_file(tree, "list.new", &format!("v{next}"), &list)?;
-    replace_file(tree, "list.new", CURRENT, &naming(next, &list))?;
+    replace_file(tree, "list.new", CURRENT, &encode_current_file(next, &list))?;
     tracing::warn!(
         "{}: repaired the list of {count} runs of tables in the storage engine's manifest",
         tree.display()
@@ -197,7 +197,7 @@ fn mend(tree: &Path) -> io::Result<()> {
 }
 
 /// Builds the contents of the `current` file that points to a manifest.
-fn naming(number: u64, list: &[u8]) -> Vec<u8> {
+fn encode_current_file(number: u64, list: &[u8]) -> Vec<u8> {
     [
         &number.to_le_bytes()[..],
         &xxh3_128(list).to_le_bytes(),
@@ -223,7 +223,7 @@ fn tables_section(list: &[u8]) -> Option<Range<usize>> {
 /// Parses a manifest's sorted runs. Level 0's run count is stored in one byte and may have overflowed. Returns how many runs that
 /// count omits, and the runs of all levels.
 fn all_runs(section: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
-    let mut uncounted = (0..=section.len() / TABLE_BYTES).step_by(MOST_RUNS + 1);
+    let mut uncounted = (0..=section.len() / TABLE_ENTRY_BYTES).step_by(MAX_RUNS + 1);
     uncounted.find_map(|more| Some((more, read_runs(section, more)?)))
 }
 
@@ -236,7 +236,7 @@ fn read_runs(mut section: &[u8], mut more: usize) -> Option<Vec<&[u8]>> {
         let [count] = take(&mut section)?;
         for _ in 0..usize::from(count) + std::mem::take(&mut more) {
             let tables = usize::try_from(u32::from_le_bytes(*section.first_chunk()?)).ok()?;
-            runs.push(section.split_off(..tables.checked_mul(TABLE_BYTES)?.checked_add(4)?)?);
+            runs.push(section.split_off(..tables.checked_mul(TABLE_ENTRY_BYTES)?.checked_add(4)?)?);
         }
     }
     (usize::from(levels) == LEVELS && section.is_empty()).then_some(runs)
@@ -244,8 +244,8 @@ fn read_runs(mut section: &[u8], mut more: usize) -> Option<Vec<&[u8]>> {
 
 /// Encodes a manifest's table list with `runs` spread over the deepest LSM levels, so that no level's one-byte count of runs
 /// overflows. The order of the runs and the encoded length do not change. Returns `None` if they do not fit.
-fn spread(runs: &[&[u8]]) -> Option<Vec<u8>> {
-    let levels = runs.rchunks(MOST_RUNS).rev();
+fn spread_runs_over_levels(runs: &[&[u8]]) -> Option<Vec<u8>> {
+    let levels = runs.rchunks(MAX_RUNS).rev();
     let mut section = vec![LEVELS as u8];
     section.resize(1 + LEVELS.checked_sub(levels.len())?, 0);
     for level in levels {

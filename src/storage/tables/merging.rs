@@ -4,7 +4,7 @@
 //!
 //! | level 0 runs | effect |
 //! |---|---|
-//! | [`UNMERGED`] | the runs are merged if there is enough disk space |
+//! | [`RUNS_TO_MERGE`] | the runs are merged if there is enough disk space |
 //! | [`RUNS_BEHIND`] | flushes wait for the merge; if it lacks space, they continue and live rows are copied to a second tree |
 //! | [`RUNS_CONGESTED`] | there is no space for either; the store asks callers to stop writing |
 //! | [`RUNS_FULL`] | flushes, and eventually writes, block until space is available |
@@ -16,69 +16,72 @@ use ::fjall::compaction::Leveled;
 use ::fjall::{AbstractTree, Error, Keyspace};
 
 use super::super::capacity::DiskCapacity;
-use super::manifest::MOST_RUNS;
-use super::moving::can_move;
+use super::manifest::MAX_RUNS;
+use super::moving::uses_copying_compaction;
 use super::{Space, Tables};
 
-pub(super) const UNMERGED: u8 = 8;
+pub(super) const RUNS_TO_MERGE: u8 = 8;
 pub(super) const RUNS_BEHIND: usize = 24;
 pub(super) const RUNS_CONGESTED: usize = 128;
 /// The number of level 0 runs at which flushes stop. It is below the manifest's limit, since compaction may add a few runs.
-pub(super) const RUNS_FULL: usize = MOST_RUNS - 5;
+pub(super) const RUNS_FULL: usize = MAX_RUNS - 5;
 
 /// Beyond this number of tables in a tree they grow, so that their files can stay open.
-const MANY_TABLES: u64 = 512;
+const TABLE_COUNT_TO_GROW: u64 = 512;
 const MIN_TABLE_BYTES: u64 = 1 << 20;
 
 /// Below this much free space, compaction stops copying rows until readers release the obsolete tables that they pin.
-const ROOM_FOR_READERS: u64 = 256 << 20;
+const MIN_FREE_BYTES_WHILE_PINNED: u64 = 256 << 20;
 
 impl Tables {
     /// Whether flushes have to wait for merging.
-    pub(crate) fn behind(&self) -> bool {
+    pub(crate) fn is_merging_behind(&self) -> bool {
         Space::ALL.into_iter().any(|space| {
             let most = if self.is_stalled(space) {
                 RUNS_FULL
-            } else if self.needs_other_blocks(space) {
+            } else if self.needs_block_size_change(space) {
                 return true;
             } else {
                 RUNS_BEHIND
             };
-            self.trees_of(space).any(|tree| runs(tree) >= most) || self.awaits_larger_blocks(space)
+            self.trees_of(space).any(|tree| level_0_runs(tree) >= most)
+                || self.awaits_larger_blocks(space)
         })
     }
 
     pub(super) fn is_congested(&self) -> bool {
-        self.all_trees().any(|tree| runs(tree) >= RUNS_CONGESTED)
+        self.all_trees()
+            .any(|tree| level_0_runs(tree) >= RUNS_CONGESTED)
     }
 
     /// Returns whether no tree needs a merge.
     #[cfg(test)]
     pub(crate) fn are_merged(&self) -> bool {
-        self.all_trees()
-            .all(|tree| runs(tree) < usize::from(UNMERGED) && !is_layered(tree))
+        self.all_trees().all(|tree| {
+            level_0_runs(tree) < usize::from(RUNS_TO_MERGE) && !has_multi_run_level(tree)
+        })
     }
 
     /// Compacts tables and deletes obsolete files until no more work fits in the free space or `stop` returns true. `busy`
     /// reports whether the write load is high.
     ///
     /// A corrupt table suspends compaction but does not fail the store, whose other rows may be the only copies.
-    pub(crate) fn tidy(
+    pub(crate) fn compact(
         &self,
         capacity: &dyn Fn() -> DiskCapacity,
         stop: &dyn Fn() -> bool,
         busy: &dyn Fn() -> bool,
     ) -> Result<(), String> {
         let has_met_damage = || self.has_met_damage.load(Ordering::Relaxed);
-        if has_met_damage() && self.damage.concerns_store() {
+        if has_met_damage() && self.damage.affects_whole_store() {
             return Ok(());
         }
         self.has_met_damage.store(false, Ordering::Relaxed);
-        let tidied = self.merge_and_move(capacity, stop, busy);
+        let tidied = self.merge_and_copy(capacity, stop, busy);
         if has_met_damage() { Ok(()) } else { tidied }
     }
 
-    fn merge_and_move(
+    fn merge_and_copy(
         &self,
         capacity: &dyn Fn() -> DiskCapacity,
         stop: &dyn Fn() -> bool,
@@ -87,24 +90,24 @@ impl Tables {
         let mut let_go = self.merge(capacity, stop)?;
         for space in Space::ALL {
             let is_due = self.is_stalled(space)
-                || self.is_stale(space, 0, capacity(), busy())
+                || self.is_worth_rewriting(space, 0, capacity(), busy())
                 || self.tombstones_slow_reads(space);
             let mut goes_on =
-                self.is_moving(space) || is_due && self.has_space_to_move(space, capacity());
+                self.is_copying(space) || is_due && self.has_space_to_copy(space, capacity());
             while goes_on && !stop() {
                 if self.readers_hold_space(capacity()) {
                     let_go = true;
                     break;
                 }
-                goes_on = self.move_rows(space, capacity())?
-                    && (self.is_moving(space)
-                        || self.needs_other_blocks(space)
-                            && self.has_space_to_move(space, capacity()));
+                goes_on = self.copy_live_rows(space, capacity())?
+                    && (self.is_copying(space)
+                        || self.needs_block_size_change(space)
+                            && self.has_space_to_copy(space, capacity()));
                 let_go |= self.merge(capacity, stop)?;
             }
         }
-        if let_go || self.has_files_to_let_go() {
-            self.let_go()
+        if let_go || self.has_deletable_files() {
+            self.delete_obsolete_files()
         } else {
             Ok(())
         }
@@ -112,8 +115,8 @@ impl Tables {
 
     fn readers_hold_space(&self, capacity: DiskCapacity) -> bool {
         self.kept_for_readers.load(Ordering::Relaxed)
-            && capacity.is_short()
-            && capacity.free < ROOM_FOR_READERS
+            && capacity.is_nearly_full()
+            && capacity.free < MIN_FREE_BYTES_WHILE_PINNED
     }
 
     fn is_stalled(&self, space: Space) -> bool {
@@ -135,19 +138,19 @@ impl Tables {
                 while !stop() {
                     // Compaction counts as stalled if a merge is due but does nothing. Check whether one is due before merging: a
                     // flush just after an idle merge could make one due, and a later check would report a false stall.
-                    let is_due = runs(tree) >= RUNS_BEHIND || is_layered(tree);
-                    if !self.change(|| self.merge_once(space, tree, capacity(), is_due))? {
+                    let is_due = level_0_runs(tree) >= RUNS_BEHIND || has_multi_run_level(tree);
+                    if !self.run_update(|| self.merge_once(space, tree, capacity(), is_due))? {
                         stalled |= is_due;
                         break;
                     }
                     any = true;
-                    if capacity().is_short() {
-                        self.let_go()?;
+                    if capacity().is_nearly_full() {
+                        self.delete_obsolete_files()?;
                     }
                 }
             }
             // Merges cannot change the block size: like a merge without space, that takes a copying compaction.
-            stalled |= self.needs_other_blocks(space);
+            stalled |= self.needs_block_size_change(space);
             self.stalled[space as usize].store(stalled, Ordering::Relaxed);
         }
         Ok(any)
@@ -165,20 +168,21 @@ impl Tables {
         // The manifest number changes only if the merge did any work.
         let changed = || tree.tree.current_version().id() != before;
         // A copying compaction drops the tables of its source, so merging them must not take the space that deletions need.
-        let can_wait = !is_due && self.is_moving_from(space, tree);
+        let can_wait = !is_due && self.is_copying_from(space, tree);
         let available = if can_wait {
             capacity.free / 2
         } else {
             capacity.free
         };
-        let merged = self.steps.take(|| {
-            if !is_layered(tree) && self.space_to_merge(tree, capacity) <= available {
+        let merged = self.steps.measure_step(|| {
+            if !has_multi_run_level(tree) && self.space_to_merge(tree, capacity) <= available {
                 let unseen = self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
                 tree.tree
                     .compact(leveled(self.table_size(tree, capacity)), unseen)?;
             }
             // Small keyspaces have no second LSM tree to copy their live rows into, so fall back to a major compaction.
-            if is_due && !changed() && !can_move(space) && bytes <= capacity.free / 2 {
+            if is_due && !changed() && !uses_copying_compaction(space) && bytes <= capacity.free / 2
+            {
                 tree.major_compact()?;
             }
             Ok::<_, Error>(changed())
@@ -207,7 +211,7 @@ impl Tables {
             } else {
                 version.l0().table_count()
             };
-            let most = table * unmerged.max(usize::from(UNMERGED) * 2) as u64;
+            let most = table * unmerged.max(usize::from(RUNS_TO_MERGE) * 2) as u64;
             level.size().min(most)
         });
         let below = (12 * table).max(2 * largest_merged_table(tree));
@@ -219,21 +223,23 @@ impl Tables {
     fn table_size(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let largest = largest_merged_table(tree);
         // Level 1 holds `UNMERGED` tables, and each merge of level 0 rewrites all of it. So tables should be no larger than flushes.
-        let wanted = self.segment_bytes.max(tree.disk_space() / MANY_TABLES);
+        let wanted = self
+            .segment_bytes
+            .max(tree.disk_space() / TABLE_COUNT_TO_GROW);
         let wanted = wanted.min(self.max_table_bytes(tree)).max(MIN_TABLE_BYTES);
         // Shrink gradually, since a table must be merged with about ten of the next level.
         let most = wanted.max(largest / 4).min(self.table_bytes);
-        capacity.part().min(most).max(largest / 40)
+        capacity.target_file_bytes().min(most).max(largest / 40)
     }
 }
 
-pub(super) fn runs(tree: &Keyspace) -> usize {
+pub(super) fn level_0_runs(tree: &Keyspace) -> usize {
     tree.tree.l0_run_count()
 }
 
 /// Returns whether an LSM level other than level 0 has several sorted runs, as after a repair by [`super::manifest`]. Leveled
 /// compaction must not run then, because it would not keep the runs in order of age.
-fn is_layered(tree: &Keyspace) -> bool {
+fn has_multi_run_level(tree: &Keyspace) -> bool {
     let version = tree.tree.current_version();
     let mut levels = version.iter_levels().skip(1);
     levels.any(|level| level.run_count() > 1)
@@ -250,7 +256,7 @@ fn largest_merged_table(tree: &Keyspace) -> u64 {
 pub(super) fn leveled(table_bytes: u64) -> Arc<Leveled> {
     Arc::new(
         Leveled::default()
-            .with_l0_threshold(UNMERGED)
+            .with_l0_threshold(RUNS_TO_MERGE)
             .with_table_target_size(table_bytes),
     )
 }

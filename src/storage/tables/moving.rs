@@ -11,7 +11,7 @@
 //!
 //! Each iteration copies the next live rows from the source LSM tree to the target tree, durably advances the split key that
 //! divides the two, and drops the source tables that lie entirely before it. Only rows of tables that span the split key exist
-//! twice, so this [`overlap`] is all the extra space needed. After the last row, the trees swap roles. Concurrent reads and
+//! twice, so this [`copy_overhead_bytes`] is all the extra space needed. After the last row, the trees swap roles. Concurrent reads and
 //! writes choose their tree by the split key. The target tree may have another [block size](super::block_size).
 //!
 //! A crash after rows are copied but before that progress is recorded leaves stray copies in the target tree. They are dropped
@@ -27,24 +27,24 @@ use bytes::Bytes;
 
 use super::super::capacity::DiskCapacity;
 use super::block_size::{TREES, block_bytes};
-use super::stale::Stale;
+use super::stale::StaleEstimate;
 use super::{
-    Marker, RESERVED_KEY, Space, Tables, encode_marker, ingest, keyspace_options, manifest,
+    FlushPosition, RESERVED_KEY, Space, Tables, encode_marker, ingest, keyspace_options, manifest,
 };
 use crate::base::codec::{Reader, put_bytes};
 
 /// The maximum bytes copied per compaction step. Flushes wait while a step runs.
 const STEP_BYTES: u64 = 16 << 20;
 /// The minimum free disk space for compacting a keyspace by copying its live rows to another LSM tree.
-pub(super) const LEAST_ROOM: u64 = 1 << 20;
+pub(super) const MIN_FREE_BYTES_TO_COPY: u64 = 1 << 20;
 
 /// For each keyspace: how its keys are split between its LSM trees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Cuts([Cut; Space::ALL.len()]);
+pub(super) struct TreeSplits([TreeSplit; Space::ALL.len()]);
 
 /// How the keys of one keyspace are split between its LSM trees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Cut {
+struct TreeSplit {
     /// The index of the LSM tree that holds all rows, except those that a running compaction has copied.
     from: usize,
     /// The index of the LSM tree that a running compaction copies into; otherwise 0.
@@ -54,10 +54,10 @@ struct Cut {
 }
 
 /// A key range within one tree: (tree index, start, end).
-type Part<'a> = (usize, &'a [u8], &'a [u8]);
+type TreeRange<'a> = (usize, &'a [u8], &'a [u8]);
 
 /// Returns whether a keyspace uses copying compaction. Small keyspaces have only one tree.
-pub(super) fn can_move(space: Space) -> bool {
+pub(super) fn uses_copying_compaction(space: Space) -> bool {
     matches!(space, Space::Data | Space::Hints | Space::Pages)
 }
 
@@ -68,7 +68,7 @@ pub(super) fn tree_name(space: Space, tree: usize) -> String {
 
 /// Returns an upper bound on the extra disk space for copying a tree's live rows in key order: the largest table of each sorted
 /// run, since each table is deleted as soon as it is fully copied. Tombstones are not copied.
-pub(super) fn overlap(tree: &Keyspace) -> u64 {
+pub(super) fn copy_overhead_bytes(tree: &Keyspace) -> u64 {
     let version = tree.tree.current_version();
     let runs = version.iter_levels().flat_map(|level| level.iter());
     runs.filter_map(|run| {
@@ -79,7 +79,7 @@ pub(super) fn overlap(tree: &Keyspace) -> u64 {
     .sum()
 }
 
-impl Cuts {
+impl TreeSplits {
     /// Returns the index of the tree that holds `key`.
     pub(crate) fn tree_of(&self, space: Space, key: &[u8]) -> usize {
         let cut = &self.0[space as usize];
@@ -97,13 +97,13 @@ impl Cuts {
     }
 
     /// Splits `[from, to)` into one range per tree, in key order. An empty `to` means no upper bound.
-    pub(crate) fn parts<'a>(
+    pub(crate) fn ranges_by_tree<'a>(
         &'a self,
         space: Space,
         from: &'a [u8],
         to: &'a [u8],
-    ) -> [Option<Part<'a>>; 2] {
-        let Cut {
+    ) -> [Option<TreeRange<'a>>; 2] {
+        let TreeSplit {
             from: tree,
             into,
             until,
@@ -130,15 +130,15 @@ impl Cuts {
     }
 
     /// Decodes how each keyspace is split between its LSM trees; `None` if the bytes are invalid.
-    fn decode(raw: Bytes) -> Option<Cuts> {
+    fn decode(raw: Bytes) -> Option<TreeSplits> {
         // Older data formats store a zero WAL position in this metadata row. Those formats have one LSM tree per keyspace, so
         // return the default, which places all rows in the first tree.
-        if raw[..] == encode_marker(Marker::default()) {
-            return Some(Cuts::default());
+        if raw[..] == encode_marker(FlushPosition::default()) {
+            return Some(TreeSplits::default());
         }
         let mut reader = Reader::new(raw);
         let version = reader.u8().ok()?;
-        let mut cuts = Cuts::default();
+        let mut cuts = TreeSplits::default();
         for cut in &mut cuts.0 {
             // Format 3 has no entry for the `pages` keyspace.
             if reader.remaining() == 0 {
@@ -153,10 +153,10 @@ impl Cuts {
             };
             let until = reader.bytes().ok()?;
             let into = if until.is_empty() { 0 } else { into };
-            *cut = Cut { from, into, until };
+            *cut = TreeSplit { from, into, until };
         }
         reader.finish().ok()?;
-        let is_valid = |cut: &Cut| {
+        let is_valid = |cut: &TreeSplit| {
             cut.from.max(cut.into) < TREES && (cut.until.is_empty() || cut.from != cut.into)
         };
         (matches!(version, 1 | 2) && cuts.0.iter().all(is_valid)).then_some(cuts)
@@ -165,7 +165,7 @@ impl Cuts {
 
 impl Tables {
     /// Restores compaction state at startup: loads its progress, drops copies left by a crash, and estimates the obsolete bytes.
-    pub(super) fn take_up_moving(&self) -> Result<(), Error> {
+    pub(super) fn restore_compaction_state(&self) -> Result<(), Error> {
         let damaged = || {
             Error::Io(std::io::Error::new(
                 std::io::ErrorKind::InvalidData,
@@ -173,7 +173,7 @@ impl Tables {
             ))
         };
         if let Some(raw) = self.tree(Space::Node, 0).get(RESERVED_KEY)? {
-            *self.cuts.write() = Arc::new(Cuts::decode(raw.into()).ok_or_else(damaged)?);
+            *self.cuts.write() = Arc::new(TreeSplits::decode(raw.into()).ok_or_else(damaged)?);
         }
         let cuts = self.cuts.read().clone();
         for space in Space::ALL {
@@ -195,7 +195,7 @@ impl Tables {
                     drop_tables(self.tree(space, tree), copies, Bound::Unbounded)?;
                 }
             }
-            *self.stale[space as usize].lock() = Stale::of(self.trees_of(space));
+            *self.stale[space as usize].lock() = StaleEstimate::of(self.trees_of(space));
         }
         Ok(())
     }
@@ -207,7 +207,7 @@ impl Tables {
         if let Some(slot) = slot.filter(|slot| slot.get().is_none()) {
             let options = || keyspace_options(self.compress, tree);
             let opened = self.db.keyspace(&tree_name(space, tree), options)?;
-            manifest::sync_names(&opened)?;
+            manifest::sync_parent_dir(&opened)?;
             let _ = slot.set(opened);
         }
         Ok(())
@@ -215,39 +215,46 @@ impl Tables {
 
     /// Returns whether there is enough disk space to copy all live rows of a keyspace to another LSM tree. An unfinished copy
     /// would use up the space that deletions need, and free none.
-    pub(super) fn has_space_to_move(&self, space: Space, capacity: DiskCapacity) -> bool {
-        let overlap: u64 = self.trees_of(space).map(overlap).sum();
-        let needed = (overlap as f64 * self.live_share(space)) as u64;
-        needed.saturating_add(LEAST_ROOM) <= capacity.free
+    pub(super) fn has_space_to_copy(&self, space: Space, capacity: DiskCapacity) -> bool {
+        let overlap: u64 = self.trees_of(space).map(copy_overhead_bytes).sum();
+        let needed = (overlap as f64 * self.live_fraction(space)) as u64;
+        needed.saturating_add(MIN_FREE_BYTES_TO_COPY) <= capacity.free
     }
 
     /// Returns whether compaction is partway through copying the keyspace's live rows to another LSM tree.
-    pub(crate) fn is_moving(&self, space: Space) -> bool {
+    pub(crate) fn is_copying(&self, space: Space) -> bool {
         self.cuts.read().only_tree(space).is_none()
     }
 
     /// Returns whether compaction is partway through copying the live rows out of `tree`.
-    pub(super) fn is_moving_from(&self, space: Space, tree: &Keyspace) -> bool {
+    pub(super) fn is_copying_from(&self, space: Space, tree: &Keyspace) -> bool {
         let from = self.cuts.read().0[space as usize].from;
-        self.is_moving(space) && std::ptr::eq(self.tree(space, from), tree)
+        self.is_copying(space) && std::ptr::eq(self.tree(space, from), tree)
     }
 
     /// Copies the next batch of a keyspace's live rows from one of its LSM trees to another, to reclaim disk space. Returns
     /// false if there is too little free space for the copy.
-    pub(crate) fn move_rows(&self, space: Space, capacity: DiskCapacity) -> Result<bool, String> {
+    pub(crate) fn copy_live_rows(
+        &self,
+        space: Space,
+        capacity: DiskCapacity,
+    ) -> Result<bool, String> {
         let _alone = self.writing.lock();
-        self.change(|| self.steps.take(|| self.move_some(space, capacity)))
+        self.run_update(|| {
+            self.steps
+                .measure_step(|| self.copy_next_batch(space, capacity))
+        })
     }
 
-    fn move_some(
+    fn copy_next_batch(
         &self,
         space: Space,
         DiskCapacity { free, size }: DiskCapacity,
     ) -> Result<bool, Error> {
-        if !can_move(space) || free < LEAST_ROOM {
+        if !uses_copying_compaction(space) || free < MIN_FREE_BYTES_TO_COPY {
             return Ok(false);
         }
-        let mut cuts = Cuts::clone(&self.cuts.read());
+        let mut cuts = TreeSplits::clone(&self.cuts.read());
         let mut cut = cuts.0[space as usize].clone();
         if cut.until.is_empty() {
             cut.into = self.next_tree(space, cut.from);
@@ -299,37 +306,37 @@ impl Tables {
 
         let moved = next.clone().map_or(Bound::Unbounded, Bound::Excluded);
         cuts.0[space as usize] = match next {
-            Some(until) => Cut { until, ..cut },
-            None => Cut {
+            Some(until) => TreeSplit { until, ..cut },
+            None => TreeSplit {
                 from: cut.into,
-                ..Cut::default()
+                ..TreeSplit::default()
             },
         };
-        self.write_cuts(&cuts)?;
+        self.write_splits(&cuts)?;
         *self.cuts.write() = Arc::new(cuts);
         drop_tables(from, Bound::Unbounded, moved.as_ref())?;
-        self.forget_lists()?;
+        self.drop_old_manifests()?;
         Ok(true)
     }
 
     /// Deletes table files that no reader uses any more.
-    pub(crate) fn let_go(&self) -> Result<(), String> {
+    pub(crate) fn delete_obsolete_files(&self) -> Result<(), String> {
         let _alone = self.writing.lock();
-        self.change(|| self.forget_lists())
+        self.run_update(|| self.drop_old_manifests())
     }
 
     /// Returns whether obsolete table files that were kept for open snapshots can now be deleted. The next merge would normally
     /// delete them, but on a full disk none may run.
-    pub(crate) fn has_files_to_let_go(&self) -> bool {
+    pub(crate) fn has_deletable_files(&self) -> bool {
         self.kept_for_readers.load(Ordering::Relaxed)
             && self.db.supervisor.snapshot_tracker.open_snapshots() == 0
     }
 
     /// Drops old manifests that no snapshot needs, which deletes the tables that only they list. fjall advances its garbage
     /// collection watermark only on ingestion, so this first rewrites a metadata row unchanged.
-    pub(super) fn forget_lists(&self) -> Result<(), Error> {
+    pub(super) fn drop_old_manifests(&self) -> Result<(), Error> {
         let cuts = self.cuts.read().clone();
-        self.write_cuts(&cuts)?;
+        self.write_splits(&cuts)?;
         let unseen = self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
         for tree in self.all_trees() {
             tree.tree
@@ -346,7 +353,7 @@ impl Tables {
         Ok(())
     }
 
-    fn write_cuts(&self, cuts: &Cuts) -> Result<(), Error> {
+    fn write_splits(&self, cuts: &TreeSplits) -> Result<(), Error> {
         let tree = self.tree(Space::Node, 0);
         // Each call adds a level 0 run to the metadata LSM tree. Compact that tree here, or the runs could pile up while the
         // merge thread is busy with another tree.
@@ -370,7 +377,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::merging::{UNMERGED, runs};
+    use super::super::merging::{RUNS_TO_MERGE, level_0_runs};
     use super::super::tests::{LITTLE, all, memtable, open};
     use super::*;
     use crate::base::rng::Rng;
@@ -393,7 +400,7 @@ mod tests {
             tables
                 .ingest(
                     &memtable(&changes),
-                    Marker {
+                    FlushPosition {
                         segment: round,
                         sequence: round,
                     },
@@ -407,8 +414,8 @@ mod tests {
             }
             let before = all(&tables);
             let held = tables.snapshot();
-            assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
-            passes += u32::from(!tables.is_moving(Space::Data));
+            assert!(tables.copy_live_rows(Space::Data, LITTLE).unwrap());
+            passes += u32::from(!tables.is_copying(Space::Data));
             assert_eq!(before, model);
             assert_eq!(all(&tables), model, "round {round}");
             assert_eq!(
@@ -430,8 +437,8 @@ mod tests {
                 drop((tables, dir));
                 (dir, tables) = open(tmp.path());
                 assert_eq!(
-                    tables.marker().unwrap(),
-                    Marker {
+                    tables.flush_position().unwrap(),
+                    FlushPosition {
                         segment: round,
                         sequence: round
                     }
@@ -448,17 +455,21 @@ mod tests {
         let rows = (0..200u8)
             .map(|n| (vec![n], Some(vec![n; 2_000])))
             .collect();
-        for _ in 0..=UNMERGED {
-            tables.ingest(&memtable(&rows), Marker::default()).unwrap();
+        for _ in 0..=RUNS_TO_MERGE {
+            tables
+                .ingest(&memtable(&rows), FlushPosition::default())
+                .unwrap();
         }
-        assert!(tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data));
+        assert!(
+            tables.copy_live_rows(Space::Data, LITTLE).unwrap() && tables.is_copying(Space::Data)
+        );
         let source = tables.tree(Space::Data, 0);
         let needed = tables.space_to_merge(source, LITTLE);
         let is_merged_with = |free| {
             tables
                 .merge(&|| DiskCapacity { free, ..LITTLE }, &|| false)
                 .unwrap();
-            runs(source) < usize::from(UNMERGED)
+            level_0_runs(source) < usize::from(RUNS_TO_MERGE)
         };
         assert!(!is_merged_with(needed * 3 / 2));
         assert!(is_merged_with(needed * 2));
@@ -471,8 +482,12 @@ mod tests {
         let rows = (0..200u8)
             .map(|n| (vec![n], Some(vec![n; 2_000])))
             .collect();
-        tables.ingest(&memtable(&rows), Marker::default()).unwrap();
-        assert!(tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data));
+        tables
+            .ingest(&memtable(&rows), FlushPosition::default())
+            .unwrap();
+        assert!(
+            tables.copy_live_rows(Space::Data, LITTLE).unwrap() && tables.is_copying(Space::Data)
+        );
         // Simulate a crash after compaction copied rows but before it recorded its progress, then delete those rows.
         let other = tables.tree(Space::Data, 1);
         ingest(other, memtable(&rows).range(Space::Data, &[150], b""), None).unwrap();
@@ -480,10 +495,10 @@ mod tests {
         let (_dir, tables) = open(tmp.path());
         let removed = (150..200u8).map(|n| (vec![n], None)).collect();
         tables
-            .ingest(&memtable(&removed), Marker::default())
+            .ingest(&memtable(&removed), FlushPosition::default())
             .unwrap();
-        while tables.is_moving(Space::Data) {
-            assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
+        while tables.is_copying(Space::Data) {
+            assert!(tables.copy_live_rows(Space::Data, LITTLE).unwrap());
         }
         assert_eq!(all(&tables).len(), 150);
     }
@@ -495,19 +510,27 @@ mod tests {
         let rows = (0..200u8)
             .map(|n| (vec![n], Some(vec![n; 2_000])))
             .collect();
-        tables.ingest(&memtable(&rows), Marker::default()).unwrap();
-        assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
+        tables
+            .ingest(&memtable(&rows), FlushPosition::default())
+            .unwrap();
+        assert!(tables.copy_live_rows(Space::Data, LITTLE).unwrap());
         // Move away the directory of the tables in which compaction records its progress, so that it copies the rows and then
         // fails.
         let lists = tables.tree(Space::Node, 0).path().join("tables");
         let aside = tmp.path().join("aside");
         std::fs::rename(&lists, &aside).unwrap();
-        assert!(tables.move_rows(Space::Data, LITTLE).is_err());
+        assert!(tables.copy_live_rows(Space::Data, LITTLE).is_err());
         std::fs::rename(&aside, &lists).unwrap();
-        assert!(tables.ingest(&memtable(&rows), Marker::default()).is_err());
+        assert!(
+            tables
+                .ingest(&memtable(&rows), FlushPosition::default())
+                .is_err()
+        );
         drop((tables, dir));
         let (_dir, tables) = open(tmp.path());
-        tables.ingest(&memtable(&rows), Marker::default()).unwrap();
+        tables
+            .ingest(&memtable(&rows), FlushPosition::default())
+            .unwrap();
         assert_eq!(all(&tables).len(), 200);
     }
 
@@ -524,22 +547,26 @@ mod tests {
         let rows: BTreeMap<_, _> = (0..2_000u32)
             .map(|n| (n.to_be_bytes().to_vec(), Some(random(&mut rng))))
             .collect();
-        tables.ingest(&memtable(&rows), Marker::default()).unwrap();
+        tables
+            .ingest(&memtable(&rows), FlushPosition::default())
+            .unwrap();
         let removed = rows
             .into_keys()
             .filter(|key| key[3] % 4 > 0)
             .map(|key| (key, None))
             .collect();
         tables
-            .ingest(&memtable(&removed), Marker::default())
+            .ingest(&memtable(&removed), FlushPosition::default())
             .unwrap();
         let idle = DiskCapacity {
             free: 1 << 29,
             size: 1 << 30,
         };
-        assert!(tables.is_stale(Space::Data, 0, idle, false));
-        while tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data) {}
-        assert!(!tables.is_stale(Space::Data, 0, idle, false));
+        assert!(tables.is_worth_rewriting(Space::Data, 0, idle, false));
+        while tables.copy_live_rows(Space::Data, LITTLE).unwrap() && tables.is_copying(Space::Data)
+        {
+        }
+        assert!(!tables.is_worth_rewriting(Space::Data, 0, idle, false));
         let files = std::fs::read_dir(tables.tree(Space::Data, 0).path().join("tables")).unwrap();
         let files = files
             .chain(std::fs::read_dir(tables.tree(Space::Data, 1).path().join("tables")).unwrap());
@@ -552,10 +579,10 @@ mod tests {
         );
         assert!(
             !tables
-                .move_rows(
+                .copy_live_rows(
                     Space::Data,
                     DiskCapacity {
-                        free: LEAST_ROOM - 1,
+                        free: MIN_FREE_BYTES_TO_COPY - 1,
                         ..LITTLE
                     }
                 )
@@ -571,7 +598,7 @@ mod tests {
             raw.push(from);
             put_bytes(&mut raw, until.as_bytes());
         }
-        let cuts = Cuts::decode(raw.into()).unwrap();
+        let cuts = TreeSplits::decode(raw.into()).unwrap();
         let trees = |space| [b"a", b"z"].map(|key| cuts.tree_of(space, key));
         assert_eq!(
             Space::ALL.map(trees),
@@ -585,17 +612,17 @@ mod tests {
         #[test]
         fn compaction_progress_encoding_round_trips(from in 0..TREES, step in 1..TREES, until: Vec<u8>) {
             let into = if until.is_empty() { 0 } else { (from + step) % TREES };
-            let mut cuts = Cuts::default();
-            cuts.0[Space::Hints as usize] = Cut { from, into, until: until.into() };
-            prop_assert_eq!(Cuts::decode(cuts.encoded().into()), Some(cuts));
+            let mut cuts = TreeSplits::default();
+            cuts.0[Space::Hints as usize] = TreeSplit { from, into, until: until.into() };
+            prop_assert_eq!(TreeSplits::decode(cuts.encoded().into()), Some(cuts));
         }
 
         #[test]
         fn range_read_during_compaction_takes_each_key_from_either_the_old_or_the_new_lsm_tree(from: Vec<u8>, to: Vec<u8>, until: Vec<u8>, key: Vec<u8>) {
-            let mut cuts = Cuts::default();
-            cuts.0[0] = Cut { from: 1, into: 4, until: until.into() };
+            let mut cuts = TreeSplits::default();
+            cuts.0[0] = TreeSplit { from: 1, into: 4, until: until.into() };
             let within = |from: &[u8], to: &[u8]| key[..] >= *from && (to.is_empty() || key[..] < *to);
-            let parts = cuts.parts(Space::Data, &from, &to).into_iter().flatten();
+            let parts = cuts.ranges_by_tree(Space::Data, &from, &to).into_iter().flatten();
             let trees: Vec<usize> = parts.filter(|(_, from, to)| within(from, to)).map(|(tree, ..)| tree).collect();
             let expected = within(&from, &to).then(|| cuts.tree_of(Space::Data, &key));
             prop_assert_eq!(trees, Vec::from_iter(expected));

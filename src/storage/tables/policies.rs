@@ -13,19 +13,19 @@ use ::fjall::config::{CompressionPolicy, PartitioningPolicy};
 use ::fjall::{AbstractTree, AnyTree, CompressionType, Error, Keyspace, SeqNo};
 
 /// The per-level compression policy of redynamo 0.2 and earlier.
-pub(super) const FORMER: [CompressionType; 3] = [
+pub(super) const LEGACY_COMPRESSION: [CompressionType; 3] = [
     CompressionType::None,
     CompressionType::None,
     CompressionType::Lz4,
 ];
 /// The policies of redynamo 0.2 in fjall's encoding: the number of levels, then one byte per level.
-const FORMER_ENCODED: [(&str, &[u8]); 3] = [
+const LEGACY_POLICIES_ENCODED: [(&str, &[u8]); 3] = [
     ("data_block_compression_policy", &[3, 0, 0, 1]),
     ("filter_block_partitioning_policy", &[4, 0, 0, 0, 1]),
     ("index_block_partitioning_policy", &[4, 0, 0, 0, 1]),
 ];
 /// The encoding of both "lz4 on all levels" and "partitioned on all levels".
-const ENCODED: [u8; 2] = [1, 1];
+const ALL_LEVELS_ENCODED: [u8; 2] = [1, 1];
 
 pub(super) fn compression(compress: bool) -> CompressionPolicy {
     CompressionPolicy::all(if compress {
@@ -40,7 +40,7 @@ pub(super) fn partitioning() -> PartitioningPolicy {
 }
 
 pub(super) fn is_outdated(tree: &Keyspace) -> bool {
-    tree.config.data_block_compression_policy[..] == FORMER
+    tree.config.data_block_compression_policy[..] == LEGACY_COMPRESSION
         || tree.config.filter_block_partitioning_policy[..] != [true]
 }
 
@@ -61,11 +61,11 @@ pub(super) fn update(rows: &Path) -> Result<(), Error> {
         let Some(id) = name.to_str().and_then(|id| id.parse::<u64>().ok()) else {
             continue;
         };
-        for (name, former) in FORMER_ENCODED {
+        for (name, former) in LEGACY_POLICIES_ENCODED {
             let key = [b"c", &id.to_be_bytes()[..], name.as_bytes()].concat();
             let policy = settings.get(&key, SeqNo::MAX)?;
             if policy.is_some_and(|policy| policy[..] == *former) {
-                settings.insert(key, ENCODED.as_slice(), seqno);
+                settings.insert(key, ALL_LEVELS_ENCODED.as_slice(), seqno);
             }
         }
     }

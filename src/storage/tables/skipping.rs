@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Reaching the next row takes less time than this unless several hundred tombstones come before it.
-const SLOW: Duration = Duration::from_micros(250);
+const SLOW_ADVANCE_TIME: Duration = Duration::from_micros(250);
 
 /// An iterator over rows that adds the CPU time of its slow calls, in microseconds, to a counter.
 pub(super) struct SkipTimer<I> {
@@ -31,11 +31,11 @@ impl<I> SkipTimer<I> {
     fn time<T>(&mut self, advance: impl FnOnce(&mut I) -> T) -> T {
         let began = Instant::now();
         let (row, took) = (advance(&mut self.rows), began.elapsed());
-        if took >= SLOW {
+        if took >= SLOW_ADVANCE_TIME {
             // Ignore waits for the disk. Reading the CPU clock is a system call, which is too costly for every row.
             let before = std::mem::replace(&mut self.cpu, cpu_time());
             let busy = took.min(self.cpu.saturating_sub(before));
-            if busy >= SLOW {
+            if busy >= SLOW_ADVANCE_TIME {
                 self.micros
                     .fetch_add(busy.as_micros() as u64, Ordering::Relaxed);
             }

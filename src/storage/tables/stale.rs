@@ -9,26 +9,26 @@ use ::fjall::{AbstractTree, Error, Keyspace};
 use super::super::capacity::DiskCapacity;
 use super::super::memtable::{Memtable, Row, Rows};
 use super::block_size::BLOCK_SIZES;
-use super::moving::can_move;
+use super::moving::uses_copying_compaction;
 use super::{Space, Tables};
 use crate::base::rng::Rng;
 
 /// The minimum bytes of overwritten or deleted rows for which rewriting a keyspace is worthwhile.
-const WORTHLESS: u64 = 1 << 20;
+const MIN_STALE_BYTES: u64 = 1 << 20;
 /// The approximate minimum number of rows sampled from a memtable.
-const SAMPLES: usize = 64;
+const MIN_SAMPLES: usize = 64;
 /// The sampling rate between the minimum and the maximum: one in this many rows.
 const SAMPLE_EVERY: usize = 16;
 /// The approximate maximum number of rows sampled. Each sample can load a table block, which then occupies the block cache.
 const MAX_SAMPLES: usize = 1024;
 /// The approximate number of bytes that compaction rewrites in a microsecond of CPU time.
-const REWRITTEN_PER_MICRO: u64 = 16;
+const REWRITTEN_BYTES_PER_MICRO: u64 = 16;
 /// Fewer tombstones than this do not slow a read enough to justify a compaction.
-const MANY_TOMBSTONES: u64 = 4096;
+const MIN_TOMBSTONES_TO_COMPACT: u64 = 4096;
 
 /// The estimate of overwritten and deleted data in one keyspace.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Stale {
+pub(super) struct StaleEstimate {
     /// The estimated bytes of overwritten and deleted rows, before compression.
     bytes: u64,
     /// Bytes of the rows that were written into tables, before compression.
@@ -37,10 +37,10 @@ pub(super) struct Stale {
     stored: u64,
 }
 
-impl Stale {
+impl StaleEstimate {
     /// Estimates stale data from table metadata, assuming that each tombstone deletes a row of average size.
-    pub(crate) fn of<'a>(trees: impl Iterator<Item = &'a Keyspace>) -> Stale {
-        let (mut stale, mut removals, mut items) = (Stale::default(), 0, 0);
+    pub(crate) fn of<'a>(trees: impl Iterator<Item = &'a Keyspace>) -> StaleEstimate {
+        let (mut stale, mut removals, mut items) = (StaleEstimate::default(), 0, 0);
         for tree in trees {
             let block = u64::from(tree.config.data_block_size_policy[0]);
             for table in tree.tree.current_version().iter_tables() {
@@ -66,11 +66,11 @@ impl Stale {
 
     /// Lowers the estimate of obsolete data after a merge has freed `bytes` on disk.
     pub(crate) fn shrink(&mut self, bytes: u64) {
-        let before_compression = (bytes as f64 / self.ratio()) as u64;
+        let before_compression = (bytes as f64 / self.compression_ratio()) as u64;
         self.bytes = self.bytes.saturating_sub(before_compression);
     }
 
-    fn ratio(&self) -> f64 {
+    fn compression_ratio(&self) -> f64 {
         (self.stored.max(1) as f64 / self.written.max(1) as f64).min(1.0)
     }
 }
@@ -78,15 +78,15 @@ impl Stale {
 impl Tables {
     /// Calls `ingestion`, which writes `memtable` to sorted tables. Then updates the estimates of the compression ratio and of
     /// the bytes that overwritten or deleted rows occupy.
-    pub(super) fn count_stale(
+    pub(super) fn ingest_and_count_stale(
         &self,
         space: Space,
         memtable: &Memtable,
         ingestion: impl FnOnce() -> Result<(), Error>,
     ) -> Result<(), Error> {
         let rows = || memtable.range(space, b"", b"");
-        let replaced = self.replaced_by(space, rows(), memtable.rows(space));
-        let written = sample(rows(), memtable.rows(space), |row| {
+        let replaced = self.bytes_replaced_by(space, rows(), memtable.row_count(space));
+        let written = estimate_by_sampling(rows(), memtable.row_count(space), |row| {
             (row.key().len() + row.value().map_or(0, |value| value.len())) as u64
         });
         let before = self.db.seqno();
@@ -109,8 +109,8 @@ impl Tables {
     }
 
     /// Estimates the uncompressed bytes in tables that `rows` overwrite or delete. `count` is the number of rows.
-    pub(crate) fn replaced_by(&self, space: Space, rows: Rows, count: usize) -> u64 {
-        sample(rows, count, |row| {
+    pub(crate) fn bytes_replaced_by(&self, space: Space, rows: Rows, count: usize) -> u64 {
+        estimate_by_sampling(rows, count, |row| {
             let cuts = self.cuts.read();
             let size = self
                 .tree(space, cuts.tree_of(space, row.key()))
@@ -123,14 +123,14 @@ impl Tables {
 
     /// Returns whether a keyspace's obsolete bytes, plus `more` bytes, justify rewriting all its live rows. The threshold is
     /// lower with little free space, and higher in a `busy` store, where merges also reclaim space.
-    pub(crate) fn is_stale(
+    pub(crate) fn is_worth_rewriting(
         &self,
         space: Space,
         more: u64,
         capacity: DiskCapacity,
         busy: bool,
     ) -> bool {
-        if !can_move(space) {
+        if !uses_copying_compaction(space) {
             return false;
         }
         let stale = *self.stale[space as usize].lock();
@@ -145,13 +145,13 @@ impl Tables {
         }
         // The more disk space is free, the more obsolete data is allowed before a full compaction. Ordinary compactions drop most
         // of it anyway, and reclaiming the rest means rewriting all live rows.
-        let enough = self.stored(space).min(capacity.free) / 4 * 3;
+        let enough = self.stored_bytes(space).min(capacity.free) / 4 * 3;
         let enough = if busy { enough } else { enough / 6 };
-        if capacity.is_short() {
+        if capacity.is_nearly_full() {
             // Disk space is low, so count stale rows at their uncompressed size: they may compress worse than the average row.
-            bytes > enough.max(WORTHLESS / 4)
+            bytes > enough.max(MIN_STALE_BYTES / 4)
         } else {
-            (bytes as f64 * stale.ratio()) as u64 > enough.max(WORTHLESS)
+            (bytes as f64 * stale.compression_ratio()) as u64 > enough.max(MIN_STALE_BYTES)
         }
     }
 
@@ -161,12 +161,13 @@ impl Tables {
         if space != Space::Data {
             return false;
         }
-        if self.is_moving(space) || self.tombstones(space) < MANY_TOMBSTONES {
+        if self.is_copying(space) || self.tombstones(space) < MIN_TOMBSTONES_TO_COMPACT {
             self.skipped_micros.store(0, Ordering::Relaxed);
             return false;
         }
-        let uncompressed = self.stored(space) as f64 / self.stale[space as usize].lock().ratio();
-        let cost = uncompressed as u64 / REWRITTEN_PER_MICRO;
+        let uncompressed =
+            self.stored_bytes(space) as f64 / self.stale[space as usize].lock().compression_ratio();
+        let cost = uncompressed as u64 / REWRITTEN_BYTES_PER_MICRO;
         self.skipped_micros
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |lost| {
                 (lost > cost).then_some(0)
@@ -177,7 +178,7 @@ impl Tables {
     /// Returns whether there are tombstones for more than half of the rows in a keyspace's tables.
     fn is_mostly_deleted(&self, space: Space) -> bool {
         let entries: usize = self.trees_of(space).map(Keyspace::approximate_len).sum();
-        self.stored(space) > WORTHLESS && self.tombstones(space) * 3 > entries as u64
+        self.stored_bytes(space) > MIN_STALE_BYTES && self.tombstones(space) * 3 > entries as u64
     }
 
     pub(super) fn tombstones(&self, space: Space) -> u64 {
@@ -187,20 +188,20 @@ impl Tables {
     }
 
     /// Returns the estimated fraction of live data in a keyspace's tables.
-    pub(super) fn live_share(&self, space: Space) -> f64 {
+    pub(super) fn live_fraction(&self, space: Space) -> f64 {
         let stale = *self.stale[space as usize].lock();
-        let on_disk = stale.bytes as f64 * stale.ratio();
-        1.0 - (on_disk / self.stored(space).max(1) as f64).min(1.0)
+        let on_disk = stale.bytes as f64 * stale.compression_ratio();
+        1.0 - (on_disk / self.stored_bytes(space).max(1) as f64).min(1.0)
     }
 
-    fn stored(&self, space: Space) -> u64 {
+    fn stored_bytes(&self, space: Space) -> u64 {
         self.trees_of(space).map(Keyspace::disk_space).sum()
     }
 }
 
 /// Estimates the sum of `bytes` over `count` rows by sampling.
-fn sample(rows: Rows, count: usize, bytes: impl Fn(Row) -> u64) -> u64 {
-    let every = (count / SAMPLES)
+fn estimate_by_sampling(rows: Rows, count: usize, bytes: impl Fn(Row) -> u64) -> u64 {
+    let every = (count / MIN_SAMPLES)
         .clamp(1, SAMPLE_EVERY)
         .max(count / MAX_SAMPLES);
     // Sample randomly: keys often have the same number of rows each, so a fixed stride could hit only one kind of row.
@@ -221,10 +222,11 @@ mod tests {
     fn a_large_memtable_is_estimated_from_a_bounded_number_of_rows() {
         let rows = (0..100_000).map(|n| (key(n), Some(vec![0; n as usize % 101])));
         let (memtable, reads) = (memtable(&rows.collect()), Cell::new(0));
-        let estimate = sample(memtable.range(Space::Data, b"", b""), 100_000, |row| {
-            reads.set(reads.get() + 1);
-            row.value().unwrap().len() as u64
-        });
+        let estimate =
+            estimate_by_sampling(memtable.range(Space::Data, b"", b""), 100_000, |row| {
+                reads.set(reads.get() + 1);
+                row.value().unwrap().len() as u64
+            });
         assert!(reads.get() < 1_200, "{reads:?}");
         assert!(estimate.abs_diff(5_000_000) < 500_000, "{estimate}");
     }

@@ -8,9 +8,9 @@ use std::path::Path;
 
 use ::fjall::config::CompressionPolicy;
 
-use super::manifest::MOST_RUNS;
-use super::merging::{RUNS_BEHIND, RUNS_CONGESTED, RUNS_FULL, runs};
-use super::moving::LEAST_ROOM;
+use super::manifest::MAX_RUNS;
+use super::merging::{RUNS_BEHIND, RUNS_CONGESTED, RUNS_FULL, level_0_runs};
+use super::moving::MIN_FREE_BYTES_TO_COPY;
 use super::*;
 use crate::base::rng::Rng;
 
@@ -18,7 +18,7 @@ type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// So little free disk space that compaction copies only 128 KB at a time.
 pub(crate) const LITTLE: DiskCapacity = DiskCapacity {
-    free: LEAST_ROOM,
+    free: MIN_FREE_BYTES_TO_COPY,
     size: 1 << 30,
 };
 
@@ -73,7 +73,7 @@ pub fn all(tables: &Tables) -> BTreeMap<Vec<u8>, Vec<u8>> {
 
 const NO_ROOM: DiskCapacity = DiskCapacity { free: 0, ..LITTLE };
 const ROOM_TO_MOVE: DiskCapacity = DiskCapacity {
-    free: 2 * LEAST_ROOM,
+    free: 2 * MIN_FREE_BYTES_TO_COPY,
     ..LITTLE
 };
 
@@ -88,7 +88,7 @@ pub(crate) fn quick_dir() -> tempfile::TempDir {
 pub(crate) fn make_former_database(rows: &Path, spaces: &[Space]) -> (Database, Vec<Keyspace>) {
     let db = Database::builder(rows).worker_threads_unchecked(0);
     let db = db.open().unwrap();
-    let policy = || CompressionPolicy::new(policies::FORMER);
+    let policy = || CompressionPolicy::new(policies::LEGACY_COMPRESSION);
     let options = || KeyspaceCreateOptions::default().data_block_compression_policy(policy());
     let make = |space: &Space| db.keyspace(space.name(), options).unwrap();
     let trees = spaces.iter().map(make).collect();
@@ -159,7 +159,7 @@ impl Disk {
 
     fn tidy(&self, tables: &Tables) {
         tables
-            .tidy(&|| self.capacity(), &|| false, &|| false)
+            .compact(&|| self.capacity(), &|| false, &|| false)
             .unwrap();
     }
 }
@@ -167,12 +167,12 @@ impl Disk {
 fn flush(tables: &Tables, changes: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>) {
     let changes: Changes = changes.into_iter().collect();
     tables
-        .ingest(&memtable(&changes), Marker::default())
+        .ingest(&memtable(&changes), FlushPosition::default())
         .unwrap();
 }
 
 fn tidy(tables: &Tables, capacity: DiskCapacity) {
-    tables.tidy(&|| capacity, &|| false, &|| false).unwrap();
+    tables.compact(&|| capacity, &|| false, &|| false).unwrap();
 }
 
 const DOCUMENTS: u64 = 20_000;
@@ -181,7 +181,7 @@ const FREE: u64 = 3 << 20;
 /// Creates a version 0.2 directory with 20 MB of rows in compressed tables of 256 KB.
 fn with_documents(path: &Path) -> (DataDir, Tables) {
     let mut dir = DataDir::open(path).unwrap();
-    let (db, trees) = make_former_database(&dir.rows(), &Space::ALL);
+    let (db, trees) = make_former_database(&dir.tables_dir(), &Space::ALL);
     add_run(&trees[0], (0..DOCUMENTS).map(|n| (key(n), document(n))));
     trees[0].tree.major_compact(256 << 10, 0).unwrap();
     dir.finish().unwrap();
@@ -258,7 +258,7 @@ fn compaction_on_a_nearly_full_disk_waits_for_a_reader_that_pins_old_tables() {
     assert!(free > FREE / 4 * 3, "{free} bytes are free");
     drop(reader);
     (0..2).for_each(|_| disk.tidy(&tables));
-    assert!(disk.capacity().free > FREE && !tables.is_moving(Space::Data));
+    assert!(disk.capacity().free > FREE && !tables.is_copying(Space::Data));
 }
 
 #[test]
@@ -291,9 +291,9 @@ fn overwriting_few_compressed_rows_does_not_trigger_a_full_compaction() {
         size: 1 << 30,
     };
     rewrite(DOCUMENTS / 4);
-    assert!(!tables.is_stale(Space::Data, 0, half_empty, true));
+    assert!(!tables.is_worth_rewriting(Space::Data, 0, half_empty, true));
     (0..4).for_each(|_| rewrite(DOCUMENTS));
-    assert!(tables.is_stale(Space::Data, 0, half_empty, true));
+    assert!(tables.is_worth_rewriting(Space::Data, 0, half_empty, true));
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn memtable_flushes_stop_at_the_level_0_run_limit_until_compaction_has_disk_spac
     let tmp = quick_dir();
     let (dir, tables) = open(tmp.path());
     let mut flushes = 0;
-    while !tables.behind() {
+    while !tables.is_merging_behind() {
         assert_eq!(
             tables.usage(NO_ROOM).is_congested,
             flushes >= RUNS_CONGESTED
@@ -309,18 +309,20 @@ fn memtable_flushes_stop_at_the_level_0_run_limit_until_compaction_has_disk_spac
         flush(&tables, [(key(0), Some(key(flushes as u64)))]);
         tidy(&tables, NO_ROOM);
         flushes += 1;
-        assert!(flushes <= MOST_RUNS);
+        assert!(flushes <= MAX_RUNS);
     }
     assert_eq!(flushes, RUNS_FULL);
-    let unasked = (0..10).map(|_| tables.ingest(&Memtable::default(), Marker::default()));
+    let unasked = (0..10).map(|_| tables.ingest(&Memtable::default(), FlushPosition::default()));
     assert_eq!(
         unasked.take_while(Result::is_ok).count(),
-        MOST_RUNS - RUNS_FULL
+        MAX_RUNS - RUNS_FULL
     );
     drop((tables, dir));
     let (_dir, tables) = open(tmp.path());
     tidy(&tables, LITTLE);
-    assert!(!tables.behind() && !tables.usage(LITTLE).is_congested && tables.are_merged());
+    assert!(
+        !tables.is_merging_behind() && !tables.usage(LITTLE).is_congested && tables.are_merged()
+    );
     assert_eq!(all(&tables)[&key(0)], key(flushes as u64 - 1));
 }
 
@@ -345,8 +347,8 @@ fn rows_are_compacted_incrementally_when_a_leveled_merge_lacks_disk_space() {
 fn repeated_file_cleanup_keeps_the_number_of_level_0_runs_bounded() {
     let tmp = quick_dir();
     let (_dir, tables) = open(tmp.path());
-    (0..MOST_RUNS + 10).for_each(|_| tables.let_go().unwrap());
-    assert!(runs(tables.tree(Space::Node, 0)) <= RUNS_BEHIND);
+    (0..MAX_RUNS + 10).for_each(|_| tables.delete_obsolete_files().unwrap());
+    assert!(level_0_runs(tables.tree(Space::Node, 0)) <= RUNS_BEHIND);
 }
 
 #[test]
@@ -401,13 +403,17 @@ fn missing_manifest_fails_the_open_without_deleting_tables() {
 fn tombstones_that_take_little_space_are_compacted_once_reads_keep_meeting_them() {
     let dir = quick_dir();
     let (_dir, tables) = open(dir.path());
-    let flush = |rows: Changes| tables.ingest(&memtable(&rows), Marker::default()).unwrap();
+    let flush = |rows: Changes| {
+        tables
+            .ingest(&memtable(&rows), FlushPosition::default())
+            .unwrap()
+    };
     let capacity = || DiskCapacity {
         free: LITTLE.size,
         ..LITTLE
     };
     let tombstones_after_tidying = || {
-        tables.tidy(&capacity, &|| false, &|| false).unwrap();
+        tables.compact(&capacity, &|| false, &|| false).unwrap();
         tables.tombstones(Space::Data)
     };
     flush((1..30_000).map(|at| (key(at), Some(vec![1]))).collect());

@@ -20,12 +20,12 @@ impl Place {
         self.0.path().join("journal")
     }
 
-    fn begin(&self, found: &Recovered) -> Wal {
+    fn begin(&self, found: &RecoveredWal) -> Wal {
         Wal::begin(&self.dir(), BOOT, found).unwrap()
     }
 
-    fn recover(&self) -> Result<Recovered, OpenError> {
-        recover(&self.dir(), Marker::default(), BOOT)
+    fn recover(&self) -> Result<RecoveredWal, OpenError> {
+        recover(&self.dir(), FlushPosition::default(), BOOT)
     }
 
     fn segment(&self, number: u64) -> PathBuf {
@@ -45,12 +45,12 @@ fn append_one(wal: &Wal, number: u8) -> io::Result<()> {
     wal.append(&mut wal.writer(), &[change]).map(drop)
 }
 
-fn rotate(wal: &Wal) -> Marker {
+fn rotate(wal: &Wal) -> FlushPosition {
     wal.rotate(&mut wal.writer()).unwrap().0
 }
 
 /// Returns the keys of all recovered rows, asserting that their values are intact.
-fn rows(found: &Recovered) -> Vec<u8> {
+fn rows(found: &RecoveredWal) -> Vec<u8> {
     let rows = found
         .sealed
         .iter()
@@ -62,7 +62,7 @@ fn rows(found: &Recovered) -> Vec<u8> {
     rows.map(number).collect()
 }
 
-fn is_damage(found: Result<Recovered, OpenError>) -> bool {
+fn is_damage(found: Result<RecoveredWal, OpenError>) -> bool {
     match found {
         Err(error @ OpenError::Damaged { .. }) => {
             assert_eq!(error.to_string().lines().count(), 1, "{error}");
@@ -75,15 +75,15 @@ fn is_damage(found: Result<Recovered, OpenError>) -> bool {
 #[test]
 fn appended_frames_are_recovered_across_segments_and_restarts() {
     let place = Place::new();
-    let wal = place.begin(&Recovered::none());
+    let wal = place.begin(&RecoveredWal::none());
     append(&wal, 0..3);
     rotate(&wal);
     append(&wal, 3..5);
-    wal.prepare().unwrap();
-    wal.prepare().unwrap();
+    wal.ensure_spare_segment().unwrap();
+    wal.ensure_spare_segment().unwrap();
     assert_eq!(
         rotate(&wal),
-        Marker {
+        FlushPosition {
             segment: 2,
             sequence: 5
         }
@@ -101,7 +101,7 @@ fn appended_frames_are_recovered_across_segments_and_restarts() {
     assert_eq!((rows(&again), again.last), ((0..7).collect(), 7));
     assert_eq!(
         again.sealed.last().unwrap().marker,
-        Marker {
+        FlushPosition {
             segment: 4,
             sequence: 7
         }
@@ -111,8 +111,8 @@ fn appended_frames_are_recovered_across_segments_and_restarts() {
 #[test]
 fn rotation_works_with_and_without_a_precreated_segment() {
     let place = Place::new();
-    let wal = place.begin(&Recovered::none());
-    wal.prepare().unwrap();
+    let wal = place.begin(&RecoveredWal::none());
+    wal.ensure_spare_segment().unwrap();
     append(&wal, 0..1);
     rotate(&wal);
     append(&wal, 1..2);
@@ -135,7 +135,7 @@ fn rotation_works_with_and_without_a_precreated_segment() {
 #[test]
 fn truncated_wal_recovers_every_complete_frame() {
     let place = Place::new();
-    let wal = place.begin(&Recovered::none());
+    let wal = place.begin(&RecoveredWal::none());
     let mut ends = vec![wal.writer().len() as usize];
     for number in 0..5 {
         append(&wal, number..number + 1);
@@ -167,7 +167,7 @@ fn truncated_wal_recovers_every_complete_frame() {
 #[test]
 fn flipped_bit_fails_recovery_unless_it_is_in_the_last_frame() {
     let place = Place::new();
-    let wal = place.begin(&Recovered::none());
+    let wal = place.begin(&RecoveredWal::none());
     append(&wal, 0..4);
     let last = wal.writer().len() as usize;
     append(&wal, 4..5);
@@ -192,7 +192,7 @@ fn flipped_bit_fails_recovery_unless_it_is_in_the_last_frame() {
 #[test]
 fn recovery_accepts_a_gap_only_in_unsynced_frames_after_a_reboot() {
     let place = Place::new();
-    let wal = place.begin(&Recovered::none());
+    let wal = place.begin(&RecoveredWal::none());
     append(&wal, 0..2);
     wal.sync().unwrap();
     let synced = wal.writer().len() as usize;
@@ -213,7 +213,7 @@ fn recovery_accepts_a_gap_only_in_unsynced_frames_after_a_reboot() {
             is_damage(place.recover()),
             "byte {at}, in the same run of the machine"
         );
-        let found = recover(&place.dir(), Marker::default(), BOOT + 1);
+        let found = recover(&place.dir(), FlushPosition::default(), BOOT + 1);
         if at < synced {
             assert!(is_damage(found), "byte {at} had been synced");
             continue;
@@ -242,7 +242,7 @@ fn recovery_accepts_a_gap_only_in_unsynced_frames_after_a_reboot() {
 fn missing_misnamed_or_truncated_inner_segment_fails_recovery() {
     let make = || {
         let place = Place::new();
-        let wal = place.begin(&Recovered::none());
+        let wal = place.begin(&RecoveredWal::none());
         for number in 0..4 {
             append(&wal, number..number + 1);
             rotate(&wal);
@@ -272,7 +272,7 @@ fn missing_misnamed_or_truncated_inner_segment_fails_recovery() {
 #[test]
 fn recovery_skips_flushed_segments_even_if_they_are_corrupt() {
     let place = Place::new();
-    let wal = place.begin(&Recovered::none());
+    let wal = place.begin(&RecoveredWal::none());
     append(&wal, 0..2);
     let marker = rotate(&wal);
     append(&wal, 2..3);
@@ -285,7 +285,7 @@ fn recovery_skips_flushed_segments_even_if_they_are_corrupt() {
     assert!(
         is_damage(recover(
             &place.dir(),
-            Marker {
+            FlushPosition {
                 segment: 1,
                 sequence: 1
             },
@@ -298,7 +298,7 @@ fn recovery_skips_flushed_segments_even_if_they_are_corrupt() {
 #[test]
 fn recovery_discards_a_partially_written_frame() {
     let place = Place::new();
-    let wal = place.begin(&Recovered::none());
+    let wal = place.begin(&RecoveredWal::none());
     append(&wal, 0..2);
     wal.writer()
         .break_with(File::options().write(true).open("/dev/full").unwrap());
@@ -317,12 +317,12 @@ fn recovery_discards_a_partially_written_frame() {
 #[test]
 fn frame_embedded_in_a_value_is_not_replayed() {
     let place = Place::new();
-    let wal = place.begin(&Recovered::none());
+    let wal = place.begin(&RecoveredWal::none());
     append(&wal, 0..1);
     // Store a valid frame of another write-ahead log as a value. Recovery must not mistake it for a frame of this log.
     let frame = fs::read(place.segment(1)).unwrap()[HEADER_BYTES..].to_vec();
     let other = Place::new();
-    let wal = other.begin(&Recovered::none());
+    let wal = other.begin(&RecoveredWal::none());
     let change = Change::put(Space::Data, "k", frame);
     wal.append(&mut wal.writer(), &[change]).unwrap();
     let raw = fs::read(other.segment(1)).unwrap();
@@ -334,7 +334,7 @@ fn frame_embedded_in_a_value_is_not_replayed() {
 #[test]
 fn recovery_without_a_reboot_rewrites_wal_segments_in_case_an_earlier_fsync_failed() {
     let place = Place::new();
-    let wal = place.begin(&Recovered::none());
+    let wal = place.begin(&RecoveredWal::none());
     append(&wal, 0..3);
     rotate(&wal);
     append(&wal, 3..5);
@@ -362,7 +362,7 @@ fn recovery_without_a_reboot_rewrites_wal_segments_in_case_an_earlier_fsync_fail
     assert_eq!(rows(&place.recover().unwrap()), [0, 1, 2, 3, 4]);
     assert_eq!(written(), [true, true]);
     age();
-    let after_a_boot = recover(&place.dir(), Marker::default(), BOOT + 1).unwrap();
+    let after_a_boot = recover(&place.dir(), FlushPosition::default(), BOOT + 1).unwrap();
     assert_eq!(
         (rows(&after_a_boot), written()),
         (vec![0, 1, 2, 3, 4], [false, false]),

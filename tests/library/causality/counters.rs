@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use redynamo::base::rng::Rng;
 use redynamo::causality::context::Context;
-use redynamo::causality::counter::{Seen, seen_by_replacing, seen_over, share_of, total};
+use redynamo::causality::counter::{
+    CancelledSums, cancelled_by_replacing, cancelled_by_versions, net_total, share_of,
+};
 use redynamo::causality::{Cell, Clock, CounterShare, Dot, Payload, Stamp, Value, Version};
 
 use super::seeds::{Outcome, holds, is_caught};
@@ -376,8 +378,8 @@ impl World {
                 let name = Dot::new(replica.actor, 0);
                 (
                     Some(name),
-                    seen_over(cell.versions().iter())
-                        .of(name)
+                    cancelled_by_versions(cell.versions().iter())
+                        .get(name)
                         .map_or(0, |(_, sum)| sum),
                 )
             }
@@ -490,7 +492,7 @@ impl World {
 
     /// Returns whether a counter tombstone can be collected: every owner and every actor that it names has it, every owner has
     /// all dots that those actors have issued, and none of them holds a live version of a named share.
-    fn is_spent(&self, counter_tombstone: Dot, seen: &Seen) -> bool {
+    fn is_spent(&self, counter_tombstone: Dot, seen: &CancelledSums) -> bool {
         let named = |replica: &&Replica| seen.iter().any(|(run, ..)| run.actor == replica.actor);
         let (owners, stand_in) = self.replicas.split_at(OWNERS);
         let mut issued = Clock::new();
@@ -503,7 +505,7 @@ impl World {
             cell.versions()
                 .iter()
                 .filter_map(share_of)
-                .any(|(run, _)| seen.of(run).is_some())
+                .any(|(run, _)| seen.get(run).is_some())
         };
         owners
             .iter()
@@ -516,7 +518,7 @@ impl World {
                 || !named_stand_in().any(holds_run))
     }
 
-    fn sees_replacing(&self, cell: &Cell) -> Seen {
+    fn sees_replacing(&self, cell: &Cell) -> CancelledSums {
         let mut seen = self.sees(cell);
         let own = cell
             .versions()
@@ -526,22 +528,23 @@ impl World {
             Sight::LargerSum => own.for_each(|((run, state), counter)| {
                 note_larger(&mut seen, run, counter, state.sum)
             }),
-            _ => seen = seen_by_replacing(cell.versions().iter()),
+            _ => seen = cancelled_by_replacing(cell.versions().iter()),
         }
         seen
     }
 
-    fn sees(&self, cell: &Cell) -> Seen {
+    fn sees(&self, cell: &Cell) -> CancelledSums {
         let versions = cell.versions();
         match self.rules.sight {
-            Sight::LaterDot => seen_over(versions.iter()),
-            Sight::WinnerOnly => {
-                winner(cell).map_or_else(|| seen_over(versions.iter()), |value| value.seen.clone())
-            }
+            Sight::LaterDot => cancelled_by_versions(versions.iter()),
+            Sight::WinnerOnly => winner(cell).map_or_else(
+                || cancelled_by_versions(versions.iter()),
+                |value| value.seen.clone(),
+            ),
             Sight::LargerSum => {
-                let mut seen = Seen::default();
+                let mut seen = CancelledSums::default();
                 for version in versions {
-                    seen_over([version].into_iter())
+                    cancelled_by_versions([version].into_iter())
                         .iter()
                         .for_each(|(run, counter, sum)| {
                             note_larger(&mut seen, *run, *counter, *sum)
@@ -554,7 +557,7 @@ impl World {
 
     /// Returns the counter value that a client reads.
     fn value(&self, cell: &Cell) -> i128 {
-        base(cell) + total(cell.versions().iter(), &self.sees(cell)).unwrap_or(0)
+        base(cell) + net_total(cell.versions().iter(), &self.sees(cell)).unwrap_or(0)
     }
 
     /// Returns the counter value that the oracle expects.
@@ -577,7 +580,7 @@ fn own_versions<'a>(cell: &'a Cell, replica: &Replica, forgot: u64) -> Vec<(Dot,
         .collect()
 }
 
-fn value(base: i128, seen: Seen) -> Payload {
+fn value(base: i128, seen: CancelledSums) -> Payload {
     Payload::Value(Value {
         seen,
         ..Value::plain(base.to_string().into())
@@ -600,7 +603,7 @@ fn winner(cell: &Cell) -> Option<&Value> {
 
 fn base(cell: &Cell) -> i128 {
     winner(cell).map_or(0, |value| {
-        std::str::from_utf8(value.data.whole())
+        std::str::from_utf8(value.data.inline_bytes())
             .unwrap()
             .parse()
             .unwrap()
@@ -608,9 +611,9 @@ fn base(cell: &Cell) -> i128 {
 }
 
 /// Merges incorrectly on purpose: keeps the larger sum of a counter share instead of the later one.
-fn note_larger(seen: &mut Seen, run: Dot, counter: u64, sum: i128) {
-    if seen.of(run).is_none_or(|(_, known)| known < sum) {
+fn note_larger(seen: &mut CancelledSums, run: Dot, counter: u64, sum: i128) {
+    if seen.get(run).is_none_or(|(_, known)| known < sum) {
         seen.retain(|name| name != run);
-        seen.note(run, counter, sum);
+        seen.record_sum(run, counter, sum);
     }
 }

@@ -4,7 +4,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use redynamo::base::rng::Rng;
 use redynamo::causality::Cell;
-use redynamo::causality::clock::clear_hides_all;
+use redynamo::causality::clock::tombstone_hides_all;
 
 use super::seeds::{Outcome, holds, is_caught};
 use super::world::{Delta, Replica, Row, Sweeping, below, broadcast, take};
@@ -30,7 +30,7 @@ struct Tracked {
 impl Tracked {
     fn apply(&mut self, delta: &Delta) {
         if let Some(context) = &delta.clear {
-            let all = clear_hides_all(&self.replica.clock, context);
+            let all = tombstone_hides_all(&self.replica.clock, context);
             self.summary = (all || !self.by_the_rule).then_some((0, 0));
             self.replica.apply(&Delta {
                 clear: delta.clear.clone(),

@@ -68,7 +68,9 @@ fn run(seed: u64, rule: Return) -> Outcome {
                 };
                 let told = match told {
                     Ok(Some(told)) => told,
-                    Err(Fault::NoDots(_)) if machines[me].replica.identity().is_doubted() => {
+                    Err(Fault::NoDots(_))
+                        if machines[me].replica.identity().is_actor_suspended() =>
+                    {
                         come_back(&mut machines, me, near, rule)?;
                         continue;
                     }
@@ -111,7 +113,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
         }
     }
     for me in 0..3 {
-        if machines[me].replica.identity().is_doubted() {
+        if machines[me].replica.identity().is_actor_suspended() {
             come_back(&mut machines, me, other(&mut rng, me, 3), rule)?;
         }
     }
@@ -121,7 +123,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
 /// Delivers a delta. If the delta reveals that the receiver has lost data, the receiver recovers first and then applies it.
 fn tell(machines: &mut [Machine], to: usize, told: &Told, rule: Return) -> Outcome {
     let done = machines[to].apply(told).map(drop);
-    let doubted = machines[to].replica.identity().is_doubted();
+    let doubted = machines[to].replica.identity().is_actor_suspended();
     resolve_doubt(machines, to, (to + 1) % 3, done, rule)?;
     if doubted {
         machines[to].apply(told).map(drop).map_err(refused)
@@ -138,7 +140,7 @@ fn resolve_doubt(
     rule: Return,
 ) -> Outcome {
     match done {
-        Err(Fault::NoDots(_)) if machines[me].replica.identity().is_doubted() => {
+        Err(Fault::NoDots(_)) if machines[me].replica.identity().is_actor_suspended() => {
             come_back(machines, me, near, rule)
         }
         done => done.map_err(refused),
@@ -149,8 +151,8 @@ fn befall(rng: &mut Rng, me: &mut Machine, outcome: WriteOutcome, backup: Option
     let mut lost = matches!(outcome, WriteOutcome::Wiped);
     match (outcome, backup) {
         (WriteOutcome::PowerCut, _) => {
-            let kept = below(rng, me.store.unsynced() + 1);
-            lost = kept < me.store.unsynced();
+            let kept = below(rng, me.store.unsynced_batches() + 1);
+            lost = kept < me.store.unsynced_batches();
             me.store.crash(kept);
         }
         (WriteOutcome::RolledBack, Some(backup)) => me.store.restore(backup, true),
@@ -163,8 +165,8 @@ fn befall(rng: &mut Rng, me: &mut Machine, outcome: WriteOutcome, backup: Option
         "{outcome:?} was not noticed"
     );
     assert_eq!(
-        me.replica.identity().is_proven(),
-        !me.replica.identity().is_continued()
+        me.replica.identity().is_actor_confirmed(),
+        !me.replica.identity().is_actor_reused()
     );
 }
 
@@ -177,26 +179,26 @@ fn come_back(machines: &mut [Machine], me: usize, near: usize, rule: Return) -> 
         Return::Right => 2,
     };
     for _ in 0..2 {
-        if machines[me].replica.identity().is_doubted() {
+        if machines[me].replica.identity().is_actor_suspended() {
             let fresh = machines[me].fresh_actor();
             machines[me]
                 .replica
                 .identity()
-                .take_actor(fresh, true)
+                .switch_actor(fresh, true)
                 .unwrap();
         }
         let synced = others[..asked]
             .iter()
             .try_for_each(|peer| machines[me].sync_from(&machines[*peer]));
         match synced {
-            Err(Fault::NoDots(_)) if machines[me].replica.identity().is_doubted() => {}
+            Err(Fault::NoDots(_)) if machines[me].replica.identity().is_actor_suspended() => {}
             done => {
                 done.map_err(refused)?;
                 break;
             }
         }
     }
-    machines[me].replica.identity().prove();
-    machines[me].replica.identity().recovered().unwrap();
+    machines[me].replica.identity().confirm_actor();
+    machines[me].replica.identity().mark_recovered().unwrap();
     Ok(())
 }

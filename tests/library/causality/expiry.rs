@@ -4,8 +4,10 @@
 use std::collections::BTreeSet;
 
 use redynamo::base::rng::Rng;
-use redynamo::causality::counter::{seen_by_replacing, seen_over, share_of, total};
-use redynamo::causality::expiry::{Deadline, generation, of_key, of_value};
+use redynamo::causality::counter::{
+    cancelled_by_replacing, cancelled_by_versions, net_total, share_of,
+};
+use redynamo::causality::expiry::{Deadline, generation, latest_deadline, value_deadline};
 use redynamo::causality::{Cell, CounterShare, Dot, Expiry, Payload, Stamp, Value, Version};
 
 use super::seeds::{Outcome, holds, is_caught};
@@ -236,7 +238,10 @@ fn carry_on(
     let value = match old {
         None => Value::plain(data("").into()),
         Some((version, value)) => Value {
-            data: bytes::Bytes::from(data(std::str::from_utf8(value.data.whole()).unwrap())).into(),
+            data: bytes::Bytes::from(data(
+                std::str::from_utf8(value.data.inline_bytes()).unwrap(),
+            ))
+            .into(),
             generation: Some(generation(version, value)),
             ..value.clone()
         },
@@ -269,7 +274,7 @@ fn expire(
                 me,
                 Payload::Value(Value {
                     deadline,
-                    ..Value::plain(data.whole().clone())
+                    ..Value::plain(data.inline_bytes().clone())
                 }),
                 cell.dots().collect(),
                 stamp,
@@ -294,12 +299,14 @@ fn expire(
 fn read(cell: &Cell, rule: Rule) -> Reading {
     let (version, value) = winner(cell)?;
     let deadline = match rule {
-        Rule::Bound | Rule::InValue => of_value(version, value, cell.versions()),
+        Rule::Bound | Rule::InValue => value_deadline(version, value, cell.versions()),
         // These variants compute one deadline for the whole key from the expiry versions alone.
-        Rule::Apart | Rule::ApartAlways => of_key(&expiries(cell).cloned().collect::<Vec<_>>()),
+        Rule::Apart | Rule::ApartAlways => {
+            latest_deadline(&expiries(cell).cloned().collect::<Vec<_>>())
+        }
     };
     Some((
-        String::from_utf8(value.data.whole().to_vec()).unwrap(),
+        String::from_utf8(value.data.inline_bytes().to_vec()).unwrap(),
         deadline.ms(),
     ))
 }
@@ -364,14 +371,14 @@ fn expire_key(me: &mut Replica, deadline: Option<u64>, at: u64) -> Delta {
 /// Deletes only the expired versions and the expiry itself. A counter tombstone records the deleted sums.
 fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
     let cell = me.visible(ROW);
-    let deadline = of_key(cell.versions());
+    let deadline = latest_deadline(cell.versions());
     let is_gone = |version: &&Version| {
         matches!(version.payload, Payload::Expiry(_))
             || deadline.hides(version.stamp, cell.versions(), now)
     };
     let gone: Vec<&Version> = cell.versions().iter().filter(is_gone).collect();
     let passed = deadline.ms().is_some_and(|ms| ms < now);
-    let seen = seen_by_replacing(gone.iter().copied());
+    let seen = cancelled_by_replacing(gone.iter().copied());
     passed.then(|| {
         commit(
             me,
@@ -385,14 +392,17 @@ fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
 /// Returns the counter's value at time `now`, or `None` if the key is absent.
 fn count(me: &Replica, now: u64) -> Option<i128> {
     let cell = me.visible(ROW);
-    let deadline = of_key(cell.versions());
+    let deadline = latest_deadline(cell.versions());
     let shown: Cell = cell
         .versions()
         .iter()
         .filter(|version| !deadline.hides(version.stamp, cell.versions(), now))
         .cloned()
         .collect();
-    total(shown.versions().iter(), &seen_over(shown.versions().iter()))
+    net_total(
+        shown.versions().iter(),
+        &cancelled_by_versions(shown.versions().iter()),
+    )
 }
 
 #[test]
@@ -418,7 +428,7 @@ fn the_latest_concurrent_deadline_wins_and_persist_overrides_all() {
             }
             one.sync_from(&other);
             assert_eq!(
-                of_key(one.visible(ROW).versions()),
+                latest_deadline(one.visible(ROW).versions()),
                 wins,
                 "{start:?} {commands:?}"
             );
@@ -467,7 +477,7 @@ fn a_recreated_counter_does_not_inherit_the_ttl_of_the_deleted_one() {
     let cell = one.visible(ROW);
     commit(
         &mut one,
-        Payload::CounterTombstone(seen_by_replacing(cell.versions().iter())),
+        Payload::CounterTombstone(cancelled_by_replacing(cell.versions().iter())),
         cell.dots().collect(),
         Stamp::at(2),
     );
@@ -480,12 +490,15 @@ fn a_recreated_counter_does_not_inherit_the_ttl_of_the_deleted_one() {
     let mut careless = one.clone();
     increment(&mut careless, 1, Vec::new(), 4);
     assert_eq!(
-        of_key(careless.visible(ROW).versions()),
+        latest_deadline(careless.visible(ROW).versions()),
         Deadline::At(20),
         "what the rule is there for"
     );
     increment(&mut one, 1, dangling, 4);
-    assert_eq!(of_key(one.visible(ROW).versions()), Deadline::Never);
+    assert_eq!(
+        latest_deadline(one.visible(ROW).versions()),
+        Deadline::Never
+    );
     assert_eq!(count(&one, 99), Some(1));
 }
 
@@ -495,7 +508,10 @@ fn a_counter_initialized_by_set_keeps_the_deadline_of_that_set() {
     run(&mut one, Rule::Bound, SetEx('7', 50), 1);
     increment(&mut one, 5, Vec::new(), 2);
     expire_key(&mut one, None, 3); // binds to the key as a whole, and so not to the base
-    assert_eq!(of_key(one.visible(ROW).versions()), Deadline::At(50));
+    assert_eq!(
+        latest_deadline(one.visible(ROW).versions()),
+        Deadline::At(50)
+    );
 }
 
 #[test]
@@ -522,7 +538,7 @@ fn a_write_after_the_deadline_survives_deletion_of_the_expired_key() {
     reap(&mut one, 101).expect("the deadline has passed");
     assert_eq!(count(&one, 101), Some(3));
     assert_eq!(
-        of_key(one.visible(ROW).versions()),
+        latest_deadline(one.visible(ROW).versions()),
         Deadline::Never,
         "the expiry went with what it hid"
     );

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use redynamo::base::codec::Reader;
 use redynamo::base::rng::Rng;
 use redynamo::causality::context::Context;
-use redynamo::causality::counter::{seen_by_replacing, share_of};
+use redynamo::causality::counter::{cancelled_by_replacing, share_of};
 use redynamo::causality::expiry::generation;
 use redynamo::causality::{
     Cell, Clock, CounterShare, Dot, Expiry, Payload, RowChange, Stamp, Value,
@@ -98,7 +98,7 @@ fn put(me: &mut Replica, contexts: &[(Row, Context)], which: usize) -> Option<De
 fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
     let cell = me.visible(row);
     let all: Vec<Dot> = cell.dots().collect();
-    let seen = seen_by_replacing(cell.versions().iter());
+    let seen = cancelled_by_replacing(cell.versions().iter());
     Some(match event {
         Event::Set { ttl } => {
             let value = Value {

@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 
 use redynamo::base::id::{ClusterId, NodeId, Partition};
 use redynamo::base::rng::Rng;
-use redynamo::cluster::{InForce, Layouts, Member, MemberState, Membership, Placement, Subject};
+use redynamo::cluster::{
+    CurrentOwners, EditTarget, Layouts, Member, MemberState, Membership, Placement,
+};
 use redynamo::ring::Partitions;
 
 use super::seeds::{Outcome, holds, is_caught};
@@ -74,7 +76,7 @@ struct Doing {
     by: usize,
     /// The simulation step until which the request is delayed.
     wakes: u64,
-    force: InForce,
+    force: CurrentOwners,
     /// The row to write, or `None` for a read.
     row: Option<u32>,
     /// The rows that a read must find: those acknowledged before it began.
@@ -145,7 +147,7 @@ impl World {
             members: (0..FOUNDERS).map(|at| (id(at), member(id(at)))).collect(),
             layouts: Layouts::default(),
         };
-        founders.settle_on(founders.settled());
+        founders.freeze_layout(founders.active_layout());
         (FOUNDERS..NODES).for_each(|at| drop(founders.members.insert(id(at), member(id(at)))));
         let node = |at| Node {
             id: id(at),
@@ -195,7 +197,7 @@ impl World {
     }
 
     fn begin(&mut self, by: usize) {
-        let force = self.nodes[by].knows.in_force();
+        let force = self.nodes[by].knows.current_owners();
         let owners = force.layout.owners(KEY).to_vec();
         let pending_owners = force.pending_owners.get(&KEY).cloned().unwrap_or_default();
         let writes = self.rng.chance(0.5);
@@ -279,13 +281,13 @@ impl World {
 
     fn advance(&mut self, at: usize) {
         let Node { id, knows, rows } = &mut self.nodes[at];
-        let now = knows.in_force();
+        let now = knows.current_owners();
         let drained = self
             .doing
             .iter()
             .all(|doing| doing.by != at || doing.force == now);
-        knows.advance(*id, drained || self.rule == Rule::UndrainedSteps);
-        let now = knows.in_force();
+        knows.advance_change(*id, drained || self.rule == Rule::UndrainedSteps);
+        let now = knows.current_owners();
         let held = |owners: &[NodeId]| owners.contains(id);
         let reads = held(now.layout.owners(KEY));
         let holds = reads
@@ -305,7 +307,7 @@ impl World {
 
     fn pull(&mut self, at: usize) {
         let (id, knows) = (self.nodes[at].id, &self.nodes[at].knows);
-        let wanted = knows.to_pull(id);
+        let wanted = knows.partitions_to_pull(id);
         for (partition, owners) in wanted {
             for owner in owners
                 .into_iter()
@@ -314,7 +316,7 @@ impl World {
                 let theirs = self.nodes[owner.0 as usize - 1].rows.clone();
                 self.nodes[at].rows.extend(theirs);
             }
-            self.nodes[at].knows.hold(id, &[partition]);
+            self.nodes[at].knows.record_copied(id, &[partition]);
         }
     }
 
@@ -324,15 +326,15 @@ impl World {
         let about = self.nodes[about].id;
         let knows = &mut self.nodes[at].knows;
         let mut next = knows.clone();
-        let place = match next.place_of(about) {
-            Some(_) if next.latest().members().len() > 3 => None,
+        let place = match next.placement_of(about) {
+            Some(_) if next.latest_layout().members().len() > 3 => None,
             _ => Some(Placement {
                 weight: 1,
                 zone: String::new(),
             }),
         };
         next.stage_edit(about, place);
-        if next.propose(&[Subject::Member(about)]).is_ok() {
+        if next.propose(&[EditTarget::Member(about)]).is_ok() {
             knows.merge(&next);
         }
     }
@@ -349,14 +351,14 @@ impl World {
         let is_read = |id: &NodeId| {
             self.nodes
                 .iter()
-                .any(|node| node.knows.in_force().layout.owners(KEY).contains(id))
+                .any(|node| node.knows.current_owners().layout.owners(KEY).contains(id))
         };
         let left = (0..NODES)
             .map(|at| self.nodes[at].id)
             .filter(|id| !self.gone.contains(id) && !is_read(id));
         let left: Vec<NodeId> = left.filter(|id| *id != self.nodes[by].id).collect();
         // Future owners are picked more often than other nodes.
-        let next = self.nodes[by].knows.latest().owners(KEY).to_vec();
+        let next = self.nodes[by].knows.latest_layout().owners(KEY).to_vec();
         let next: Vec<NodeId> = left
             .iter()
             .filter(|id| next.contains(id))
@@ -382,7 +384,7 @@ impl World {
     fn wipe(&mut self, at: usize) {
         self.wiped = true;
         self.crash(at);
-        let (id, force) = (self.nodes[at].id, self.nodes[at].knows.in_force());
+        let (id, force) = (self.nodes[at].id, self.nodes[at].knows.current_owners());
         // Drop the pending requests that had reached this node; losing their writes is outside this model.
         self.doing.retain(|doing| !doing.asked.contains(&id));
         self.nodes[at].rows.clear();
@@ -438,9 +440,9 @@ impl World {
             .iter()
             .filter(|node| !self.gone.contains(&node.id))
             .peekable();
-        let owners = left
-            .peek()
-            .map_or(Vec::new(), |node| node.knows.settled().owners(KEY).to_vec());
+        let owners = left.peek().map_or(Vec::new(), |node| {
+            node.knows.active_layout().owners(KEY).to_vec()
+        });
         if left.any(|node| node.knows.layouts.change().is_some()) {
             return Err("a change does not end");
         }

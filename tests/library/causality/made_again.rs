@@ -17,7 +17,7 @@ use super::real::{Machine, REGION};
 const MEMBERS: u64 = 100_000;
 
 fn add(draft: &mut Draft, members: Range<u64>) -> Result<(), Fault> {
-    draft.begin(b"z", Kind::Zset)?;
+    draft.prepare_write(b"z", Kind::Zset)?;
     for member in members {
         let name = name_of(format!("e{member}").as_bytes());
         let score = to_value(member as f64);
@@ -29,7 +29,7 @@ fn add(draft: &mut Draft, members: Range<u64>) -> Result<(), Fault> {
 /// How many members the key summary counts, and how many the index lists.
 fn sizes(machine: &Machine) -> (u64, u64) {
     machine.replica.view(REGION, 0, |view| {
-        let held = view.open(b"z", Kind::Zset).unwrap().unwrap();
+        let held = view.open_collection(b"z", Kind::Zset).unwrap().unwrap();
         let index = view.scroll(b"z", held, Tag::ZSET_INDEX, Span::default());
         (held.count, index.unwrap().count() as u64)
     })

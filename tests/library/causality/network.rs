@@ -212,7 +212,7 @@ fn roll_back(
     if rule == Disks::UnusedAreSeen {
         me.clock.add_interval(me.actor, 1, me.counter);
     }
-    let behind = |peer: &Replica| peer.clock.highest(me.actor) > me.counter;
+    let behind = |peer: &Replica| peer.clock.highest_counter(me.actor) > me.counter;
     if rule == Disks::AskPeers && peers.iter().any(behind) {
         *actors += 1;
         *me = Replica {

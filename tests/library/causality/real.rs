@@ -13,8 +13,8 @@ use redynamo::cluster::FEATURES;
 use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
 use redynamo::peer::{Request, Response, SyncRequest};
 use redynamo::replica::{
-    Applied, Commit, Comparison, Described, LeafRows, Next, Options, Pulling, RangeFindings,
-    Replica, Snapshot, described_row_count,
+    Applied, Commit, Comparison, ComparisonAction, DescribedRange, LeafRows, Options, PullGuard,
+    RangeFindings, Replica, Snapshot, described_row_count,
 };
 use redynamo::ring::Partitions;
 use redynamo::storage::tree::{LEAVES, LEAVES_PER_BRANCH};
@@ -58,7 +58,7 @@ impl Machine {
     /// Simulates a process restart, which keeps all committed data.
     pub fn restart(&mut self) {
         self.reopen(false);
-        self.replica.identity().prove();
+        self.replica.identity().confirm_actor();
     }
 
     /// Reopens the replica from its store. `returning` means that the cluster already knows this node.
@@ -71,7 +71,7 @@ impl Machine {
     pub fn stop_and_start(&mut self) {
         self.replica.checkpoints().write().unwrap();
         self.commit();
-        self.replica.retire().unwrap();
+        self.replica.record_clean_shutdown().unwrap();
         self.restart();
     }
 
@@ -106,7 +106,7 @@ impl Machine {
         command: impl FnOnce(&mut Draft) -> Result<T, Fault>,
     ) -> Result<(T, Option<Told>), Fault> {
         let tell = Some(|delta, conditional| Told { delta, conditional });
-        self.told(self.replica.update_again(REGION, 0, attempt, command, tell))
+        self.told(self.replica.retry_update(REGION, 0, attempt, command, tell))
     }
 
     fn told<T>(
@@ -175,10 +175,10 @@ impl Machine {
 
     /// Reconciles a key with a peer in both directions, as a quorum read does.
     pub fn hear(&self, key: u8, peer: &Machine) -> Result<(), Fault> {
-        let answer = peer
-            .replica
-            .anti_entropy()
-            .answer(REGION, &row(key), &self.dots(key))?;
+        let answer =
+            peer.replica
+                .anti_entropy()
+                .compare_dots(REGION, &row(key), &self.dots(key))?;
         let heard = Delta::of_row(REGION, row(key), answer.change.clone());
         self.replica.apply(&heard, 0, false)?;
         let reply = Delta::of_row(
@@ -186,7 +186,7 @@ impl Machine {
             row(key),
             self.replica
                 .anti_entropy()
-                .reply(REGION, &row(key), &answer)?,
+                .change_for_peer(REGION, &row(key), &answer)?,
         );
         peer.replica.apply(&reply, 0, false)?;
         self.commit();
@@ -274,7 +274,7 @@ pub enum Flaw {
 /// A sync that advances one request at a time, while both replicas may change.
 pub struct Sync {
     peer: Arc<Snapshot>,
-    pulling: Pulling,
+    pulling: PullGuard,
     /// The Merkle leaves that differed when the sync began, with the peer's hashes.
     differed: Vec<(u16, u128)>,
     /// Whether the sync verifies that all rows have arrived before it joins the peer's clock.
@@ -315,7 +315,7 @@ impl Sync {
         peer.commit();
         let leaves_of = |machine: &Machine| -> Vec<u128> {
             (0..LEAVES / LEAVES_PER_BRANCH)
-                .flat_map(|branch| machine.replica.anti_entropy().leaves(REGION, branch))
+                .flat_map(|branch| machine.replica.anti_entropy().leaf_hashes(REGION, branch))
                 .collect()
         };
         let (theirs, ours) = (leaves_of(peer), leaves_of(me));
@@ -349,8 +349,11 @@ impl Sync {
     pub fn step(&mut self, me: &Machine, peer: &Machine) -> Result<bool, Fault> {
         peer.commit();
         me.commit();
-        let rows = match self.comparison.next(&me.replica, REGION, &self.peer)? {
-            Next::Ask(key_ranges) => {
+        let rows = match self
+            .comparison
+            .next_action(&me.replica, REGION, &self.peer)?
+        {
+            ComparisonAction::Ask(key_ranges) => {
                 let mut found =
                     peer.replica
                         .anti_entropy()
@@ -372,9 +375,9 @@ impl Sync {
                     .receive(found)
                     .expect("each page is about something")
             }
-            Next::Merge(rows) => rows,
-            Next::Done if self.checks && !self.has_all(me, peer)? => return Ok(false),
-            Next::Done => {
+            ComparisonAction::Merge(rows) => rows,
+            ComparisonAction::Done if self.checks && !self.has_all(me, peer)? => return Ok(false),
+            ComparisonAction::Done => {
                 let theirs = if self.blind {
                     self.peer.incarnation
                 } else {
@@ -386,16 +389,16 @@ impl Sync {
                     self.mine
                 };
                 // The deliberately wrong variants also mark the sync as verified, so that their tests reach the data loss.
-                self.pulling.note_proven();
+                self.pulling.mark_verified();
                 if self.blind {
-                    // Bypass `join`, which asserts that the sync was verified: a restart clears that state.
+                    // Bypass `merge_peer_clock`, which asserts that the sync was verified: a restart clears that state.
                     me.replica
                         .anti_entropy()
-                        .join_copy(REGION, &self.peer, mine)?;
+                        .merge_copy_clock(REGION, &self.peer, mine)?;
                 } else {
                     me.replica
                         .anti_entropy()
-                        .join(REGION, &self.peer, mine, theirs)?;
+                        .merge_peer_clock(REGION, &self.peer, mine, theirs)?;
                 }
                 me.commit();
                 return Ok(false);
@@ -404,7 +407,7 @@ impl Sync {
         let rows = self.harm(me, rows);
         me.replica
             .anti_entropy()
-            .merge_rows(REGION, &rows, self.peer.known())?;
+            .merge_rows(REGION, &rows, self.peer.known_dots())?;
         me.commit();
         Ok(true)
     }
@@ -421,7 +424,7 @@ impl Sync {
             Flaw::Twice => drop(me.replica.anti_entropy().merge_rows(
                 REGION,
                 &rows,
-                self.peer.known(),
+                self.peer.known_dots(),
             )),
             Flaw::Misplaced if at > 0 => {
                 let (one, other) = rows.split_at_mut(at);
@@ -435,25 +438,28 @@ impl Sync {
 
     /// Returns whether all rows have arrived, and fetches any that are missing.
     fn has_all(&self, me: &Machine, peer: &Machine) -> Result<bool, Fault> {
-        let due = self.pulling.due();
-        let leaves = me.replica.anti_entropy().unlike(REGION, &self.differed);
+        let due = self.pulling.dots_to_verify();
+        let leaves = me
+            .replica
+            .anti_entropy()
+            .differing_leaves(REGION, &self.differed);
         let mut missing = Vec::new();
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
             let held = peer
                 .replica
                 .anti_entropy()
-                .held(REGION, &leaves, &from, &due)?;
-            missing.extend(self.pulling.missing(&held.rows)?);
+                .list_held_versions(REGION, &leaves, &from, &due)?;
+            missing.extend(self.pulling.missing_rows(&held.rows)?);
             next = held.next;
         }
         for row in &missing {
-            self.pulling.restore(
+            self.pulling.restore_versions(
                 row,
                 &peer
                     .replica
                     .anti_entropy()
-                    .answer(REGION, row, &[])?
+                    .compare_dots(REGION, row, &[])?
                     .change
                     .new,
             )?;
@@ -462,7 +468,7 @@ impl Sync {
         Ok(missing.is_empty())
     }
 
-    fn count(&mut self, key_ranges: Vec<Described>, found: &RangeFindings) {
+    fn count(&mut self, key_ranges: Vec<DescribedRange>, found: &RangeFindings) {
         let mut asked = BytesMut::new();
         let mut answered = BytesMut::new();
         self.traffic.read += described_row_count(&key_ranges);
@@ -481,7 +487,7 @@ impl Sync {
         self.traffic.longest = self.traffic.longest.max(asked.len());
         self.traffic.bytes += asked.len() + answered.len();
         self.traffic.rows += found.rows.len();
-        self.traffic.largest = self.traffic.largest.max(found.weight().1);
+        self.traffic.largest = self.traffic.largest.max(found.row_and_byte_counts().1);
     }
 }
 

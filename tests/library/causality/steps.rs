@@ -397,7 +397,7 @@ impl World {
         let mut owner = self.owner(at);
         owner.reign.is_locked = true;
         let counter = if self.is(DotIssuedAgain) {
-            owner.clock.highest(actor) + 1
+            owner.clock.highest_counter(actor) + 1
         } else {
             self.now()
         };
@@ -439,7 +439,11 @@ impl World {
     }
 
     fn has_committed(&self, intent: &Intent) -> Option<bool> {
-        let verdicts: Vec<_> = intent.step().iter().map(|part| self.judge(part)).collect();
+        let verdicts: Vec<_> = intent
+            .fenced_step_parts()
+            .iter()
+            .map(|part| self.judge(part))
+            .collect();
         let committed = !verdicts.contains(&Some(false));
         let is_hasty = self.is(CommittedByOnePart) && verdicts.contains(&Some(true));
         require(!committed || !verdicts.contains(&None) || is_hasty)?;

@@ -5,7 +5,7 @@ use std::mem;
 
 use redynamo::base::id::ActorId;
 use redynamo::base::rng::Rng;
-use redynamo::causality::{Cell, Clock, Dot, Known, Payload, RowChange, Stamp, Value, Version};
+use redynamo::causality::{Cell, Clock, Dot, KnownDots, Payload, RowChange, Stamp, Value, Version};
 
 use super::seeds::Outcome;
 
@@ -82,8 +82,8 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    pub fn known(&self, key: u8) -> Known<'_> {
-        Known {
+    pub fn known(&self, key: u8) -> KnownDots<'_> {
+        KnownDots {
             clock: &self.clock,
             clear: self.clears.get(&key),
         }
@@ -110,8 +110,8 @@ impl Replica {
         (0..count).map(Replica::new).collect()
     }
 
-    pub fn known(&self, key: u8) -> Known<'_> {
-        Known {
+    pub fn known(&self, key: u8) -> KnownDots<'_> {
+        KnownDots {
             clock: &self.clock,
             clear: self.clears.get(&key),
         }
@@ -124,7 +124,7 @@ impl Replica {
             .get(&row)
             .into_iter()
             .flat_map(Cell::versions)
-            .filter(|v| !known.clears(v.dot))
+            .filter(|v| !known.tombstone_covers(v.dot))
             .cloned()
             .collect()
     }
@@ -244,7 +244,7 @@ impl Replica {
     }
 
     /// Merges one row; the caller joins the clocks after comparing the whole region.
-    pub fn merge_row(&mut self, row: Row, theirs: &Cell, peer: Known<'_>) {
+    pub fn merge_row(&mut self, row: Row, theirs: &Cell, peer: KnownDots<'_>) {
         self.with_cell(row, |cell, clock, clear| {
             cell.merge(clock, clear, theirs, peer)
         });
@@ -259,13 +259,13 @@ impl Replica {
             .get(&row)
             .cloned()
             .unwrap_or_default()
-            .answer(peer.known(row.0), &asked);
+            .compare_dots(peer.known(row.0), &asked);
         let reply = self
             .rows
             .get(&row)
             .cloned()
             .unwrap_or_default()
-            .reply(self.known(row.0), &answer);
+            .change_for_peer(self.known(row.0), &answer);
         self.apply(&Delta {
             row,
             clear: None,

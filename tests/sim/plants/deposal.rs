@@ -54,7 +54,7 @@ async fn depose(cluster: &Cluster) {
     sleep(Duration::from_millis(10)).await;
     let first = cluster.node(FIRST).me;
     for place in [SECOND, THIRD] {
-        cluster.node(place).gossip.lost(first);
+        cluster.node(place).gossip.note_connect_failed(first);
     }
     let terms = cluster.node(SECOND).coordinator.terms().clone();
     for _ in 0..1_000 {
@@ -246,7 +246,7 @@ pub fn one_link_stays_broken(trial: Trial) -> Verdict {
 async fn read_until_leased(cluster: &Cluster) {
     for _ in 0..1_000 {
         assert_eq!(cluster.ask(FIRST, STRICT, "GET k").await, bulk("old"));
-        if cluster.node(FIRST).coordinator.leases().hold(REGION) {
+        if cluster.node(FIRST).coordinator.leases().has_enough(REGION) {
             return;
         }
         sleep(Duration::from_millis(10)).await;

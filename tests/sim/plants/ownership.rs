@@ -63,7 +63,11 @@ impl Move {
             zone: None,
         };
         cluster.node(1).layout.stage_edit(&drain, true).unwrap();
-        let owner = cluster.node(1).membership().latest().owners(Partition(0))[0];
+        let owner = cluster
+            .node(1)
+            .membership()
+            .latest_layout()
+            .owners(Partition(0))[0];
         let next = if owner == cluster.node(1).me { 1 } else { 2 };
         Move {
             cluster,
@@ -174,7 +178,12 @@ pub fn a_paused_node_is_removed(trial: Trial) -> Verdict {
         sleep(Duration::from_secs(5)).await;
         wish(&world, &LayoutRequest::Remove(world.id(3)));
         let (member, removed) = (world.node(1).unwrap().0, world.node(3).unwrap().0);
-        while member.membership().settled().member(removed.me).is_some() {
+        while member
+            .membership()
+            .active_layout()
+            .member(removed.me)
+            .is_some()
+        {
             sleep(Duration::from_millis(50)).await;
         }
         write_all(&world).await;

@@ -62,7 +62,7 @@ pub fn an_owner_refuses(trial: Trial) -> Verdict {
             let terms = second.replica().terms();
             let next = terms.latest(Partition(0)).next(second.me);
             terms.adopt(Partition(0), next).unwrap();
-            while second.replica().intake().check_sound().is_ok() {
+            while second.replica().intake().check_operational().is_ok() {
                 sleep(Duration::from_millis(1)).await;
             }
             cluster.part(0, 1, None);

@@ -20,7 +20,7 @@ use super::world::{Crash, World};
 use redynamo::base::id::NodeId;
 use redynamo::cluster::Membership;
 use redynamo::env::Env;
-use redynamo::node::{Node, Reception};
+use redynamo::node::{AdmitOutcome, Node};
 use redynamo::peer::handshake::check_sender;
 
 /// The host name shared by all simulated nodes, which differ only by port.
@@ -174,7 +174,7 @@ impl Dialler {
         while let Some(address) = address() {
             let is_linked = self.net.addresses.lock().route(self.node.me, id).is_some();
             if !is_linked && self.link(id, &address).await.is_none() {
-                self.node.gossip.lost(id);
+                self.node.gossip.note_connect_failed(id);
             }
             sleep(DIAL_PAUSE).await;
         }
@@ -191,7 +191,7 @@ impl Dialler {
             .links
             .get_mut(&self.node.me)?
             .insert(id, acceptor);
-        self.node.gossip.met(id);
+        self.node.gossip.note_link_up(id);
         self.env.spawn(Box::pin(self.node.gossip.clone().ping(id)));
         Some(())
     }
@@ -210,7 +210,7 @@ impl Dialler {
         let me = self.node.me;
         let (acceptor, env) = self.net.listener(me, address)?;
         let (answer, answered) = oneshot::channel();
-        let (members, member) = (acceptor.members.clone(), self.node.member()?);
+        let (members, member) = (acceptor.members.clone(), self.node.own_member()?);
         env.spawn(Box::pin(async move {
             // Ignore a failed send: the dialling node may have timed out and dropped the receiver.
             let _ = answer.send(members.admit(member, false).await);
@@ -222,11 +222,11 @@ impl Dialler {
             .filter(|(node, _)| Arc::ptr_eq(node, &acceptor))?;
         let membership = acceptor.membership();
         let former = match reception {
-            Reception::New => None,
-            Reception::Known(former) => Some(former),
-            Reception::Dismissed(why) => {
+            AdmitOutcome::New => None,
+            AdmitOutcome::Known(former) => Some(former),
+            AdmitOutcome::Dismissed(why) => {
                 // Simulated nodes never share an id, so rejecting a current member is a bug.
-                if membership.present().any(|member| member.id == me) {
+                if membership.current_members().any(|member| member.id == me) {
                     self.net
                         .oracle
                         .lock()
@@ -236,7 +236,7 @@ impl Dialler {
                 return None;
             }
         };
-        self.node.members.welcomed(&membership, former);
+        self.node.members.merge_from_handshake(&membership, former);
         Some((acceptor.me, membership))
     }
 }

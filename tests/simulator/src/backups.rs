@@ -18,7 +18,7 @@ use redynamo::commands::core::operator::{Restore, RestoredNames, Return};
 use redynamo::commands::node::follow::Follower;
 use redynamo::config::{BackupConfig, SharedLocation};
 use redynamo::coordinator::export::{Export, ExportError};
-use redynamo::node::{BackupHost, Occasion};
+use redynamo::node::{BackupHost, BackupTrigger};
 use redynamo::replication::step::scanner::ScanScope;
 
 const POLL: Duration = Duration::from_millis(5);
@@ -69,7 +69,7 @@ impl Vault {
         name: &str,
     ) -> Result<(), String> {
         let (node, _) = world.node(at).ok_or("the node is down")?;
-        let begun = node.backups.begin_backup(name, Occasion::Command);
+        let begun = node.backups.begin_backup(name, BackupTrigger::Command);
         begun.map_err(|error| error.to_string())?;
         while world.node(at).is_some_and(|it| Arc::ptr_eq(&it.0, &node)) {
             self.connect(world);
@@ -77,7 +77,9 @@ impl Vault {
             if !status.is_running() {
                 status.error.map_or(Ok(()), Err)?;
                 let is_complete = status.coverage.complete == Some(true);
-                return is_complete.then_some(()).ok_or(status.coverage.gaps());
+                return is_complete
+                    .then_some(())
+                    .ok_or(status.coverage.describe_missing());
             }
             sleep(POLL).await;
         }
@@ -145,7 +147,7 @@ pub async fn export(world: &World, at: usize) -> Result<Vec<u8>, ExportError> {
         &Follower::default(),
     )
     .await?;
-    let (mut round, mut records) = (export.round(), Vec::new());
+    let (mut round, mut records) = (export.next_pass(), Vec::new());
     while let Some(chunk) = round.next().await? {
         records.extend_from_slice(&chunk);
     }

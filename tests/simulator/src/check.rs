@@ -18,7 +18,7 @@ use redynamo::model::ReadText;
 use redynamo::model::RowKey;
 use redynamo::node::Node;
 use redynamo::replica::load_stored;
-use redynamo::replica::{Replica, Tally};
+use redynamo::replica::{KeyCounts, Replica};
 use redynamo::resp::Reply;
 use redynamo::storage::Space;
 
@@ -102,7 +102,7 @@ pub fn given_back(world: &World) -> Result<(), String> {
         }
         if let Some(region) = replica
             .reclaimer()
-            .regions_outside(|region| view.owns_region(region))
+            .unowned_regions(|region| view.owns_region(region))
             .first()
         {
             return Err(format!("{me} still stands in for the owners of {region}"));
@@ -187,7 +187,7 @@ pub(crate) fn clocks_are_judged_right(world: &World) -> Result<(), String> {
         .filter_map(|at| world.node(at))
         .filter(|_| world.config.faults.skew_ms == 0)
     {
-        for (peer, opinion) in node.liveness.opinions() {
+        for (peer, opinion) in node.liveness.peer_diagnoses() {
             if let Some(ahead_ms) = opinion.ahead_ms.filter(|ms| ms.unsigned_abs() > drifted) {
                 return Err(format!(
                     "{} takes the clock of {peer} to be off by {ahead_ms} ms",
@@ -244,7 +244,7 @@ pub(crate) fn survives_a_restart(world: &World) -> Result<(), String> {
 pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
     let ends = |region: Region, owner: &Node| {
         let until = owner.coordinator.env().now_ms() + time.as_millis() as u64;
-        (1..=until).contains(&owner.replica().tally(region).next_deadline)
+        (1..=until).contains(&owner.replica().key_counts(region).next_deadline)
     };
     Ok(regions(world)?
         .iter()
@@ -257,7 +257,7 @@ pub(crate) async fn listed(world: &World) -> Result<(), String> {
         let there: u64 = regions(world)?
             .iter()
             .filter(|(region, _)| region.db == db)
-            .filter_map(|(region, owners)| Some(owners.first()?.replica().tally(*region).keys))
+            .filter_map(|(region, owners)| Some(owners.first()?.replica().key_counts(*region).keys))
             .sum();
         for at in world.members() {
             let counted = ask(world, at, db, &[b"DBSIZE"]).await.reply;
@@ -355,13 +355,13 @@ pub(crate) fn cell_of(world: &World, db: Db, key: &[u8]) -> Result<Arc<Cell>, St
 }
 
 fn held_by(replica: &Replica, region: Region) -> Result<Held, String> {
-    let Tally {
+    let KeyCounts {
         keys,
         expiring,
         tombstones,
         siblings,
         ..
-    } = replica.tally(region);
+    } = replica.key_counts(region);
     let digests = replica
         .anti_entropy()
         .digests(u16::from(region.db.0) + 1, region.partition);
@@ -396,14 +396,15 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
         .partitions()
         .tokens(Partition(at))
         .ok_or("no such partition")?;
-    let from = RowKey::bound(db, tokens.start().raw());
-    let to = RowKey::bound(db, tokens.end().raw() + 1);
+    let from = RowKey::token_bound(db, tokens.start().raw());
+    let to = RowKey::token_bound(db, tokens.end().raw() + 1);
     let rows = replica
         .store()
         .range(Space::Data, &from, &to, usize::MAX)
         .map_err(|error| error.to_string())?;
-    let index =
-        |row: &Bytes| RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index);
+    let index = |row: &Bytes| {
+        RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index)
+    };
     let rows = rows
         .into_iter()
         .filter(|(row, _)| !index(row))
@@ -429,7 +430,7 @@ fn replicated_part(replica: &Replica, raw: Bytes) -> Result<Bytes, String> {
 fn every_dot_is_in_the_clock(replica: &Replica, region: Region) -> Result<(), String> {
     for (row, raw) in rows_of(replica, region)? {
         let cell = Cell::read(&mut Reader::new(raw)).map_err(|error| error.to_string())?;
-        if let Some(dot) = cell.dots().find(|dot| !replica.has(region, *dot)) {
+        if let Some(dot) = cell.dots().find(|dot| !replica.has_seen_dot(region, *dot)) {
             return Err(format!(
                 "{dot} is in row {row:?} of {region} and not in the clock"
             ));

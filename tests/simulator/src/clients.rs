@@ -354,8 +354,8 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
             let task = Task::new(spec, args.iter().cloned().collect(), db, quorum);
             let finished = coordinator.run(task.clone()).await;
             match timeout {
-                Some(BlockTimeout::For(time)) if waiting::is_nothing(&finished.reply) => {
-                    let task = waiting::from_then_on(task, finished.reply);
+                Some(BlockTimeout::For(time)) if waiting::found_no_data(&finished.reply) => {
+                    let task = waiting::task_for_retry(task, finished.reply);
                     let waited = waiting::wait(|| coordinator.clone(), task, sleep(time)).await;
                     waited.unwrap_or_else(|()| Reply::NilArray.into())
                 }

@@ -26,7 +26,7 @@ use redynamo::base::id::{Db, Region};
 use redynamo::base::kind::{Kind, Tag};
 use redynamo::commands::elements::member_of;
 use redynamo::commands::stream::fields;
-use redynamo::model::key_reader::PAGE;
+use redynamo::model::key_reader::PAGE_ROWS;
 use redynamo::model::{Element, Fault, KeyReader, Span, Visible};
 use redynamo::node::Node;
 use redynamo::resp::Reply;
@@ -196,7 +196,8 @@ fn values_of(entry: &Element) -> Vec<Bytes> {
     let values = Visible::of(entry.cell.versions(), 0)
         .into_iter()
         .flat_map(|visible| visible.values().collect::<Vec<_>>());
-    let values = values.filter_map(|(_, value)| fields(value.data.whole()).into_iter().nth(1));
+    let values =
+        values.filter_map(|(_, value)| fields(value.data.inline_bytes()).into_iter().nth(1));
     values
         .filter_map(|value| {
             if let Reply::Bulk(value) = value {
@@ -286,12 +287,12 @@ pub(super) fn elements_of(
         .ok_or("no owner")?;
     let mut found = Vec::new();
     let read = owner.replica().view(region, 0, |view| {
-        let Some(held) = view.holds(key)?.part(kind) else {
+        let Some(held) = view.contents(key)?.collection(kind) else {
             return Ok(());
         };
         let mut from = Some(Bytes::new());
         while let Some(first) = from {
-            let (page, next) = view.page_of(
+            let (page, next) = view.tagged_page(
                 key,
                 held,
                 tag,
@@ -299,7 +300,7 @@ pub(super) fn elements_of(
                     from: &first,
                     to: None,
                 },
-                PAGE,
+                PAGE_ROWS,
             )?;
             found.extend(page);
             from = next;

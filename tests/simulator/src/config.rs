@@ -9,7 +9,7 @@ use redynamo::base::rng::Rng;
 use redynamo::config::StrictDatabases;
 use redynamo::model::TextSizes;
 use redynamo::node::NodeOptions;
-use redynamo::replication::shared::throttle::Rules;
+use redynamo::replication::shared::throttle::ThrottleSettings;
 use redynamo::ring::{Partitions, Replicas};
 use redynamo::storage::SyncPolicy;
 
@@ -196,7 +196,7 @@ impl SimConfig {
             collections: false,
             contended: Rng::new(rng.clone().next_u64() ^ 0xc047).chance(0.1),
             old: Vec::new(),
-            page: Rules::default().page,
+            page: ThrottleSettings::default().page,
             text_sizes: TextSizes::default(),
             operators: Operators::default(),
         };
@@ -378,7 +378,7 @@ impl SimConfig {
         let mut replicas = Replicas::from(self.replicas);
         self.second
             .iter()
-            .for_each(|second| replicas.set_own(Db(1), Some(second.replicas)));
+            .for_each(|second| replicas.set_override(Db(1), Some(second.replicas)));
         replicas
     }
 

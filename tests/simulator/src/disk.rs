@@ -69,11 +69,14 @@ impl SimDisk {
 
     /// Simulates a power failure: only a random prefix of the unsynced writes survives.
     pub(crate) fn cut_power(&self) {
-        self.rows
-            .crash(self.rng.lock().below(self.rows.unsynced() as u64 + 1) as usize);
+        self.rows.crash(
+            self.rng
+                .lock()
+                .below(self.rows.unsynced_batches() as u64 + 1) as usize,
+        );
     }
 
-    /// Saves a snapshot for rollbacks. `promises_synced` is whether the node declared that it syncs every acknowledged write.
+    /// Saves a snapshot for rollbacks. `is_marked_always_synced` is whether the node declared that it syncs every acknowledged write.
     pub(crate) fn remember(&self, promises_synced: bool) {
         let mut past = self.past.lock();
         past.push_back((self.rows.snapshot(), promises_synced));
@@ -86,7 +89,7 @@ impl SimDisk {
     /// node detects data loss.
     ///
     /// A node cannot detect the rollback if `MARK` then states that all writes were synced. In that case the disk also gets a new
-    /// fingerprint, as if its files had been copied. `promises_synced` is whether the current `MARK` states this.
+    /// fingerprint, as if its files had been copied. `is_marked_always_synced` is whether the current `MARK` states this.
     pub(crate) fn roll_back(&self, with_mark: bool, promises_synced: bool) -> bool {
         let mut past = self.past.lock();
         if past.is_empty() {
@@ -206,7 +209,7 @@ impl Store for SimDisk {
                 .clone()
                 .map(|raw| Cell::read(&mut Reader::new(raw)));
             change.space == Space::Data
-                && cell.is_some_and(|cell| cell.is_ok_and(|it| it.has_large()))
+                && cell.is_some_and(|cell| cell.is_ok_and(|it| it.has_large_value()))
         };
         let paged: Batch = batch.iter().filter(is_paged).cloned().collect();
         if let Some(plant) = self.plant {
@@ -273,9 +276,9 @@ impl Store for SimDisk {
         self.rows.usage()
     }
 
-    fn tend(&self) -> Result<(), StoreError> {
+    fn run_maintenance(&self) -> Result<(), StoreError> {
         self.check_writable()?;
-        self.rows.tend()
+        self.rows.run_maintenance()
     }
 }
 
@@ -284,7 +287,7 @@ pub(crate) fn drive(env: &Arc<SimEnv>, committer: Committer) {
     let (commits, pace) = (committer.clone(), env.clone());
     env.spawn_on_disk(Box::pin(async move {
         loop {
-            commits.pending().await;
+            commits.wait_for_pending().await;
             sleep(pace.commit_delay()).await;
             commits.commit_pending();
         }

@@ -12,8 +12,8 @@ use super::plant::Plant;
 use super::world::{Crash, MachineRole, World};
 use redynamo::base::id::{Db, NodeId};
 use redynamo::base::rng::Rng;
-use redynamo::cluster::{Member, MemberState, Membership, Subject};
-use redynamo::node::{LayoutRequest, Node, Reception};
+use redynamo::cluster::{EditTarget, Member, MemberState, Membership};
+use redynamo::node::{AdmitOutcome, LayoutRequest, Node};
 
 /// The layout changes that simulated operators may make in a run.
 #[derive(Debug, Clone, Default)]
@@ -68,7 +68,7 @@ impl World {
         let Some((sponsor, _)) = sponsor.filter(|_| self.part(at) == MachineRole::Spare) else {
             return;
         };
-        if sponsor.members.admit(self.member(at, 1), true).await == Ok(Reception::New) {
+        if sponsor.members.admit(self.member(at, 1), true).await == Ok(AdmitOutcome::New) {
             self.set_part(at, MachineRole::Member);
             self.seed_membership(at, sponsor.membership());
             self.start(at);
@@ -138,8 +138,8 @@ impl World {
             let leaving = nodes
                 .iter()
                 .filter(|node| node.layout.is_leaving())
-                .map(|node| Subject::Member(node.me));
-            let leaving: Vec<Subject> = leaving.collect();
+                .map(|node| EditTarget::Member(node.me));
+            let leaving: Vec<EditTarget> = leaving.collect();
             // Start a layout change that only removes the leaving nodes. If that is refused, as when only members of weight 0
             // would remain, include all other staged changes too.
             let commit = |node: &Arc<Node>| {
@@ -176,7 +176,7 @@ impl World {
         for (node, _) in (0..self.len()).filter_map(|at| self.node(at)) {
             let is_drained = |members: &Membership| {
                 members
-                    .staged_place(node.me)
+                    .staged_placement(node.me)
                     .is_some_and(|place| place.weight == 0)
             };
             let weight = (self.plant() == Some(Plant::JoinKeepsWeight)).then_some(0);
@@ -185,7 +185,11 @@ impl World {
                 weight,
                 zone: None,
             };
-            let joined = || node.layout.suppose(&join).map_err(|why| why.to_string());
+            let joined = || {
+                node.layout
+                    .preview_edit(&join)
+                    .map_err(|why| why.to_string())
+            };
             if is_drained(&node.membership()) && is_drained(&joined()?.0) {
                 return Err(format!("{} joins and stays drained", node.me));
             }
@@ -195,7 +199,7 @@ impl World {
 
     /// Describes why the layout is not yet stable according to `node`; `None` if it is stable.
     fn keeps_from_rest(&self, node: &Node, other: &Node) -> Option<String> {
-        let (members, latest) = (node.membership(), node.membership().latest());
+        let (members, latest) = (node.membership(), node.membership().latest_layout());
         let is_there = |id: &NodeId| {
             members
                 .members
@@ -219,7 +223,7 @@ impl World {
             .map(|at| self.id(at))
             .filter(|id| latest.member(*id).is_none());
         let placeless: Vec<NodeId> = placeless.collect();
-        let agrees = latest.hash() == other.membership().latest().hash();
+        let agrees = latest.hash() == other.membership().latest_layout().hash();
         let changes = members.layouts.change().is_some();
         let leaves = node.layout.is_leaving();
         let rests = !changes && !leaves && agrees && gone.is_empty() && placeless.is_empty();
@@ -227,9 +231,9 @@ impl World {
             let me = node.me;
             let version = latest.version();
             let ready = node.is_ready();
-            let waits = members.waits_for();
-            let left = members.left().len();
-            let staged = members.staged();
+            let waits = members.nodes_blocking_change();
+            let left = members.unswitched_partitions().len();
+            let staged = members.staged_edits();
             format!(
                 "{me}, ready {ready}, leaves {leaves}: layout {version}, agrees {agrees}, changes {changes}, waits for \
                  {waits:?} in {left} partitions; gone {gone:?}, placeless {placeless:?}, staged {staged:?}"
@@ -266,7 +270,7 @@ impl World {
             .collect();
         let owns = |members: &Membership, id| {
             members
-                .staged_place(id)
+                .staged_placement(id)
                 .is_none_or(|place| place.weight > 0)
         };
         let stays = |members: &Membership, member: &Member| {

@@ -12,7 +12,7 @@ use super::world::World;
 use redynamo::base::id::Region;
 use redynamo::causality::Dot;
 use redynamo::node::Node;
-use redynamo::peer::Leased;
+use redynamo::peer::GrantedLeases;
 
 /// Checks that every node with read leases on `region` has the write `dot`, which a quorum of owners acknowledged. The node
 /// must have applied the write, or hold its intent with the keys locked, so that reads of them wait until it is applied.
@@ -23,9 +23,9 @@ pub(crate) fn holders_have(world: &World, region: Region, dot: Dot) -> Result<()
                 intent
                     .parts()
                     .any(|part| (part.region, part.dot) == (region, dot))
-                    && node.coordinator.steps().awaits(intent)
+                    && node.coordinator.steps().awaits_outcome_of(intent)
             });
-            node.coordinator.leases().hold(region)
+            node.coordinator.leases().has_enough(region)
                 && !node.replica().clock(region).contains(dot)
                 && !is_locked
         })
@@ -51,7 +51,7 @@ pub(super) async fn keep_over_layouts(node: Arc<Node>) {
         for peer in view.load_full().nodes.keys() {
             let asked = leases.request(*peer);
             let partitions = asked.terms.iter().map(|(at, _)| *at).collect();
-            leases.take(&asked, &Leased { ms, partitions });
+            leases.record_grants(&asked, &GrantedLeases { ms, partitions });
         }
         sleep(pause).await;
     }

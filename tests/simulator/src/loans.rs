@@ -20,7 +20,7 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
         return batch.changes().for_each(show);
     }
     if let Request::Large(LargeRequest::Lent { loan, .. }) = request
-        && let Some(Ok(lent)) = transfers.lent(*loan).map(Request::read)
+        && let Some(Ok(lent)) = transfers.loan_bytes(*loan).map(Request::read)
     {
         return show_delta(oracle, at_ms, node, &lent);
     }
@@ -41,7 +41,9 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
         return;
     };
     let mut fetch = |piece: &Text| match piece.large() {
-        Some(LargeText::Lent(loan)) => Ok::<_, Infallible>(transfers.lent(*loan).map(Text::from)),
+        Some(LargeText::Lent(loan)) => {
+            Ok::<_, Infallible>(transfers.loan_bytes(*loan).map(Text::from))
+        }
         _ => Ok(None),
     };
     for (.., text) in delta.texts() {

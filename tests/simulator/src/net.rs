@@ -196,7 +196,7 @@ impl Net {
 
     /// Attaches a new incarnation of a node to the network.
     pub(crate) fn up(&self, (id, incarnation): NodeIncarnation, node: Arc<Node>, env: Arc<SimEnv>) {
-        let address = node.member().map(|member| member.peer_addr());
+        let address = node.own_member().map(|member| member.peer_addr());
         let mut state = self.state.lock();
         let host = state.hosts.entry(id).or_default();
         host.address = address;
@@ -469,7 +469,7 @@ impl Net {
         let theirs = node.membership();
         let before = asker.membership().layouts;
         if theirs.layouts != before {
-            asker.members.learn(&theirs);
+            asker.members.merge_membership(&theirs);
         }
         asker.membership().layouts == before
     }

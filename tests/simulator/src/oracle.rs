@@ -180,7 +180,9 @@ impl Oracle {
     pub(crate) fn sees_batch(&mut self, batch: &[Change], store: Option<&dyn Store>) {
         for change in batch.iter().filter(|change| change.space == Space::Data) {
             let Some(value) = &change.value else { continue };
-            if RowKey::split(&change.key).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
+            if RowKey::tag_and_element(&change.key)
+                .is_some_and(|(tag, _)| tag.role() == RowRole::Index)
+            {
                 // Skip index rows: they share the dot of the row that they index.
                 continue;
             }
@@ -248,10 +250,10 @@ impl Oracle {
             (None, Payload::Value(value)) => {
                 if RowKey::is_head(row) {
                     self.texts
-                        .insert((region, version.dot), value.data.whole().clone());
+                        .insert((region, version.dot), value.data.inline_bytes().clone());
                 }
                 self.values
-                    .entry(value.data.whole().clone())
+                    .entry(value.data.inline_bytes().clone())
                     .or_default()
                     .push((region, version.dot));
             }

@@ -15,7 +15,7 @@ use redynamo::base::id::{ActorId, NodeId, Partition};
 use redynamo::base::kind::{Kind, Tag};
 use redynamo::causality::cell::{RowAnswer, RowChange};
 use redynamo::causality::{Cell, Clock, CounterShare, Payload, Value, Version};
-use redynamo::cluster::{Membership, Outlook};
+use redynamo::cluster::{Membership, PingReport};
 use redynamo::env::CallError;
 use redynamo::model::score::to_value;
 use redynamo::model::{Delta, RowKey};
@@ -24,7 +24,7 @@ use redynamo::peer::{
     Acknowledgement, ClusterRequest, CommandRequest, DeltaRequest, FetchRequest, Request, Response,
     StepResponse, SyncRequest, TermRequest,
 };
-use redynamo::replica::{LAST_KEY, RangeFindings};
+use redynamo::replica::{RangeFindings, SHUTDOWN_MARKER_KEY};
 use redynamo::storage::{Batch, Space, SyncPolicy};
 
 macro_rules! plants {
@@ -198,26 +198,30 @@ impl Plant {
                 fields.flat_map(|(_, it)| &mut it.new).for_each(forget_end);
             }),
             (Plant::HeldInWordOnly, Request::Cluster(ClusterRequest::Members(members))) => {
-                let left = members.left();
-                for id in members.taking_part().incarnations.into_keys() {
-                    members.hold(id, &left);
+                let left = members.unswitched_partitions();
+                for id in members.change_members().incarnations.into_keys() {
+                    members.record_copied(id, &left);
                 }
             }
             (Plant::OrderAloneUnpulled, Request::Cluster(ClusterRequest::Members(members))) => {
-                let (settled, latest) = (members.settled(), members.latest());
+                let (settled, latest) = (members.active_layout(), members.latest_layout());
                 let same = |at: &Partition| {
                     let stays = |owner| latest.owners(*at).contains(owner);
                     settled.owners(*at).len() == latest.owners(*at).len()
                         && settled.owners(*at).iter().all(stays)
                 };
-                let left: Vec<Partition> = members.left().into_iter().filter(same).collect();
-                for id in members.taking_part().incarnations.into_keys() {
-                    members.hold(id, &left);
+                let left: Vec<Partition> = members
+                    .unswitched_partitions()
+                    .into_iter()
+                    .filter(same)
+                    .collect();
+                for id in members.change_members().incarnations.into_keys() {
+                    members.record_copied(id, &left);
                 }
             }
             (Plant::LayoutNotReceived, Request::Cluster(ClusterRequest::Members(members))) => {
-                for id in members.taking_part().incarnations.into_keys() {
-                    members.advance(id, true);
+                for id in members.change_members().incarnations.into_keys() {
+                    members.advance_change(id, true);
                 }
             }
             (
@@ -272,7 +276,7 @@ impl Plant {
             (Plant::AmnesiaIgnored, Request::Sync(SyncRequest::Row { region, row, dots })) => node
                 .replica()
                 .anti_entropy()
-                .answer(*region, row, dots)
+                .compare_dots(*region, row, dots)
                 .ok()
                 .map(Response::Row),
             (Plant::WaitBelievesAll, Request::Delta(DeltaRequest::Has { .. })) => {
@@ -280,7 +284,8 @@ impl Plant {
             }
             (Plant::NewOwnersSkipped, _) => {
                 let view = node.coordinator.view().load();
-                let is_new = |it: &Delta| view.holds(it.region) && !view.owns_region(it.region);
+                let is_new =
+                    |it: &Delta| view.is_joint_owner(it.region) && !view.owns_region(it.region);
                 acknowledgement(request).filter(|_| deltas_of(request).iter().any(is_new))
             }
             (Plant::FormerOwnersForget, Request::Cluster(ClusterRequest::Members(_))) => {
@@ -290,7 +295,7 @@ impl Plant {
             (Plant::LayoutNotReceived, Request::Cluster(ClusterRequest::Members(theirs)))
                 if chance < 90 =>
             {
-                node.members.learn(&Membership {
+                node.members.merge_membership(&Membership {
                     layouts: node.membership().layouts,
                     ..theirs.clone()
                 });
@@ -303,10 +308,10 @@ impl Plant {
     /// Returns the node that appears to have sent a request: `from`, unless the planted bug falsifies the sender.
     pub(crate) fn asker(self, node: &Arc<Node>, from: NodeId) -> NodeId {
         let members = node.membership();
-        let is_reached =
-            self != Plant::RemovedNodeAccepted || members.present().any(|member| member.id == from);
+        let is_reached = self != Plant::RemovedNodeAccepted
+            || members.current_members().any(|member| member.id == from);
         let other = members
-            .present()
+            .current_members()
             .map(|member| member.id)
             .find(|id| *id != node.me);
         if is_reached {
@@ -351,7 +356,11 @@ impl Plant {
             }
             (Plant::AmnesiaIgnored, _, Response::Pong { health, .. }) => health.votes = true,
             (Plant::RemovedNodeAccepted, _, Response::Members(theirs)) => {
-                drop(asker.member().map(|own| theirs.members.insert(own.id, own)));
+                drop(
+                    asker
+                        .own_member()
+                        .map(|own| theirs.members.insert(own.id, own)),
+                );
             }
             (Plant::LayoutNotReceived, _, Response::Members(theirs)) => {
                 theirs.layouts = asker.membership().layouts
@@ -366,7 +375,7 @@ impl Plant {
             ) => {
                 let own = asker.replica().anti_entropy().incarnation(*region);
                 // Ignore errors: the deliberate bug then merely has no effect on this message.
-                let _ = asker.replica().anti_entropy().join(
+                let _ = asker.replica().anti_entropy().merge_peer_clock(
                     *region,
                     snapshot,
                     own,
@@ -389,7 +398,7 @@ impl Plant {
                 Request::Sync(SyncRequest::Snapshot(region)),
                 Response::Snapshot(snapshot),
             ) => {
-                snapshot.branches = asker.replica().anti_entropy().branches(*region);
+                snapshot.branches = asker.replica().anti_entropy().branch_hashes(*region);
             }
             (Plant::FewerOwnersUncompared, _, Response::Roots { regions, .. }) => {
                 let view = asker.coordinator.view().load();
@@ -401,7 +410,12 @@ impl Plant {
                 Plant::ProxyUnanswered,
                 Request::Sync(SyncRequest::Row { region, .. }),
                 Response::Row(answer),
-            ) if asker.coordinator.view().load().is_proxy(*region) => {
+            ) if asker
+                .coordinator
+                .view()
+                .load()
+                .owns_partition_but_not_region(*region) =>
+            {
                 *answer = RowAnswer::default();
             }
             (Plant::RepairByTime, _, Response::Row(answer)) => keep_latest(answer),
@@ -648,18 +662,18 @@ pub(crate) async fn reap_unasked(node: Arc<Node>) {
         {
             for expired in replica
                 .reclaimer()
-                .expired(region, now, 100)
+                .expired_keys(region, now, 100)
                 .unwrap_or_default()
             {
-                let _ = coordinator
-                    .reaper()
-                    .reap_key(region, now, |draft| draft.reap(&expired.key, |_| false));
+                let _ = coordinator.reaper().reap_key(region, now, |draft| {
+                    draft.delete_expired(&expired.key, |_| false)
+                });
             }
         }
     }
 }
 
-fn miss_everybody(outlook: &mut Outlook) {
+fn miss_everybody(outlook: &mut PingReport) {
     outlook.misses = (0..32).map(|at| NodeId(0x1000 + at)).collect();
 }
 
@@ -678,7 +692,7 @@ pub(crate) fn forget_counting(mark: &[u8]) -> Bytes {
 /// If `key` is that of the row which proves a clean shutdown, returns a forged value for it. The value must equal the dot counter
 /// limit in the `MARK` file: the 8 bytes after the format byte and the actor id.
 pub(crate) fn end_of(space: Space, key: &[u8], mark: &Bytes) -> Option<Bytes> {
-    ((space, key) == (Space::Node, LAST_KEY))
+    ((space, key) == (Space::Node, SHUTDOWN_MARKER_KEY))
         .then(|| mark.iter().copied().skip(1 + 8).take(8).collect())
 }
 
@@ -688,7 +702,7 @@ fn is_note(space: Space, key: &Bytes) -> bool {
 }
 
 fn is_of(row: &Bytes, tag: Tag) -> bool {
-    RowKey::split(row).is_some_and(|(of, _)| of == tag)
+    RowKey::tag_and_element(row).is_some_and(|(of, _)| of == tag)
 }
 
 fn forget_end(version: &mut Version) {
@@ -718,7 +732,7 @@ fn forget_what_moves(node: &Arc<Node>) {
     for region in node
         .replica()
         .reclaimer()
-        .regions_outside(|region| change.next.owners_of(region).contains(&node.me))
+        .unowned_regions(|region| change.next.owners_of(region).contains(&node.me))
     {
         // Ignore errors: the deliberate bug then merely has no effect on this region.
         let _ = node.replica().reclaimer().forget_region(
@@ -734,7 +748,7 @@ fn is_term(space: Space, key: &Bytes) -> bool {
 }
 
 fn reach_too_far(clear: &mut Clock, actor: ActorId) {
-    let last = clear.highest(actor);
+    let last = clear.highest_counter(actor);
     clear.add_interval(actor, last + 1, last + 1_000);
 }
 

@@ -60,7 +60,7 @@ pub(super) fn change_deltas(request: &mut Request, change: impl Fn(&mut Delta)) 
                 && let Ok(mut deltas) = intent.deltas()
             {
                 deltas.iter_mut().for_each(change);
-                if let Ok(pieces) = Intent::pieces_of(&deltas) {
+                if let Ok(pieces) = Intent::encode_deltas(&deltas) {
                     intent.pieces = pieces;
                 }
             }

@@ -407,7 +407,7 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             // Check the value that `GET` shows only if no node crashes. After a crash, an `APPEND` with an unknown outcome may
             // survive as a sibling.
             if config.all_follow() && config.faults.nobody_ends() {
-                check_shown(ops, shown.whole())
+                check_shown(ops, shown.inline_bytes())
             } else {
                 Ok(())
             }
@@ -441,7 +441,7 @@ fn check_calm(ops: &[Op], cell: &Cell) -> Result<(), String> {
 
 fn values_of(cell: &Cell) -> BTreeSet<Bytes> {
     let value = |payload: &Payload| match payload {
-        Payload::Value(value) => Some(value.data.whole().clone()),
+        Payload::Value(value) => Some(value.data.inline_bytes().clone()),
         _ => None,
     };
     cell.versions()
@@ -455,7 +455,7 @@ fn number_of(cell: &Cell) -> Result<i64, String> {
         return Ok(0);
     };
     let text = visible.text();
-    std::str::from_utf8(text.whole())
+    std::str::from_utf8(text.inline_bytes())
         .ok()
         .and_then(|text| text.parse().ok())
         .ok_or(format!("{text:?} is no number"))

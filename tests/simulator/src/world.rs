@@ -28,7 +28,7 @@ use redynamo::cluster::{DemotionPhase, FEATURES, Layouts, Member, MemberState, M
 use redynamo::env::Env;
 use redynamo::node::{Failover, MEMBERSHIP_KEY, Node};
 use redynamo::replica::{Options, Replica};
-use redynamo::replication::shared::throttle::Rules;
+use redynamo::replication::shared::throttle::ThrottleSettings;
 use redynamo::ring::{Replicas, plan};
 use redynamo::storage::{Space, Store, SyncPolicy};
 
@@ -260,7 +260,7 @@ impl World {
         replica.hints().set_limit(self.config.hint_limit);
         disk::drive(&env, replica.committer().clone());
         if self.plant == Some(Plant::DotsReused) {
-            replica.identity().prove();
+            replica.identity().confirm_actor();
         }
         let node = Node::new(
             env.clone(),
@@ -269,11 +269,11 @@ impl World {
             incarnation.0,
             self.config.options.clone(),
         );
-        let rules = Rules {
+        let rules = ThrottleSettings {
             page: self.config.page,
-            ..Rules::default()
+            ..ThrottleSettings::default()
         };
-        node.coordinator.throttle().set_rules(rules);
+        node.coordinator.throttle().set_settings(rules);
         if self.config.unbatched {
             node.coordinator.disable_batches();
             node.coordinator.leases().set_on(false);
@@ -328,7 +328,7 @@ impl World {
         env.end();
         node.stop();
         self.net.down(machine.id);
-        let missed = node.replica().anti_entropy().missed();
+        let missed = node.replica().anti_entropy().missed_row_count();
         if missed > 0 && self.plant.is_none() {
             self.oracle.lock().violate(format!(
                 "node {at} was not brought {missed} rows that a peer had"
@@ -418,7 +418,7 @@ impl World {
             self.part(*at) != MachineRole::Spare
                 && self
                     .node(*at)
-                    .is_none_or(|(node, _)| node.replica().has(region, dot))
+                    .is_none_or(|(node, _)| node.replica().has_seen_dot(region, dot))
         };
         (0..self.len()).filter(may).collect()
     }
@@ -428,7 +428,7 @@ impl World {
         if let Some((node, _)) = self.node(at) {
             self.machines[at]
                 .disk
-                .remember(node.replica().identity().promises_synced());
+                .remember(node.replica().identity().is_marked_always_synced());
         }
     }
 
@@ -560,8 +560,8 @@ impl World {
             let behind: Vec<Partition> = behind.collect();
             let health = node.health();
             let amnesiac = node.replica().identity().is_amnesiac();
-            let proven = node.replica().identity().is_proven();
-            let known = node.liveness.is_known_to_all();
+            let proven = node.replica().identity().is_actor_confirmed();
+            let known = node.liveness.is_seen_live_by_all();
             format!(
                 "\n    node {at}: {health:?}, amnesiac {amnesiac}, proven {proven}, known to all {known}, behind in \
                  {behind:?}, does not see {away:?}"
@@ -616,7 +616,7 @@ impl World {
         let of_others = || {
             let up = (0..self.len()).find_map(|at| self.running_membership(at, own));
             up.or_else(|| (0..self.len()).find_map(stored))
-                .filter(|others| !others.is_founding())
+                .filter(|others| !others.has_provisional_layout())
         };
         let received = || self.machines[own].received.lock().clone();
         let known = if is_empty {
@@ -682,7 +682,7 @@ impl World {
             layouts: Layouts::default(),
         };
         let replicas = match self.plant {
-            Some(Plant::OneNForAll) => self.config.all_replicas().most().into(),
+            Some(Plant::OneNForAll) => self.config.all_replicas().max_factor().into(),
             _ => self.config.all_replicas(),
         };
         if self.config.second.is_some() {
@@ -695,8 +695,8 @@ impl World {
 
 /// Sets an initial layout with per-database replication factors.
 fn with_own(mut founders: Membership, replicas: Replicas) -> Membership {
-    let members = founders.settled().members().to_vec();
-    founders.settle_on(Arc::new(plan(
+    let members = founders.active_layout().members().to_vec();
+    founders.freeze_layout(Arc::new(plan(
         &members,
         founders.partitions,
         replicas,
@@ -709,7 +709,7 @@ fn with_own(mut founders: Membership, replicas: Replicas) -> Membership {
 fn stop_in_order(replica: &Replica) {
     let _ = replica.checkpoints().write();
     replica.committer().commit_pending();
-    let _ = replica.retire();
+    let _ = replica.record_clean_shutdown();
 }
 
 fn knows_all_ready(node: &Node) -> bool {
@@ -718,7 +718,7 @@ fn knows_all_ready(node: &Node) -> bool {
         .load()
         .nodes
         .values()
-        .all(|standing| standing.live && standing.health == redynamo::cluster::Health::WELL)
+        .all(|standing| standing.live && standing.health == redynamo::cluster::Health::HEALTHY)
 }
 
 /// Returns a random clock offset of up to `most` milliseconds in either direction.

@@ -16,7 +16,7 @@ use redynamo::base::kind::{Kind, Tag};
 use redynamo::commands::elements::member_of;
 use redynamo::commands::zset::{place_at, score_of};
 use redynamo::model::Element;
-use redynamo::model::score::place_of;
+use redynamo::model::score::to_sort_key;
 use redynamo::resp::Reply;
 
 impl SimClient {
@@ -116,7 +116,7 @@ pub(crate) fn check_queue(world: &World, key: &SimKey, ops: &[Op]) -> Result<(),
 fn check_order(world: &World, key: &[u8], members: &[Element]) -> Result<(), String> {
     let mut wanted: Vec<Bytes> = members
         .iter()
-        .map(|member| place_at(place_of(score_of(member, 0)), &member_of(member)))
+        .map(|member| place_at(to_sort_key(score_of(member, 0)), &member_of(member)))
         .collect();
     wanted.sort();
     let indexed = elements_of(world, key, Kind::Zset, Tag::ZSET_INDEX)?;

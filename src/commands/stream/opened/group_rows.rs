@@ -12,7 +12,7 @@ use crate::commands::stream::group::{
     pending_rows,
 };
 use crate::commands::stream::id::Id;
-use crate::model::key_reader::{PAGE, Span};
+use crate::model::key_reader::{PAGE_ROWS, Span};
 use crate::model::{Draft, Fault, KeyReader};
 
 impl Opened<'_> {
@@ -138,7 +138,7 @@ impl Opened<'_> {
         group: &ConsumerGroup,
         id: Id,
     ) -> Result<Option<PendingEntry>, Fault> {
-        let row = reader.beside(
+        let row = reader.tagged_element(
             self.key,
             self.held,
             Tag::STREAM_SIDE,
@@ -195,7 +195,7 @@ impl Opened<'_> {
         while let Some(end) = to {
             let span = Span::new(&from, Some(&end));
             let (page, next) =
-                reader.page_back_of(self.key, self.held, Tag::STREAM_SIDE, span, 1)?;
+                reader.tagged_page_back(self.key, self.held, Tag::STREAM_SIDE, span, 1)?;
             if let Some(last) = page.first() {
                 return Ok(Some((first, Id::of_name(&last.name))));
             }
@@ -314,7 +314,8 @@ impl<'a> PendingPages<'a> {
         from: Id,
         expected: u64,
     ) -> Self {
-        let size = usize::try_from(expected).map_or(PAGE, |expected| expected.clamp(1, PAGE));
+        let size =
+            usize::try_from(expected).map_or(PAGE_ROWS, |expected| expected.clamp(1, PAGE_ROWS));
         PendingPages {
             group,
             consumer: consumer.map(|name| &name[..]),

@@ -4,12 +4,12 @@ use super::*;
 use crate::base::kind::{RowRole, Tag};
 use crate::base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
 use crate::causality::{Clock, KindSummary};
-use crate::model::draft::collections::part_of;
-use crate::model::key_reader::{ExportedElement, HeadFacts, PAGE};
-use crate::model::summarize::move_row;
+use crate::model::draft::collections::kind_summary_mut;
+use crate::model::key_reader::{ExportedElement, HeadFacts, PAGE_ROWS};
+use crate::model::summarize::count_row_change;
 
 /// Collections of up to this many rows are deleted row by row, which leaves no range tombstone to clean up.
-const ENDED_BY_ROW: u64 = if cfg!(test) { 4 } else { 32 };
+const ROW_BY_ROW_DELETE_MAX_ROWS: u64 = if cfg!(test) { 4 } else { 32 };
 
 impl RowEditor<'_> {
     /// Writes collection rows that were exported from another key. Other content of `key` is kept.
@@ -19,23 +19,23 @@ impl RowEditor<'_> {
         exported_elements: Vec<ExportedElement>,
     ) -> Result<(), Fault> {
         for ExportedElement { tag, name, image } in exported_elements {
-            self.change(key, tag, &name, |edit| edit.put_image(&image))?;
+            self.change_element(key, tag, &name, |edit| edit.put_image(&image))?;
         }
         Ok(())
     }
 
     /// Runs `change` on the row of an element.
-    pub(in crate::model::draft) fn change<T>(
+    pub(in crate::model::draft) fn change_element<T>(
         &mut self,
         key: &[u8],
         tag: Tag,
         name: &[u8],
         change: impl FnOnce(&mut Edit) -> T,
     ) -> Result<T, Fault> {
-        let head_at = self.locate(key)?;
+        let head_at = self.locate_head(key)?;
         let head = &self.set.rows[head_at].key;
         let row = long_member::row_of(head, tag, name);
-        let long = long_member::within(head, tag, name);
+        let long = long_member::member_if_long(head, tag, name);
         let is_refused = |member: &[u8]| {
             member.len() > MAX_SCORED_MEMBER_BYTES || !self.row_source.shared_features().new_rows
         };
@@ -60,16 +60,16 @@ impl RowEditor<'_> {
         change: impl FnOnce(&mut Edit) -> T,
     ) -> Result<T, Fault> {
         *self.has_read = true;
-        self.set.touch(head_at);
+        self.set.collections_mut(head_at);
         self.set.rows[head_at].more = true;
         let head = self.set.rows[head_at].cell.versions();
-        let ends = expiry::of_whole(head);
-        let past = ends.hidden_until(head, self.scope.context().moment.now);
+        let ends = expiry::key_level_deadline(head);
+        let past = ends.expired_cutoff_ms(head, self.scope.context().moment.now);
         let at = self.locate_row(row)?;
         let before = self.set.rows[at].cell.clone();
         let mut edit = self.set.edit(at, self.scope);
         match past {
-            Some(until) => edit.clear_until(until),
+            Some(until) => edit.remove_expired_until(until),
             None => edit.key_ends = ends,
         }
         let changed = change(&mut edit);
@@ -79,21 +79,21 @@ impl RowEditor<'_> {
         }
         if let Ok([head, row]) = self.set.rows.get_disjoint_mut([head_at, at])
             && let Some(collections) = &mut head.collections
-            && let Some((kind, (_, name))) = tag.kind().zip(RowKey::split(&row.key))
+            && let Some((kind, (_, name))) = tag.kind().zip(RowKey::tag_and_element(&row.key))
         {
-            let part = part_of(&mut collections.parts, kind);
-            move_row(part, tag, name, &before, &row.cell);
+            let part = kind_summary_mut(&mut collections.parts, kind);
+            count_row_change(part, tag, name, &before, &row.cell);
         }
         Ok(changed)
     }
 
     /// Deletes the element versions that the client's `context` covers.
-    pub(in crate::model::draft) fn clear_named(
+    pub(in crate::model::draft) fn delete_elements_in_context(
         &mut self,
         key: &[u8],
         context: &Context,
     ) -> Result<(), Fault> {
-        let (Some(clear), parts) = (&context.clear, self.parts_of(key)?) else {
+        let (Some(clear), parts) = (&context.clear, self.kind_summaries(key)?) else {
             return Ok(());
         };
         if parts.is_empty() {
@@ -102,8 +102,8 @@ impl RowEditor<'_> {
         let head = self.set.head_row(self.scope.context().region.db, key);
         let clock = self.row_source.clock(&head);
         let untouched = self.set.collections_of(&head).is_none();
-        if untouched && parts.iter().all(|part| part.lies_within(clear, &clock)) {
-            return self.clear_parts(key);
+        if untouched && parts.iter().all(|part| part.is_covered_by(clear, &clock)) {
+            return self.delete_collections(key);
         }
         // Delete only the versions that the client had read (`clear`), so that later writes survive.
         self.clear_rows(key, None, clear)
@@ -116,7 +116,7 @@ impl RowEditor<'_> {
         kind: Option<Kind>,
         clear: &Clock,
     ) -> Result<(), Fault> {
-        self.change_each(key, |tag, cell| {
+        self.change_each_row(key, |tag, cell| {
             let wanted = kind.is_none() || tag.kind() == kind;
             let named = wanted && cell.dots().any(|dot| clear.contains(dot));
             named.then_some(|edit: &mut Edit| {
@@ -126,7 +126,11 @@ impl RowEditor<'_> {
     }
 
     /// Removes the range tombstones `dots` from a key's head row. Every owner must have seen the versions that they delete.
-    pub(crate) fn forget_clears(&mut self, head: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
+    pub(crate) fn remove_range_tombstones(
+        &mut self,
+        head: &Bytes,
+        dots: &[Dot],
+    ) -> Result<(), Fault> {
         let at = self.locate_row(head.clone())?;
         let row = &mut self.set.rows[at];
         let held: SmallVec<[Dot; 2]> = dots
@@ -141,14 +145,17 @@ impl RowEditor<'_> {
         Ok(())
     }
 
-    pub(in crate::model::draft) fn parts_of(&mut self, key: &[u8]) -> Result<Parts, Fault> {
-        Ok(self.known_of(key)?.parts().into())
+    pub(in crate::model::draft) fn kind_summaries(
+        &mut self,
+        key: &[u8],
+    ) -> Result<KindSummaries, Fault> {
+        Ok(self.head_facts(key)?.kind_summaries().into())
     }
 
     /// Returns a key's head row and the draft's changed collection summaries. Unlike an ordinary read, this does not mark the
     /// write as conditional (dependent on data that it read).
-    pub(in crate::model::draft) fn known_of(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
-        let at = self.locate(key)?;
+    pub(in crate::model::draft) fn head_facts(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
+        let at = self.locate_head(key)?;
         let head = &self.set.rows[at];
         let changed = head.collections.as_ref().map(|it| it.parts.clone());
         check!(
@@ -162,77 +169,79 @@ impl RowEditor<'_> {
     }
 
     /// Deletes a key's collections, including expired ones: row by row if they are small, otherwise with a range tombstone.
-    pub(in crate::model::draft) fn clear_parts(&mut self, key: &[u8]) -> Result<(), Fault> {
-        let parts = self.parts_of(key)?;
-        if parts.iter().all(KindSummary::is_spent) {
+    pub(in crate::model::draft) fn delete_collections(&mut self, key: &[u8]) -> Result<(), Fault> {
+        let parts = self.kind_summaries(key)?;
+        if parts.iter().all(KindSummary::has_only_tombstones) {
             return Ok(());
         }
         let rows: u64 = parts.iter().map(|part| part.rows).sum();
-        let head_at = self.locate(key)?;
-        self.set.touch(head_at);
-        let by_row = rows <= ENDED_BY_ROW;
+        let head_at = self.locate_head(key)?;
+        self.set.collections_mut(head_at);
+        let by_row = rows <= ROW_BY_ROW_DELETE_MAX_ROWS;
         let DraftContext { actor, forgot, .. } = self.context_of(key)?;
         if by_row
-            || (rows <= WALKED
+            || (rows <= EAGER_COUNTER_DELETE_MAX_ROWS
                 && parts
                     .iter()
                     .any(|part| part.has_foreign_shares(Some(actor), forgot)))
         {
-            self.end_rows(key, by_row)?;
+            self.delete_rows_singly(key, by_row)?;
         }
         if !by_row {
-            self.clear_by_clock(head_at);
+            self.write_range_tombstone(head_at);
         }
         Ok(())
     }
 
     /// Keeps only the increments that other actors made to counters concurrently with their deletion, by subtracting the deleted
     /// totals. `seen` lists each row with its totals at the time of deletion.
-    pub(crate) fn take_off(
+    pub(crate) fn subtract_cancelled_sums(
         &mut self,
         head: &Bytes,
-        seen: &[((Tag, Bytes), Seen)],
+        seen: &[((Tag, Bytes), CancelledSums)],
     ) -> Result<(), Fault> {
         let head_at = self.locate_row(head.clone())?;
         for ((tag, row), seen) in seen {
-            if self.locate_existing(row)? {
-                self.change_row(head_at, *tag, row.clone(), |edit| edit.take_off(seen))?;
+            if self.load_if_exists(row)? {
+                self.change_row(head_at, *tag, row.clone(), |edit| {
+                    edit.subtract_cancelled_sums(seen)
+                })?;
             }
         }
         Ok(())
     }
 
     /// Removes all but the tombstones from the head row of an absent or deleted key. Returns whether anything was removed.
-    pub(in crate::model::draft) fn sweep_head(&mut self, key: &[u8]) -> Result<bool, Fault> {
+    pub(in crate::model::draft) fn clear_head_row(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let spent = |version: &Version| version.payload.is_tombstone();
-        let at = self.locate(key)?;
+        let at = self.locate_head(key)?;
         let mut head = self.set.edit(at, self.scope);
         let all_spent = head.row.cell.versions().iter().all(spent);
         if !all_spent {
-            head.clear_out();
+            head.delete_content();
         }
         Ok(!all_spent)
     }
 
     /// Applies the edit that `choose` returns to each element and metadata row of a key. Visits the draft's rows first, then the
     /// stored rows page by page.
-    fn change_each<C: FnOnce(&mut Edit)>(
+    fn change_each_row<C: FnOnce(&mut Edit)>(
         &mut self,
         key: &[u8],
         choose: impl Fn(Tag, &Cell) -> Option<C>,
     ) -> Result<(), Fault> {
         *self.has_read = true;
-        let (head_at, known) = (self.locate(key)?, self.set.rows.len());
+        let (head_at, known) = (self.locate_head(key)?, self.set.rows.len());
         let head = self.set.rows[head_at].key.clone();
         let own = self.set.live_positions_of(&head).into_iter();
         let own = own.map(|at| &self.set.rows[at]);
         let mut page: Vec<(Bytes, Arc<Cell>)> =
             own.map(|row| (row.key.clone(), row.cell.clone())).collect();
         let mut from = Some(head.clone()).filter(|_| !self.set.is_cleared(&head));
-        let end = RowKey::after_key(&head);
+        let end = RowKey::key_upper_bound(&head);
         loop {
             for (row, cell) in page {
-                let tag = RowKey::split(&row).map(|(tag, _)| tag);
+                let tag = RowKey::tag_and_element(&row).map(|(tag, _)| tag);
                 let tag = tag.filter(|tag| {
                     matches!(tag.role(), RowRole::Element | RowRole::Side) && !cell.is_empty()
                 });
@@ -241,50 +250,50 @@ impl RowEditor<'_> {
                 }
             }
             let Some(first) = from else { return Ok(()) };
-            (page, from) = self.row_source.range(&first, &end, PAGE)?;
-            page.retain(|(row, _)| self.set.place_of(row).is_none_or(|at| at >= known));
+            (page, from) = self.row_source.range(&first, &end, PAGE_ROWS)?;
+            page.retain(|(row, _)| self.set.position_of(row).is_none_or(|at| at >= known));
         }
     }
 
     /// Deletes a collection's rows one by one. Unless `all` is set, deletes only the rows for which a range tombstone is not
     /// enough, because it cannot record how much of a counter was deleted. These are the counters that may have increments
     /// unknown to this node, and the rows that record previously deleted amounts.
-    fn end_rows(&mut self, key: &[u8], all: bool) -> Result<(), Fault> {
+    fn delete_rows_singly(&mut self, key: &[u8], all: bool) -> Result<(), Fault> {
         let DraftContext { actor, forgot, .. } = self.context_of(key)?;
         let runs_elsewhere = |share: Dot| share.actor != actor || share.counter <= forgot;
         let foreign = |version: &Version| {
             share_of(version).is_some_and(|(share, _)| runs_elsewhere(share))
-                || seen_in(version).is_some()
+                || cancelled_by_version(version).is_some()
         };
-        self.change_each(key, |_, cell| {
+        self.change_each_row(key, |_, cell| {
             let wanted = all || cell.versions().iter().any(foreign);
-            wanted.then_some(|edit: &mut Edit| edit.clear_out())
+            wanted.then_some(|edit: &mut Edit| edit.delete_content())
         })
     }
 
-    fn clear_by_clock(&mut self, head_at: usize) {
+    fn write_range_tombstone(&mut self, head_at: usize) {
         let head = self.set.rows[head_at].key.clone();
         let mut clear = self.row_source.clock(&head);
-        self.set.keep(head_at);
-        self.set.rows[head_at].supersede_clears(&mut clear);
+        self.set.save_row(head_at);
+        self.set.rows[head_at].supersede_range_tombstones(&mut clear);
         self.set
             .edit(head_at, self.scope)
             .write(Payload::RangeTombstone(clear));
-        let mut parts = Parts::new();
+        let mut parts = KindSummaries::new();
         for at in self.set.live_positions_of(&head) {
-            self.set.keep(at);
+            self.set.save_row(at);
             // Only counter tombstones survive the deletion. They stay counted, because the draft may change their rows again.
             let row = &mut self.set.rows[at];
             row.supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
-            if let Some((tag, name)) = RowKey::split(&row.key)
+            if let Some((tag, name)) = RowKey::tag_and_element(&row.key)
                 && let Some(kind) = tag.kind().filter(|_| !row.cell.is_empty())
             {
-                let part = part_of(&mut parts, kind);
-                move_row(part, tag, name, &Cell::default(), &row.cell);
+                let part = kind_summary_mut(&mut parts, kind);
+                count_row_change(part, tag, name, &Cell::default(), &row.cell);
             }
         }
         self.set.has_cleared = true;
-        let collections = self.set.touch(head_at);
+        let collections = self.set.collections_mut(head_at);
         collections.cleared = true;
         collections.parts = parts;
     }
@@ -292,7 +301,7 @@ impl RowEditor<'_> {
 
 impl Edit<'_> {
     /// Removes the versions written at or before `until`, which have expired with the key, and stamps new versions after it.
-    fn clear_until(&mut self, until: u64) {
+    fn remove_expired_until(&mut self, until: u64) {
         if until >= self.context.moment.now {
             self.earliest = Stamp::at(until.saturating_add(1));
         }
@@ -308,17 +317,19 @@ impl Edit<'_> {
             .filter(|v| ended(v))
             .cloned()
             .collect();
-        let seen = seen_by_replacing(going.iter());
+        let seen = cancelled_by_replacing(going.iter());
         self.row.supersede(ended);
-        self.leave_counter_tombstone(self.still_needed(seen));
+        self.leave_counter_tombstone(self.retain_needed_sums(seen));
     }
 }
 
 impl Row {
     /// Supersedes the row's range tombstones, and merges their clocks into the new tombstone `clear`.
-    fn supersede_clears(&mut self, clear: &mut Clock) {
-        let former: SmallVec<[Dot; 2]> = self.cell.cleared().map(|(dot, _)| dot).collect();
-        self.cell.cleared().for_each(|(_, clock)| clear.join(clock));
+    fn supersede_range_tombstones(&mut self, clear: &mut Clock) {
+        let former: SmallVec<[Dot; 2]> = self.cell.range_tombstones().map(|(dot, _)| dot).collect();
+        self.cell
+            .range_tombstones()
+            .for_each(|(_, clock)| clear.join(clock));
         if !former.is_empty() {
             Arc::make_mut(&mut self.cell).retain(|version| !former.contains(&version.dot));
             self.superseded.extend(former);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{Collections, RowEditor, WorkingSet};
 use crate::base::kind::{Kind, Tag};
 use crate::causality::Cell;
-use crate::model::key_reader::has_ended;
+use crate::model::key_reader::is_expired_key;
 use crate::model::name::member_of;
 use crate::model::row::RowKey;
 use crate::model::visible::Visible;
@@ -32,7 +32,7 @@ struct SavedRow {
 
 /// A key's state before and after a command.
 #[derive(Debug, Clone)]
-pub struct Became {
+pub struct KeyTransition {
     /// The encoded key of the head row.
     pub head: Bytes,
     /// The head row and key summary before the command.
@@ -43,16 +43,16 @@ pub struct Became {
     pub rows: Vec<(Bytes, Arc<Cell>, Arc<Cell>)>,
 }
 
-impl Became {
+impl KeyTransition {
     /// Returns whether the command deleted or overwrote a key that had already expired.
     pub(crate) fn has_expired(&self, now: u64) -> bool {
-        has_ended(&self.before, now) && !has_ended(&self.after, now)
+        is_expired_key(&self.before, now) && !is_expired_key(&self.after, now)
     }
 
     /// Returns whether the visible elements of the key are unchanged.
     pub(crate) fn is_unchanged_for_readers(&self, now: u64) -> bool {
         let text = |cell: &Cell| Visible::of(cell.versions(), now).map(|visible| visible.text());
-        !has_ended(&self.before, now)
+        !is_expired_key(&self.before, now)
             && self
                 .rows
                 .iter()
@@ -83,12 +83,16 @@ impl Became {
     }
 
     /// Counts the rows that the command added (if `came` is true) or removed, among those that the filter accepts.
-    pub fn count(&self, now: u64, came: bool, is_meant: impl Fn(Tag, &[u8]) -> bool) -> usize {
+    pub fn count_added_or_removed(
+        &self,
+        now: u64,
+        came: bool,
+        is_meant: impl Fn(Tag, &[u8]) -> bool,
+    ) -> usize {
         let shows = |cell: &Cell| Visible::of(cell.versions(), now).is_some();
-        let meant = self
-            .rows
-            .iter()
-            .filter(|(row, ..)| RowKey::split(row).is_some_and(|(tag, name)| is_meant(tag, name)));
+        let meant = self.rows.iter().filter(|(row, ..)| {
+            RowKey::tag_and_element(row).is_some_and(|(tag, name)| is_meant(tag, name))
+        });
         meant
             .filter(|(_, before, after)| (shows(before), shows(after)) == (!came, came))
             .count()
@@ -97,13 +101,13 @@ impl Became {
 
 /// Returns the field name if `row` belongs to a hash.
 fn field_of(row: &Bytes) -> Option<Bytes> {
-    let (tag, _) = RowKey::split(row)?;
+    let (tag, _) = RowKey::tag_and_element(row)?;
     (tag == Kind::Hash.tag()).then(|| member_of(&RowKey::element_of(row)))
 }
 
 impl RowEditor<'_> {
     /// Sets a savepoint, replacing the previous one.
-    pub fn save(&mut self) {
+    pub fn set_savepoint(&mut self) {
         self.set.saves += 1;
         let mut rows = self
             .set
@@ -116,7 +120,7 @@ impl RowEditor<'_> {
     }
 
     /// Rolls back to the savepoint. Dots issued since then will be reused.
-    pub(crate) fn go_back(&mut self) {
+    pub(crate) fn roll_back(&mut self) {
         let Some(saved) = self.set.saved.take() else {
             return;
         };
@@ -134,11 +138,11 @@ impl RowEditor<'_> {
 
 impl WorkingSet {
     /// Returns the keys changed since the savepoint.
-    pub(crate) fn changed_since(&self) -> Vec<Became> {
+    pub(crate) fn changes_since_savepoint(&self) -> Vec<KeyTransition> {
         let Some(saved) = &self.saved else {
             return Vec::new();
         };
-        let mut changed = Vec::<Became>::new();
+        let mut changed = Vec::<KeyTransition>::new();
         let mut places = BTreeMap::new();
         for before in &saved.rows {
             let row = &self.rows[before.at];
@@ -149,7 +153,7 @@ impl WorkingSet {
                 Some(place) => *place,
                 None => {
                     // The draft always holds the head row of a key whose element it changed.
-                    let Some(became) = self.became(saved, head.clone()) else {
+                    let Some(became) = self.key_transition(saved, head.clone()) else {
                         continue;
                     };
                     changed.push(became);
@@ -167,18 +171,18 @@ impl WorkingSet {
         changed
     }
 
-    fn became(&self, saved: &Savepoint, head: Bytes) -> Option<Became> {
-        let now = &self.rows[self.place_of(&head)?];
+    fn key_transition(&self, saved: &Savepoint, head: Bytes) -> Option<KeyTransition> {
+        let now = &self.rows[self.position_of(&head)?];
         let kept = now
             .kept
             .filter(|(save, _)| *save == self.saves)
             .and_then(|(_, place)| saved.rows.get(place));
-        let after = now.current();
+        let after = now.current_cell();
         let before = kept.map_or_else(
             || after.clone(),
-            |kept| now.summarized(&kept.cell, kept.collections.as_deref()),
+            |kept| now.cell_with_summary(&kept.cell, kept.collections.as_deref()),
         );
-        Some(Became {
+        Some(KeyTransition {
             head,
             before,
             after,
@@ -187,7 +191,7 @@ impl WorkingSet {
     }
 
     /// Saves a row in the current savepoint before the row changes.
-    pub(super) fn keep(&mut self, at: usize) {
+    pub(super) fn save_row(&mut self, at: usize) {
         self.mark_stale(at);
         let row = &mut self.rows[at];
         if let Some(saved) = &mut self.saved

@@ -8,7 +8,7 @@
 //! need not skip deletion markers or rows that a range tombstone hides. A collection created while its key was cached is
 //! completely known.
 //!
-//! In this module, a row's name is its tag followed by its element. A small collection fits in one [`Piece`]; a large one is
+//! In this module, a row's name is its tag followed by its element. A small collection fits in one [`RowBlock`]; a large one is
 //! evicted piece by piece.
 
 mod piece;
@@ -18,19 +18,19 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use smallvec::SmallVec;
 
-use self::piece::Piece;
+use self::piece::RowBlock;
 
 /// Longer rows are not cached. They occur only in storage format 2, until their values are moved into pages.
-const LONGEST_ROW: usize = 16 << 20;
+const MAX_ROW_BYTES: usize = 16 << 20;
 /// The maximum length of a row name or range bound.
-pub(super) const LONGEST_NAME: usize = u16::MAX as usize;
+pub(super) const MAX_NAME_BYTES: usize = u16::MAX as usize;
 
 /// The cached ranges of one key's element rows.
 #[derive(Debug)]
 pub(super) struct CachedRows {
     /// The first block of cached rows. Its lower bound is the empty name.
-    first: Piece,
-    others: BTreeMap<LowerBound, Piece>,
+    first: RowBlock,
+    others: BTreeMap<LowerBound, RowBlock>,
     weight: usize,
     /// The CLOCK eviction hand: the lower bound of the block of rows that was examined last.
     hand: Option<Box<LowerBound>>,
@@ -67,9 +67,9 @@ pub(super) enum WalkEnd {
 impl CachedRows {
     /// Creates an empty cache. `is_known` means that the key is known to have no rows.
     pub(crate) fn new(is_known: bool) -> CachedRows {
-        let first = Piece::new(b"", is_known);
+        let first = RowBlock::new(b"", is_known);
         CachedRows {
-            weight: first.weight(),
+            weight: first.memory_bytes(),
             first,
             others: BTreeMap::new(),
             hand: None,
@@ -77,50 +77,52 @@ impl CachedRows {
     }
 
     /// Returns the memory usage in bytes.
-    pub(crate) fn weight(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.weight
     }
 
-    pub(crate) fn is_one_piece(&self) -> bool {
+    pub(crate) fn is_single_block(&self) -> bool {
         self.others.is_empty()
     }
 
     /// Returns the encoded row, an empty slice if the row is known to be absent, or `None` on a cache miss.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
-        let piece = self.pieces_down_from(&LowerBound::of(name)).next()?;
+        let piece = self.blocks_down_from(&LowerBound::of(name)).next()?;
         let (at, is_there) = piece.find(name);
         let entry = piece.entry(at);
         entry.is_known.then(|| {
-            piece.note_use();
+            piece.mark_used();
             if is_there { entry.value } else { &[] }
         })
     }
 
     /// Sets a row, or removes it if `value` is empty.
     pub(crate) fn put(&mut self, name: &[u8], value: &[u8]) {
-        if value.len() > LONGEST_ROW {
+        if value.len() > MAX_ROW_BYTES {
             *self = CachedRows::new(false);
-        } else if name.len() < LONGEST_NAME && !self.change(name, |piece| piece.put(name, value)) {
-            self.mark_known(name, &[name, &[0]].concat());
-            self.change(name, |piece| piece.put(name, value));
+        } else if name.len() < MAX_NAME_BYTES
+            && !self.modify_block(name, |piece| piece.put(name, value))
+        {
+            self.mark_range_cached(name, &[name, &[0]].concat());
+            self.modify_block(name, |piece| piece.put(name, value));
         }
     }
 
     /// Caches `rows`, which must be all visible rows in `[from, to)`, and marks that range as completely cached.
-    pub(crate) fn fill<'r>(
+    pub(crate) fn cache_range<'r>(
         &mut self,
         from: &[u8],
         to: &[u8],
         rows: impl Iterator<Item = (&'r [u8], &'r [u8])>,
     ) {
         if from < to {
-            self.mark_known(from, to);
+            self.mark_range_cached(from, to);
             rows.for_each(|(name, value)| self.put(name, value));
         }
     }
 
     /// Calls `each` with the rows of `[from, to)` in ascending order, until it returns false.
-    pub(crate) fn walk_up(
+    pub(crate) fn scan_ascending(
         &self,
         from: &[u8],
         to: &[u8],
@@ -130,11 +132,11 @@ impl CachedRows {
         let later =
             std::iter::once_with(|| self.others.range((Excluded(&bound), Unbounded))).flatten();
         let first = self
-            .pieces_down_from(&bound)
+            .blocks_down_from(&bound)
             .take(1)
             .map(|piece| (piece, piece.find(from).0));
         for (piece, start) in first.chain(later.map(|(_, piece)| (piece, 0))) {
-            piece.note_use();
+            piece.mark_used();
             for entry in (start..piece.len()).map(|at| piece.entry(at)) {
                 if entry.name >= to {
                     return WalkEnd::Complete;
@@ -152,15 +154,15 @@ impl CachedRows {
     }
 
     /// Calls `each` with the rows of `[from, to)` in descending order, until it returns false.
-    pub(crate) fn walk_down(
+    pub(crate) fn scan_descending(
         &self,
         from: &[u8],
         to: &[u8],
         mut each: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> WalkEnd {
         let mut reached = to;
-        for piece in self.pieces_down_from(&LowerBound::of(to)) {
-            piece.note_use();
+        for piece in self.blocks_down_from(&LowerBound::of(to)) {
+            piece.mark_used();
             let (at, is_bound) = piece.find(to);
             for entry in (0..at + usize::from(!is_bound))
                 .rev()
@@ -193,16 +195,16 @@ impl CachedRows {
                 .map(|(bound, _)| bound.clone()),
         };
         let Some(bound) = next else { return false };
-        self.change(&bound.2, |piece| {
-            if !piece.take_use() {
-                *piece = Piece::new(&bound.2, false);
+        self.modify_block(&bound.2, |piece| {
+            if !piece.take_used_flag() {
+                *piece = RowBlock::new(&bound.2, false);
             }
         });
         self.hand = Some(Box::new(bound));
         true
     }
 
-    fn mark_known(&mut self, from: &[u8], to: &[u8]) {
+    fn mark_range_cached(&mut self, from: &[u8], to: &[u8]) {
         let mut next = Some(LowerBound::of(from));
         while let Some(bound) = next.filter(|bound| &bound.2[..] < to) {
             let mut later = self.others.range((Excluded(&bound), Unbounded));
@@ -211,15 +213,15 @@ impl CachedRows {
                 .map(|(next, _)| next.clone())
                 .filter(|next| &next.2[..] <= to);
             let end = next.is_none().then_some(to);
-            self.change(&bound.2, |piece| piece.mark_known(&bound.2, end));
+            self.modify_block(&bound.2, |piece| piece.mark_range_cached(&bound.2, end));
         }
     }
 
     /// Returns the block of cached rows that covers `name`, then all lower blocks in descending order.
-    fn pieces_down_from<'s>(
+    fn blocks_down_from<'s>(
         &'s self,
         name: &LowerBound,
-    ) -> impl Iterator<Item = &'s Piece> + use<'s> {
+    ) -> impl Iterator<Item = &'s RowBlock> + use<'s> {
         self.others
             .range(..=name)
             .rev()
@@ -228,26 +230,29 @@ impl CachedRows {
     }
 
     /// Modifies the block of cached rows that covers `name`, then splits the block if too large or drops it if redundant.
-    fn change<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Piece) -> T) -> T {
+    fn modify_block<T>(&mut self, name: &[u8], change: impl FnOnce(&mut RowBlock) -> T) -> T {
         let name = LowerBound::of(name);
         let piece = self
             .others
             .range_mut(..=&name)
             .next_back()
             .map_or(&mut self.first, |(_, piece)| piece);
-        self.weight -= piece.weight();
+        self.weight -= piece.memory_bytes();
         let result = change(piece);
         let upper = piece.split();
-        self.weight += piece.weight();
+        self.weight += piece.memory_bytes();
         if let Some(upper) = upper {
-            self.weight += upper.weight();
+            self.weight += upper.memory_bytes();
             self.others
                 .insert(LowerBound::of(upper.entry(0).name), upper);
-        } else if piece.is_bare() {
+        } else if piece.has_no_rows() {
             let (bound, is_known) = (LowerBound::of(piece.entry(0).name), piece.entry(0).is_known);
-            let before = self.pieces_down_from(&bound).nth(1);
+            let before = self.blocks_down_from(&bound).nth(1);
             if before.is_some_and(|it| it.entry(it.len() - 1).is_known == is_known) {
-                self.weight -= self.others.remove(&bound).map_or(0, |piece| piece.weight());
+                self.weight -= self
+                    .others
+                    .remove(&bound)
+                    .map_or(0, |piece| piece.memory_bytes());
             }
         }
         result

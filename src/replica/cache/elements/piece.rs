@@ -3,14 +3,15 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The maximum (entries, bytes) in one block of cached rows; a larger block is split.
-const MOST: (usize, usize) = if cfg!(test) { (6, 200) } else { (64, 4096) };
+const MAX_BLOCK_ENTRIES: usize = if cfg!(test) { 6 } else { 64 };
+const MAX_BLOCK_BYTES: usize = if cfg!(test) { 200 } else { 4096 };
 
 /// The cached rows of one contiguous range of a collection, sorted by name. The range starts at the first entry's name.
 #[derive(Debug, Default)]
-pub(super) struct Piece {
+pub(super) struct RowBlock {
     /// Names and values in insertion order. Replaced entries stay until the buffer is compacted.
     bytes: Vec<u8>,
-    places: Vec<Place>,
+    places: Vec<BlockSlot>,
     /// The number of buffer bytes still in use.
     live: usize,
     /// The length of a prefix that all names share.
@@ -29,7 +30,7 @@ pub(super) struct Interval<'a> {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct BlockSlot {
     /// The four bytes of the name after the common prefix. A search compares these, and usually reads only one full name.
     hint: u32,
     start: u32,
@@ -38,15 +39,15 @@ struct Place {
     is_known: bool,
 }
 
-impl Place {
+impl BlockSlot {
     fn len(self) -> usize {
         usize::from(self.name_len) + self.value_len as usize
     }
 }
 
-impl Piece {
-    pub(crate) fn new(bound: &[u8], is_known: bool) -> Piece {
-        let mut piece = Piece::default();
+impl RowBlock {
+    pub(crate) fn new(bound: &[u8], is_known: bool) -> RowBlock {
+        let mut piece = RowBlock::default();
         piece.insert(0, bound, b"", is_known);
         piece
     }
@@ -56,8 +57,10 @@ impl Piece {
     }
 
     /// Returns the memory usage in bytes, including the piece's slot in a half-full B-tree.
-    pub(crate) fn weight(&self) -> usize {
-        self.bytes.capacity() + self.places.capacity() * size_of::<Place>() + 3 * size_of::<Piece>()
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes.capacity()
+            + self.places.capacity() * size_of::<BlockSlot>()
+            + 3 * size_of::<RowBlock>()
     }
 
     #[inline]
@@ -75,7 +78,7 @@ impl Piece {
     /// Returns the index of the entry whose interval contains `name`, and whether the name matches exactly. `name` must not be
     /// below the piece's lower bound.
     pub(crate) fn find(&self, name: &[u8]) -> (usize, bool) {
-        let (common, hint) = (usize::from(self.common), hint_of(name, self.common));
+        let (common, hint) = (usize::from(self.common), search_prefix(name, self.common));
         // A linear scan avoids the dependent memory loads of a binary search.
         let below = self
             .places
@@ -96,30 +99,30 @@ impl Piece {
         }
     }
 
-    fn name_of(&self, place: &Place) -> &[u8] {
+    fn name_of(&self, place: &BlockSlot) -> &[u8] {
         &self.bytes[place.start as usize..][..place.name_len.into()]
     }
 
     /// Recomputes the common prefix of the row names, and the four following bytes that each entry keeps for fast search.
-    fn renew_hints(&mut self) {
+    fn rebuild_search_prefixes(&mut self) {
         let (first, last) = (self.entry(0).name, self.entry(self.len() - 1).name);
         self.common = first.iter().zip(last).take_while(|(a, b)| a == b).count() as u16;
         for at in 0..self.len() {
-            self.places[at].hint = hint_of(self.name_of(&self.places[at]), self.common);
+            self.places[at].hint = search_prefix(self.name_of(&self.places[at]), self.common);
         }
     }
 
     /// Returns whether this block holds no row, only the entry for its lower bound.
-    pub(crate) fn is_bare(&self) -> bool {
-        matches!(self.places[..], [Place { value_len: 0, .. }])
+    pub(crate) fn has_no_rows(&self) -> bool {
+        matches!(self.places[..], [BlockSlot { value_len: 0, .. }])
     }
 
-    pub(crate) fn note_use(&self) {
+    pub(crate) fn mark_used(&self) {
         self.is_used.store(true, Ordering::Relaxed);
     }
 
     /// Returns and resets the piece's "recently used" flag.
-    pub(crate) fn take_use(&mut self) -> bool {
+    pub(crate) fn take_used_flag(&mut self) -> bool {
         std::mem::take(self.is_used.get_mut())
     }
 
@@ -147,10 +150,10 @@ impl Piece {
     }
 
     /// Marks `[from, to)` as completely cached. Without `to`, the range extends to the end of the piece.
-    pub(crate) fn mark_known(&mut self, from: &[u8], to: Option<&[u8]>) {
-        let start = self.cut(from);
+    pub(crate) fn mark_range_cached(&mut self, from: &[u8], to: Option<&[u8]>) {
+        let start = self.ensure_entry_at(from);
         let end = match to {
-            Some(to) => self.cut(to),
+            Some(to) => self.ensure_entry_at(to),
             None => self.len(),
         };
         self.places[start..end]
@@ -162,20 +165,20 @@ impl Piece {
     }
 
     /// If this block of cached rows exceeds its size limits, removes and returns its upper half.
-    pub(crate) fn split(&mut self) -> Option<Piece> {
-        if self.len() <= MOST.0 && (self.live <= MOST.1 || self.len() <= 2) {
+    pub(crate) fn split(&mut self) -> Option<RowBlock> {
+        if self.len() <= MAX_BLOCK_ENTRIES && (self.live <= MAX_BLOCK_BYTES || self.len() <= 2) {
             return None;
         }
         let half = self.len() / 2;
         let mut upper = self.copy_of(&self.places[half..], 0);
         *self = self.copy_of(&self.places[..half], 0);
-        self.renew_hints();
-        upper.renew_hints();
+        self.rebuild_search_prefixes();
+        upper.rebuild_search_prefixes();
         Some(upper)
     }
 
     /// Ensures that a cache entry begins at `name`, splitting the enclosing interval if necessary. Returns the entry's index.
-    fn cut(&mut self, name: &[u8]) -> usize {
+    fn ensure_entry_at(&mut self, name: &[u8]) -> usize {
         let (at, is_there) = self.find(name);
         if is_there {
             return at;
@@ -187,10 +190,10 @@ impl Piece {
     fn insert(&mut self, at: usize, name: &[u8], value: &[u8], is_known: bool) {
         let len = name.len() + value.len();
         if self.bytes.len() + len > self.bytes.capacity() {
-            self.compact(len + self.live.min(MOST.1) / 2);
+            self.compact(len + self.live.min(MAX_BLOCK_BYTES) / 2);
         }
-        let place = Place {
-            hint: hint_of(name, self.common),
+        let place = BlockSlot {
+            hint: search_prefix(name, self.common),
             start: self.bytes.len() as u32,
             value_len: value.len() as u32,
             name_len: name.len() as u16,
@@ -201,7 +204,7 @@ impl Piece {
         self.bytes.extend_from_slice(value);
         self.live += len;
         if !name.starts_with(&self.entry(0).name[..self.common.into()]) {
-            self.renew_hints();
+            self.rebuild_search_prefixes();
         }
     }
 
@@ -210,16 +213,16 @@ impl Piece {
     }
 
     /// Copies the given entries into a new piece with `spare` bytes of extra capacity.
-    fn copy_of(&self, places: &[Place], spare: usize) -> Piece {
+    fn copy_of(&self, places: &[BlockSlot], spare: usize) -> RowBlock {
         let live = places.iter().map(|place| place.len()).sum();
         let mut bytes = Vec::with_capacity(live + spare);
         let moved = places.iter().map(|place| {
             let start = bytes.len() as u32;
             bytes.extend_from_slice(&self.bytes[place.start as usize..][..place.len()]);
-            Place { start, ..*place }
+            BlockSlot { start, ..*place }
         });
         let places = moved.collect();
-        Piece {
+        RowBlock {
             bytes,
             places,
             live,
@@ -229,7 +232,7 @@ impl Piece {
     }
 }
 
-fn hint_of(name: &[u8], common: u16) -> u32 {
+fn search_prefix(name: &[u8], common: u16) -> u32 {
     let rest = name.get(common.into()..).unwrap_or_default();
     let padded = || std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0));
     u32::from_be_bytes(rest.first_chunk().copied().unwrap_or_else(padded))

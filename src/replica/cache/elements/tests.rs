@@ -23,11 +23,11 @@ fn check_walks(cached: &CachedRows, model: &Model, from: &[u8], to: &[u8]) -> bo
             .collect()
     };
     let (mut up, mut down) = (Vec::new(), Vec::new());
-    let upper = cached.walk_up(from, to, |name, value| {
+    let upper = cached.scan_ascending(from, to, |name, value| {
         up.push((name.to_vec(), value.to_vec()));
         true
     });
-    let lower = cached.walk_down(from, to, |name, value| {
+    let lower = cached.scan_descending(from, to, |name, value| {
         down.insert(0, (name.to_vec(), value.to_vec()));
         true
     });
@@ -53,7 +53,7 @@ fn cached_ranges_match_the_store_under_writes_fills_and_eviction() {
             match rng.below(12) {
                 0 if from < to => {
                     let rows = model.range(from.clone()..to.clone());
-                    cached.fill(
+                    cached.cache_range(
                         &from,
                         &to,
                         rows.map(|(name, value)| (&name[..], &value[..])),
@@ -78,9 +78,12 @@ fn cached_ranges_match_the_store_under_writes_fills_and_eviction() {
             assert!(from >= to || check_walks(&cached, &model, &from, &to) || seed % 4 > 0);
         }
         let pieces = cached.others.values().chain([&cached.first]);
-        assert_eq!(cached.weight(), pieces.map(Piece::weight).sum::<usize>());
+        assert_eq!(
+            cached.memory_bytes(),
+            pieces.map(RowBlock::memory_bytes).sum::<usize>()
+        );
         (0..3).for_each(|_| while cached.evict_next() {});
-        assert_eq!(cached.weight(), CachedRows::new(false).weight());
+        assert_eq!(cached.memory_bytes(), CachedRows::new(false).memory_bytes());
     }
 }
 
@@ -95,7 +98,11 @@ fn cached_queue_uses_no_memory_for_removed_rows() {
         for n in 0..20_000 {
             cached.put(&name(n + 10), b"value");
             cached.put(&name(n), b"");
-            assert!(cached.weight() < 6_000, "{} after {n}", cached.weight());
+            assert!(
+                cached.memory_bytes() < 6_000,
+                "{} after {n}",
+                cached.memory_bytes()
+            );
         }
     }
 }

@@ -10,17 +10,17 @@ use super::RegionRows;
 use crate::base::scratch::carve;
 use crate::causality::Cell;
 use crate::model::key_reader::RowPage;
-use crate::model::row::after;
+use crate::model::row::next_row_key;
 use crate::model::view::CellScroll;
 use crate::model::{Fault, RowKey};
-use crate::replica::cache::elements::{LONGEST_NAME, WalkEnd};
+use crate::replica::cache::elements::{MAX_NAME_BYTES, WalkEnd};
 use crate::replica::cache::row_cache::{decode_shared, without_hidden};
 use crate::storage::{MAX_PAGE_BYTES, Space, StoreError};
 
 /// The minimum number of rows read from the store at once, so that a queue's next pops hit the cache.
-const READ_AHEAD: usize = if cfg!(test) { 2 } else { 32 };
+const READ_AHEAD_ROWS: usize = if cfg!(test) { 2 } else { 32 };
 /// The maximum (rows, bytes) that a range iterator copies from the cache. It reads the rest lazily from the store.
-const SCROLLED_FROM_CACHE: (usize, usize) = if cfg!(test) {
+const CACHE_COPY_MAX_ROWS_AND_BYTES: (usize, usize) = if cfg!(test) {
     (5, 1_000)
 } else {
     (1_024, 256 << 10)
@@ -47,11 +47,11 @@ impl Scan {
     }
 
     /// Returns the bound at which to resume the scan after `row`.
-    fn beyond(&self, row: &Bytes) -> Bytes {
+    fn bound_after(&self, row: &Bytes) -> Bytes {
         if self.descends {
             row.clone()
         } else {
-            after(row)
+            next_row_key(row)
         }
     }
 
@@ -73,8 +73,8 @@ impl Scan {
 
     /// Returns the length of the key prefix that all rows of the range share, or `None` if the range cannot be cached.
     fn prefix_len(&self) -> Option<usize> {
-        let len = RowKey::kin(&self.from)?.len() - 1;
-        let fits = self.from.len().max(self.to.len()) < LONGEST_NAME + len;
+        let len = RowKey::collection_prefix(&self.from)?.len() - 1;
+        let fits = self.from.len().max(self.to.len()) < MAX_NAME_BYTES + len;
         (fits && self.to.starts_with(&self.from[..len])).then_some(len)
     }
 }
@@ -83,7 +83,7 @@ impl RegionRows<'_> {
     /// Returns up to `limit` visible rows of a range, and the bound at which to resume if there may be more.
     pub(super) fn page(&self, mut scan: Scan, limit: usize) -> Result<RowPage, Fault> {
         let (head, limit) = (self.head_of_range(&scan)?, limit.max(1));
-        let (mut rows, end) = self.cached(&mut scan, (limit, MAX_PAGE_BYTES));
+        let (mut rows, end) = self.read_cached(&mut scan, (limit, MAX_PAGE_BYTES));
         let mut next = None;
         if matches!(end, WalkEnd::Unknown(_)) {
             let (read, rest) = self.read_through(&head, &scan, limit - rows.len())?;
@@ -92,14 +92,14 @@ impl RegionRows<'_> {
         }
         if rows.len() >= limit || end == WalkEnd::Stopped {
             rows.truncate(limit);
-            next = rows.last().map(|(row, _)| scan.beyond(row));
+            next = rows.last().map(|(row, _)| scan.bound_after(row));
         }
-        Ok((self.shown(&head, rows)?, next))
+        Ok((self.decode_visible(&head, rows)?, next))
     }
 
     /// Returns the first row whose key starts with `kin`, or the last one if `descends` is set. Returns `None` if that row is not
     /// cached.
-    pub(super) fn cached_end(
+    pub(super) fn end_row_from_cache(
         &self,
         kin: &[u8],
         descends: bool,
@@ -107,45 +107,49 @@ impl RegionRows<'_> {
         let Some((tag, key)) = kin.split_last() else {
             return Ok(None);
         };
-        let (from, to) = joined(kin, b"", &[key, &[tag.saturating_add(1)]]);
+        let (from, to) = concat_row(kin, b"", &[key, &[tag.saturating_add(1)]]);
         let mut scan = Scan { from, to, descends };
         let head = self.head_of_range(&scan)?;
         Ok(self
-            .shown(&head, self.cached(&mut scan, (1, usize::MAX)).0)?
+            .decode_visible(&head, self.read_cached(&mut scan, (1, usize::MAX)).0)?
             .pop())
     }
 
     /// Returns an iterator over a snapshot of the rows in a range.
-    pub(super) fn scrolled(&self, mut scan: Scan) -> Result<CellScroll, Fault> {
+    pub(super) fn scroll_range(&self, mut scan: Scan) -> Result<CellScroll, Fault> {
         let head = self.head_of_range(&scan)?;
-        let (cached, end) = self.cached(&mut scan, SCROLLED_FROM_CACHE);
+        let (cached, end) = self.read_cached(&mut scan, CACHE_COPY_MAX_ROWS_AND_BYTES);
         match (&end, cached.last()) {
-            (WalkEnd::Stopped, Some((row, _))) => scan.start_at(scan.beyond(row)),
+            (WalkEnd::Stopped, Some((row, _))) => scan.start_at(scan.bound_after(row)),
             // The scan has reached rows that are not cached. Load a few of them, so that repeated scans of the range are
             // eventually served from memory.
-            (WalkEnd::Unknown(_), _) => drop(self.read_through(&head, &scan, READ_AHEAD)?),
+            (WalkEnd::Unknown(_), _) => drop(self.read_through(&head, &scan, READ_AHEAD_ROWS)?),
             _ => {}
         }
         let rest = (end != WalkEnd::Complete).then(|| {
             let stored = if scan.descends {
-                self.store.scroll_back(Space::Data, &scan.from, &scan.to)
+                self.store
+                    .iter_range_back(Space::Data, &scan.from, &scan.to)
             } else {
-                self.store.scroll(Space::Data, &scan.from, &scan.to)
+                self.store.iter_range(Space::Data, &scan.from, &scan.to)
             };
-            lay_over(stored, self.pending_in(&scan), scan.descends)
+            merge_pending(stored, self.pending_in(&scan), scan.descends)
         });
-        let (clear, hides) = (self.state.clear.clone(), head.hides().map(Cow::into_owned));
+        let (clear, hides) = (
+            self.state.clear.clone(),
+            head.hidden_dots().map(Cow::into_owned),
+        );
         let pages = self
             .state
             .has_pages
-            .then(|| self.pages.freeze())
+            .then(|| self.pages.snapshot())
             .transpose()?;
         let show = move |read: Result<StoredRow, Fault>| {
             let (row, stored) = read?;
             let cell = without_hidden(decode_shared(stored)?, clear.as_ref());
             let mut cell = without_hidden(cell, hides.as_ref());
-            if let Some(pages) = pages.as_ref().filter(|_| cell.has_large()) {
-                pages.resolve(Arc::make_mut(&mut cell), usize::MAX)?;
+            if let Some(pages) = pages.as_ref().filter(|_| cell.has_large_value()) {
+                pages.load_or_open_values(Arc::make_mut(&mut cell), usize::MAX)?;
             }
             Ok((!cell.is_empty()).then_some((row, cell)))
         };
@@ -154,8 +158,8 @@ impl RegionRows<'_> {
     }
 
     fn head_of_range(&self, scan: &Scan) -> Result<Arc<Cell>, Fault> {
-        self.state.check_fence(&scan.from)?;
-        let kin = RowKey::kin(&scan.from).ok_or_else(|| {
+        self.state.check_reservation(&scan.from)?;
+        let kin = RowKey::collection_prefix(&scan.from).ok_or_else(|| {
             Fault::Store("cannot determine which key a scanned row range belongs to".into())
         })?;
         self.cache.head(self.store, kin)
@@ -163,7 +167,11 @@ impl RegionRows<'_> {
 
     /// Reads up to `count` rows or `size` bytes from the cache. If it reaches an uncached range, it advances `scan` to that
     /// point.
-    fn cached(&self, scan: &mut Scan, (count, size): (usize, usize)) -> (Vec<StoredRow>, WalkEnd) {
+    fn read_cached(
+        &self,
+        scan: &mut Scan,
+        (count, size): (usize, usize),
+    ) -> (Vec<StoredRow>, WalkEnd) {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         if scan.from >= scan.to {
             return (rows, WalkEnd::Complete);
@@ -173,15 +181,15 @@ impl RegionRows<'_> {
         };
         let ((prefix, from), to) = (scan.from.split_at(len), &scan.to[len..]);
         let take = |name: &[u8], value: &[u8]| {
-            rows.push(joined(prefix, name, &[value]));
+            rows.push(concat_row(prefix, name, &[value]));
             bytes += prefix.len() + name.len() + value.len();
             rows.len() < count && bytes < size
         };
         let end = self.cache.read_rows(&scan.from[..=len], |_, cached| {
             Some(if scan.descends {
-                cached.walk_down(from, to, take)
+                cached.scan_descending(from, to, take)
             } else {
-                cached.walk_up(from, to, take)
+                cached.scan_ascending(from, to, take)
             })
         });
         if let Some(WalkEnd::Unknown(name)) = &end {
@@ -198,8 +206,10 @@ impl RegionRows<'_> {
         limit: usize,
     ) -> Result<(Vec<StoredRow>, Option<Bytes>), Fault> {
         self.cache.count_miss();
-        let Some((len, (first, end))) = scan.prefix_len().zip(RowKey::kin_of(&scan.from)) else {
-            return self.stored(scan, limit);
+        let Some((len, (first, end))) =
+            scan.prefix_len().zip(RowKey::collection_bounds(&scan.from))
+        else {
+            return self.read_stored_range(scan, limit);
         };
         let mut read = scan.clone();
         read.end_at(if scan.descends {
@@ -207,9 +217,12 @@ impl RegionRows<'_> {
         } else {
             end.max(scan.to.clone())
         });
-        let (mut rows, next) = self.stored(&read, limit.max(READ_AHEAD))?;
-        if head.hides().is_some() || self.state.clear.is_some() {
-            let mut visible = self.shown(head, rows.clone())?.into_iter().peekable();
+        let (mut rows, next) = self.read_stored_range(&read, limit.max(READ_AHEAD_ROWS))?;
+        if head.hidden_dots().is_some() || self.state.clear.is_some() {
+            let mut visible = self
+                .decode_visible(head, rows.clone())?
+                .into_iter()
+                .peekable();
             rows.retain(|(row, _)| visible.next_if(|(shown, _)| shown == row).is_some());
         }
         if let Some(next) = &next {
@@ -217,7 +230,7 @@ impl RegionRows<'_> {
         }
         self.cache.change_rows(&scan.from[..=len], |cached| {
             let rows = rows.iter().map(|(row, value)| (&row[len..], &value[..]));
-            cached.fill(&read.from[len..], &read.to[len..], rows);
+            cached.cache_range(&read.from[len..], &read.to[len..], rows);
         });
         rows.retain(|(row, _)| (&scan.from..&scan.to).contains(&row));
         Ok((
@@ -228,7 +241,7 @@ impl RegionRows<'_> {
 
     /// Returns up to `limit` stored rows of a range, including hidden ones, overlaid with uncommitted rows. Also returns the
     /// bound at which to resume if there may be more.
-    pub(super) fn stored(
+    pub(super) fn read_stored_range(
         &self,
         scan: &Scan,
         limit: usize,
@@ -236,12 +249,12 @@ impl RegionRows<'_> {
         let page = self
             .store
             .page(Space::Data, &scan.from..&scan.to, scan.descends, limit)?;
-        let next = page.stopped_at.map(|row| scan.beyond(&row));
+        let next = page.stopped_at.map(|row| scan.bound_after(&row));
         let mut read = scan.clone();
         if let Some(next) = &next {
             read.end_at(next.clone());
         }
-        let rows = lay_over(
+        let rows = merge_pending(
             page.rows.into_iter().map(Ok),
             self.pending_in(&read),
             scan.descends,
@@ -250,11 +263,11 @@ impl RegionRows<'_> {
     }
 
     fn pending_in(&self, scan: &Scan) -> Vec<StoredRow> {
-        let mut pending =
-            self.state
-                .pending
-                .borrow_mut()
-                .range(&scan.from, &scan.to, self.cache.latest());
+        let mut pending = self.state.pending.borrow_mut().range(
+            &scan.from,
+            &scan.to,
+            self.cache.latest_readable_ticket(),
+        );
         if scan.descends {
             pending.reverse();
         }
@@ -262,12 +275,12 @@ impl RegionRows<'_> {
     }
 
     /// Decodes rows of the key whose head row is `head`, omitting versions that range tombstones hide.
-    pub(super) fn shown(
+    pub(super) fn decode_visible(
         &self,
         head: &Cell,
         rows: Vec<StoredRow>,
     ) -> Result<Vec<(Bytes, Arc<Cell>)>, Fault> {
-        let (hides, mut shown) = (head.hides(), Vec::with_capacity(rows.len()));
+        let (hides, mut shown) = (head.hidden_dots(), Vec::with_capacity(rows.len()));
         for (row, stored) in rows {
             let cell = without_hidden(decode_shared(stored)?, self.state.clear.as_ref());
             let cell = without_hidden(cell, hides.as_deref());
@@ -281,7 +294,7 @@ impl RegionRows<'_> {
 
 /// Builds a row whose key is `prefix + name` and whose value is the concatenation of `rest`. Both are copied into a shared
 /// buffer, to avoid an allocation per row.
-fn joined(prefix: &[u8], name: &[u8], rest: &[&[u8]]) -> StoredRow {
+fn concat_row(prefix: &[u8], name: &[u8], rest: &[&[u8]]) -> StoredRow {
     let len = prefix.len() + name.len();
     let mut both = carve(
         len + rest.iter().map(|part| part.len()).sum::<usize>(),
@@ -297,7 +310,7 @@ fn joined(prefix: &[u8], name: &[u8], rest: &[&[u8]]) -> StoredRow {
 
 /// Overlays uncommitted rows on a key's stored rows, omitting the head row. Rows are copied, because a slice would keep the
 /// store's block alive.
-fn lay_over(
+fn merge_pending(
     stored: impl Iterator<Item = Result<StoredRow, StoreError>>,
     pending: Vec<StoredRow>,
     descends: bool,
@@ -313,7 +326,7 @@ fn lay_over(
         (None, _) => pending.next().map(Ok),
         _ => stored.next().map(|found| {
             let (row, value) = found?;
-            Ok(joined(&row, b"", &[&value]))
+            Ok(concat_row(&row, b"", &[&value]))
         }),
     };
     std::iter::from_fn(next).filter(

@@ -48,9 +48,9 @@ fn command(
     change: impl FnMut(&mut Draft) -> Result<(), Fault>,
     announcement: impl FnOnce(),
 ) -> Option<Delta> {
-    let demand = Demand {
+    let demand = AccessRequest {
         keys: &|| key_set(key),
-        length: Length::Unknown,
+        length: ExpectedDuration::Unknown,
         may_refuse: true,
     };
     let replicate = |delta, _| (announcement(), delta).1;
@@ -59,7 +59,7 @@ fn command(
 }
 
 fn add(draft: &mut Draft, key: &str, members: impl Iterator<Item = u64>) -> Result<(), Fault> {
-    draft.begin(key.as_bytes(), SET)?;
+    draft.prepare_write(key.as_bytes(), SET)?;
     for member in members.map(|member| format!("{member:05}")) {
         let ttl = Ttl::Set(Deadline::Never);
         draft.put_element(key.as_bytes(), SET, member.as_bytes(), Bytes::new(), ttl)?;
@@ -68,7 +68,7 @@ fn add(draft: &mut Draft, key: &str, members: impl Iterator<Item = u64>) -> Resu
 }
 
 fn count(view: &mut View, key: &str) -> Result<usize, Fault> {
-    let Some(held) = view.open(key.as_bytes(), SET)? else {
+    let Some(held) = view.open_collection(key.as_bytes(), SET)? else {
         return Ok(0);
     };
     let members = view.scroll(key.as_bytes(), held, SET.tag(), Span::default())?;
@@ -76,9 +76,9 @@ fn count(view: &mut View, key: &str) -> Result<usize, Fault> {
 }
 
 fn members(replica: &Replica, key: &str) -> usize {
-    let demand = Demand {
+    let demand = AccessRequest {
         keys: &|| key_set(key),
-        length: Length::Unknown,
+        length: ExpectedDuration::Unknown,
         may_refuse: true,
     };
     let read = |view: &mut View| count(view, key);
@@ -86,7 +86,7 @@ fn members(replica: &Replica, key: &str) -> usize {
 }
 
 fn is_reserved(replica: &Replica, key: &str) -> bool {
-    let holds = |key| replica.long_work().holds(REGION, || key_set(key));
+    let holds = |key| replica.long_work().holds_keys(REGION, || key_set(key));
     holds(key) && !holds("another")
 }
 
@@ -117,7 +117,12 @@ fn assert_same(one: &Replica, other: &Replica, seed: u64) {
     let all = |replica: &Replica| {
         let keys = ["large", "huge", "a", "b"].map(|key| members(replica, key));
         let known = (replica.reclaimer().digest(REGION), replica.clock(REGION));
-        (keys, known, replica.tally(REGION), replica.ends(REGION))
+        (
+            keys,
+            known,
+            replica.key_counts(REGION),
+            replica.expiry_sum(REGION),
+        )
     };
     assert_eq!(all(one), all(other), "seed {seed}");
 }
@@ -161,7 +166,7 @@ fn writes_concurrent_with_a_key_reservation_match_serial_execution() {
             assert_same(&replica, &plain, seed);
         }
         let last = replica.last_issued(REGION).unwrap();
-        let has = |counter| plain.has(REGION, Dot::new(last.actor, counter));
+        let has = |counter| plain.has_seen_dot(REGION, Dot::new(last.actor, counter));
         assert!((1..=last.counter).all(has), "seed {seed} leaves a gap");
         replica.committer().commit_pending();
         assert_same(&open(&store, 3, LONG_ROWS), &plain, seed);
@@ -180,12 +185,15 @@ fn applying_a_large_delta_does_not_block_other_keys() {
         let replica = weak.upgrade().unwrap();
         assert!(is_reserved(&replica, "large"));
         replica.apply(&small, 0, false).unwrap();
-        assert_eq!((members(&replica, "a"), replica.tally(REGION).keys), (1, 1));
+        assert_eq!(
+            (members(&replica, "a"), replica.key_counts(REGION).keys),
+            (1, 1)
+        );
         Box::new(())
     }));
     replica.apply(&large.unwrap(), 0, false).unwrap();
     assert_same(&replica, &writer, 0);
-    assert!(replica.has_learned_since(REGION, replica.last_issued(REGION).unwrap()));
+    assert!(replica.has_remote_changes_since(REGION, replica.last_issued(REGION).unwrap()));
     replica.committer().commit_pending();
     assert_same(&open(&store, 3, LONG_ROWS), &writer, 0);
 }
@@ -199,9 +207,9 @@ fn readers_of_a_reserved_key_wait_and_see_the_complete_write() {
         |replica| replica.view(REGION, 0, |it| count(it, "large")).unwrap(),
         // This reader declares only the key `a`, but reads the reserved key `large`. It must wait like the others.
         |replica| {
-            let demand = Demand {
+            let demand = AccessRequest {
                 keys: &|| key_set("a"),
-                length: Length::Any,
+                length: ExpectedDuration::Any,
                 may_refuse: true,
             };
             let read = |view: &mut View| count(view, "large").unwrap_or(0);
@@ -233,7 +241,7 @@ fn long_command_that_uses_an_undeclared_key_reserves_all_keys() {
         // instead of committing only its first write.
         add(draft, "a", 0..2).or(Ok(()))
     };
-    let holds_all = || assert!(replica.long_work().holds_whole(REGION));
+    let holds_all = || assert!(replica.long_work().holds_whole_region(REGION));
     command(&replica, "large", both, holds_all);
     assert_eq!(
         (members(&replica, "large"), members(&replica, "a")),
@@ -248,7 +256,7 @@ fn anti_entropy_rechecks_rows_that_arrived_during_a_key_reservation() {
     let snapshot = Arc::new(peer.anti_entropy().snapshot(REGION).unwrap().0);
     let pulling = replica.begin_pull(REGION, &snapshot);
     replica.apply(&large.unwrap(), 0, false).unwrap();
-    let doubtful = pulling.take_doubtful().unwrap();
+    let doubtful = pulling.take_rows_to_recheck().unwrap();
     let elements = doubtful.iter().filter(|row| !RowKey::is_head(row));
     assert_eq!(elements.count(), 99);
 }

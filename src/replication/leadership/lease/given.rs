@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::length_ms;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::invariant::check;
-use crate::peer::{Leased, Request, Response, TermRequest};
+use crate::peer::{GrantedLeases, Request, Response, TermRequest};
 use crate::replication::CoordinatorCore;
 
 /// The latest read lease that this node has granted for each partition.
@@ -55,19 +55,20 @@ impl GivenLeases {
     }
 
     /// Grants `holder` a lease on each partition for which its term is the latest.
-    pub(crate) fn give(&self, holder: NodeId, terms: &[(Partition, Term)]) -> Leased {
+    pub(crate) fn grant(&self, holder: NodeId, terms: &[(Partition, Term)]) -> GrantedLeases {
         let ms = length_ms(self.core.timeout);
         let is_on = self.is_on.load(Ordering::Relaxed);
         let gives = |(partition, term): &&(Partition, Term)| {
-            is_on && self.give_one(holder, *partition, *term, ms)
+            is_on && self.grant_one(holder, *partition, *term, ms)
         };
         let partitions = terms.iter().filter(gives).map(|(at, _)| *at).collect();
-        Leased { ms, partitions }
+        GrantedLeases { ms, partitions }
     }
 
-    fn give_one(&self, holder: NodeId, partition: Partition, term: Term, ms: u64) -> bool {
+    fn grant_one(&self, holder: NodeId, partition: Partition, term: Term, ms: u64) -> bool {
         let terms = self.core.replica.terms();
-        let (Some(place), Ok(_)) = (self.place(partition), terms.adopt(partition, term)) else {
+        let (Some(place), Ok(_)) = (self.lease_entry(partition), terms.adopt(partition, term))
+        else {
             return false;
         };
         // A thread that changes the term or the layout publishes the change first, and then inspects the leases under this lock.
@@ -90,50 +91,50 @@ impl GivenLeases {
     /// Returns whether a read lease that this node gave under an earlier term, or before a restart, may still be valid. If so,
     /// the node must not yet grant `term` or acknowledge a write under it. Store `term` before calling this, so that no further
     /// such lease can be given.
-    pub(crate) fn forbids(&self, partition: Partition, term: Term) -> bool {
-        self.forgotten_for().is_some() || self.against(partition, term).is_some()
+    pub(crate) fn blocks_term(&self, partition: Partition, term: Term) -> bool {
+        self.pre_restart_time_left().is_some() || self.conflicting_lease(partition, term).is_some()
     }
 
     /// Returns whether read leases that this node granted before its restart may still be valid. It cannot write until they
     /// expire, so it should not start coordinating yet: that would depose coordinators that can.
-    pub(crate) fn may_have_forgotten(&self) -> bool {
-        self.forgotten_for().is_some()
+    pub(crate) fn may_have_pre_restart_leases(&self) -> bool {
+        self.pre_restart_time_left().is_some()
     }
 
     /// Waits until all leases that this node may have granted before its restart have expired.
-    pub(crate) async fn outlast_forgotten(&self) {
-        while let Some(left) = self.forgotten_for() {
+    pub(crate) async fn await_pre_restart_leases(&self) {
+        while let Some(left) = self.pre_restart_time_left() {
             sleep(left).await;
         }
     }
 
     /// Returns whether any granted lease may still be valid.
-    pub(crate) fn any_lasts(&self) -> bool {
+    pub(crate) fn has_unexpired(&self) -> bool {
         let now_ms = self.core.env.uptime_ms();
         let lasts =
             |place: &Mutex<Option<GivenLease>>| place.lock().is_some_and(|it| it.until_ms > now_ms);
-        self.forgotten_for().is_some() || self.places.iter().any(lasts)
+        self.pre_restart_time_left().is_some() || self.places.iter().any(lasts)
     }
 
     /// Waits until no read lease that this node gave under an earlier term than those in `terms` is valid. Asks the holders to
     /// release their leases, so that only those of unreachable holders must expire.
-    pub(crate) async fn outlast(&self, terms: &[(Partition, Term)]) {
+    pub(crate) async fn await_earlier_leases(&self, terms: &[(Partition, Term)]) {
         let mut by_holder = BTreeMap::<NodeId, Vec<(Partition, Term)>>::new();
         for (partition, term) in terms {
-            if let Some(lease) = self.against(*partition, *term) {
+            if let Some(lease) = self.conflicting_lease(*partition, *term) {
                 let theirs = by_holder.entry(lease.holder).or_default();
                 theirs.push((*partition, *term));
             }
         }
         let recalls = by_holder.into_iter();
-        join_all(recalls.map(|(holder, terms)| self.recall(holder, terms))).await;
-        self.outlast_forgotten().await;
+        join_all(recalls.map(|(holder, terms)| self.revoke(holder, terms))).await;
+        self.await_pre_restart_leases().await;
         // Assert that no read lease of an earlier term remains. This holds only for a term that is already stored, since until
         // then such leases can still be granted. See rule 14 (read leases).
         for (partition, term) in terms {
             check!(
                 self.core.replica.terms().latest(*partition) < *term
-                    || !self.forbids(*partition, *term),
+                    || !self.blocks_term(*partition, *term),
                 "term {term} of {partition:?} started while another node holds a lease"
             );
         }
@@ -141,10 +142,12 @@ impl GivenLeases {
 
     /// Revokes read leases by telling `holder` that the newer `terms` have replaced its own. If it does not confirm, waits until
     /// the leases expire.
-    async fn recall(&self, holder: NodeId, terms: Vec<(Partition, Term)>) {
+    async fn revoke(&self, holder: NodeId, terms: Vec<(Partition, Term)>) {
         let left = || {
-            let leases = terms.iter().filter_map(|it| self.against(it.0, it.1));
-            self.left_until(leases.map(|lease| lease.until_ms).max()?)
+            let leases = terms
+                .iter()
+                .filter_map(|it| self.conflicting_lease(it.0, it.1));
+            self.time_until(leases.map(|lease| lease.until_ms).max()?)
         };
         let call = self
             .core
@@ -153,7 +156,7 @@ impl GivenLeases {
         if let Ok(Ok(Response::Terms(known))) = timeout(left().unwrap_or_default(), call).await {
             for (partition, known) in known {
                 let is_given_up = |it: &mut GivenLease| it.holder == holder && it.term < known;
-                self.place(partition)
+                self.lease_entry(partition)
                     .and_then(|place| place.lock().take_if(is_given_up));
             }
         }
@@ -163,27 +166,27 @@ impl GivenLeases {
     }
 
     /// Returns the unexpired lease that another node holds under an earlier term, if any.
-    fn against(&self, partition: Partition, term: Term) -> Option<GivenLease> {
-        let lease = (*self.place(partition)?.lock())?;
+    fn conflicting_lease(&self, partition: Partition, term: Term) -> Option<GivenLease> {
+        let lease = (*self.lease_entry(partition)?.lock())?;
         let is_against = lease.holder != term.node && lease.term < term;
-        (is_against && self.left_until(lease.until_ms).is_some()).then_some(lease)
+        (is_against && self.time_until(lease.until_ms).is_some()).then_some(lease)
     }
 
-    fn forgotten_for(&self) -> Option<Duration> {
+    fn pre_restart_time_left(&self) -> Option<Duration> {
         let until_ms = self.forgotten_until_ms.load(Ordering::Relaxed);
-        let left = (until_ms > 0).then(|| self.left_until(until_ms))?;
+        let left = (until_ms > 0).then(|| self.time_until(until_ms))?;
         if left.is_none() {
             self.forgotten_until_ms.store(0, Ordering::Relaxed);
         }
         left
     }
 
-    fn left_until(&self, until_ms: u64) -> Option<Duration> {
+    fn time_until(&self, until_ms: u64) -> Option<Duration> {
         let left = until_ms.saturating_sub(self.core.env.uptime_ms());
         (left > 0).then(|| Duration::from_millis(left))
     }
 
-    fn place(&self, partition: Partition) -> Option<&Mutex<Option<GivenLease>>> {
+    fn lease_entry(&self, partition: Partition) -> Option<&Mutex<Option<GivenLease>>> {
         self.places.get(usize::from(partition.0))
     }
 }

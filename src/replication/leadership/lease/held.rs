@@ -16,10 +16,10 @@ use super::length_ms;
 use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::base::invariant::check;
 use crate::cluster::ClusterView;
-use crate::peer::Leased;
+use crate::peer::GrantedLeases;
 use crate::replication::CoordinatorCore;
 use crate::replication::leadership::term::HeldTerms;
-use crate::replication::shared::quorum::to_meet_all;
+use crate::replication::shared::quorum::owners_to_meet_write_quorums;
 
 /// The leases of each partition, by owner.
 pub struct HeldLeases {
@@ -47,7 +47,7 @@ struct Lessor {
 /// The value of the lease invalidation counter when a lease was requested. If the counter has changed when the response arrives,
 /// the lease is outdated and is ignored.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LeaseMark(u64);
+pub(crate) struct LeaseGeneration(u64);
 
 /// The leases that one peer is asked for.
 #[derive(Debug, Clone)]
@@ -56,7 +56,7 @@ pub struct LeaseRequest {
     pub terms: Vec<(Partition, Term)>,
     peer: NodeId,
     asked_ms: u64,
-    mark: LeaseMark,
+    mark: LeaseGeneration,
 }
 
 impl HeldLeases {
@@ -88,7 +88,7 @@ impl HeldLeases {
 
     /// Returns whether leases allow a local read instead of a quorum read with R = `replicas`. Triggers renewal if they expire
     /// soon.
-    pub(in crate::replication) fn cover_read(
+    pub(in crate::replication) fn allow_local_read(
         &self,
         view: &ClusterView,
         region: Region,
@@ -96,13 +96,14 @@ impl HeldLeases {
     ) -> bool {
         // Leases can replace a quorum read only up to R = N − W + 1. A client that sets a higher R also wants to see writes with
         // fewer than W acknowledgements, which the lease holder may lack.
-        let most = to_meet_all(view.ring.owner_count(region), self.write_of(region));
-        (2..=most).contains(&replicas) && self.hold_and_renew(view, region)
+        let most =
+            owners_to_meet_write_quorums(view.ring.owner_count(region), self.write_quorum(region));
+        (2..=most).contains(&replicas) && self.check_and_renew(view, region)
     }
 
     /// Returns whether this node holds enough valid leases on a region. Triggers renewal if they expire soon.
     #[inline]
-    pub(in crate::replication) fn hold_and_renew(
+    pub(in crate::replication) fn check_and_renew(
         &self,
         view: &ClusterView,
         region: Region,
@@ -111,7 +112,7 @@ impl HeldLeases {
             return false;
         }
         let (now_ms, length_ms) = (self.core.env.uptime_ms(), length_ms(self.core.timeout));
-        let until_ms = self.until_ms(view, region);
+        let until_ms = self.valid_until_ms(view, region);
         if self.wanted_ms.load(Ordering::Relaxed) != now_ms {
             self.wanted_ms.store(now_ms, Ordering::Relaxed);
         }
@@ -125,8 +126,8 @@ impl HeldLeases {
     }
 
     /// Returns whether this node holds enough unexpired read leases to serve reads of a region without querying peers.
-    pub fn hold(&self, region: Region) -> bool {
-        self.core.env.uptime_ms() < self.until_ms(&self.core.view.load(), region)
+    pub fn has_enough(&self, region: Region) -> bool {
+        self.core.env.uptime_ms() < self.valid_until_ms(&self.core.view.load(), region)
     }
 
     /// Returns the owners from which this node holds a valid lease on a region.
@@ -140,13 +141,13 @@ impl HeldLeases {
     /// Returns the uptime in milliseconds until which this node holds enough read leases on `region`, or 0 if it has too few.
     /// There are enough if this node and the granting owners together intersect every write quorum and every quorum that grants a
     /// term.
-    fn until_ms(&self, view: &ClusterView, region: Region) -> u64 {
+    fn valid_until_ms(&self, view: &ClusterView, region: Region) -> u64 {
         // Use no leases after a storage failure: this node may lack the rows of a committed step, so a local read could be stale.
         if self.core.replica.committer().has_failed() {
             return 0;
         }
         let owners = view.ring.owner_count(region);
-        let write = self.write_of(region).clamp(1, owners.max(1));
+        let write = self.write_quorum(region).clamp(1, owners.max(1));
         let needed = owners.saturating_sub(write).max(write - 1).max(1);
         let mut leases = self.leases(view, region);
         // Each lease counts as one owner below, so the leases must come from distinct peers. See rule 14 (read leases).
@@ -162,7 +163,7 @@ impl HeldLeases {
     /// Returns the read leases that the region's owners granted for this node's current term; none unless this node is
     /// authoritative.
     fn leases(&self, view: &ClusterView, region: Region) -> SmallVec<[Lessor; 4]> {
-        let term = self.terms.authoritative_in(view, region);
+        let term = self.terms.authoritative_term_in(view, region);
         let owners = view.ring.owners_of(region);
         let counts = |it: &&Lessor| Some(it.term) == term && owners.contains(&it.node);
         let place = self.places.get(usize::from(region.partition.0));
@@ -171,18 +172,18 @@ impl HeldLeases {
         })
     }
 
-    pub(super) fn write_of(&self, region: Region) -> usize {
-        self.core.quorums.write_of(region.db).into()
+    pub(super) fn write_quorum(&self, region: Region) -> usize {
+        self.core.quorums.configured_w(region.db).into()
     }
 
     /// Waits until a read requests early lease renewal, because the leases would expire before the next regular ping.
-    pub(crate) async fn until_urged(&self) {
+    pub(crate) async fn await_renewal_request(&self) {
         self.urge.notified().await;
     }
 
     /// Builds the lease request for a ping to `peer`. It is empty unless there were recent reads.
     pub fn request(&self, peer: NodeId) -> LeaseRequest {
-        let (mark, asked_ms) = (self.mark(), self.core.env.uptime_ms());
+        let (mark, asked_ms) = (self.generation(), self.core.env.uptime_ms());
         let (view, wanted_ms) = (self.core.view.load(), &self.wanted_ms);
         let since_ms = asked_ms.saturating_sub(wanted_ms.load(Ordering::Relaxed));
         let asks = u128::from(since_ms) < self.core.timeout.as_millis()
@@ -191,7 +192,7 @@ impl HeldLeases {
         let term_of = |(at, place): (Partition, &Mutex<SmallVec<[Lessor; 2]>>)| {
             let is_asked = view.coordinator(at) == Some(view.me)
                 && place.lock().iter().any(|it| it.node == peer);
-            Some((at, is_asked.then(|| self.terms.authoritative(at))??))
+            Some((at, is_asked.then(|| self.terms.authoritative_term(at))??))
         };
         let places = self.places.iter().take_while(|_| asks);
         let places = view.ring.partitions().iter().zip(places);
@@ -204,7 +205,7 @@ impl HeldLeases {
     }
 
     /// Records the leases that a peer has granted.
-    pub fn take(&self, asked: &LeaseRequest, leased: &Leased) {
+    pub fn record_grants(&self, asked: &LeaseRequest, leased: &GrantedLeases) {
         // Shorten the lease by 1/16 to allow for clock drift, and by 1 ms per node for clock resolution.
         let ms = (leased.ms - leased.ms / 16).saturating_sub(2);
         let until_ms = asked.asked_ms.saturating_add(ms);
@@ -213,7 +214,7 @@ impl HeldLeases {
             let Some((_, term)) = found.ok().and_then(|at| asked.terms.get(at)) else {
                 continue;
             };
-            self.unless_voided(*partition, asked.mark, |lessors| {
+            self.update_unless_invalidated(*partition, asked.mark, |lessors| {
                 for it in lessors.iter_mut().filter(|it| it.node == asked.peer) {
                     (it.term, it.until_ms) = (it.term, it.until_ms).max((*term, until_ms));
                 }
@@ -221,15 +222,20 @@ impl HeldLeases {
         }
     }
 
-    pub(crate) fn mark(&self) -> LeaseMark {
-        LeaseMark(self.voided.load(Ordering::SeqCst))
+    pub(crate) fn generation(&self) -> LeaseGeneration {
+        LeaseGeneration(self.voided.load(Ordering::SeqCst))
     }
 
     /// Records that these partitions were synced from a voting peer, which may then be asked for leases. Does nothing if leases
     /// were invalidated after `mark`, which the caller obtains before the sync.
-    pub(crate) fn note_pulled(&self, node: NodeId, partitions: &[Partition], mark: LeaseMark) {
+    pub(crate) fn note_pulled(
+        &self,
+        node: NodeId,
+        partitions: &[Partition],
+        mark: LeaseGeneration,
+    ) {
         for partition in partitions {
-            self.unless_voided(*partition, mark, |lessors| {
+            self.update_unless_invalidated(*partition, mark, |lessors| {
                 if lessors.iter().all(|it| it.node != node) {
                     lessors.push(Lessor {
                         node,
@@ -242,7 +248,7 @@ impl HeldLeases {
     }
 
     /// Drops the leases from nodes that may have lost state, and all leases when the layout changes.
-    pub(crate) fn follow(&self, old: &ClusterView, new: &ClusterView) {
+    pub(crate) fn on_view_change(&self, old: &ClusterView, new: &ClusterView) {
         let incarnation = |view: &ClusterView, node| {
             let standing = view.nodes.get(&node);
             standing.map(|it| it.member.incarnation)
@@ -250,7 +256,7 @@ impl HeldLeases {
         let has_lapsed = |node: NodeId| {
             !Arc::ptr_eq(&old.epoch, &new.epoch)
                 || incarnation(old, node) != incarnation(new, node)
-                || new.is_live(node) && !new.counts(node)
+                || new.is_live(node) && !new.counts_in_quorum(node)
         };
         if old.nodes.keys().any(|it| *it != old.me && has_lapsed(*it)) {
             self.voided.fetch_add(1, Ordering::SeqCst);
@@ -260,15 +266,15 @@ impl HeldLeases {
         }
     }
 
-    fn unless_voided(
+    fn update_unless_invalidated(
         &self,
         partition: Partition,
-        mark: LeaseMark,
+        mark: LeaseGeneration,
         change: impl FnOnce(&mut SmallVec<[Lessor; 2]>),
     ) {
         if let Some(place) = self.places.get(usize::from(partition.0)) {
             let mut lessors = place.lock();
-            if self.mark().0 == mark.0 {
+            if self.generation().0 == mark.0 {
                 change(&mut lessors);
             }
         }

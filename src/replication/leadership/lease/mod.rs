@@ -18,10 +18,10 @@ pub(crate) use self::given::GivenLeases;
 pub(crate) use self::held::HeldLeases;
 
 /// The maximum lease duration. Longer leases would save few pings, and delay every restart and takeover.
-const LONGEST_MS: u64 = 250;
+const MAX_LEASE_MS: u64 = 250;
 
 /// Returns the duration of a read lease: at most a quarter of the peer timeout `timeout`. A new coordinator that must wait for a
 /// lease to expire thus has most of the timeout left.
 fn length_ms(timeout: Duration) -> u64 {
-    LONGEST_MS.min(timeout.as_millis() as u64 / 4)
+    MAX_LEASE_MS.min(timeout.as_millis() as u64 / 4)
 }

@@ -21,18 +21,21 @@ pub(in crate::replication) struct SlowWrite(Arc<HeldTerms>, Partition);
 impl HeldTerms {
     /// Counts a large write as in progress until the returned guard is dropped, so that a new coordinator can wait for the
     /// replicas to fetch it.
-    pub(in crate::replication) fn slow_write(self: &Arc<Self>, partition: Partition) -> SlowWrite {
-        self.with(partition, |place| place.slow_writes += 1);
+    pub(in crate::replication) fn begin_slow_write(
+        self: &Arc<Self>,
+        partition: Partition,
+    ) -> SlowWrite {
+        self.with_partition(partition, |place| place.slow_writes += 1);
         SlowWrite(self.clone(), partition)
     }
 
     /// Returns the partitions in which this node is replicating or may be evaluating a large write, with their latest terms.
-    pub fn with_slow_writes(&self, partitions: &[Partition]) -> Vec<(Partition, Term)> {
+    pub fn partitions_with_slow_writes(&self, partitions: &[Partition]) -> Vec<(Partition, Term)> {
         // Check key reservations before `slow_writes`. A large write increments `slow_writes` before it ends its reservation, so
         // the opposite order could miss it in both.
         let has_some = |at: &&Partition| {
-            self.core.replica.long_work().holds_in(**at)
-                || self.with(**at, |place| place.slow_writes) > Some(0)
+            self.core.replica.long_work().holds_keys_in_partition(**at)
+                || self.with_partition(**at, |place| place.slow_writes) > Some(0)
         };
         let with_term = |at: &Partition| (*at, self.core.replica.terms().latest(*at));
         partitions.iter().filter(has_some).map(with_term).collect()
@@ -44,7 +47,12 @@ impl HeldTerms {
     pub(super) async fn await_former_coordinators(&self, partitions: &[Partition]) {
         let view = self.core.view.load_full();
         let mut former = BTreeMap::<NodeId, Vec<Partition>>::new();
-        let is_busy = |at| self.core.progress.later(Some(any_region(at))).is_some();
+        let is_busy = |at| {
+            self.core
+                .progress
+                .extended_deadline(Some(any_region(at)))
+                .is_some()
+        };
         let waits = |at: &&Partition| view.is_changing(**at) || is_busy(**at);
         for partition in partitions.iter().filter(waits) {
             let node = self.core.replica.terms().latest(*partition).node;
@@ -81,6 +89,7 @@ fn any_region(partition: Partition) -> Region {
 
 impl Drop for SlowWrite {
     fn drop(&mut self) {
-        self.0.with(self.1, |place| place.slow_writes -= 1);
+        self.0
+            .with_partition(self.1, |place| place.slow_writes -= 1);
     }
 }

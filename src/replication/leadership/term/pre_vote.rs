@@ -16,11 +16,11 @@ use crate::peer::{Request, Response, TermRequest};
 
 impl HeldTerms {
     /// Returns those of `partitions` whose term this node holds, or could obtain from enough owners to become authoritative.
-    pub(crate) async fn worth_claiming(&self, partitions: &[Partition]) -> Vec<Partition> {
-        let has_term = |at: &Partition| self.held(*at).is_some();
+    pub(crate) async fn claimable_partitions(&self, partitions: &[Partition]) -> Vec<Partition> {
+        let has_term = |at: &Partition| self.held_term(*at).is_some();
         let (mut held, wanting): (Vec<_>, Vec<_>) = partitions.iter().copied().partition(has_term);
         held.extend(
-            self.pre_vote(&wanting, |at, by| self.is_enough(at, by))
+            self.pre_vote(&wanting, |at, by| self.meets_all_write_quorums(at, by))
                 .await,
         );
         held
@@ -33,13 +33,17 @@ impl HeldTerms {
         enough: impl Fn(Partition, &[NodeId]) -> bool,
     ) -> Vec<Partition> {
         let view = self.core.view.load_full();
-        if !view.has_demotions() {
+        if !view.all_support_demotions() {
             return partitions.to_vec();
         }
         let mut by_peer = BTreeMap::<NodeId, Vec<Partition>>::new();
         for at in partitions {
             let is_asked = |id: &NodeId| *id != view.me && view.is_live(*id);
-            for peer in view.sharers(*at).into_iter().filter(is_asked) {
+            for peer in view
+                .joint_partition_owners(*at)
+                .into_iter()
+                .filter(is_asked)
+            {
                 by_peer.entry(peer).or_default().push(*at);
             }
         }
@@ -67,7 +71,7 @@ impl HeldTerms {
     }
 
     /// Answers the pre-vote of `candidate`: returns those of `partitions` that have no other fit coordinator, with their terms.
-    pub(crate) fn support(
+    pub(crate) fn answer_pre_vote(
         &self,
         candidate: NodeId,
         partitions: &[Partition],
@@ -75,7 +79,7 @@ impl HeldTerms {
         let (view, terms) = (self.core.view.load(), self.core.replica.terms());
         let supported = partitions
             .iter()
-            .filter(|at| !view.prefers_other(**at, candidate));
+            .filter(|at| !view.has_other_fit_coordinator(**at, candidate));
         supported.map(|at| (*at, terms.latest(*at))).collect()
     }
 }

@@ -12,12 +12,16 @@ use tokio::time::timeout;
 use super::HeldTerms;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::peer::{Request, Response, TermRequest};
-use crate::replication::shared::quorum::to_meet_all;
+use crate::replication::shared::quorum::owners_to_meet_write_quorums;
 
 impl HeldTerms {
     /// Fetches and stores a peer's latest terms. Returns `Some(false)` if the peer is recovering from data loss, and `None` on
     /// failure.
-    pub(crate) async fn learn_from(&self, peer: NodeId, partitions: &[Partition]) -> Option<bool> {
+    pub(crate) async fn fetch_terms_from(
+        &self,
+        peer: NodeId,
+        partitions: &[Partition],
+    ) -> Option<bool> {
         let claim_nothing = partitions.iter().map(|at| (*at, Term::NONE)).collect();
         let call = self
             .core
@@ -38,8 +42,13 @@ impl HeldTerms {
     ///
     /// Each term that this node granted is also known to N − W of the other N − 1 owners, so any W of them include one that knows
     /// it. If W = N, no response is required: a coordinator then needs grants only to store a fence.
-    pub(crate) async fn recollect(&self, peers: &[NodeId], partitions: &[Partition]) -> bool {
-        let ask = |peer| async move { Some((peer, self.learn_from(peer, partitions).await?)) };
+    pub(crate) async fn recover_granted_terms(
+        &self,
+        peers: &[NodeId],
+        partitions: &[Partition],
+    ) -> bool {
+        let ask =
+            |peer| async move { Some((peer, self.fetch_terms_from(peer, partitions).await?)) };
         let answers = join_all(peers.iter().copied().map(ask)).await;
         let reported: BTreeMap<NodeId, bool> = answers.into_iter().flatten().collect();
         let view = self.core.view.load();
@@ -49,30 +58,40 @@ impl HeldTerms {
             };
             let informants = owners.iter().filter(|id| reported.get(id) == Some(&true));
             !owners.contains(&view.me)
-                || self.core.least_copies(owners.len(), write) >= owners.len()
+                || self.core.min_copies(owners.len(), write) >= owners.len()
                 || informants.count() >= write
                 || !owners.iter().any(is_awaited)
         };
         let mut regions = partitions.iter().flat_map(|at| self.regions_of(*at));
         regions.all(|region| {
-            let write = self.core.quorums.write_of(region.db).into();
+            let write = self.core.quorums.configured_w(region.db).into();
             is_enough(view.ring.owners_of(region), write)
                 && is_enough(view.pending_owners(region), write)
         })
     }
 
     /// Returns whether this node and `granted` intersect every write quorum of the partition's pending owners, if any.
-    pub(crate) fn binds_pending_owners(&self, partition: Partition, granted: &[NodeId]) -> bool {
+    pub(crate) fn meets_pending_write_quorums(
+        &self,
+        partition: Partition,
+        granted: &[NodeId],
+    ) -> bool {
         let view = self.core.view.load();
-        let has_granted =
-            |id: &&NodeId| granted.contains(id) || **id == view.me && view.counts(view.me);
+        let has_granted = |id: &&NodeId| {
+            granted.contains(id) || **id == view.me && view.counts_in_quorum(view.me)
+        };
         let is_bound = |(region, write)| {
             // Ignore removed members, which cannot acknowledge writes.
             let pending = view.pending_owners(region).iter();
             let present = pending.filter(|id| view.nodes.contains_key(id));
-            present.clone().filter(has_granted).count() >= to_meet_all(present.count(), write)
+            present.clone().filter(has_granted).count()
+                >= owners_to_meet_write_quorums(present.count(), write)
         };
-        !view.is_changing(partition) || self.kinds(&view, partition).into_iter().all(is_bound)
+        !view.is_changing(partition)
+            || self
+                .distinct_write_quorums(&view, partition)
+                .into_iter()
+                .all(is_bound)
     }
 
     fn regions_of(&self, partition: Partition) -> impl Iterator<Item = Region> {

@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use super::{Brought, SyncError, Syncs};
+use super::{SyncError, SyncVolume, Syncs};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::peer::{Request, Response, SyncRequest};
-use crate::replica::{Comparison, Next, Snapshot, described_row_count};
-use crate::replication::shared::throttle::{Work, to_read};
+use crate::replica::{Comparison, ComparisonAction, Snapshot, described_row_count};
+use crate::replication::shared::throttle::{Work, read_cost_bytes};
 
 impl Syncs {
     /// Runs `comparison` against a peer, and merges all differing rows.
@@ -20,29 +20,29 @@ impl Syncs {
         region: Region,
         mut comparison: Comparison,
         theirs: &Arc<Snapshot>,
-    ) -> Result<Brought, SyncError> {
-        let mut changed = Brought::default();
+    ) -> Result<SyncVolume, SyncError> {
+        let mut changed = SyncVolume::default();
         loop {
             let replica = self.core.replica.clone();
             let known = theirs.clone();
             let permit = self.core.throttle.permit(work).await;
             let read = blocking(&*self.core.env, move || {
-                let next = comparison.next(&replica, region, &known);
+                let next = comparison.next_action(&replica, region, &known);
                 (comparison, next)
             });
             let (back, next) = read.await.ok_or(SyncError::Away)?;
             comparison = back;
             drop(permit);
             let key_ranges = match next? {
-                Next::Ask(key_ranges) => key_ranges,
-                Next::Merge(rows) => {
-                    self.core.throttle.take_rows(work, rows.len(), 0).await;
+                ComparisonAction::Ask(key_ranges) => key_ranges,
+                ComparisonAction::Merge(rows) => {
+                    self.core.throttle.acquire_rows(work, rows.len(), 0).await;
                     changed.rows += self.merge((peer, region, work), rows, theirs).await?;
                     continue;
                 }
-                Next::Done => return Ok(changed),
+                ComparisonAction::Done => return Ok(changed),
             };
-            let read = to_read(described_row_count(&key_ranges));
+            let read = read_cost_bytes(described_row_count(&key_ranges));
             let request = Request::Sync(SyncRequest::Compare {
                 region,
                 key_ranges,
@@ -54,10 +54,13 @@ impl Syncs {
             if found.incarnation != theirs.incarnation {
                 return Err(SyncError::Changed);
             }
-            let (rows, bytes) = found.weight();
-            self.core.throttle.take_rows(work, rows, bytes + read).await;
+            let (rows, bytes) = found.row_and_byte_counts();
+            self.core
+                .throttle
+                .acquire_rows(work, rows, bytes + read)
+                .await;
             let rows = comparison.receive(found).ok_or(SyncError::Away)?;
-            changed += Brought {
+            changed += SyncVolume {
                 rows: self.merge((peer, region, work), rows, theirs).await?,
                 bytes: bytes as u64,
             };

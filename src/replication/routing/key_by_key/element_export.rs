@@ -17,34 +17,39 @@ use crate::model::key_reader::ExportedElement;
 use crate::model::{Draft, Image, KeyReader, View};
 use crate::replication::WriteCommand;
 use crate::replication::read::ReadCommand;
-use crate::replication::shared::transaction;
 use crate::resp::Reply;
 
-static INTERNAL: [Spec; 6] = [
-    read(".IMAGE", "key", image).arity(2),
-    read(".PARCELS", "key from", exported_elements).arity(3),
-    write(".PUT", "key nx [value deadline ...]", put).arity(-3),
-    write(".FILL", "key over deadline text [parcel ...]", fill)
+static INTERNAL_COMMANDS: [Spec; 6] = [
+    read_spec(".IMAGE", "key", key_outline).arity(2),
+    read_spec(".PARCELS", "key from", exported_elements).arity(3),
+    write_spec(".PUT", "key nx [value deadline ...]", put_string).arity(-3),
+    write_spec(".FILL", "key over deadline text [parcel ...]", put_elements)
         .arity(-5)
         .events(Events::StoringInner),
     // Sent only by 0.3.0.
-    write(".PFMERGE", "key value", hyperloglog::merge_given).arity(3),
-    write(".REMOVE", "key context", remove).arity(3),
+    write_spec(".PFMERGE", "key value", hyperloglog::merge_given).arity(3),
+    write_spec(".REMOVE", "key context", remove).arity(3),
 ];
 
-pub(crate) const fn read(name: &'static str, syntax: &'static str, run: ReadCommand) -> Spec {
+pub(crate) const fn read_spec(name: &'static str, syntax: &'static str, run: ReadCommand) -> Spec {
     Spec::new(name, syntax, Group::Dynamo, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-pub(crate) const fn write(name: &'static str, syntax: &'static str, run: WriteCommand) -> Spec {
+pub(crate) const fn write_spec(
+    name: &'static str,
+    syntax: &'static str,
+    run: WriteCommand,
+) -> Spec {
     Spec::new(name, syntax, Group::Dynamo, Handler::Write(run))
         .events(Events::Inner)
         .keys(Keys::FIRST)
 }
 
 /// Looks up an internal command by name.
-pub(crate) fn internal(name: &[u8]) -> Option<&'static Spec> {
-    INTERNAL.iter().find(|spec| spec.name.as_bytes() == name)
+pub(crate) fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
+    INTERNAL_COMMANDS
+        .iter()
+        .find(|spec| spec.name.as_bytes() == name)
 }
 
 /// A snapshot of a key without the elements of its collections.
@@ -62,29 +67,30 @@ pub(crate) struct KeyOutline {
 
 /// `.IMAGE key`: returns the causal context, whether the key holds collections, their expiry time, and then the value and expiry
 /// time of each string version, winner first. Returns nil for a missing key.
-fn image(call: &Call, view: &mut View) -> Answer {
+fn key_outline(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
-    let holds = view.holds(key)?;
+    let holds = view.contents(key)?;
     if holds.kind().is_none() {
         return Ok(Reply::Nil);
     }
     let image = view.image(key)?;
     let cell = view.cell(key)?;
-    let context = view.seal(key, &cell);
+    let context = view.seal_context(key, &cell);
     let head = [
         Reply::bulk(context),
         Reply::Int((!holds.parts.is_empty()).into()),
-        number(holds.ends),
+        deadline_reply(holds.ends),
     ];
     let values = image
         .iter()
         .flat_map(|image| [&image.winner].into_iter().chain(&image.siblings));
-    let parts = values.flat_map(|(data, deadline)| [Reply::bulk(data.clone()), number(*deadline)]);
+    let parts =
+        values.flat_map(|(data, deadline)| [Reply::bulk(data.clone()), deadline_reply(*deadline)]);
     Ok(Reply::Array(head.into_iter().chain(parts).collect()))
 }
 
-/// Parses the reply of the internal `.IMAGE` command ([`image`]), which describes a key without its elements.
-pub(crate) fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
+/// Parses the reply of the internal `.IMAGE` command ([`key_outline`]), which describes a key without its elements.
+pub(crate) fn parse_key_outline(parts: Vec<Reply>) -> Option<KeyOutline> {
     let mut parts = parts.into_iter();
     let (Some(Reply::Bulk(context)), Some(Reply::Int(more)), Some(Reply::Int(ends))) =
         (parts.next(), parts.next(), parts.next())
@@ -120,7 +126,7 @@ fn exported_elements(call: &Call, view: &mut View) -> Answer {
 
 /// `.PUT key nx value deadline …`: stores a string and its siblings, winner first, or deletes the key if no value is given.
 /// Returns 0 if `nx` is 1 and the key exists.
-fn put(call: &Call, draft: &mut Draft) -> Answer {
+fn put_string(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     if call.arg(2) == "1" && draft.exists(key)? {
         return Ok(Reply::Int(0));
@@ -144,7 +150,7 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
 /// The internal command `.FILL key over deadline text element …`, which writes elements copied from another key and returns their
 /// count. If `over` is 1, the key is deleted first. `deadline` is the expiry time, or `-` to set none. `text` is 1 if the key
 /// also holds a string as a concurrent value.
-fn fill(call: &Call, draft: &mut Draft) -> Answer {
+fn put_elements(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     if call.arg(2) == "1" {
         draft.remove(key)?;
@@ -156,11 +162,11 @@ fn fill(call: &Call, draft: &mut Draft) -> Answer {
         .and_then(|exported| exported.tag.kind())
         && draft.kind(key)?.is_none()
     {
-        draft.begin(key, kind)?;
+        draft.prepare_write(key, kind)?;
     }
     if let Some(ms) = parse_i64(call.arg(3)).and_then(|ms| u64::try_from(ms).ok()) {
         let text = call.arg(4) == "1";
-        draft.end_at(key, text, Deadline::At(ms))?;
+        draft.set_copy_deadline(key, text, Deadline::At(ms))?;
     }
     let count = exported_elements.len();
     draft
@@ -212,14 +218,14 @@ pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
 }
 
 /// Formats an expiry time as a command argument; -1 means no expiry.
-pub(crate) fn text_of(deadline: Deadline) -> Bytes {
+pub(crate) fn deadline_argument(deadline: Deadline) -> Bytes {
     deadline
         .ms()
         .map_or("-1".to_owned(), |ms| ms.to_string())
         .into()
 }
 
-fn number(deadline: Deadline) -> Reply {
+fn deadline_reply(deadline: Deadline) -> Reply {
     Reply::Int(
         deadline
             .ms()

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::Fallback;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
-use crate::commands::core::spec::Handler;
 use crate::model::name::member_of;
 use crate::replication::Finished;
 use crate::resp::Reply;
@@ -26,7 +25,7 @@ impl Fallback<'_> {
         let limit = limit_of(&self.task.args, keys.len());
         let mut inputs = Vec::with_capacity(keys.len());
         for key in keys {
-            inputs.push(self.measure(key, kind).await?);
+            inputs.push(self.read_kind_and_size(key, kind).await?);
         }
         inputs.sort_by_key(|input| input.count);
         let Some((smallest, others)) = inputs.split_first() else {
@@ -51,15 +50,19 @@ impl Fallback<'_> {
     }
 
     /// Returns an input set's type and size. Fails with WRONGTYPE if the key holds neither a set nor a `kind`.
-    async fn measure<'a>(self, key: &'a Bytes, kind: Kind) -> Result<Input<'a>, Finished> {
+    async fn read_kind_and_size<'a>(
+        self,
+        key: &'a Bytes,
+        kind: Kind,
+    ) -> Result<Input<'a>, Finished> {
         let is_sorted = kind == Kind::Zset
-            && self.plain("TYPE", [key.clone()]).await?.reply != Reply::status("set");
+            && self.run_command("TYPE", [key.clone()]).await?.reply != Reply::status("set");
         let (kind, name) = if is_sorted {
             (Kind::Zset, "ZCARD")
         } else {
             (Kind::Set, "SCARD")
         };
-        match self.plain(name, [key.clone()]).await?.reply {
+        match self.run_command(name, [key.clone()]).await?.reply {
             Reply::Int(count) => Ok(Input { key, kind, count }),
             _ => Err(Finished::not_done(
                 "unexpected internal reply: a member count was expected",
@@ -82,7 +85,7 @@ impl Fallback<'_> {
             "SMISMEMBER"
         };
         let args = [std::slice::from_ref(set.key), &members].concat();
-        let Reply::Array(answers) = self.plain(name, args).await?.reply else {
+        let Reply::Array(answers) = self.run_command(name, args).await?.reply else {
             return Err(Finished::not_done(
                 "unexpected internal reply: one result per member was expected",
             ));

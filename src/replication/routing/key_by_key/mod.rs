@@ -10,37 +10,27 @@ pub(crate) mod element_export;
 mod intersection;
 mod split;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::element_export::{KeyOutline, internal, read_of};
+use self::element_export::{KeyOutline, internal_spec, parse_key_outline};
 use super::Router;
-use crate::base::id::{Db, Region};
-use crate::base::kind::Kind;
-use crate::causality::expiry::Deadline;
-use crate::causality::{Cell, Clock, Dot, Moment, Payload, Stamp, Value, Version};
+use crate::base::id::Db;
+use crate::commands::Spec;
 use crate::commands::core::across::KeyByKey;
-use crate::commands::core::errors::{NO_SUCH_KEY, SYNTAX, WRONG_TYPE};
+use crate::commands::core::errors::NO_SUCH_KEY;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::commands::core::spec::Handler;
 use crate::commands::generic::copy::CopyTarget;
-use crate::commands::set::{Operation, combine};
-use crate::commands::stream::Reading;
-use crate::commands::zset::{self, Scored};
-use crate::commands::{Call, CommandError, Spec, bitmap, geo, hyperloglog};
-use crate::memory::{Growth, HEADROOM, NoHeadroom};
-use crate::model::key_reader::{ExportedElement, ExportedElements, RowPage};
-use crate::model::name::name_of;
-use crate::model::score::to_value;
-use crate::model::{Fault, Image, RowKey, RowSource, View, long_member, summarize};
+use crate::memory::NoHeadroom;
+use crate::model::Image;
+use crate::model::key_reader::ExportedElements;
 use crate::replication::shared::hooks::Subscribers;
-use crate::replication::{Finished, MANY_ARGUMENTS, Started, Task, Wrote, arguments};
+use crate::replication::{Finished, Started, Task, arguments};
 use crate::resp::Reply;
 
 /// Returns whether a step that ended with `outcome` may succeed key by key.
-pub(super) fn may_help(task: &Task, outcome: CommandOutcome) -> bool {
+pub(super) fn may_succeed_in_pieces(task: &Task, outcome: CommandOutcome) -> bool {
     outcome == CommandOutcome::NotDone(Obstacle::NoMemory) && task.spec.key_by_key != KeyByKey::None
 }
 
@@ -52,7 +42,7 @@ impl Router {
             self.clone(),
             Task::new(task.spec, task.args, task.db, task.quorum),
         );
-        Started::Later(self.detached(async move {
+        Started::Later(self.spawn_detached(async move {
             let fallback = this.key_by_key(&task);
             let done = match task.spec.key_by_key {
                 KeyByKey::None => Err(NoHeadroom.into()),
@@ -87,23 +77,23 @@ impl Fallback<'_> {
     async fn rename(self, only_new: bool) -> Result<Finished, Finished> {
         let source = self.arg(1);
         let target = self.arg(2);
-        let Some(read) = self.read_image(&source).await? else {
+        let Some(read) = self.read_outline(&source).await? else {
             return Ok(Reply::error(NO_SUCH_KEY).into());
         };
         let put = self
-            .put_all(&source, self.task.db, &target, &read, only_new)
+            .copy_key(&source, self.task.db, &target, &read, only_new)
             .await?;
         if put.reply == Reply::Int(0) {
             return Ok(put);
         }
-        let removed = self.remove_read(&source, &read).await?;
+        let removed = self.remove_read_versions(&source, &read).await?;
         self.publisher
             .notify_generic(self.task.db, "rename_from", &source);
         self.publisher
             .notify_generic(self.task.db, "rename_to", &target);
         Ok(Finished::done(
             if only_new { Reply::Int(1) } else { Reply::ok() },
-            put.wrote.and(&removed.wrote),
+            put.wrote.followed_by(&removed.wrote),
         ))
     }
 
@@ -115,14 +105,14 @@ impl Fallback<'_> {
             replace,
             moves,
         } = CopyTarget::of(&self.task.call(), own)?;
-        let Some(read) = self.read_image(&source).await? else {
+        let Some(read) = self.read_outline(&source).await? else {
             return Ok(Reply::Int(0).into());
         };
-        let mut put = self.put_all(&source, db, &key, &read, !replace).await?;
+        let mut put = self.copy_key(&source, db, &key, &read, !replace).await?;
         if put.reply == Reply::Int(1) {
             if moves {
                 put.wrote
-                    .append(&self.remove_read(&source, &read).await?.wrote);
+                    .append(&self.remove_read_versions(&source, &read).await?.wrote);
                 self.publisher.notify_generic(own, "move_from", &source);
             }
             self.publisher
@@ -160,7 +150,7 @@ impl Fallback<'_> {
     }
 
     /// Copies `source` to `target`: first its string value, which the caller has fetched, then its elements a page at a time.
-    async fn put_all(
+    async fn copy_key(
         self,
         source: &Bytes,
         db: Db,
@@ -175,7 +165,7 @@ impl Fallback<'_> {
             return Ok(put);
         }
         let mut from = Some(Bytes::new()).filter(|_| read.more);
-        let mut ends = element_export::text_of(read.ends);
+        let mut ends = element_export::deadline_argument(read.ends);
         while let Some(first) = from {
             let (page, next) = self.read_exported_elements(source, first).await?;
             let text = if read.image.is_some() { "1" } else { "0" };
@@ -199,13 +189,13 @@ impl Fallback<'_> {
         Ok(put)
     }
 
-    async fn read_image(self, key: &Bytes) -> Result<Option<KeyOutline>, Finished> {
+    async fn read_outline(self, key: &Bytes) -> Result<Option<KeyOutline>, Finished> {
         let done = self
             .run_internal(self.task.db, ".IMAGE", vec![key.clone()])
             .await?;
         match done.reply {
             Reply::Nil => Ok(None),
-            Reply::Array(parts) => read_of(parts)
+            Reply::Array(parts) => parse_key_outline(parts)
                 .map(Some)
                 .ok_or_else(|| Finished::not_done("a serialized key has no value")),
             _ => Err(Finished::not_done(
@@ -230,12 +220,16 @@ impl Fallback<'_> {
             .flat_map(|image| [&image.winner].into_iter().chain(&image.siblings))
         {
             args.push(data.clone());
-            args.push(element_export::text_of(*deadline));
+            args.push(element_export::deadline_argument(*deadline));
         }
         self.run_internal(db, ".PUT", args).await
     }
 
-    async fn remove_read(self, key: &Bytes, read: &KeyOutline) -> Result<Finished, Finished> {
+    async fn remove_read_versions(
+        self,
+        key: &Bytes,
+        read: &KeyOutline,
+    ) -> Result<Finished, Finished> {
         let removed = self
             .run_internal(
                 self.task.db,
@@ -251,7 +245,7 @@ impl Fallback<'_> {
     }
 
     /// Runs an ordinary command at its key's coordinator.
-    async fn plain(
+    async fn run_command(
         self,
         name: &'static str,
         args: impl IntoIterator<Item = Bytes>,
@@ -259,7 +253,7 @@ impl Fallback<'_> {
         let spec = crate::commands::find(name.as_bytes()).ok_or_else(|| {
             Finished::not_done("internal error: a command is missing from the command table")
         })?;
-        self.run_named(self.task.db, spec, args).await
+        self.run_spec(self.task.db, spec, args).await
     }
 
     /// Runs an internal command at its key's coordinator. An error reply is returned as `Err`.
@@ -269,19 +263,19 @@ impl Fallback<'_> {
         name: &'static str,
         args: Vec<Bytes>,
     ) -> Result<Finished, Finished> {
-        let spec = internal(name.as_bytes()).ok_or_else(|| {
+        let spec = internal_spec(name.as_bytes()).ok_or_else(|| {
             Finished::not_done(
                 "an internal command is missing from the command table; this is a bug in redynamo",
             )
         })?;
-        self.run_named(db, spec, args).await
+        self.run_spec(db, spec, args).await
     }
 
     fn arg(self, at: usize) -> Bytes {
         self.task.args.get(at).cloned().unwrap_or_default()
     }
 
-    pub(crate) async fn run_named(
+    pub(crate) async fn run_spec(
         self,
         db: Db,
         spec: &'static Spec,

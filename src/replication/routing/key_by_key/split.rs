@@ -14,7 +14,7 @@ use crate::replication::{Finished, MANY_ARGUMENTS, Task, arguments};
 use crate::resp::{Arguments, Reply};
 
 /// The position of a key in a command split by region: its subcommand, and its index among that subcommand's keys.
-struct Place {
+struct SplitKeyPosition {
     part: usize,
     key: usize,
 }
@@ -31,7 +31,7 @@ impl Router {
             self.env.step_aside();
         }
         let regions = Vec::from_iter(task.call().keys().map(|key| self.region_of(db, key)));
-        let (parts, places) = parts(task, &regions);
+        let (parts, places) = split_by_region(task, &regions);
         let run = |args| async move {
             yield_now().await;
             Box::pin(self.run(Task::new(spec, args, db, quorum))).await
@@ -55,11 +55,11 @@ impl Router {
             self.env.step_aside();
         }
         let wrote = done.iter().map(|finished| &finished.wrote).collect();
-        if let Some(failed) = failure(&done, writes) {
+        if let Some(failed) = combined_failure(&done, writes) {
             return Finished { wrote, ..failed };
         }
         let replies = done.into_iter().map(|finished| finished.reply);
-        Finished::done(combined(replies.collect(), combine, &places), wrote)
+        Finished::done(combine_replies(replies.collect(), combine, &places), wrote)
     }
 }
 
@@ -69,7 +69,7 @@ const LARGE_PARTS_AT_ONCE: usize = 2;
 
 /// Splits a multi-key command into one argument list per region. Also returns, for each key, which list it went to and its
 /// position there. `regions` has the region of each key, in order.
-fn parts(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<Place>) {
+fn split_by_region(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<SplitKeyPosition>) {
     let step = match task.spec.keys {
         Keys::Range { step, .. } => step,
         _ => 1,
@@ -91,7 +91,7 @@ fn parts(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<Place>) {
         });
         let end = (at + step).min(task.args.len());
         let args = &mut parts[part];
-        places.push(Place {
+        places.push(SplitKeyPosition {
             part,
             key: (args.len() - 1) / step,
         });
@@ -108,7 +108,7 @@ fn parts(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<Place>) {
 
 /// Returns the result of a split command if one of its subcommands failed. A write is reported as having had no effect only if no
 /// subcommand can have taken effect.
-fn failure(parts: &[Finished], writes: bool) -> Option<Finished> {
+fn combined_failure(parts: &[Finished], writes: bool) -> Option<Finished> {
     let failed = parts.iter().find(|part| part.reply.is_error())?;
     if writes && parts.iter().any(|part| part.outcome.may_be_done()) {
         Some(Finished::unknown(
@@ -120,7 +120,7 @@ fn failure(parts: &[Finished], writes: bool) -> Option<Finished> {
 }
 
 /// Combines the replies of the per-region subcommands into one.
-fn combined(replies: Vec<Reply>, combine: Combine, places: &[Place]) -> Reply {
+fn combine_replies(replies: Vec<Reply>, combine: Combine, places: &[SplitKeyPosition]) -> Reply {
     match combine {
         Combine::Sum => Reply::Int(
             replies
@@ -132,13 +132,13 @@ fn combined(replies: Vec<Reply>, combine: Combine, places: &[Place]) -> Reply {
         Combine::Interleave => Reply::Array(
             places
                 .iter()
-                .map(|place| element(&replies, place))
+                .map(|place| reply_for_key(&replies, place))
                 .collect(),
         ),
     }
 }
 
-fn element(replies: &[Reply], place: &Place) -> Reply {
+fn reply_for_key(replies: &[Reply], place: &SplitKeyPosition) -> Reply {
     match replies.get(place.part) {
         Some(Reply::Array(items)) => items.get(place.key).cloned().unwrap_or(Reply::Nil),
         _ => Reply::Nil,

@@ -16,21 +16,21 @@ use crate::base::id::Region;
 use crate::model::KeySet;
 
 /// The maximum number of queued requests. Further deltas are refused, and anti-entropy repairs their rows.
-const MOST_IN_LINE: usize = 65_536;
+const MAX_QUEUED_REQUESTS: usize = 65_536;
 
 /// The key of a queue: a row of a region, or the whole region if the row key is empty.
-type Line = (Region, Bytes);
+type ChangeQueueKey = (Region, Bytes);
 
 /// FIFO queues, per row and per region, in which changes wait behind a large change. Only the tail of each non-empty queue is
 /// stored.
 #[derive(Default)]
-pub(crate) struct Lines {
-    last: Mutex<BTreeMap<Line, Last>>,
+pub(crate) struct ChangeQueues {
+    last: Mutex<BTreeMap<ChangeQueueKey, QueueTail>>,
     places: AtomicUsize,
 }
 
 /// The tail of a queue.
-struct Last {
+struct QueueTail {
     ended: watch::Receiver<()>,
     /// The keys of all requests that have entered the queue since it was last empty, used to detect whether a new request would
     /// overtake one of them. Set only in the queue of a whole region.
@@ -38,36 +38,37 @@ struct Last {
 }
 
 /// A position in one or more queues. Dropping it lets the next waiters proceed.
-pub(crate) struct LinePlace {
-    all: Arc<Lines>,
-    lines: SmallVec<[Line; 1]>,
+pub(crate) struct QueuePosition {
+    all: Arc<ChangeQueues>,
+    lines: SmallVec<[ChangeQueueKey; 1]>,
     ahead: SmallVec<[watch::Receiver<()>; 1]>,
     own: watch::Sender<()>,
 }
 
-impl Lines {
+impl ChangeQueues {
     pub(crate) fn is_full(&self) -> bool {
-        self.places() >= MOST_IN_LINE
+        self.queued_count() >= MAX_QUEUED_REQUESTS
     }
 
     /// Returns the total number of queued requests.
-    fn places(&self) -> usize {
+    fn queued_count(&self) -> usize {
         self.places.load(Ordering::Relaxed)
     }
 
     /// Whether a request is queued on any of these rows.
-    pub(crate) fn is_any_taken<'a>(
+    pub(crate) fn is_any_row_queued<'a>(
         &self,
         region: Region,
         mut rows: impl Iterator<Item = &'a Bytes>,
     ) -> bool {
-        self.places() > 0 && rows.any(|row| self.last.lock().contains_key(&(region, row.clone())))
+        self.queued_count() > 0
+            && rows.any(|row| self.last.lock().contains_key(&(region, row.clone())))
     }
 
     /// Whether a request for these keys would overtake a request in the region's queue.
     pub(crate) fn has_waiting(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
-        let overlaps = |last: &Last| last.keys.overlaps(&keys());
-        self.places() > 0
+        let overlaps = |last: &QueueTail| last.keys.overlaps(&keys());
+        self.queued_count() > 0
             && self
                 .last
                 .lock()
@@ -76,7 +77,7 @@ impl Lines {
     }
 
     /// Enters a region's queue for the given keys.
-    pub(crate) fn enter_region(self: &Arc<Self>, region: Region, keys: &KeySet) -> LinePlace {
+    pub(crate) fn enter_region(self: &Arc<Self>, region: Region, keys: &KeySet) -> QueuePosition {
         let place = self.enter(region, [Bytes::new()].into_iter());
         if let Some(last) = self.last.lock().get_mut(&(region, Bytes::new())) {
             last.keys.join(keys);
@@ -90,23 +91,23 @@ impl Lines {
         self: &Arc<Self>,
         region: Region,
         rows: impl Iterator<Item = Bytes>,
-    ) -> LinePlace {
-        let mut lines: SmallVec<[Line; 1]> = rows.map(|row| (region, row)).collect();
+    ) -> QueuePosition {
+        let mut lines: SmallVec<[ChangeQueueKey; 1]> = rows.map(|row| (region, row)).collect();
         lines.sort();
         lines.dedup();
         let (own, ended) = watch::channel(());
         let mut last = self.last.lock();
-        let enter = |line: &Line| match last.get_mut(line) {
+        let enter = |line: &ChangeQueueKey| match last.get_mut(line) {
             Some(last) => Some(std::mem::replace(&mut last.ended, ended.clone())),
             None => {
                 let (ended, keys) = (ended.clone(), KeySet::default());
-                last.insert(line.clone(), Last { ended, keys });
+                last.insert(line.clone(), QueueTail { ended, keys });
                 None
             }
         };
         let ahead = lines.iter().filter_map(enter).collect();
         self.places.fetch_add(1, Ordering::Relaxed);
-        LinePlace {
+        QueuePosition {
             all: self.clone(),
             lines,
             ahead,
@@ -115,7 +116,7 @@ impl Lines {
     }
 }
 
-impl LinePlace {
+impl QueuePosition {
     /// Waits until the preceding requests have left the queues.
     pub(crate) async fn wait(&mut self) {
         while let Some(ahead) = self.ahead.last_mut() {
@@ -126,7 +127,7 @@ impl LinePlace {
     }
 }
 
-impl Drop for LinePlace {
+impl Drop for QueuePosition {
     fn drop(&mut self) {
         let (own, mut last) = (self.own.subscribe(), self.all.last.lock());
         for line in &self.lines {
@@ -154,16 +155,16 @@ mod tests {
             db: Db(0),
             partition: Partition(0),
         };
-        let lines = Arc::new(Lines::default());
+        let lines = Arc::new(ChangeQueues::default());
         let enter = |rows: &[&'static str]| lines.enter(region, rows.iter().map(|it| (*it).into()));
-        let is_due = |place: &mut LinePlace| place.wait().now_or_never().is_some();
+        let is_due = |place: &mut QueuePosition| place.wait().now_or_never().is_some();
         let (mut a, mut b, mut both) = (enter(&["a"]), enter(&["b"]), enter(&["b", "a", "b"]));
         assert!(is_due(&mut a) && is_due(&mut b) && !is_due(&mut both));
         drop(b);
         assert!(!is_due(&mut both));
         drop(a);
-        assert!(is_due(&mut both) && lines.is_any_taken(region, [&"a".into()].into_iter()));
+        assert!(is_due(&mut both) && lines.is_any_row_queued(region, [&"a".into()].into_iter()));
         drop(both);
-        assert!(lines.last.lock().is_empty() && lines.places() == 0);
+        assert!(lines.last.lock().is_empty() && lines.queued_count() == 0);
     }
 }

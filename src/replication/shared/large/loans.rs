@@ -7,17 +7,17 @@ use bytes::Bytes;
 
 use crate::base::id::Region;
 use crate::causality::Text;
-use crate::causality::text::{TextError, TextSource, lay_over};
+use crate::causality::text::{TextError, TextSource, copy_overlap};
 use crate::replication::shared::fetch::SourceTable;
 
 /// The maximum number of values held for peers to fetch. Each may keep a deleted value on disk.
-const MOST: usize = 4_096;
+const MAX_LOANS: usize = 4_096;
 
 /// The values that this node holds for peers to fetch, by loan id.
-pub(super) type Loans = SourceTable<Lent, MOST>;
+pub(super) type Loans = SourceTable<LentValue, MAX_LOANS>;
 
 #[derive(Clone)]
-pub(super) struct Lent {
+pub(super) struct LentValue {
     /// The bytes, either in memory or readable on demand.
     pub(crate) text: Text,
     /// The region for which progress is reported while a peer fetches the value, so that commands waiting there do not time out.
@@ -55,7 +55,7 @@ impl TextSource for Chain {
         }
         let mut out = vec![0; range.len()];
         for (at, piece) in pieces.iter().take_while(|(at, _)| *at < range.end) {
-            lay_over(&mut out, range.start, (*at, piece));
+            copy_overlap(&mut out, range.start, (*at, piece));
         }
         Ok(out.into())
     }

@@ -49,7 +49,7 @@ impl LongReplies {
         let has_long = finished.reply.has_long() && view.is_member(asker);
         match finished.reply {
             Reply::Long(long)
-                if long.shape() == ReplyShape::Bulk && !self.transfers.lends_to(asker) =>
+                if long.shape() == ReplyShape::Bulk && !self.transfers.can_lend_to(asker) =>
             {
                 self.core.env.step_aside();
                 let reply = long.whole();
@@ -57,7 +57,7 @@ impl LongReplies {
             }
             Reply::Long(long) => Response::Long {
                 shape: long.shape(),
-                number: self.keep(long),
+                number: self.store_reply(long),
             },
             Reply::Named(pairs) if has_long => {
                 let kept = pairs.into_iter().map(|(name, value)| {
@@ -68,20 +68,20 @@ impl LongReplies {
                         }
                         other => Long::new(ReplyShape::Array, 1, std::iter::once(other)),
                     };
-                    (name, long.shape(), self.keep(long))
+                    (name, long.shape(), self.store_reply(long))
                 });
                 Response::Named(kept.collect())
             }
             _ => {
                 let response = finished.into_response();
-                self.transfers.to_answer(asker, None, response)
+                self.transfers.prepare_response(asker, None, response)
             }
         }
     }
 
     /// Stores a long reply for a peer to fetch, and returns its id. The id is random, so that a request from before a restart
     /// cannot match another reply.
-    fn keep(&self, long: Long) -> u64 {
+    fn store_reply(&self, long: Long) -> u64 {
         let number = self.core.env.random();
         self.kept.insert(number, long);
         number
@@ -92,10 +92,10 @@ impl LongReplies {
         let Some(long) = self.kept.touch(number) else {
             return Response::Refused(PeerRefusal::ReplyNotKept);
         };
-        let Some(left) = count(&*self.core.env, &long).await else {
+        let Some(left) = count_remaining(&*self.core.env, &long).await else {
             return Response::Refused(PeerRefusal::Stopping);
         };
-        match read_on(
+        match encode_next_elements(
             &*self.core.env,
             &long,
             BytesMut::new(),
@@ -107,7 +107,7 @@ impl LongReplies {
             Ok((items, _)) => {
                 let items = items.freeze();
                 self.transfers
-                    .to_answer(asker, None, Response::Part { left, items })
+                    .prepare_response(asker, None, Response::Part { left, items })
             }
             Err(Broken(why)) => Response::Refused(PeerRefusal::Failed(why)),
         }
@@ -126,14 +126,14 @@ impl LongReplies {
 
     /// Builds a reply of name-value pairs whose values are streamed from `node`. `kept` has each pair's name, and the shape and
     /// id of the long reply that `node` keeps as its value.
-    pub(in crate::replication) async fn named_at(
+    pub(in crate::replication) async fn open_remote_pairs(
         &self,
         node: NodeId,
         kept: Vec<(Reply, ReplyShape, u64)>,
     ) -> Finished {
         let mut pairs = Vec::with_capacity(kept.len());
         for (name, shape, number) in kept {
-            match self.long_at(node, shape, number).await {
+            match self.open_remote_reply(node, shape, number).await {
                 Finished {
                     reply: Reply::Long(long),
                     ..
@@ -145,7 +145,7 @@ impl LongReplies {
     }
 
     /// Opens the long reply with this id on `node`, and fetches its first part.
-    pub(in crate::replication) async fn long_at(
+    pub(in crate::replication) async fn open_remote_reply(
         &self,
         node: NodeId,
         shape: ReplyShape,
@@ -156,13 +156,18 @@ impl LongReplies {
             transfers: self.transfers.clone(),
             node,
         });
-        match source.part().await {
+        match source.fetch_part().await {
             Ok((left, first)) => {
                 let more = move || {
                     let source = source.clone();
                     let broken = |Broken(why)| vec![Reply::error(why)];
-                    async move { source.part().await.map_or_else(broken, |(_, items)| items) }
-                        .boxed()
+                    async move {
+                        source
+                            .fetch_part()
+                            .await
+                            .map_or_else(broken, |(_, items)| items)
+                    }
+                    .boxed()
                 };
                 Reply::Long(Long::elsewhere(shape, left, first, more)).into()
             }
@@ -174,7 +179,7 @@ impl LongReplies {
 impl Finished {
     /// Fetches the rest of a reply that another node is streaming, so that it can be read here or nested in another reply. A
     /// large string becomes one bulk string.
-    pub async fn gathered(mut self) -> Finished {
+    pub async fn fetch_whole_reply(mut self) -> Finished {
         let inner = match &mut self.reply {
             Reply::Named(pairs) => pairs.iter_mut().map(|(_, value)| value).collect(),
             reply => vec![reply],
@@ -198,7 +203,7 @@ struct Source {
 }
 
 impl Source {
-    async fn part(&self) -> Result<(u64, Vec<Reply>), Broken> {
+    async fn fetch_part(&self) -> Result<(u64, Vec<Reply>), Broken> {
         let answer = self.parts.next(FetchRequest::Part).await;
         let answer = answer.map_err(|error| match error {
             PartError::Silent(_) => Broken("the node that holds the reply does not answer".into()),
@@ -206,7 +211,7 @@ impl Source {
         })?;
         match self.transfers.fetch_answer(self.node, answer).await {
             Ok(Response::Part { left, items }) => {
-                let items = read_all(items).map_err(|error| Broken(error.to_string()))?;
+                let items = decode_replies(items).map_err(|error| Broken(error.to_string()))?;
                 Ok((left, items))
             }
             Ok(_) => Err(Broken(
@@ -217,7 +222,7 @@ impl Source {
     }
 }
 
-fn read_all(items: Bytes) -> Decoded<Vec<Reply>> {
+fn decode_replies(items: Bytes) -> Decoded<Vec<Reply>> {
     let mut reader = Reader::new(items);
     let mut replies = Vec::new();
     while reader.remaining() > 0 {
@@ -227,7 +232,7 @@ fn read_all(items: Bytes) -> Decoded<Vec<Reply>> {
 }
 
 /// Returns the number of remaining elements of a reply, or `None` if the node is stopping.
-pub(crate) async fn count(env: &dyn Env, long: &Long) -> Option<u64> {
+pub(crate) async fn count_remaining(env: &dyn Env, long: &Long) -> Option<u64> {
     let long = long.clone();
     blocking(env, move || long.left()).await
 }
@@ -237,7 +242,7 @@ pub(crate) async fn count(env: &dyn Env, long: &Long) -> Option<u64> {
 ///
 /// # Errors
 /// Fails if the reply ends before its announced number of elements.
-pub(crate) async fn read_on(
+pub(crate) async fn encode_next_elements(
     env: &dyn Env,
     long: &Long,
     mut out: BytesMut,

@@ -23,11 +23,10 @@ mod sending;
 
 use std::sync::Arc;
 
-use self::lines::Lines;
+use self::lines::ChangeQueues;
 use self::loans::Loans;
 pub(crate) use self::receiving::TransferError;
 pub use self::receiving::Versions;
-use super::running_scripts::Runnings;
 use crate::base::id::Region;
 use crate::base::timeouts;
 use crate::memory::Turnstile;
@@ -39,7 +38,7 @@ pub struct Transfers {
     core: Arc<CoordinatorCore>,
     loans: Loans,
     /// Queues that keep later changes from overtaking a large change, so that they take effect in arrival order.
-    lines: Arc<Lines>,
+    lines: Arc<ChangeQueues>,
     /// Limits the memory of incoming large deltas under `maxmemory`. They cannot be refused, and may arrive from all peers at
     /// once.
     turnstile: Turnstile,
@@ -59,21 +58,25 @@ impl Transfers {
     /// region, since requests are then refused.
     pub(crate) async fn await_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) {
         let long_work = self.core.replica.long_work();
-        if !long_work.holds(region, KeySet::all) {
+        if !long_work.holds_keys(region, KeySet::all) {
             return;
         }
         let keys = keys();
         while long_work.wait(region, &keys).await
-            && self.core.running_scripts.holding(region).is_none()
+            && self
+                .core
+                .running_scripts
+                .slow_script_holding(region)
+                .is_none()
         {}
     }
 
     /// Whether a long-running command holds any of these keys, or a queued request waits for them.
-    pub(crate) fn are_keys_taken(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
-        self.lines.has_waiting(region, keys) || self.core.replica.is_held(region, keys)
+    pub(crate) fn are_keys_busy(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
+        self.lines.has_waiting(region, keys) || self.core.replica.is_held_by_long_work(region, keys)
     }
 
-    pub(in crate::replication) fn lines(&self) -> &Arc<Lines> {
+    pub(in crate::replication) fn change_queues(&self) -> &Arc<ChangeQueues> {
         &self.lines
     }
 

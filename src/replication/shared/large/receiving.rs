@@ -10,7 +10,7 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use super::Transfers;
-use super::lines::LinePlace;
+use super::lines::QueuePosition;
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
 use crate::causality::cell::texts_of;
@@ -18,7 +18,7 @@ use crate::causality::text::{LargeText, Loan};
 use crate::causality::{Dot, Text};
 use crate::env::blocking;
 use crate::memory::{HEADROOM, Share};
-use crate::model::text::parts_of;
+use crate::model::text::split_range;
 use crate::model::{Delta, Fault};
 use crate::peer::{FetchRequest, Response};
 use crate::replica::LeafRows;
@@ -26,7 +26,7 @@ use crate::replication::shared::fetch::{OpenSource, PartReader};
 use crate::replication::shared::throttle::Work;
 
 /// The number of chunks of a large value that are requested concurrently.
-const WINDOW: usize = 4;
+const MAX_CHUNKS_IN_FLIGHT: usize = 4;
 
 /// Why a large value or message could not be fetched.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -65,7 +65,7 @@ impl Versions for LeafRows {
 }
 
 /// A value that a peer holds for this node to fetch. Dropping it releases the value on the peer.
-struct Borrowed {
+struct BorrowedValue {
     source: OpenSource,
     loan: Loan,
     part_bytes: usize,
@@ -74,14 +74,14 @@ struct Borrowed {
 impl Transfers {
     /// Fetches the large values of the rows in a peer's response. Returns a guard that holds back incoming patches to these rows.
     /// Keep it until the rows are merged, since the patches may modify the fetched versions.
-    pub(crate) async fn fetch_answered(
+    pub(crate) async fn fetch_response_values(
         &self,
         (peer, region): (NodeId, Region),
         rows: &mut impl Versions,
         work: Option<Work>,
-    ) -> Result<Option<LinePlace>, TransferError> {
-        let loans = self.borrowed(peer, rows);
-        let is_new = |(_, dot, _): &(_, Dot, _)| !self.core.replica.has(region, *dot);
+    ) -> Result<Option<QueuePosition>, TransferError> {
+        let loans = self.borrow_all(peer, rows);
+        let is_new = |(_, dot, _): &(_, Dot, _)| !self.core.replica.has_seen_dot(region, *dot);
         if !loans.iter().any(is_new) {
             return Ok(None);
         }
@@ -102,7 +102,7 @@ impl Transfers {
         rows: &mut impl Versions,
         all: bool,
     ) -> Result<(), TransferError> {
-        let loans = self.borrowed(peer, rows);
+        let loans = self.borrow_all(peer, rows);
         self.fetch_loans(region, rows, loans, (None, all)).await
     }
 
@@ -127,8 +127,8 @@ impl Transfers {
     }
 
     /// Notifies a peer that this node will not fetch the large values of `rows`.
-    pub(crate) fn decline(&self, peer: NodeId, rows: &mut impl Versions) {
-        drop(self.borrowed(peer, rows));
+    pub(crate) fn decline_loans(&self, peer: NodeId, rows: &mut impl Versions) {
+        drop(self.borrow_all(peer, rows));
     }
 
     /// If a peer's response was too large to send directly ([`Response::Lent`]), fetches and decodes it. Returns other responses
@@ -169,7 +169,7 @@ impl Transfers {
             .try_reserve_exact(loan.len)
             .map_err(|_| Fault::NoMemory)?;
         let mut parts = std::pin::pin!(borrowed.parts());
-        let ahead = WINDOW * borrowed.part_bytes;
+        let ahead = MAX_CHUNKS_IN_FLIGHT * borrowed.part_bytes;
         let mut asked_ms = self.core.env.uptime_ms();
         while let Some(part) = parts.next().await {
             if loan.len - message.len() > ahead {
@@ -184,16 +184,20 @@ impl Transfers {
         Ok((share.attach(message), asked_ms))
     }
 
-    fn borrow(&self, peer: NodeId, loan: Loan) -> Borrowed {
+    fn borrow(&self, peer: NodeId, loan: Loan) -> BorrowedValue {
         let limit = timeouts::node::loan_part(self.core.timeout);
-        Borrowed {
+        BorrowedValue {
             source: PartReader::new(&self.core.env, peer, limit).open(loan.number),
             loan,
             part_bytes: self.core.replica.pages().sizes().part,
         }
     }
 
-    fn borrowed(&self, peer: NodeId, rows: &mut impl Versions) -> Vec<(Bytes, Dot, Borrowed)> {
+    fn borrow_all(
+        &self,
+        peer: NodeId,
+        rows: &mut impl Versions,
+    ) -> Vec<(Bytes, Dot, BorrowedValue)> {
         let mut loans = Vec::new();
         for (row, dot, text) in rows.texts() {
             for piece in text.pieces() {
@@ -209,12 +213,12 @@ impl Transfers {
         &self,
         region: Region,
         rows: &mut impl Versions,
-        loans: Vec<(Bytes, Dot, Borrowed)>,
+        loans: Vec<(Bytes, Dot, BorrowedValue)>,
         (work, all): (Option<Work>, bool),
     ) -> Result<(), TransferError> {
         let mut fetched = BTreeMap::new();
         for (_, dot, borrowed) in loans {
-            if all || !self.core.replica.has(region, dot) {
+            if all || !self.core.replica.has_seen_dot(region, dot) {
                 let text = self.fetch_blob(region, &borrowed, work).await?;
                 fetched.insert(borrowed.loan.number, text);
             }
@@ -232,7 +236,7 @@ impl Transfers {
     async fn fetch_blob(
         &self,
         region: Region,
-        borrowed: &Borrowed,
+        borrowed: &BorrowedValue,
         work: Option<Work>,
     ) -> Result<Text, TransferError> {
         let (env, progress) = (&*self.core.env, &self.core.progress);
@@ -246,7 +250,7 @@ impl Transfers {
             // peer must not extend them.
             let _in_progress = progress.begin(region);
             if let Some(work) = work {
-                self.core.throttle.take_rows(work, 0, part.len()).await;
+                self.core.throttle.acquire_rows(work, 0, part.len()).await;
             }
             let written = blocking(env, move || blob.write(&part).map(|()| blob)).await;
             blob = written.ok_or(TransferError::Broken)??;
@@ -257,10 +261,12 @@ impl Transfers {
     }
 }
 
-impl Borrowed {
+impl BorrowedValue {
     fn parts(&self) -> impl Stream<Item = Result<Bytes, TransferError>> {
-        let ranges = stream::iter(parts_of(0..self.loan.len, self.part_bytes));
-        ranges.map(|range| self.part(range)).buffered(WINDOW)
+        let ranges = stream::iter(split_range(0..self.loan.len, self.part_bytes));
+        ranges
+            .map(|range| self.part(range))
+            .buffered(MAX_CHUNKS_IN_FLIGHT)
     }
 
     async fn part(&self, range: Range<usize>) -> Result<Bytes, TransferError> {

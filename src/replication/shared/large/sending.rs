@@ -17,7 +17,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use tokio::time::Instant;
 
-use super::loans::{Lent, chain};
+use super::loans::{LentValue, chain};
 use super::{Transfers, Versions};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
@@ -27,9 +27,9 @@ use crate::causality::text::{LargeText, Loan};
 use crate::cluster::FEATURES;
 use crate::env::{CallError, blocking};
 use crate::metrics;
-use crate::model::text::load_open;
+use crate::model::text::load_unbudgeted;
 use crate::model::{Delta, Fault, KeySet};
-use crate::peer::response::refused;
+use crate::peer::response::failure_response;
 use crate::peer::{LargeRequest, PeerRefusal, Request, Response};
 
 type Call = BoxFuture<'static, Result<Response, CallError>>;
@@ -43,7 +43,7 @@ pub(in crate::replication) struct LentCommand<'a> {
 impl Transfers {
     /// Whether a delta is too large for one message, or has values that the peer must fetch separately.
     pub(crate) fn is_large(&self, delta: &Delta) -> bool {
-        delta.weight() > self.message_bytes() || has_open(delta)
+        delta.approx_bytes() > self.message_bytes() || has_open_large_value(delta)
     }
 
     /// Sends a request like [`Env::call`](crate::env::Env::call), but lets the peer fetch a large delta or value in parts.
@@ -53,10 +53,10 @@ impl Transfers {
             return self.core.env.call(peer, request);
         };
         let is_patch = |(.., text): (_, _, &Text)| text.patch().is_some();
-        if delta.large_texts().any(is_patch) && !self.lends_to(peer) {
+        if delta.large_texts().any(is_patch) && !self.can_lend_to(peer) {
             return not_sent();
         }
-        if has_open(delta) {
+        if has_open_large_value(delta) {
             let mut request = request.clone();
             let lent = request.delta_mut().map(|delta| {
                 let region = delta.region;
@@ -67,10 +67,10 @@ impl Transfers {
                 _ => not_sent(),
             };
         }
-        if delta.weight() <= self.message_bytes() || !self.lends_to(peer) {
+        if delta.approx_bytes() <= self.message_bytes() || !self.can_lend_to(peer) {
             return self.core.env.call(peer, request);
         }
-        self.call_lent(peer, delta.region, request).0
+        self.call_with_loan(peer, delta.region, request).0
     }
 
     /// Forwards a command to `peer`. A large response must then be [fetched](Transfers::fetch_answer) separately.
@@ -80,10 +80,10 @@ impl Transfers {
         region: Region,
         request: &Request,
     ) -> (Call, Option<LentCommand<'_>>) {
-        if request.weight() <= self.message_bytes() || !self.lends_to(peer) {
+        if request.approximate_bytes() <= self.message_bytes() || !self.can_lend_to(peer) {
             return (self.core.env.call(peer, request), None);
         }
-        let (call, loan) = self.call_lent(peer, region, request);
+        let (call, loan) = self.call_with_loan(peer, region, request);
         let transfers = self;
         let lent = loan.map(|Loan { number, .. }| LentCommand { transfers, number });
         (call, lent)
@@ -91,7 +91,7 @@ impl Transfers {
 
     /// Prepares a response for sending: replaces large values, or the whole response if it is large, with handles that the peer
     /// fetches.
-    pub(crate) fn to_answer(
+    pub(crate) fn prepare_response(
         &self,
         peer: NodeId,
         region: Option<Region>,
@@ -108,40 +108,40 @@ impl Transfers {
             _ => Ok(()),
         };
         if let Err(fault) = lent {
-            return refused(fault);
+            return failure_response(fault);
         }
-        if answer.weight() <= self.message_bytes() || !self.lends_to(peer) {
+        if answer.approximate_bytes() <= self.message_bytes() || !self.can_lend_to(peer) {
             return answer;
         }
         self.core.env.step_aside();
-        let mut encoded = BytesMut::with_capacity(answer.weight());
+        let mut encoded = BytesMut::with_capacity(answer.approximate_bytes());
         answer.put(&mut encoded);
-        let text = self.counted(encoded.freeze()).into();
+        let text = self.charge_to_budget(encoded.freeze()).into();
         // If the loan table is full, send the response whole: a completed write must not be reported as refused.
         self.lend(text, region).map_or(answer, Response::Lent)
     }
 
     /// Answers a peer that fetches a range of a loan.
-    pub async fn read(&self, number: u64, range: Range<usize>) -> Response {
-        let Some(Lent { text, region }) = self.loans.touch(number) else {
+    pub async fn read_loan(&self, number: u64, range: Range<usize>) -> Response {
+        let Some(LentValue { text, region }) = self.loans.touch(number) else {
             return Response::Refused(PeerRefusal::LoanEnded);
         };
         region.inspect(|region| self.core.progress.advance(*region));
         metrics::TRANSFER_BYTES.add(range.len() as u64);
         match blocking(&*self.core.env, move || text.read(range)).await {
             Some(Ok(bytes)) => Response::Bytes(bytes),
-            Some(Err(why)) => refused(why),
+            Some(Err(why)) => failure_response(why),
             None => Response::Refused(PeerRefusal::Stopping),
         }
     }
 
     /// Returns all bytes of a loan, so that the simulator can inspect data that a message only refers to.
-    pub fn lent(&self, loan: Loan) -> Option<Bytes> {
-        load_open(&self.loans.touch(loan.number)?.text).ok()
+    pub fn loan_bytes(&self, loan: Loan) -> Option<Bytes> {
+        load_unbudgeted(&self.loans.touch(loan.number)?.text).ok()
     }
 
     /// Frees the data of a loan that the peer has finished fetching.
-    pub fn end(&self, number: u64) {
+    pub fn end_loan(&self, number: u64) {
         // Free the bytes but keep the loan's entry: this node's timeout for the peer's response runs from the loan's last read,
         // which the entry records.
         if let Some(text) = self
@@ -156,10 +156,11 @@ impl Transfers {
     /// Drops the loans that peers have stopped fetching. Call it periodically.
     pub(crate) fn forget_idle(&self) {
         let timeout = self.core.timeout;
-        self.loans.retain(|Lent { region, text }, idle| {
+        self.loans.retain(|LentValue { region, text }, idle| {
             // Keep an unread loan longer while large data is being transferred or stored in its region, since the peer's fetch
             // may be queued behind that work.
-            let is_busy = || region.is_some() && self.core.progress.later(*region).is_some();
+            let is_busy =
+                || region.is_some() && self.core.progress.extended_deadline(*region).is_some();
             if text.is_empty() {
                 return idle < timeout;
             }
@@ -168,14 +169,21 @@ impl Transfers {
         });
     }
 
-    fn call_lent(&self, peer: NodeId, region: Region, request: &Request) -> (Call, Option<Loan>) {
+    fn call_with_loan(
+        &self,
+        peer: NodeId,
+        region: Region,
+        request: &Request,
+    ) -> (Call, Option<Loan>) {
         self.core.env.step_aside();
-        let (own, shared) = (|bytes| self.counted(bytes), self.message_bytes());
-        let Some(loan) = self.lend(chain(request.pieces(FEATURES, shared, own)), Some(region))
-        else {
+        let (own, shared) = (|bytes| self.charge_to_budget(bytes), self.message_bytes());
+        let Some(loan) = self.lend(
+            chain(request.encode_as_buffers(FEATURES, shared, own)),
+            Some(region),
+        ) else {
             return (ready(Err(CallError::NotSent)).boxed(), None);
         };
-        let keys = request.keys().map(KeySet::bounded);
+        let keys = request.keys().map(KeySet::bounded_superset);
         let lent = Request::Large(LargeRequest::Lent { loan, region, keys });
         (self.core.env.call(peer, &lent), Some(loan))
     }
@@ -188,7 +196,7 @@ impl Transfers {
         mut texts: impl Iterator<Item = &'a mut Text>,
     ) -> Result<(), Fault> {
         let mut lend = |piece: &Text| match piece.large() {
-            Some(LargeText::Open(_)) if self.lends_to(peer) => {
+            Some(LargeText::Open(_)) if self.can_lend_to(peer) => {
                 let loan = self.lend(piece.clone(), region);
                 let loan = loan.ok_or_else(|| {
                     Fault::Busy("too much data is waiting to be fetched by other nodes".into())
@@ -197,7 +205,7 @@ impl Transfers {
             }
             Some(LargeText::Open(_)) => {
                 self.core.env.step_aside();
-                load_open(piece).map(|bytes| Some(bytes.into()))
+                load_unbudgeted(piece).map(|bytes| Some(bytes.into()))
             }
             _ => Ok(None),
         };
@@ -208,12 +216,12 @@ impl Transfers {
     /// value.
     fn lend(&self, text: Text, region: Option<Region>) -> Option<Loan> {
         let (number, len) = (self.core.env.random(), text.len());
-        let is_lent = self.loans.insert(number, Lent { text, region });
+        let is_lent = self.loans.insert(number, LentValue { text, region });
         is_lent.then_some(Loan { number, len })
     }
 
     /// Charges an encoded buffer to the memory budget until the buffer is dropped.
-    fn counted(&self, bytes: Bytes) -> Bytes {
+    fn charge_to_budget(&self, bytes: Bytes) -> Bytes {
         let budget = self.core.replica.pages().budget();
         budget.force(bytes.len()).attach(bytes)
     }
@@ -224,7 +232,7 @@ impl Transfers {
 
     /// Returns whether `peer` can be asked to fetch large data from this node in parts. Both must still be cluster members, or
     /// its fetch requests may be refused.
-    pub(crate) fn lends_to(&self, peer: NodeId) -> bool {
+    pub(crate) fn can_lend_to(&self, peer: NodeId) -> bool {
         let view = self.core.view.load();
         view.is_member(peer) && view.is_member(view.me)
     }
@@ -239,12 +247,12 @@ impl LentCommand<'_> {
 
 impl Drop for LentCommand<'_> {
     fn drop(&mut self) {
-        self.transfers.end(self.number);
+        self.transfers.end_loan(self.number);
         self.transfers.loans.remove(self.number);
     }
 }
 
-fn has_open(delta: &Delta) -> bool {
+fn has_open_large_value(delta: &Delta) -> bool {
     let mut pieces = delta.large_texts().flat_map(|(.., text)| text.pieces());
     pieces.any(|piece| matches!(piece.large(), Some(LargeText::Open(_))))
 }

@@ -204,7 +204,7 @@ pub(crate) fn to_json(survey: &Survey) -> Value {
     let available = survey.availability().map(|(available, _)| available);
     json!({
         "summary": format!("{}, {}", survey.attendance(), contents(survey)), "verdict": survey.verdict(),
-        "readable": available.map(|it| it.readable.word()), "writable": available.map(|it| it.writable.word()),
+        "readable": available.map(|it| it.readable.name()), "writable": available.map(|it| it.writable.name()),
         "failures-tolerated": available.map(|it| it.failures_tolerated),
         "nodes": survey.nodes.iter().map(node).collect::<Vec<_>>(),
         "findings": findings.collect::<Vec<_>>(),

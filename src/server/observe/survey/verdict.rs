@@ -8,8 +8,8 @@ impl Own {
     pub(crate) fn availability(&self) -> Option<Availability> {
         Some(Availability {
             serves: self.text("not_serving").is_empty(),
-            readable: KeyShare::of_word(self.text("keys_readable"))?,
-            writable: KeyShare::of_word(self.text("keys_writable"))?,
+            readable: KeyShare::from_name(self.text("keys_readable"))?,
+            writable: KeyShare::from_name(self.text("keys_writable"))?,
             needs_stand_ins: self.is("stand_ins_needed"),
             failures_tolerated: self.number("failures_tolerated") as usize,
         })

@@ -31,7 +31,9 @@ pub(super) fn for_server(
     timeout: Duration,
 ) -> Result<Agent, S3Error> {
     let url: Uri = url.parse().map_err(|_| S3Error::Url)?;
-    let proxy = proxies.and_then(|all| all.for_url(&url)).and_then(usable);
+    let proxy = proxies
+        .and_then(|all| all.for_url(&url))
+        .and_then(parse_http_proxy);
     let mut trusted = Vec::new();
     if proxy
         .iter()
@@ -69,7 +71,7 @@ pub(super) fn for_server(
     ))
 }
 
-fn usable(proxy: &str) -> Option<Proxy> {
+fn parse_http_proxy(proxy: &str) -> Option<Proxy> {
     let is_http = |it: &Proxy| matches!(it.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
     let proxy = Proxy::new(proxy).ok().filter(is_http);
     if proxy.is_none() {
@@ -106,25 +108,25 @@ impl<Plain: Transport> Connector<Plain> for TlsConnector {
         socket.set_timeout(details.timeout);
         session.complete_io(&mut socket)?;
         let sizes = details.config;
-        Ok(Some(Box::new(Encrypted {
+        Ok(Some(Box::new(TlsTransport {
             stream: StreamOwned::new(session, socket),
             buffers: LazyBuffers::new(sizes.input_buffer_size(), sizes.output_buffer_size()),
         })))
     }
 }
 
-struct Encrypted {
+struct TlsTransport {
     stream: StreamOwned<ClientConnection, TransportAdapter>,
     buffers: LazyBuffers,
 }
 
-impl fmt::Debug for Encrypted {
+impl fmt::Debug for TlsTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Encrypted")
     }
 }
 
-impl Transport for Encrypted {
+impl Transport for TlsTransport {
     fn is_tls(&self) -> bool {
         true
     }

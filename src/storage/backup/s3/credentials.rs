@@ -37,10 +37,10 @@ pub(super) enum Provider {
 pub(super) struct Role {
     source: RoleSource,
     agent: Agent,
-    cached: Mutex<Option<Issued>>,
+    cached: Mutex<Option<TemporaryCredentials>>,
 }
 
-struct Issued {
+struct TemporaryCredentials {
     credentials: Credentials,
     renew_at: Instant,
 }
@@ -95,7 +95,7 @@ impl Role {
             None => self.fetch().map_err(|why| self.failure(why))?,
             Some(issued) if Instant::now() < issued.renew_at => issued,
             // If renewal fails, keep using the old credentials, which may still be valid.
-            Some(old) => self.fetch().unwrap_or_else(|_| Issued {
+            Some(old) => self.fetch().unwrap_or_else(|_| TemporaryCredentials {
                 renew_at: Instant::now() + CREDENTIAL_RENEWAL_PAUSE,
                 ..old
             }),
@@ -122,7 +122,7 @@ impl Role {
     }
 
     /// Fetches temporary credentials for the role. Rereads token files each time, because Kubernetes rotates them.
-    fn fetch(&self) -> Result<Issued, RoleError> {
+    fn fetch(&self) -> Result<TemporaryCredentials, RoleError> {
         let issued = match &self.source {
             RoleSource::WebIdentity {
                 endpoint,
@@ -137,7 +137,7 @@ impl Role {
                     ("RoleSessionName", session.as_str()),
                     ("WebIdentityToken", read_token(token_file)?.as_str()),
                 ]))?;
-                Issued::of(|name| xml::text(body.as_bytes(), name))
+                TemporaryCredentials::of(|name| xml::text(body.as_bytes(), name))
             }
             RoleSource::Container {
                 url,
@@ -148,7 +148,7 @@ impl Role {
                     Some(file) => Some(read_token(file)?),
                     None => token.as_ref().map(|token| token.as_str().to_owned()),
                 };
-                Issued::of_json(&self.get(url, "authorization", token.as_deref())?)
+                TemporaryCredentials::of_json(&self.get(url, "authorization", token.as_deref())?)
             }
             RoleSource::Instance { endpoint } => {
                 let request = self.agent.put(format!("{endpoint}/latest/api/token"));
@@ -168,7 +168,7 @@ impl Role {
                         format!("{endpoint}/latest/meta-data/iam/security-credentials/{role}");
                     self.get(&url, "x-aws-ec2-metadata-token", token.as_deref())
                 };
-                Issued::of_json(&get(get("")?.trim())?)
+                TemporaryCredentials::of_json(&get(get("")?.trim())?)
             }
         };
         issued.ok_or(RoleError::Malformed)
@@ -183,17 +183,17 @@ impl Role {
     }
 }
 
-impl Issued {
-    fn of_json(body: &str) -> Option<Issued> {
+impl TemporaryCredentials {
+    fn of_json(body: &str) -> Option<TemporaryCredentials> {
         let fields: serde_json::Value = serde_json::from_str(body).ok()?;
-        Issued::of(|name| fields.get(name)?.as_str().map(str::to_owned))
+        TemporaryCredentials::of(|name| fields.get(name)?.as_str().map(str::to_owned))
     }
 
-    fn of(field: impl Fn(&str) -> Option<String>) -> Option<Issued> {
+    fn of(field: impl Fn(&str) -> Option<String>) -> Option<TemporaryCredentials> {
         let expires: Timestamp = field("Expiration")?.parse().ok()?;
         let seconds =
             u64::try_from(expires.as_second() - Timestamp::now().as_second()).unwrap_or(0);
-        Some(Issued {
+        Some(TemporaryCredentials {
             credentials: Credentials::new_with_token(
                 field("AccessKeyId")?,
                 field("SecretAccessKey")?,

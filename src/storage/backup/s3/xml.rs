@@ -11,7 +11,7 @@ pub(crate) struct BucketListing {
 }
 
 /// Parses one page of a listing and its continuation token, if any.
-pub(super) fn page(body: &[u8]) -> Option<(BucketListing, Option<String>)> {
+pub(super) fn parse_listing_page(body: &[u8]) -> Option<(BucketListing, Option<String>)> {
     let (mut page, mut token) = (BucketListing::default(), None);
     let (mut is_listing, mut is_encoded, mut is_truncated) = (false, false, None);
     each_element(body, |path, text| match path {

@@ -15,7 +15,7 @@ use super::trace::SPARED_CALLS;
 use crate::base::rng::Rng;
 use crate::storage::capacity::DiskCapacity;
 use crate::storage::tables::tests::{add_run, key, make_former_database, noise};
-use crate::storage::wal::{Recovered, Wal};
+use crate::storage::wal::{RecoveredWal, Wal};
 use crate::storage::{Batch, Change, DiskOptions, DiskStore, Durability, Space, Store};
 
 const PLAN: &str = "REDYNAMO_CRASH_PLAN";
@@ -257,7 +257,7 @@ pub(crate) fn make_format_2(dir: &Path, seed: u64) -> u64 {
         add_run(&trees[space as usize], [(key.to_vec(), value.to_vec())]);
     }
     fs::create_dir(dir.join("journal")).unwrap();
-    let wal = Wal::begin(&dir.join("journal"), 0, &Recovered::none()).unwrap();
+    let wal = Wal::begin(&dir.join("journal"), 0, &RecoveredWal::none()).unwrap();
     for number in FORMER_COMMITS / 2 + 1..=FORMER_COMMITS {
         wal.append(&mut wal.writer(), &commit(seed, number))
             .unwrap();
@@ -350,9 +350,9 @@ impl Session<'_> {
             "merge" => drop(tables.merge(&|| ROOM, &|| false)?),
             "move" => {
                 let space = rng.pick(&[Space::Data, Space::Data, Space::Pages, Space::Hints]);
-                tables.move_rows(*space.unwrap(), ROOM)?;
+                tables.copy_live_rows(*space.unwrap(), ROOM)?;
             }
-            "let go" => tables.let_go()?,
+            "let go" => tables.delete_obsolete_files()?,
             _ => {
                 Note::Marking(self.commits).say();
                 self.store.set_mark(&key(self.commits))?;

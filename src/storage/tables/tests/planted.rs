@@ -18,11 +18,11 @@ fn flush_without_room(seed: u64, plant: Option<Plant>) -> Result<(), String> {
     let (tmp, mut rng) = (quick_dir(), Rng::new(seed));
     let (dir, tables) = open(tmp.path());
     let mut model = BTreeMap::new();
-    for number in 0..MOST_RUNS as u64 + 2 + rng.below(20) {
+    for number in 0..MAX_RUNS as u64 + 2 + rng.below(20) {
         let rows = [0, 1 + rng.below(100)].map(|n| (key(n), key(number)));
         if plant == Some(Plant::FlushWithoutBound) {
             add_run(tables.tree(Space::Data, 0), rows.clone());
-        } else if tables.behind() {
+        } else if tables.is_merging_behind() {
             break;
         } else {
             flush(&tables, rows.clone().map(|(key, value)| (key, Some(value))));
@@ -31,7 +31,7 @@ fn flush_without_room(seed: u64, plant: Option<Plant>) -> Result<(), String> {
         model.extend(rows);
     }
     drop(tables);
-    let tables = guarded(&dir, || open_database(&dir, &DiskOptions::default()));
+    let tables = catch_open_panic(&dir, || open_database(&dir, &DiskOptions::default()));
     let rows = all(&tables.map_err(|error| error.to_string())?);
     (rows == model).then_some(()).ok_or("rows differ".into())
 }
@@ -41,7 +41,7 @@ fn delete_a_share(seed: u64, plant: Option<Plant>) -> Result<(), String> {
     let (tmp, mut rng) = (quick_dir(), Rng::new(seed));
     let (_dir, tables) = with_documents(tmp.path());
     if plant == Some(Plant::MoveUnpacks) {
-        let policy = CompressionPolicy::new(policies::FORMER);
+        let policy = CompressionPolicy::new(policies::LEGACY_COMPRESSION);
         let options = || KeyspaceCreateOptions::default().data_block_compression_policy(policy);
         let name = tree_name(Space::Data, 1);
         tables.db.keyspace(&name, options).unwrap();

@@ -9,31 +9,37 @@ use crate::base::id::{NodeId, Region, Term};
 impl HeldLeases {
     /// Returns the regions whose term is confirmed neither by leases nor by enough owners to intersect every write quorum. Adopts
     /// any later term that an owner reports.
-    pub(in crate::replication) async fn unconfirmed(&self, held: &[(Region, Term)]) -> Vec<Region> {
+    pub(in crate::replication) async fn unconfirmed_regions(
+        &self,
+        held: &[(Region, Term)],
+    ) -> Vec<Region> {
         let to_ask = |&(region, term): &(Region, Term)| {
-            let others = self.terms.others_to_read(region, self.write_of(region));
-            let is_certain = self.terms.authoritative(region.partition) == Some(term)
-                && (others == 0 || self.hold(region));
+            let others = self.terms.others_to_read(region, self.write_quorum(region));
+            let is_certain = self.terms.authoritative_term(region.partition) == Some(term)
+                && (others == 0 || self.has_enough(region));
             (!is_certain).then_some((region, term, others))
         };
         let asked: Vec<_> = held.iter().filter_map(to_ask).collect();
         if asked.is_empty() {
             return Vec::new();
         }
-        self.terms.outlived(&asked).await
+        self.terms.unconfirmed_regions(&asked).await
     }
 
     /// Asks the owners to confirm this node's terms in `held`, and returns the regions that another coordinator may have written
     /// to. With sloppy quorums, an unconfirmed region is returned only if a later term is known.
-    pub(in crate::replication) async fn doubtful(&self, held: &[(Region, Term)]) -> Vec<Region> {
-        let mut doubtful = self.unconfirmed(held).await;
-        doubtful.retain(|region| self.is_doubtful(*region, held));
+    pub(in crate::replication) async fn possibly_stale_regions(
+        &self,
+        held: &[(Region, Term)],
+    ) -> Vec<Region> {
+        let mut doubtful = self.unconfirmed_regions(held).await;
+        doubtful.retain(|region| self.may_be_stale(*region, held));
         doubtful
     }
 
     /// Returns whether this node's copy of `region` must be treated as stale, given that the owners did not confirm this node's
     /// term. It must if the database uses strict quorums, or if a term later than the one in `held` is known.
-    pub(in crate::replication) fn is_doubtful(
+    pub(in crate::replication) fn may_be_stale(
         &self,
         region: Region,
         held: &[(Region, Term)],
@@ -43,13 +49,17 @@ impl HeldLeases {
     }
 
     /// Returns whether this node has every acknowledged write that `peer` has as an owner of a region.
-    pub(in crate::replication) async fn has_all_of(&self, peer: NodeId, region: Region) -> bool {
+    pub(in crate::replication) async fn has_all_writes_of(
+        &self,
+        peer: NodeId,
+        region: Region,
+    ) -> bool {
         let view = self.core.view.load_full();
-        let Some(term) = self.terms.authoritative_in(&view, region) else {
+        let Some(term) = self.terms.authoritative_term_in(&view, region) else {
             return false;
         };
-        !view.holders(region).contains(&peer)
-            || self.hold(region)
+        !view.joint_owners(region).contains(&peer)
+            || self.has_enough(region)
             || self.terms.is_latest_at(peer, region.partition, term).await
     }
 }
