@@ -159,7 +159,7 @@ impl Coordinator {
             && view.ring.partitions().iter().any(|partition| {
                 let (steps, db) = (self.steps(), task.db);
                 let region = Region { db, partition };
-                entry::has_weak_quorums(&self, view, region, task.quorum, true)
+                entry::has_weak_quorums(self, view, region, task.quorum, true)
                     || !view.reaches_majority(region)
                         && (view.ring.owner_count(region) <= 2
                             || entry::may_go_unfenced(steps, region, task.quorum, true))

@@ -212,7 +212,10 @@ impl Leadership {
         if !old.is_fit(from) || !new.is_fit(to) || !new.reaches_most_members() {
             return;
         }
-        let name = |node| self.core.name_of(node);
+        let name = |node| {
+            let standing = new.nodes.get(&node).or(old.nodes.get(&node));
+            standing.map_or_else(|| node.to_string(), |it| it.member.name.clone())
+        };
         let demotion = new
             .demotion(from)
             .filter(|it| it.phase != DemotionPhase::Lifted);

@@ -54,7 +54,7 @@ use crate::memory::NO_MEMORY;
 use crate::metrics;
 use crate::node::Node;
 use crate::replication::routing::pipeline::Pipeline;
-use crate::replication::shared::trace::Trace;
+use crate::replication::shared::trace::{Trace, trace_events};
 use crate::replication::{ConnectionWrites, Finished, MANY_ARGUMENTS, Started};
 use crate::resp::{Arguments, Decoder, Limits, ProtocolError, Reply, encode};
 use crate::storage::{StoreError, Ticket};
@@ -586,7 +586,7 @@ impl Connection {
         }
         let steps = || {
             running.trace.as_ref().map_or(Vec::new(), |(trace, _)| {
-                self.server.node().coordinator.trace_events(trace)
+                trace_events(&self.server.node().coordinator, trace)
             })
         };
         if let Some(held) = running.held {

@@ -23,7 +23,7 @@ use crate::coordinator::Coordinator;
 use crate::memory::{HEADROOM, NoHeadroom};
 use crate::node::Node;
 use crate::replication::routing::pipeline::Pipeline;
-use crate::replication::shared::trace::{Trace, events_to_reply};
+use crate::replication::shared::trace::{Trace, events_to_reply, finish_with_trace};
 use crate::replication::{ConnectionWrites, Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 
@@ -293,7 +293,7 @@ fn task_of(session: &Session, spec: &'static Spec, args: Arguments, quorum: Quor
 
 /// A command's reply together with its trace.
 async fn explain(coordinator: &Arc<Coordinator>, trace: &Trace, started: Started) -> Finished {
-    let (finished, steps) = coordinator.finish_with_trace(trace, started).await;
+    let (finished, steps) = finish_with_trace(coordinator, trace, started).await;
     let took_us = i64::try_from(trace.age().as_micros()).unwrap_or(i64::MAX);
     let reply = Reply::map([
         ("reply", finished.reply),

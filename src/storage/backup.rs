@@ -14,7 +14,7 @@ use std::io::{self, Read, Write};
 pub(crate) use self::bucket::Bucket;
 pub(crate) use self::directory::BackupDirectory;
 pub(crate) use self::file::{
-    BackupFormat, BackupReader, BackupWriter, FileSummary, FramePosition, corruption_error,
+    BackupReader, BackupWriter, FileSummary, FramePosition, corruption_error,
 };
 
 /// A directory or a bucket. It holds backups by name, and each backup is a flat set of files.

@@ -6,12 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::base::rng::Rng;
+use redynamo::cluster::DEMOTIONS;
 use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
 use redynamo::model::RowKey;
 use redynamo::node::NodeOptions;
 use redynamo::replication::Task;
-use redynamo::replication::shared::trace::Trace;
+use redynamo::replication::shared::trace::{Trace, finish_with_trace};
 use redynamo::resp::{Arguments, Reply};
 use redynamo::ring::Partitions;
 use redynamo::storage::SyncPolicy;
@@ -79,8 +80,9 @@ pub async fn started(config: SimConfig, seed: u64) -> Arc<World> {
 }
 
 /// Starts a cluster whose nodes ignore their peers' reachability reports. Two coordinators can then coexist for as long as a link
-/// is broken, instead of only briefly.
-pub async fn started_deaf(config: SimConfig, seed: u64) -> Arc<World> {
+/// is broken, instead of only briefly. As beside a member of 0.3.0, no pre-vote keeps them from deposing each other.
+pub async fn started_deaf(mut config: SimConfig, seed: u64) -> Arc<World> {
+    config.hidden_features |= DEMOTIONS;
     started_with(config, seed, Some(Plant::OwnEyesOnly)).await
 }
 
@@ -128,7 +130,7 @@ pub async fn explained(world: &World, at: usize, words: &str) -> Vec<String> {
     let task = Task::new(resolve(&args).unwrap(), args, Db(0), Quorum::default());
     let trace = Trace::begin();
     let (started, ()) = trace.start_traced(|| (coordinator.start(task), ()));
-    let (_, steps) = coordinator.finish_with_trace(&trace, started).await;
+    let (_, steps) = finish_with_trace(&coordinator, &trace, started).await;
     steps.into_iter().map(|step| step.what).collect()
 }
 

@@ -183,19 +183,3 @@ fn a_term_claimed_during_an_ownership_change_needs_the_new_owners_too() {
     }
 }
 
-/// Adds a sibling with no known term next to an acknowledged value on every owner. Its timestamp is later, so reads return it.
-async fn put_beside_acknowledged(cluster: &Cluster) -> Delta {
-    assert_eq!(
-        cluster.ask(0, STRICT, "SET k acknowledged").await,
-        Reply::ok()
-    );
-    sleep(Duration::from_millis(100)).await;
-    let delta = unacknowledged(first_write(cluster).await);
-    for place in 0..3 {
-        let node = cluster.node(place);
-        node.replica().apply(&delta, 0, false).unwrap();
-    }
-    sleep(Duration::from_secs(5)).await;
-    assert_eq!(cluster.siblings("k"), 2);
-    delta
-}

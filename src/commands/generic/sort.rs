@@ -18,15 +18,15 @@ use crate::resp::Reply;
 
 /// The parsed options of `SORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Sort {
+struct Sort {
     by: By,
     /// The `GET` patterns. Without any, the elements themselves are returned.
-    pub(crate) gets: Vec<Pattern>,
+    gets: Vec<Pattern>,
     descending: bool,
     alpha: bool,
     limit: Option<(i64, i64)>,
     /// The destination key of `STORE`.
-    pub(crate) store: Option<Bytes>,
+    store: Option<Bytes>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +40,7 @@ enum By {
 
 /// A `BY` or `GET` pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Pattern {
+enum Pattern {
     /// The element itself: `#`.
     Element,
     /// A pattern that names a key or hash field to look up. The element being sorted replaces the `*` in the key name.
@@ -78,7 +78,7 @@ impl Pattern {
     }
 
     /// Substitutes `element` into the pattern. Returns the key and the optional hash field.
-    pub fn key_of(&self, element: &[u8]) -> Option<(Bytes, Option<Bytes>)> {
+    fn key_of(&self, element: &[u8]) -> Option<(Bytes, Option<Bytes>)> {
         let Pattern::Key {
             before,
             behind,
@@ -97,7 +97,7 @@ impl Pattern {
 
 impl Sort {
     /// Parses the options after the key.
-    pub(crate) fn parse(call: &Call) -> Result<Sort, CommandError> {
+    fn parse(call: &Call) -> Result<Sort, CommandError> {
         let mut sort = Sort {
             by: By::Element,
             gets: Vec::new(),
@@ -131,7 +131,7 @@ impl Sort {
     }
 
     /// Returns the `BY` pattern that supplies the sort weights.
-    pub(crate) fn weighed_by(&self) -> Option<&Pattern> {
+    fn weighed_by(&self) -> Option<&Pattern> {
         if let By::Pattern(pattern) = &self.by {
             Some(pattern)
         } else {
@@ -147,7 +147,7 @@ impl Sort {
 
     /// Sorts the elements and applies `LIMIT`. With a `BY` pattern, `weights` holds each element's weight, or `None` for a
     /// missing value.
-    pub(crate) fn arrange(
+    fn arrange(
         &self,
         kind: Option<Kind>,
         elements: Vec<Bytes>,
@@ -172,7 +172,7 @@ impl Sort {
 
     /// Builds the output from the [`Sort::gets`] patterns. `found` supplies the looked-up values, ordered by element and then by
     /// pattern.
-    pub(crate) fn show(
+    fn show(
         &self,
         elements: &[Bytes],
         found: impl IntoIterator<Item = Option<Bytes>>,

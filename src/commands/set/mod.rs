@@ -24,7 +24,7 @@ use crate::model::key_reader::CollectionInfo;
 use crate::model::{Draft, Element, Fault, KeyReader, KeyTransition, View};
 use crate::resp::{Reply, ReplyShape};
 
-pub(crate) use algebra::{Operation, combine};
+pub(crate) use algebra::Operation;
 
 pub const TABLE: &[Spec] = &[
     write("SADD", "key member [member ...]", sadd)

@@ -39,7 +39,6 @@ pub(crate) use id::Id;
 pub use opened::fields;
 use opened::{Opened, Way, shown};
 pub(crate) use producers::automatic_name;
-pub(crate) use read::Reading;
 
 pub const TABLE: &[Spec] = &[
     write(

@@ -45,11 +45,11 @@ impl CommandPause {
         regions: &[Region],
     ) -> Result<CommandPause, ExportError> {
         let (steps, deadline) = (coordinator.steps(), Instant::now() + coordinator.timeout());
-        let guard = entry::lock(&steps, KeyIds::new(), Mode::Everything, deadline).await;
+        let guard = entry::lock(steps, KeyIds::new(), Mode::Everything, deadline).await;
         Ok(CommandPause {
             _guard: guard.ok_or(ExportError::Slow)?,
             _closed: coordinator.gate().close(),
-            terms: takeover::fully_applied_terms(&steps, regions).ok_or(ExportError::Unsettled)?,
+            terms: takeover::fully_applied_terms(steps, regions).ok_or(ExportError::Unsettled)?,
         })
     }
 

@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Response};
 use crate::replication::shared::task::StepState;
-use crate::replication::shared::trace::{Trace, attach_events};
+use crate::replication::shared::trace::{Trace, attach_events, finish_with_trace};
 use crate::replication::{Finished, Started, Task};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) -> PendingResponse {
@@ -120,7 +120,7 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
         let trace = Trace::begin();
         let (started, ()) = trace.start_traced(|| (coordinator.start(task), ()));
         return async move {
-            let (finished, steps) = coordinator.finish_with_trace(&trace, started).await;
+            let (finished, steps) = finish_with_trace(&coordinator, &trace, started).await;
             let reply = attach_events(finished.reply, steps);
             Finished { reply, ..finished }.into_response()
         }

@@ -100,8 +100,8 @@ async fn resolve_intent(node: Arc<Node>, intent: Arc<Intent>) {
     if steps.is_proposing(&intent) {
         return;
     }
-    let Some(committed) = verdict::outcome(&steps, &intent.fenced_step_parts()).await else {
-        return sloppy::release_if_stuck(&steps, &intent);
+    let Some(committed) = verdict::outcome(steps, &intent.fenced_step_parts()).await else {
+        return sloppy::release_if_stuck(steps, &intent);
     };
     if committed {
         steps.publish_for_former_coordinator(&intent);

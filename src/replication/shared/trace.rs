@@ -165,91 +165,6 @@ impl Trace {
     }
 }
 
-impl CoordinatorCore {
-    /// Waits for a started command, and returns its result with its trace events.
-    pub async fn finish_with_trace(
-        &self,
-        trace: &Trace,
-        started: Started,
-    ) -> (Finished, Vec<TracedStep>) {
-        let is_commit = matches!(started, Started::Committed(..));
-        let finished = self.finish(started).await;
-        if is_commit {
-            trace.add(TraceEvent::Stored);
-        }
-        (finished, self.trace_events(trace))
-    }
-
-    /// Returns the events so far, in time order and in readable form.
-    pub(crate) fn trace_events(&self, trace: &Trace) -> Vec<TracedStep> {
-        let steps = trace.0.steps.lock().clone();
-        let me = self.name_of(self.view.load().me);
-        let traced = |(at, step): (Duration, TraceEvent)| match step {
-            TraceEvent::Elsewhere(traced) => traced,
-            step => TracedStep {
-                at_us: at.as_micros() as u64,
-                node: me.clone(),
-                what: self.describe(&step),
-            },
-        };
-        let mut all: Vec<TracedStep> = steps.into_iter().map(traced).collect();
-        all.sort_by_key(|step| step.at_us);
-        all
-    }
-
-    fn describe(&self, step: &TraceEvent) -> String {
-        let name = |node: &NodeId| self.name_of(*node);
-        match step {
-            TraceEvent::Begins => "has waited in the queue".to_owned(),
-            TraceEvent::Coordinates(partition) => format!("coordinates partition {}", partition.0),
-            TraceEvent::Participant(node) => format!("locks and reads keys at {}", name(node)),
-            TraceEvent::Prepared(parts) => format!("commits in {parts} partitions"),
-            TraceEvent::SendsOn(node) => format!("forwards the command to {}", name(node)),
-            TraceEvent::Elsewhere(traced) => traced.what.clone(),
-            TraceEvent::Away(node) => format!("continues without {}, which is down", name(node)),
-            TraceEvent::Locked => "holds the lock of the region".to_owned(),
-            TraceEvent::Evaluated => "has evaluated the command".to_owned(),
-            TraceEvent::Replicates(0) => "submits the change to its store".to_owned(),
-            TraceEvent::Replicates(1) => {
-                "submits the change to its store and 1 other replica".to_owned()
-            }
-            TraceEvent::Replicates(others) => {
-                format!("submits the change to its store and {others} other replicas")
-            }
-            TraceEvent::Stored => "its store has the change".to_owned(),
-            TraceEvent::Has(node, None) => format!("{} has the change", name(node)),
-            TraceEvent::Has(node, Some(owner)) => {
-                format!(
-                    "{} has the change, on behalf of {}",
-                    name(node),
-                    name(owner)
-                )
-            }
-            TraceEvent::Refused(node) => format!(
-                "{} rejected the change or is excluded from the quorum",
-                name(node)
-            ),
-            TraceEvent::ResolvesConflict => {
-                "retries after a concurrent write or a coordinator change".to_owned()
-            }
-            TraceEvent::Claims(partition) => {
-                format!(
-                    "claims partition {} and queries the other replicas",
-                    partition.0
-                )
-            }
-            TraceEvent::Asks(node) => format!("asks {}", name(node)),
-            TraceEvent::Leased => "holds read leases, and reads locally".to_owned(),
-            TraceEvent::Hedges => "queries one more replica because a reply is late".to_owned(),
-            TraceEvent::Answered(node) => format!("{} has answered", name(node)),
-            TraceEvent::Repairs(node) => format!("repairs rows that differ from {}", name(node)),
-            TraceEvent::Leaves(node) => format!("does not wait for {}", name(node)),
-            TraceEvent::Enough(1) => "has reached the quorum: 1 replica".to_owned(),
-            TraceEvent::Enough(replicas) => format!("has reached the quorum: {replicas} replicas"),
-        }
-    }
-}
-
 /// Packs a reply and its trace events for the forwarding node.
 pub(crate) fn attach_events(reply: Reply, steps: Vec<TracedStep>) -> Reply {
     Reply::array([reply, events_to_reply(steps)])
@@ -328,6 +243,89 @@ pub(in crate::replication) fn merge_peer_events(reply: Reply) -> Reply {
         }
     });
     reply
+}
+
+/// Waits for a started command, and returns its result with its trace events.
+pub async fn finish_with_trace(
+    core: &CoordinatorCore,
+    trace: &Trace,
+    started: Started,
+) -> (Finished, Vec<TracedStep>) {
+    let is_commit = matches!(started, Started::Committed(..));
+    let finished = core.finish(started).await;
+    if is_commit {
+        trace.add(TraceEvent::Stored);
+    }
+    (finished, trace_events(core, trace))
+}
+
+/// Returns the events so far, in time order and in readable form.
+pub(crate) fn trace_events(core: &CoordinatorCore, trace: &Trace) -> Vec<TracedStep> {
+    let steps = trace.0.steps.lock().clone();
+    let me = core.name_of(core.view.load().me);
+    let traced = |(at, step): (Duration, TraceEvent)| match step {
+        TraceEvent::Elsewhere(traced) => traced,
+        step => TracedStep {
+            at_us: at.as_micros() as u64,
+            node: me.clone(),
+            what: describe(core, &step),
+        },
+    };
+    let mut all: Vec<TracedStep> = steps.into_iter().map(traced).collect();
+    all.sort_by_key(|step| step.at_us);
+    all
+}
+
+fn describe(core: &CoordinatorCore, step: &TraceEvent) -> String {
+    let name = |node: &NodeId| core.name_of(*node);
+    match step {
+        TraceEvent::Begins => "has waited in the queue".to_owned(),
+        TraceEvent::Coordinates(partition) => format!("coordinates partition {}", partition.0),
+        TraceEvent::Participant(node) => format!("locks and reads keys at {}", name(node)),
+        TraceEvent::Prepared(parts) => format!("commits in {parts} partitions"),
+        TraceEvent::SendsOn(node) => format!("forwards the command to {}", name(node)),
+        TraceEvent::Elsewhere(traced) => traced.what.clone(),
+        TraceEvent::Away(node) => format!("continues without {}, which is down", name(node)),
+        TraceEvent::Locked => "holds the lock of the region".to_owned(),
+        TraceEvent::Evaluated => "has evaluated the command".to_owned(),
+        TraceEvent::Replicates(0) => "submits the change to its store".to_owned(),
+        TraceEvent::Replicates(1) => {
+            "submits the change to its store and 1 other replica".to_owned()
+        }
+        TraceEvent::Replicates(others) => {
+            format!("submits the change to its store and {others} other replicas")
+        }
+        TraceEvent::Stored => "its store has the change".to_owned(),
+        TraceEvent::Has(node, None) => format!("{} has the change", name(node)),
+        TraceEvent::Has(node, Some(owner)) => {
+            format!(
+                "{} has the change, on behalf of {}",
+                name(node),
+                name(owner)
+            )
+        }
+        TraceEvent::Refused(node) => format!(
+            "{} rejected the change or is excluded from the quorum",
+            name(node)
+        ),
+        TraceEvent::ResolvesConflict => {
+            "retries after a concurrent write or a coordinator change".to_owned()
+        }
+        TraceEvent::Claims(partition) => {
+            format!(
+                "claims partition {} and queries the other replicas",
+                partition.0
+            )
+        }
+        TraceEvent::Asks(node) => format!("asks {}", name(node)),
+        TraceEvent::Leased => "holds read leases, and reads locally".to_owned(),
+        TraceEvent::Hedges => "queries one more replica because a reply is late".to_owned(),
+        TraceEvent::Answered(node) => format!("{} has answered", name(node)),
+        TraceEvent::Repairs(node) => format!("repairs rows that differ from {}", name(node)),
+        TraceEvent::Leaves(node) => format!("does not wait for {}", name(node)),
+        TraceEvent::Enough(1) => "has reached the quorum: 1 replica".to_owned(),
+        TraceEvent::Enough(replicas) => format!("has reached the quorum: {replicas} replicas"),
+    }
 }
 
 #[cfg(test)]

@@ -82,14 +82,14 @@ struct Entry {
 struct TokenHasher(u64);
 
 /// An entry in the lock queue: a command to batch into a round, or a plain lock request.
-pub enum Waiter {
+pub(super) enum Waiter {
     Job(Box<Job>),
     Turn(KeyIds, Mode, oneshot::Sender<Guard>),
 }
 
 /// The result of one scan of the lock queue: the requests that were granted their locks, and the commands that gave up waiting.
 #[derive(Default)]
-pub struct QueueScan {
+pub(super) struct QueueScan {
     pub(crate) rounds: Vec<Round>,
     pub(crate) turns: Vec<(Guard, oneshot::Sender<Guard>)>,
     pub(crate) expelled: Vec<Job>,
@@ -159,7 +159,7 @@ impl Locks {
     }
 
     /// Queues a lock request, at the front if `first` is set. Returns whether the caller must start the task that grants locks.
-    pub(crate) fn enqueue(&self, waiter: Waiter, first: bool) -> bool {
+    pub(super) fn enqueue(&self, waiter: Waiter, first: bool) -> bool {
         let has_dispatcher = self.with_table(|table| {
             let (keys, mode) = waiter.requested_locks();
             keys.iter()
@@ -181,7 +181,7 @@ impl Locks {
     /// Scans the lock queue once: grants every request that can be granted, and removes the commands for which `gives_up` is
     /// true. Commands for which `is_urgent` is true move ahead of multi-coordinator steps, which hold locks longer and can wait
     /// longer.
-    pub(crate) fn grant_waiting(
+    pub(super) fn grant_waiting(
         self: &Arc<Self>,
         is_urgent: impl Fn(&Job) -> bool,
         gives_up: impl Fn(&Job) -> bool,

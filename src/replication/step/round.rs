@@ -44,7 +44,7 @@ const MAX_ROUND_BYTES: usize = 256 << 10;
 const ARGUMENT_BYTES: usize = 128;
 
 /// A command that waits for its round.
-pub struct Job {
+pub(super) struct Job {
     task: Task,
     home: Region,
     /// The command's declared keys, plus those discovered during evaluation.
@@ -72,7 +72,7 @@ pub(in crate::replication) enum JobEnd {
 }
 
 /// A batch of commands that share their key locks and commit as one step.
-pub struct Round {
+pub(super) struct Round {
     pub(crate) guard: Guard,
     #[allow(
         clippy::vec_box,
