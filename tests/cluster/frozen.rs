@@ -414,6 +414,7 @@ fn a_backup_of_three_nodes_of_0_3_0_is_restored() {
 }
 
 const FRAMES_OF_0_2_0: &str = include_str!("../frozen/frames-0.2.0.txt");
+const FRAMES_OF_0_3_0: &str = include_str!("../frozen/frames-0.3.0.txt");
 
 /// The frames of one kind in a file of frames, whose comments say how they were made.
 fn frames(file: &str, kind: &str) -> Vec<Bytes> {
@@ -449,12 +450,21 @@ fn peer_frames_of_0_2_0_round_trip_unchanged() {
 #[test]
 fn peer_frames_of_0_3_0_round_trip_unchanged() {
     assert_eq!(FEATURES & FEATURES_OF_0_3_0, FEATURES_OF_0_3_0);
-    let file = include_str!("../frozen/frames-0.3.0.txt");
     check_round_trip(
-        file,
+        FRAMES_OF_0_3_0,
         &["handshake", "request", "response"],
         FEATURES_OF_0_3_0,
     );
+}
+
+/// A node of 0.3.0 sets a flag on its strict unfenced writes, which this version ignores.
+#[test]
+fn deltas_that_0_3_0_marks_as_exact_are_decoded() {
+    for file in [FRAMES_OF_0_2_0, FRAMES_OF_0_3_0] {
+        for frame in frames(file, "exact") {
+            assert!(Request::read(frame).unwrap().delta().is_some());
+        }
+    }
 }
 
 #[test]

@@ -228,7 +228,7 @@ fn a_monitor_sees_each_command_of_a_script_once_wherever_it_runs() {
         let (mut monitor, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
         ok(&mut monitor, &["MONITOR"]);
         for n in 0..12 {
-            // The undeclared key forces a re-evaluation, and `INFO` forces the script to restart in command-by-command mode.
+            // The undeclared key and `INFO` each force a re-evaluation.
             let last = ["PING", "DBSIZE", "INFO"][n % 3];
             let script =
                 "redis.call('INCR', KEYS[1]) redis.call('GET', ARGV[1]) redis.call(ARGV[2])";

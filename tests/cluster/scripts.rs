@@ -110,19 +110,6 @@ fn a_script_reaches_every_key_from_every_node() {
             "{all:?}"
         );
     }
-    let warnings = |node: &Node| node.log().matches("is not atomic").count();
-    for node in &cluster.nodes {
-        assert_eq!(warnings(node), 0);
-        for _ in 0..2 {
-            assert!(
-                node.wire()
-                    .call(&["EVAL", "return #redis.call('INFO')", "0"])
-                    .int()
-                    >= 20
-            );
-        }
-        eventually("the node warns", || warnings(node) == 1);
-    }
 }
 
 #[test]
@@ -236,9 +223,8 @@ fn a_cross_partition_script_reads_large_values_completely() {
     }
 }
 
-/// Calling `INFO` makes the script run non-atomically, command by command.
 #[test]
-fn a_non_atomic_script_can_catch_errors_and_read_large_replies() {
+fn a_script_that_asks_the_node_can_catch_errors_and_read_large_replies() {
     const SWEEP: &str = "local ok = pcall(function() redis.call('INCR', 'runs') redis.call('INCR', 'k:list') end) \
                          local length, deleted = #redis.call('LRANGE', 'k:list', 0, -1), 0 \
                          redis.call('RENAME', 'k:0', 'k:renamed') redis.call('INFO', 'server') \

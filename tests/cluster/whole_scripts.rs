@@ -299,3 +299,37 @@ fn a_library_that_is_loaded_through_all_nodes_at_once_has_one_winner() {
         );
     }
 }
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long: needs a build of 0.3.0 in REDYNAMO_FORMER"]
+    fn steps_stay_whole_while_their_coordinator_runs_0_3_0() {
+        let former = std::env::var_os("REDYNAMO_FORMER").unwrap();
+        let cluster = Cluster::placed(3, &[], |node| {
+            node.build = (node.name == "node-1").then(|| former.clone().into())
+        });
+        assert_isolated(&cluster, |wire, n| {
+            transaction(
+                wire,
+                &["FLUSHDB", &format!("SET a {n}"), &format!("SET b {n}")],
+            );
+        });
+        assert_isolated(&cluster, |wire, n| {
+            eval(
+                wire,
+                &format!(
+                    "redis.call('SET', 'a', {n}) redis.call('INFO') redis.call('SET', 'b', {n})"
+                ),
+            );
+        });
+        let (mut wire, target) = (cluster.nodes[2].wire(), Cluster::of(1, &[]));
+        let migrate = format!("MIGRATE 127.0.0.1 {} a 0 9000", target.nodes[0].port);
+        assert_eq!(
+            transaction(&mut wire, &[&migrate, "GET a"]),
+            ["OK".into(), Value::Nil]
+        );
+        assert_eq!(wire.say("SCAN 0").items()[1].items(), ["b".into()]);
+    }
+}

@@ -182,4 +182,3 @@ fn a_term_claimed_during_an_ownership_change_needs_the_new_owners_too() {
         });
     }
 }
-

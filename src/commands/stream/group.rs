@@ -361,7 +361,7 @@ impl PendingEntry {
     }
 
     /// Encodes a pending entry. The consumer's name comes first, because the per-consumer index is derived from it. An entry
-    /// released by `XNACK` has an empty name and an extra trailing byte, which version 0.2.0 ignores.
+    /// released by `XNACK` has an empty name and an extra trailing byte.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let consumer = self.consumer.as_deref().unwrap_or_default();
         let mut out = Vec::with_capacity(consumer.len() + 12);

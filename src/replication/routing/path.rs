@@ -246,6 +246,9 @@ impl Router {
 /// slots, and a node of 0.3.0 cannot list one in a step.
 fn must_run_here(view: &ClusterView, task: &Task) -> bool {
     task.step.as_ref().is_some_and(|it| it.runs_here)
+        || task
+            .calls()
+            .any(|(_, call)| call.spec.has(Mark::AskedWithinStep))
         || task.uses_all_keys() && (task.step_options().one_database || !view.all_support(LISTINGS))
 }
 

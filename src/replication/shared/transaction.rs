@@ -336,7 +336,7 @@ mod tests {
             db: Db(0),
             key: "w".into(),
             seen: Bytes::new(),
-            in_use: Arc::default(),
+            in_use: Default::default(),
         }];
         let commands = [words("set a 1"), words("mget b c"), words("mset d 2 e 3")];
         let task = exec_task(
