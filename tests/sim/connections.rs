@@ -318,7 +318,7 @@ fn task_of(Command { db, words }: Command) -> Task {
 #[test]
 fn a_watch_survives_a_failover_to_an_owner_that_missed_writes_to_other_keys() {
     simulate(async {
-        let cluster = Cluster::with_steps(config(3, 3, 1), 1).await;
+        let cluster = Cluster::ordinary(config(3, 3, 1), 1).await;
         let (watcher, quorum) = (cluster.node(2).coordinator.clone(), Quorum::default());
         let keys = ["quiet", "written"].map(Bytes::from);
         let watched = watcher

@@ -35,6 +35,8 @@ fn deleting_a_large_hash_keeps_only_concurrent_increments() {
                     .for_each(|other| cluster.part(one, other, Some(Cut::Refuse)));
             }
             cluster.follows(1, 1).await;
+            // Let the first owner notice too: a step that it proposed to the others would stay undecided.
+            sleep(Duration::from_secs(3)).await;
             let quorum = Quorum {
                 read: Some(1),
                 ..SLOPPY

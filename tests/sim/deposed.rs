@@ -4,42 +4,31 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt;
-use redynamo::base::id::{Db, Partition, Region};
+use redynamo::base::id::Partition;
 use redynamo::env::CallError;
-use redynamo::model::{Delta, Draft, Ttl};
 use redynamo::peer::Request;
 use redynamo::resp::Reply;
 use simulator::net::{Cut, PendingCall};
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, bulk, starts_with};
-use super::scenarios::config;
+use super::scenarios::{config, unfenced};
 use super::simulate;
 
 /// Returns the old coordinator's reply to a command, and the key `new` afterwards. The other owners have first stored that key
-/// under a later term.
+/// under a later term. Writes are unfenced.
 fn answer_when_deposed(strict: bool, words: &str) -> (Reply, Reply) {
     simulate(async move {
-        let mut config = config(3, 3, 1);
+        let mut config = unfenced(4, 4, 1);
         config.options.sync_interval = Duration::from_secs(3_600);
         let cluster = Cluster::of(config, 1).await;
         sleep(Duration::from_secs(3)).await;
-        let (db, partition) = (Db(0), Partition(0));
-        let [old, new, third] = [0, 1, 2].map(|place| cluster.node(place));
+        let old = cluster.node(0);
         old.coordinator.quorums().set_strict(|_| strict);
-        let term = new.replica().terms().latest(partition).next(new.me);
-        for node in [&new, &third] {
-            node.replica().terms().adopt(partition, term).unwrap();
-        }
-        let now = cluster.world.net.now_ms();
-        let set = |draft: &mut Draft| draft.set(b"new", Bytes::from("v"), Ttl::Keep);
-        let send = |delta: Delta, _| third.replica().apply(&delta, now, false).unwrap();
-        new.replica()
-            .update(Region { db, partition }, now, set, Some(send))
-            .unwrap();
-        assert!(old.coordinator.terms().is_authoritative(partition));
+        cluster.depose_unnoticed();
+        cluster.write_only_at(1..4, "SET new v");
+        assert!(old.coordinator.terms().is_authoritative(Partition(0)));
         let answer = cluster.ask(0, SLOPPY, words).await;
         let after = cluster.ask(0, SLOPPY, "GET new").await;
         cluster.world.end();
@@ -52,7 +41,7 @@ fn answer_when_fenced_out(strict: bool, words: &str) -> (Reply, Reply) {
     simulate(async move {
         let mut config = config(3, 3, 1);
         config.options.sync_interval = Duration::from_secs(3_600);
-        let cluster = Cluster::with_steps(config, 1).await;
+        let cluster = Cluster::ordinary(config, 1).await;
         for place in 0..3 {
             cluster
                 .node(place)
@@ -110,16 +99,18 @@ fn see_the_successor(answer_to: fn(bool, &str) -> (Reply, Reply)) {
     }
 }
 
-fn unfenced_and_with_steps(nodes: usize, scenario: impl AsyncFn(Cluster)) {
-    simulate(async { scenario(Cluster::start(nodes, 1).await).await });
-    simulate(async { scenario(Cluster::with_steps(config(nodes, 3, 1), 1).await).await });
+/// Runs a scenario with W = 2 and this many stand-ins: on four owners, where writes are unfenced, and on three.
+fn unfenced_and_with_steps(stand_ins: usize, scenario: impl AsyncFn(Cluster)) {
+    for config in [unfenced(4 + stand_ins, 4, 1), config(3 + stand_ins, 3, 1)] {
+        simulate(async { scenario(Cluster::ordinary(config, 1).await).await });
+    }
 }
 
 #[test]
 fn a_no_op_write_succeeds_with_a_sloppy_quorum_while_other_owners_are_down() {
-    unfenced_and_with_steps(5, async |cluster| {
+    unfenced_and_with_steps(2, async |cluster| {
         assert_eq!(cluster.insist(0, SLOPPY, "SET k v").await, Reply::ok());
-        (1..3).for_each(|place| cluster.kill(place));
+        (1..cluster.world.config.owners()).for_each(|place| cluster.kill(place));
         sleep(Duration::from_secs(5)).await;
         assert_eq!(cluster.ask(0, SLOPPY, "SET k w NX").await, Reply::Nil);
         assert_eq!(cluster.ask(0, SLOPPY, "DBSIZE").await, Reply::Int(1));
@@ -129,9 +120,10 @@ fn a_no_op_write_succeeds_with_a_sloppy_quorum_while_other_owners_are_down() {
 
 #[test]
 fn an_isolated_node_refuses_scans_even_with_sloppy_quorums() {
-    unfenced_and_with_steps(3, async |cluster| {
+    unfenced_and_with_steps(0, async |cluster| {
         assert_eq!(cluster.insist(0, SLOPPY, "SET k v").await, Reply::ok());
-        (1..3).for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
+        (1..cluster.world.config.owners())
+            .for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
         cluster.follows(1, 1).await;
         assert_eq!(cluster.insist(1, SLOPPY, "SET new v").await, Reply::ok());
         for words in ["KEYS *", "SCAN 0", "DBSIZE", "RANDOMKEY", "DEL new"].repeat(3) {

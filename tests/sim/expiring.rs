@@ -15,7 +15,7 @@ use simulator::{SimConfig, World, check};
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY};
-use super::scenarios::{config, coordinated_by, started, unfenced};
+use super::scenarios::{config, coordinated_by, started};
 use super::simulate;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -319,7 +319,7 @@ fn a_time_to_live_does_not_depend_on_a_clock_that_was_once_ahead() {
 #[test]
 fn a_write_is_not_hidden_by_a_passed_expiry_from_a_clock_that_was_ahead() {
     simulate(async {
-        let mut config = unfenced(2, 2, 8);
+        let mut config = config(2, 2, 8);
         (config.options.read_quorum, config.options.write_quorum) = (1, 1);
         let world = started(config, 1).await;
         let key = &coordinated_by(&world, 0).next().unwrap();

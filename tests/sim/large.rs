@@ -219,7 +219,7 @@ fn a_replica_catches_up_on_a_large_value_that_is_continuously_modified() {
 #[test]
 fn a_takeover_does_not_wait_for_a_large_write_of_a_deposed_coordinator() {
     simulate(async {
-        let (world, key, _) = slow_cluster_of(unfenced(3, 3, 8), 0).await;
+        let (world, key, _) = slow_cluster_of(unfenced(4, 4, 8), 0).await;
         let coordinator = world.node(1).unwrap().0.coordinator.clone();
         let partition = coordinator.region_of(Db(0), key.as_bytes()).partition;
         let is_waited_for = || {
@@ -242,7 +242,7 @@ fn a_takeover_does_not_wait_for_a_large_write_of_a_deposed_coordinator() {
             sleep(Duration::from_millis(1)).await;
         }
         let rival = latest(1).next(world.id(2));
-        for at in [0, 2] {
+        for at in [0, 2, 3] {
             let node = world.node(at).unwrap().0;
             node.replica().terms().adopt(partition, rival).unwrap();
         }

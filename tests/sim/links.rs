@@ -4,19 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redynamo::base::id::{ActorId, Db, Partition, Region};
-use redynamo::causality::RowChange;
+use redynamo::base::id::{Db, Partition};
 use redynamo::config::StrictDatabases;
-use redynamo::model::{Delta, RowKey};
 use redynamo::resp::Reply;
 use redynamo::resp::parts::{field, items};
 use simulator::clients::ask;
 use simulator::net::Cut;
-use simulator::{Plant, World, check};
-use tokio::time::{Instant, sleep};
+use simulator::{Plant, SimConfig, World, check};
+use tokio::time::sleep;
 
 use super::ranked::{self, Cluster};
-use super::scenarios::{config, started_with};
+use super::scenarios::{config, started_with, unfenced};
 use super::simulate;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -32,38 +30,17 @@ fn is_unknown(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(text) if text.starts_with(b"UNKNOWN"))
 }
 
-/// Starts three owners of one partition with a strict database, and returns their indexes in preference order.
-async fn three(seed: u64, plant: Option<Plant>) -> (Arc<World>, Vec<usize>) {
-    let mut config = super::scenarios::unfenced(3, 3, 1);
+/// Starts the owners of one partition with a strict database, and returns their indexes in preference order.
+async fn start(mut config: SimConfig, seed: u64, plant: Option<Plant>) -> (Arc<World>, Vec<usize>) {
     config.options.strict = StrictDatabases::These(vec![1]);
     let world = started_with(config, seed, plant).await;
     let owners = world.owners(Partition(0));
     (world, owners)
 }
 
+/// Runs pairs of concurrent increments through different nodes under various link failures. No value may be returned twice.
 #[test]
 fn a_key_has_one_coordinator_although_one_link_of_three_is_broken() {
-    let exact = count_beside(None);
-    let two = count_beside(Some(Plant::OwnEyesOnly));
-    assert!(exact.unknown < 40, "{exact:?}");
-    assert!(
-        two.waited > exact.waited.mul_f64(1.3),
-        "two that depose each other take their time: {exact:?}, {two:?}"
-    );
-}
-
-/// Statistics of a series of increments.
-#[derive(Debug, Default)]
-struct Counted {
-    /// The number of increments that returned no value.
-    unknown: usize,
-    /// The total latency of all increments.
-    waited: Duration,
-}
-
-/// Runs pairs of concurrent increments through different nodes under various link failures. No value may be returned twice.
-fn count_beside(plant: Option<Plant>) -> Counted {
-    let mut counted = Counted::default();
     for (seed, ways) in (0..).zip([
         &[(0, 1), (1, 0)][..],
         &[(0, 1)],
@@ -73,20 +50,18 @@ fn count_beside(plant: Option<Plant>) -> Counted {
     ]) {
         for cut in [Cut::Swallow, Cut::Stall] {
             simulate(async {
-                let (world, owners) = three(seed, plant).await;
+                let (world, owners) = start(config(3, 3, 1), seed, None).await;
                 ways.iter()
                     .for_each(|(from, to)| world.set_cut(owners[*from], owners[*to], Some(cut)));
                 let mut given = BTreeSet::new();
                 let mut done = 0;
                 for round in 0..400 {
-                    let began = Instant::now();
                     let (one, other) = tokio::join!(
                         say(&world, owners[round % 3], "INCR n"),
                         say(&world, owners[(round + 1) % 3], "INCR n")
                     );
-                    counted.waited += began.elapsed();
                     for reply in [one, other] {
-                        counted.unknown += usize::from(is_unknown(&reply));
+                        assert!(!is_unknown(&reply), "{ways:?} {cut:?}: {reply:?}");
                         if let Reply::Int(number) = reply {
                             assert!(given.insert(number), "{number} was given twice");
                             done += 1;
@@ -94,27 +69,27 @@ fn count_beside(plant: Option<Plant>) -> Counted {
                     }
                     sleep(Duration::from_millis(50)).await;
                 }
-                assert!(
-                    done > 700 || plant.is_some(),
-                    "{ways:?} {cut:?}: {done} of 800 done"
-                );
+                assert!(done > 700, "{ways:?} {cut:?}: {done} of 800 done");
                 world.calm();
                 assert!(world.settled(LONG).await);
                 world.end();
             });
         }
     }
-    counted
 }
 
 /// Both ends of a broken link act as coordinator until they learn from the third node that the other is alive.
 #[test]
-fn sequential_sets_across_a_broken_link_create_siblings_only_with_an_injected_bug() {
+fn sequential_unfenced_sets_across_a_broken_link_create_siblings_only_with_an_injected_bug() {
     let is_replaced = |plant| {
         simulate(async {
-            let (world, owners) = three(1, plant).await;
-            let [first, second, third] = owners[..] else {
-                panic!("three owners")
+            let config = SimConfig {
+                unbatched: true,
+                ..unfenced(4, 4, 1)
+            };
+            let (world, owners) = start(config, 1, plant).await;
+            let [first, second, third, _] = owners[..] else {
+                panic!("four owners")
             };
             assert_eq!(say(&world, first, "SET k 1").await, Reply::ok());
             world.set_cut(first, second, Some(Cut::Refuse));
@@ -142,7 +117,7 @@ fn sequential_sets_across_a_broken_link_create_siblings_only_with_an_injected_bu
 fn a_new_coordinators_write_overrides_an_unacknowledged_write_of_the_old_one() {
     for seed in 0..8 {
         simulate(async {
-            let (world, owners) = three(seed, None).await;
+            let (world, owners) = start(config(3, 3, 1), seed, None).await;
             let [deposed, later, other] = owners[..] else {
                 panic!("three owners")
             };
@@ -173,44 +148,8 @@ fn a_new_coordinators_write_overrides_an_unacknowledged_write_of_the_old_one() {
     }
 }
 
-/// The new coordinator discards the value before the old one, which wrote it, learns that it was deposed.
 #[test]
-fn a_write_discarded_by_the_next_coordinator_is_not_acknowledged() {
-    let mut removed = 0;
-    for seed in 0..8 {
-        simulate(async {
-            let (world, owners) = three(seed, Some(Plant::OwnEyesOnly)).await;
-            let [deposed, later, other] = owners[..] else {
-                panic!("three owners")
-            };
-            assert_eq!(say(&world, deposed, "SET k first").await, Reply::ok());
-            world.set_cut(deposed, later, Some(Cut::Refuse));
-            world.set_cut(later, deposed, Some(Cut::Refuse));
-            sleep(Duration::from_secs(5)).await;
-            assert_eq!(say(&world, later, "SET k older").await, Reply::ok());
-            world.set_cut(other, deposed, Some(Cut::Stall));
-            let meanwhile = async {
-                sleep(Duration::from_millis(20)).await;
-                say(&world, later, "GET k").await;
-                say(&world, later, "SET k never NX").await;
-                sleep(Duration::from_millis(20)).await;
-                world.set_cut(other, deposed, None);
-            };
-            let (told, ()) = tokio::join!(say(&world, deposed, "SET k newer"), meanwhile);
-            world.calm();
-            assert!(world.settled(LONG).await);
-            if say(&world, later, "GET k").await != Reply::Bulk("newer".into()) {
-                assert!(told.is_error(), "seed {seed}: acknowledged and lost");
-                removed += 1;
-            }
-            world.end();
-        });
-    }
-    assert!(removed > 0, "no run came to the case");
-}
-
-#[test]
-fn a_timed_out_write_is_not_applied_after_the_network_heals() {
+fn a_timed_out_unfenced_write_is_not_applied_after_the_network_heals() {
     assert_eq!(done_late(None), 0);
     assert!(
         done_late(Some(Plant::CommandsWithoutEnd)) > 0,
@@ -223,7 +162,7 @@ fn done_late(plant: Option<Plant>) -> usize {
     let mut late = 0;
     for seed in 0..5 {
         simulate(async {
-            let (world, owners) = three(seed, plant).await;
+            let (world, owners) = start(unfenced(4, 4, 1), seed, plant).await;
             assert_eq!(say(&world, owners[1], "SET k old").await, Reply::ok());
             // Delay the coordinator's messages by a minute, by pausing it or stalling its links.
             let sleeps = seed % 2 == 0;
@@ -251,59 +190,6 @@ fn done_late(plant: Option<Plant>) -> usize {
         });
     }
     late
-}
-
-/// If the next coordinator lacked the unacknowledged increment, it would return the same value again.
-#[test]
-fn an_unacknowledged_increment_survives_failover_once_a_client_has_seen_it() {
-    simulate(async {
-        let mut config = config(3, 3, 1);
-        config.options.sync_interval = Duration::from_secs(3_600);
-        let cluster = Cluster::of(config, 1).await;
-        assert_eq!(
-            cluster.ask(0, ranked::STRICT, "INCR n").await,
-            Reply::Int(1)
-        );
-        sleep(Duration::from_secs(10)).await;
-        // Simulate an increment whose coordinator died after replicating it to this node only.
-        let region = Region {
-            db: Db(0),
-            partition: Partition(0),
-        };
-        let row = RowKey::head(Db(0), b"n");
-        let first = cluster.node(0);
-        let mut stray = first
-            .replica()
-            .reader()
-            .cell(region, &row)
-            .unwrap()
-            .versions()[0]
-            .clone();
-        stray.dot.actor = ActorId(7);
-        let change = RowChange {
-            new: [stray].into_iter().collect(),
-            ..RowChange::default()
-        };
-        first
-            .replica()
-            .apply(
-                &Delta::of_row(region, row, change),
-                first.coordinator.env().now_ms(),
-                false,
-            )
-            .unwrap();
-        assert_eq!(
-            cluster.ask(0, ranked::STRICT, "INCR n").await,
-            Reply::Int(3)
-        );
-        cluster.kill(0);
-        cluster.follows(1, 1).await;
-        assert_eq!(
-            cluster.insist(1, ranked::STRICT, "INCR n").await,
-            Reply::Int(4)
-        );
-        cluster.world.end();
-    });
 }
 
 /// An increment that is retried after its coordinator was deposed must not return the same value as a later one.

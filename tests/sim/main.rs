@@ -50,6 +50,7 @@ mod ranked;
 mod reads;
 mod removals;
 mod returning;
+mod scans;
 mod scenarios;
 mod serializable;
 mod shortage;

@@ -40,6 +40,7 @@ fn proof(plant: Plant) -> Proof {
         Plant::ClearNotReceived => Both(quorums::the_coordinator_dies_after_a_flush),
         Plant::OneNForAll => Both(quorums::a_sole_owner_dies),
         Plant::AddressTakenForMember => Both(quorums::an_owner_returns_at_the_address_of_another),
+        Plant::ProxyUnanswered => Both(deposal::a_node_coordinates_a_region_that_it_does_not_own),
         Plant::RowsWithoutDeletions => Scenario(deposal::a_deposed_coordinator_reads),
 
         Plant::WipeUnnoticed | Plant::AmnesiaIgnored => Both(amnesia::an_owner_loses_its_disk),
@@ -47,14 +48,13 @@ fn proof(plant: Plant) -> Proof {
 
         Plant::DeposedNotReceived => Scenario(deposal::both_coordinators_grant_a_lock),
         Plant::ConflictNotReceived => Scenario(deposal::a_late_write_precedes_a_conditional_one),
-        Plant::ClaimsGrantedBlindly => Scenario(deposal::a_deposed_coordinator_deletes),
+        Plant::ClaimsGrantedBlindly => Scenario(deposal::both_coordinators_write_in_turn),
         Plant::TermsForgotten => Scenario(deposal::the_granter_of_a_term_restarts),
-        Plant::TwoCoordinators => Both(deposal::both_coordinators_increment),
         Plant::RowsUnasked => Both(deposal::a_deposed_coordinator_reads),
         Plant::RepairByTime => Both(deposal::a_deposed_coordinator_reads_siblings),
         Plant::CommandsWithoutEnd => Both(deposal::a_forwarded_command_arrives_late),
         Plant::LeaseTooLong => Both(deposal::a_lease_holder_is_deposed),
-        Plant::OwnEyesOnly => Scenario(deposal::one_link_stays_broken),
+        Plant::OwnEyesOnly => Scenario(deposal::a_node_reaches_the_owners_only_through_another),
         Plant::PauseUnnoticed => Both(deposal::a_lease_holder_is_paused),
         Plant::LeaseKeptOverLayouts => Both(deposal::a_lease_holder_is_deposed_in_a_new_layout),
 
@@ -95,7 +95,6 @@ fn proof(plant: Plant) -> Proof {
         | Plant::WaitBelievesAll
         | Plant::ScansCutShort
         | Plant::FewerOwnersUncompared
-        | Plant::ProxyUnanswered
         | Plant::PagesTakenForAll
         | Plant::RowsMisplaced
         | Plant::ReapedUnasked

@@ -1,12 +1,16 @@
 //! A cluster of one partition, for scenarios that depend on which node coordinates or stands in.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::commands::core::session::Quorum;
-use redynamo::model::RowKey;
-use redynamo::resp::Reply;
+use redynamo::commands::core::spec::Handler;
+use redynamo::commands::{Call, resolve};
+use redynamo::model::{Delta, Draft, RowKey};
+use redynamo::resp::{Arguments, Reply};
 use simulator::clients::{Asking, ask_as};
 use simulator::net::Cut;
 use simulator::world::Crash;
@@ -32,12 +36,13 @@ impl Cluster {
         Cluster::of(config(nodes, 3, 1), seed).await
     }
 
+    /// Starts a cluster in which both ends of a broken link coordinate: see [`started_deaf`].
     pub async fn of(config: SimConfig, seed: u64) -> Cluster {
         Cluster::in_world(started_deaf(config, seed).await).await
     }
 
-    /// Starts a cluster whose writes commit by consensus, unlike the unfenced writes of [`Cluster::of`].
-    pub async fn with_steps(config: SimConfig, seed: u64) -> Cluster {
+    /// Starts a cluster with relays, demotions and pre-votes, unlike [`Cluster::of`].
+    pub async fn ordinary(config: SimConfig, seed: u64) -> Cluster {
         Cluster::in_world(started(config, seed).await).await
     }
 
@@ -134,6 +139,48 @@ impl Cluster {
         assert!(self.world.settled(Duration::from_secs(60)).await);
         sleep(Duration::from_secs(8)).await;
         assert_eq!(check::converged(&self.world), Ok(()));
+    }
+
+    /// Runs a write at the first of `places` and gives it to the rest, without any message. Returns its delta.
+    pub fn write_only_at(&self, places: Range<usize>, words: &str) -> Delta {
+        let args: Arguments = words
+            .split(' ')
+            .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
+            .collect();
+        let spec = resolve(&args).unwrap();
+        let Handler::Write(write) = spec.run else {
+            panic!("{words} is no write");
+        };
+        let region = Region {
+            db: Db(0),
+            partition: Partition(0),
+        };
+        let node = self.node(places.start);
+        let now = node.coordinator.env().now_ms();
+        let change = |draft: &mut Draft| write(&Call { spec, args: &args }, draft);
+        let told = Some(|delta, _| delta);
+        let (_, commit) = node.replica().update(region, now, change, told).unwrap();
+        let delta = commit.unwrap().replicated.unwrap();
+        for place in places.skip(1) {
+            self.node(place)
+                .replica()
+                .apply(&delta, now, false)
+                .unwrap();
+        }
+        delta
+    }
+
+    /// Makes all other nodes adopt a later term of the second owner, without telling the first.
+    pub fn depose_unnoticed(&self) {
+        let second = self.node(1);
+        let term = second
+            .replica()
+            .terms()
+            .latest(Partition(0))
+            .next(second.me);
+        for node in (1..self.order.len()).map(|place| self.node(place)) {
+            node.replica().terms().adopt(Partition(0), term).unwrap();
+        }
     }
 
     /// Returns the number of concurrent versions of a key on the first owner.

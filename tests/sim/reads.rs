@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use redynamo::base::id::{ActorId, Db, Partition, Region};
 use redynamo::causality::{Dot, Payload, RowChange, Stamp, Value, Version};
 use redynamo::commands::core::session::Quorum;
-use redynamo::commands::core::spec::Handler;
-use redynamo::commands::{Call, resolve};
-use redynamo::model::{Delta, Draft, RowKey};
-use redynamo::resp::{Arguments, Reply};
+use redynamo::model::{Delta, RowKey};
+use redynamo::resp::Reply;
 use simulator::Plant;
 use simulator::config::Weather;
 use tokio::time::sleep;
@@ -81,7 +78,7 @@ fn a_quorum_read_is_correct_or_refused_if_the_local_disk_fails_meanwhile() {
     let mut refused = 0;
     for pause in 1..30 {
         simulate(async {
-            let cluster = Cluster::start(3, pause).await;
+            let cluster = Cluster::of(unfenced(4, 4, 1), pause).await;
             cluster.world.net.set_weather(Weather {
                 delay_ms: 20,
                 ..Weather::default()
@@ -106,30 +103,6 @@ fn a_quorum_read_is_correct_or_refused_if_the_local_disk_fails_meanwhile() {
     assert!(refused > 0, "the store never failed in between");
 }
 
-/// Runs a write at the second owner and gives it to the third. Returns the delta that the first has missed.
-fn missed_by_the_first(cluster: &Cluster, words: &str) -> Delta {
-    let args: Arguments = words
-        .split(' ')
-        .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
-        .collect();
-    let spec = resolve(&args).unwrap();
-    let Handler::Write(write) = spec.run else {
-        panic!("{words} is no write");
-    };
-    let region = Region {
-        db: Db(0),
-        partition: Partition(0),
-    };
-    let node = cluster.node(1);
-    let now = node.coordinator.env().now_ms();
-    let change = |draft: &mut Draft| write(&Call { spec, args: &args }, draft);
-    let told = Some(|delta, _| delta);
-    let (_, commit) = node.replica().update(region, now, change, told).unwrap();
-    let delta = commit.unwrap().replicated.unwrap();
-    cluster.node(2).replica().apply(&delta, now, false).unwrap();
-    delta
-}
-
 #[test]
 fn a_read_learns_of_a_deletion_that_its_coordinator_has_missed() {
     let read = |plant| {
@@ -139,7 +112,7 @@ fn a_read_learns_of_a_deletion_that_its_coordinator_has_missed() {
             let cluster = Cluster::in_world(started_with(config, 0, plant).await).await;
             assert_eq!(cluster.ask(0, STRICT, "SET k old").await, Reply::ok());
             sleep(Duration::from_secs(2)).await;
-            missed_by_the_first(&cluster, "DEL k");
+            cluster.write_only_at(1..3, "DEL k");
             let terms = cluster.node(0).coordinator.terms().clone();
             terms.revoke_authority(Partition(0));
             let read = cluster.ask(0, STRICT, "GET k").await;
@@ -176,10 +149,10 @@ fn answers_although_a_removed_write_arrives(
                 ..Weather::default()
             });
             for words in others {
-                missed_by_the_first(&cluster, words);
+                cluster.write_only_at(1..3, words);
             }
-            let late = missed_by_the_first(&cluster, removed);
-            missed_by_the_first(&cluster, removal);
+            let late = cluster.write_only_at(1..3, removed);
+            cluster.write_only_at(1..3, removal);
             let node = cluster.node(0);
             node.coordinator.terms().revoke_authority(Partition(0));
             let arrives = async {

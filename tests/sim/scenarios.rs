@@ -67,10 +67,12 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     }
 }
 
-/// Like [`config`], with the largest W at which writes are unfenced, and an R that meets it.
+/// Like [`config`], with the largest W at which writes are unfenced, and an R that meets it. From N = 4 on, such a write
+/// waits for a peer, and so learns of later terms and conflicts.
 pub fn unfenced(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     let mut config = config(nodes, replicas, partitions);
-    config.options.write_quorum = (replicas / 2).max(1);
+    config.options.write_quorum = replicas / 2;
+    assert!(replicas > 1, "a sole owner is a majority");
     config.options.read_quorum = replicas + 1 - config.options.write_quorum;
     config
 }
@@ -139,20 +141,26 @@ fn starts_with(reply: &Reply, prefix: &str) -> bool {
 }
 
 #[test]
-fn a_partially_applied_unfenced_mset_reports_an_unknown_outcome() {
+fn an_mset_without_one_sole_owner_is_refused_whole_or_done_whole_by_a_stand_in() {
     simulate(async {
-        let world = started(unfenced(2, 1, 8), 1).await;
+        let world = started(config(2, 1, 8), 1).await;
         let mine = keys_of(&world, 0).next().unwrap();
         let theirs = keys_of(&world, 1).next().unwrap();
         world.crash(1, Crash::Kill);
-        let told = send(&world, 0, &format!("MSET {mine} 1 {theirs} 1")).await;
-        assert_eq!(
-            send(&world, 0, &format!("GET {mine}")).await,
-            Reply::bulk("1")
-        );
-        assert!(starts_with(&told, "UNKNOWN"), "{told:?}");
-        let told = send(&world, 0, &format!("MSET {theirs} 1 {theirs} 2")).await;
+        let mset = format!("MSET {mine} 1 {theirs} 1");
+        let told = send(&world, 0, &format!("DYNAMO.WITH STRICT {mset}")).await;
         assert!(starts_with(&told, "NOREPLICAS"), "{told:?}");
+        assert_eq!(send(&world, 0, &format!("GET {mine}")).await, Reply::Nil);
+        assert_eq!(send(&world, 0, &mset).await, Reply::ok());
+        world.calm();
+        assert!(world.settled(LONG).await);
+        sleep(LONG).await;
+        for key in [mine, theirs] {
+            assert_eq!(
+                send(&world, 1, &format!("GET {key}")).await,
+                Reply::bulk("1")
+            );
+        }
         world.end();
     });
 }
@@ -241,9 +249,9 @@ fn a_trace_lists_unresponsive_and_repaired_replicas() {
 }
 
 #[test]
-fn an_unfenced_rename_that_cannot_delete_its_source_key_reports_an_unknown_outcome() {
+fn a_rename_deletes_its_source_although_the_link_breaks_once_the_target_is_written() {
     simulate(async {
-        let world = started(unfenced(2, 1, 8), 3).await;
+        let world = started(config(2, 1, 8), 3).await;
         let target = keys_of(&world, 0).next().unwrap();
         let source = keys_of(&world, 1).next().unwrap();
         send(&world, 0, &format!("SET {source} 1")).await;
@@ -269,8 +277,13 @@ fn an_unfenced_rename_that_cannot_delete_its_source_key_reports_an_unknown_outco
             sleep(Duration::from_millis(1)).await;
         }
         world.set_cut(0, 1, Some(Cut::Refuse));
-        let told = renaming.await.unwrap();
-        assert!(starts_with(&told, "UNKNOWN"), "{told:?}");
+        assert_eq!(renaming.await.unwrap(), Reply::ok());
+        world.calm();
+        assert!(world.settled(LONG).await);
+        assert_eq!(
+            send(&world, 1, &format!("MGET {source} {target}")).await,
+            Reply::array([Reply::Nil, Reply::bulk("1")])
+        );
         world.end();
     });
 }

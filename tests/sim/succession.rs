@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use redynamo::base::id::{ActorId, Db, Partition, Region, Term};
-use redynamo::causality::{Dot, Payload, RowChange, Value, Version};
-use redynamo::model::{Delta, RowKey};
+use redynamo::base::id::{Db, Partition, Region, Term};
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
 use simulator::net::Cut;
@@ -28,18 +26,10 @@ fn latest(cluster: &Cluster, place: usize) -> Term {
         .latest(REGION.partition)
 }
 
-/// Writes a value, and returns it as it is stored.
-async fn first_write(cluster: &Cluster) -> Version {
+/// Writes a value, so that the first owner has a term.
+async fn first_write(cluster: &Cluster) {
     assert_eq!(cluster.ask(0, STRICT, "SET first a").await, Reply::ok());
     sleep(Duration::from_millis(100)).await;
-    let row = RowKey::head(REGION.db, b"first");
-    let cell = cluster
-        .node(0)
-        .replica()
-        .reader()
-        .cell(REGION, &row)
-        .unwrap();
-    cell.versions()[0].clone()
 }
 
 /// Makes the second owner claim a term that only the third owner learns of.
@@ -64,26 +54,6 @@ fn cut_off_second(cluster: &Cluster) {
     }
 }
 
-/// A write of `k` that has seen no other value.
-fn unacknowledged(like: Version) -> Delta {
-    let lost = Version {
-        dot: Dot::new(ActorId(77), 1),
-        payload: Payload::Value(Value::plain("unacknowledged".into())),
-        ..like
-    };
-    let change = RowChange {
-        new: [lost].into_iter().collect(),
-        ..RowChange::default()
-    };
-    Delta::of_row(REGION, RowKey::head(REGION.db, b"k"), change)
-}
-
-/// Writes a value on the isolated second owner under `term`, without replicating or acknowledging it.
-fn write_unacknowledged(cluster: &Cluster, like: Version, term: Term) {
-    let delta = unacknowledged(like);
-    cluster.node(1).replica().apply(&delta, 0, false).unwrap();
-}
-
 async fn wipe_third(cluster: &Cluster) {
     cluster.world.crash(cluster.order[2], Crash::Wipe);
     cluster.revive(2);
@@ -99,14 +69,14 @@ fn drain_third(cluster: &Cluster, by: usize) {
     cluster.node(by).layout.stage_edit(&drained, true).unwrap();
 }
 
-/// Asserts that an isolated node's unacknowledged write under a later term does not replace an acknowledged write.
-async fn assert_acknowledged_write_stays(cluster: &Cluster, first: Version, term: Term) {
+/// Asserts that the first owner writes only under a term later than `term`, although it cannot reach the claimant.
+async fn assert_term_is_honoured(cluster: &Cluster, term: Term) {
     cut_off_second(cluster);
-    write_unacknowledged(cluster, first, term);
     assert_eq!(
         cluster.insist(0, STRICT, "SET k acknowledged").await,
         Reply::ok()
     );
+    assert!(latest(cluster, 0) > term);
     cluster.heal().await;
     assert_eq!(cluster.ask(0, STRICT, "GET k").await, bulk("acknowledged"));
     cluster.world.end();
@@ -117,10 +87,10 @@ fn a_wiped_owner_honours_a_term_that_it_granted_earlier() {
     for seed in 0..5 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
-            let first = first_write(&cluster).await;
+            first_write(&cluster).await;
             let term = claim_unnoticed(&cluster);
             wipe_third(&cluster).await;
-            assert_acknowledged_write_stays(&cluster, first, term).await;
+            assert_term_is_honoured(&cluster, term).await;
         });
     }
 }
@@ -150,11 +120,11 @@ fn a_new_owner_honours_terms_granted_by_its_predecessor() {
     for seed in 0..5 {
         simulate(async {
             let cluster = Cluster::start(4, seed).await;
-            let first = first_write(&cluster).await;
+            first_write(&cluster).await;
             let term = claim_unnoticed(&cluster);
             drain_third(&cluster, 0);
             cluster.world.rests(Duration::from_secs(60)).await.unwrap();
-            assert_acknowledged_write_stays(&cluster, first, term).await;
+            assert_term_is_honoured(&cluster, term).await;
         });
     }
 }
@@ -182,4 +152,3 @@ fn a_term_claimed_during_an_ownership_change_needs_the_new_owners_too() {
         });
     }
 }
-

@@ -15,7 +15,7 @@ use simulator::net::Cut;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, STRICT, bulk, starts_with};
-use super::scenarios::{config, send};
+use super::scenarios::{config, send, unfenced};
 use super::simulate;
 
 #[test]
@@ -85,7 +85,7 @@ fn a_coordinator_deposed_while_paused_does_not_grant_a_lock_twice() {
     }
 }
 
-/// The first owner is deposed while it deletes a lock. The third owner gets the delta but does not
+/// The first owner is deposed while it deletes a lock. The third owner gets the intent but does not
 /// answer. The second, by then the coordinator, gets it after granting the lock to another client.
 async fn deposed_while_it_deletes(seed: u64, words: &'static str) -> (Cluster, Reply, Reply) {
     let mut config = config(3, 3, 1);
@@ -131,8 +131,7 @@ async fn deposed_while_it_deletes(seed: u64, words: &'static str) -> (Cluster, R
     (cluster, deleting.await.unwrap(), taken)
 }
 
-/// The first attempt at the deletion has taken effect, and a retry would remove a lock acquired since. With strict quorums the
-/// outcome is unknown.
+/// The deletion has committed, and a retry would remove a lock acquired since.
 #[test]
 fn a_delete_by_a_deposed_coordinator_does_not_remove_a_reacquired_lock() {
     for seed in 0..10 {
@@ -144,10 +143,12 @@ fn a_delete_by_a_deposed_coordinator_does_not_remove_a_reacquired_lock() {
                     Reply::ok(),
                     "seed {seed}: {words} took effect where it was heard"
                 );
-                assert!(
-                    starts_with(&deleted, "UNKNOWN"),
-                    "seed {seed}: {words}: {deleted:?}"
-                );
+                let done = if words == "GETDEL lock" {
+                    bulk("a")
+                } else {
+                    Reply::Int(1)
+                };
+                assert_eq!(deleted, done, "seed {seed}: {words}");
                 assert_eq!(
                     cluster.insist(1, STRICT, "GET lock").await,
                     bulk("b"),
@@ -196,9 +197,14 @@ fn two_competing_coordinators_grant_each_lock_at_most_once() {
 
 #[test]
 fn a_client_that_switches_coordinators_reads_its_writes_and_creates_no_siblings() {
-    for seed in 0..20 {
+    for seed in 0..30 {
         simulate(async {
-            let cluster = Cluster::start(3, seed).await;
+            let config = if seed < 20 {
+                config(3, 3, 1)
+            } else {
+                unfenced(4, 4, 1)
+            };
+            let cluster = Cluster::of(config, seed).await;
             let mut rng = Rng::new(seed);
             cluster.part(0, 1, Some(Cut::Refuse));
             cluster.follows(1, 1).await;
@@ -278,8 +284,7 @@ fn incr_and_append_apply_exactly_once_across_coordinator_changes() {
     }
 }
 
-/// An owner has a stale row after missing a message or regaining a partition. It cannot distinguish that row from a concurrent
-/// write.
+/// An owner has a stale row after missing an unfenced write. The steps that follow need that owner.
 #[test]
 fn a_stale_replica_does_not_cause_unknown_write_outcomes() {
     for seed in 0..10 {
@@ -293,7 +298,6 @@ fn a_stale_replica_does_not_cause_unknown_write_outcomes() {
             cluster.part(0, 2, Some(Cut::Refuse));
             assert_eq!(cluster.ask(0, one, "APPEND a 2;").await, Reply::Int(4));
             cluster.part(0, 2, None);
-            // By the time the third owner reports its stale row, the second APPEND has already built on the first.
             let told = tokio::join!(
                 cluster.ask(0, all, "APPEND a 3;"),
                 cluster.ask(0, all, "APPEND a 4;")
@@ -409,11 +413,25 @@ fn stand_ins_coordinate_without_losing_writes_while_all_owners_are_down() {
 }
 
 #[test]
-fn a_write_uses_a_stand_in_promptly_when_owners_do_not_respond() {
+fn a_step_succeeds_with_stand_ins_when_owners_do_not_respond() {
     simulate(async {
-        let cluster = Cluster::start(5, 2).await;
-        // Both other owners stop responding, and the failure detector has not noticed yet.
-        for owner in [1, 2] {
+        let cluster = Cluster::ordinary(config(5, 3, 1), 2).await;
+        (1..3).for_each(|owner| cluster.world.set_paused(cluster.order[owner], true));
+        assert_eq!(cluster.ask(0, SLOPPY, "SET k 1").await, Reply::ok());
+        let strict = cluster.ask(0, STRICT, "SET k 2").await;
+        assert!(starts_with(&strict, "NOREPLICAS"), "{strict:?}");
+        cluster.heal().await;
+        assert_eq!(cluster.ask(1, STRICT, "GET k").await, bulk("1"));
+        cluster.world.end();
+    });
+}
+
+#[test]
+fn an_unfenced_write_uses_a_stand_in_promptly_when_owners_do_not_respond() {
+    simulate(async {
+        let cluster = Cluster::of(unfenced(6, 4, 1), 2).await;
+        // All other owners stop responding, and the failure detector has not noticed yet.
+        for owner in 1..4 {
             cluster
                 .world
                 .net
@@ -485,7 +503,7 @@ fn flushed_keys_stay_deleted_when_an_offline_owner_returns() {
     });
 }
 
-/// The deletion leaves no version that could reveal a conflict, so with strict quorums the outcome must be unknown.
+/// The deletion leaves no version that could reveal a conflict, so only the term protects the reply.
 #[test]
 fn a_deposed_coordinator_does_not_return_a_value_deleted_by_its_successor() {
     for seed in 0..5 {
@@ -514,8 +532,8 @@ fn a_deposed_coordinator_does_not_return_a_value_deleted_by_its_successor() {
     }
 }
 
-/// A strict command that changes nothing may depend on a write that only its coordinator has. W owners must store that write
-/// before the reply.
+/// A command that changes nothing may depend on an intent that only its coordinator has. That step must be decided before the
+/// reply.
 #[test]
 fn a_key_that_del_reported_absent_stays_absent_after_failover() {
     for seed in 0..10 {
@@ -530,7 +548,7 @@ fn a_key_that_del_reported_absent_stays_absent_after_failover() {
                 .for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
             assert!(
                 starts_with(&cluster.ask(0, STRICT, "DEL k").await, "UNKNOWN"),
-                "it is gone there alone"
+                "no other owner has the intent"
             );
             cluster.world.net.heal_all();
             assert_eq!(cluster.insist(0, STRICT, "DEL k").await, Reply::Int(0));
@@ -548,7 +566,7 @@ fn a_key_that_del_reported_absent_stays_absent_after_failover() {
 
 /// A strict FLUSHDB with nothing to clear sends no delta, so it must have its term confirmed separately.
 #[test]
-fn flushdb_on_a_deposed_coordinator_without_keys_reports_an_unknown_outcome() {
+fn flushdb_on_a_deposed_coordinator_without_keys_is_refused() {
     for seed in 0..5 {
         simulate(async {
             let mut config = config(3, 3, 1);
@@ -565,7 +583,10 @@ fn flushdb_on_a_deposed_coordinator_without_keys_reports_an_unknown_outcome() {
             cluster.follows(1, 1).await;
             assert_eq!(cluster.insist(1, STRICT, "SET k 1").await, Reply::ok());
             let flushed = cluster.ask(0, STRICT, "FLUSHDB").await;
-            assert!(starts_with(&flushed, "UNKNOWN"), "seed {seed}: {flushed:?}");
+            assert!(
+                starts_with(&flushed, "NOREPLICAS"),
+                "seed {seed}: {flushed:?}"
+            );
             cluster.heal().await;
             assert_eq!(
                 cluster.ask(2, STRICT, "GET k").await,
@@ -583,7 +604,7 @@ fn flushdb_on_a_deposed_coordinator_without_keys_reports_an_unknown_outcome() {
 fn a_late_unacknowledged_append_does_not_displace_an_acknowledged_one() {
     for seed in 0..5 {
         simulate(async {
-            let mut config = config(3, 3, 1);
+            let mut config = unfenced(4, 4, 1);
             config.options.strict = StrictDatabases::These(vec![0]);
             let cluster = Cluster::of(config, seed).await;
             assert_eq!(cluster.ask(0, STRICT, "APPEND log a;").await, Reply::Int(2));
@@ -616,7 +637,7 @@ fn a_late_unacknowledged_append_does_not_displace_an_acknowledged_one() {
             cluster.node(1).replica().apply(&delta, 0, false).unwrap();
 
             // Leave only the owner with the unacknowledged value reachable.
-            cluster.part(0, 2, Some(Cut::Refuse));
+            (2..4).for_each(|other| cluster.part(0, other, Some(Cut::Refuse)));
             let told = cluster.ask(0, STRICT, "APPEND log c;").await;
             assert!(
                 matches!(told, Reply::Int(_)) || starts_with(&told, "UNKNOWN"),

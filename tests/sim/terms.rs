@@ -12,11 +12,10 @@ use simulator::net::Cut;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, STRICT, bulk};
-use super::scenarios::{config, coordinated_by, send, started};
+use super::scenarios::{config, coordinated_by, send, started, unfenced};
 use super::simulate;
 
-/// With W = N a coordinator needs no votes for its term. If it learned of a later term only while writing, a healthy cluster
-/// would return UNKNOWN.
+/// If a coordinator learned of a later term only while writing, a healthy cluster could return UNKNOWN.
 #[test]
 fn a_coordinator_learns_a_later_term_from_its_peers_before_writing() {
     for seed in 0..10 {
@@ -48,7 +47,7 @@ fn a_strict_write_succeeds_after_an_owner_that_claimed_a_term_while_isolated_ret
             assert_eq!(cluster.ask(0, STRICT, "SET k a").await, Reply::ok());
             cluster.part(0, 1, Some(Cut::Refuse));
             cluster.follows(1, 1).await;
-            // The isolated owner claims a term, which needs no other vote with W = N.
+            // The isolated owner grants itself a term.
             let partition = Partition(0);
             let node = cluster.world.id(cluster.order[1]);
             let number = cluster.node(0).replica().terms().latest(partition).number + 1;
@@ -69,7 +68,7 @@ fn a_strict_write_succeeds_after_an_owner_that_claimed_a_term_while_isolated_ret
     }
 }
 
-/// Disconnects two owners until `parted` returns true. Meanwhile the second claims a later term, which needs no other vote.
+/// Disconnects two owners until `parted` returns true. Meanwhile the second grants itself a later term.
 async fn with_a_later_term_elsewhere(seed: u64, parted: impl Fn(&Cluster) -> bool) -> Cluster {
     let cluster = Cluster::of(config(2, 2, 1), seed).await;
     assert_eq!(cluster.ask(0, STRICT, "SET k a").await, Reply::ok());
@@ -140,11 +139,17 @@ fn a_strict_write_succeeds_right_after_an_interim_coordinator_steps_down() {
 /// write.
 #[test]
 fn an_owner_fetches_a_missed_write_before_acknowledging_a_later_one() {
-    for seed in 0..10 {
+    for seed in 0..20 {
         simulate(async {
-            let cluster = Cluster::start(3, seed).await;
+            let config = if seed < 10 {
+                config(3, 3, 1)
+            } else {
+                unfenced(4, 4, 1)
+            };
+            let owners = config.replicas;
+            let cluster = Cluster::of(config, seed).await;
             let all = Quorum {
-                write: Some(3),
+                write: Some(owners),
                 ..STRICT
             };
             assert_eq!(cluster.ask(0, all, "SET k first").await, Reply::ok());
@@ -163,7 +168,9 @@ fn an_owner_fetches_a_missed_write_before_acknowledging_a_later_one() {
                 Reply::ok()
             );
             cluster.part(0, 2, None);
-            cluster.part(0, 1, Some(Cut::Refuse));
+            for other in (1..owners.into()).filter(|place| *place != 2) {
+                cluster.part(0, other, Some(Cut::Refuse));
+            }
             assert_eq!(cluster.ask(0, STRICT, "SET k last").await, Reply::ok());
             let region = Region {
                 db: Db(0),

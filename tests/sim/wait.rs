@@ -19,7 +19,7 @@ use simulator::world::Crash;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, starts_with};
-use super::scenarios::{config, coordinated_by, send, started};
+use super::scenarios::{config, coordinated_by, send, started, unfenced};
 use super::simulate;
 
 fn task(db: u8, words: &str) -> Task {
@@ -60,15 +60,15 @@ fn both(count: i64) -> [Reply; 2] {
 
 #[test]
 fn wait_counts_a_replica_that_missed_an_unfenced_write_only_after_catch_up() {
-    miss_writes(Cluster::of);
+    miss_writes(&unfenced(3, 3, 1));
 }
 
 #[test]
 fn wait_counts_a_replica_that_missed_a_commit_only_after_catch_up() {
-    miss_writes(Cluster::with_steps);
+    miss_writes(&config(3, 3, 1));
 }
 
-fn miss_writes(start: impl AsyncFn(SimConfig, u64) -> Cluster + Copy) {
+fn miss_writes(config: &SimConfig) {
     for (missed, later_db) in [
         ("DEL k", None),
         ("SET k w", Some(0)),
@@ -79,9 +79,9 @@ fn miss_writes(start: impl AsyncFn(SimConfig, u64) -> Cluster + Copy) {
         ("FLUSHDB", Some(1)),
     ] {
         simulate(async move {
-            let mut config = config(3, 3, 1);
+            let mut config = config.clone();
             config.options.sync_interval = Duration::from_secs(3_600);
-            let cluster = start(config, 1).await;
+            let cluster = Cluster::ordinary(config, 1).await;
             let (node, mut writes) = (cluster.node(0), ConnectionWrites::default());
             let mut write = async |db, words: &str| {
                 let finished = if words == "FLUSHDB" {

@@ -1,21 +1,29 @@
 //! Scenarios for bugs that show when a coordinator was deposed and does not know it: see rule 7 (terms) and
 //! rule 14 (read leases).
 //!
-//! Of three owners the first is deposed, the second succeeds it, and the third is in the quorums of both. Terms and conflict
-//! detection prevent many of the same races, so each scenario uses a race that only the disabled safeguard prevents.
+//! Of three owners the first is deposed, the second succeeds it, and the third is in the quorums of both. Scenarios of
+//! unfenced writes have a fourth owner, which does as the third. Terms and conflict detection prevent many of the same races, so
+//! each scenario uses a race that only the disabled safeguard prevents.
 
+use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use redynamo::base::id::{Db, Partition, Region};
+use redynamo::env::CallError;
 use redynamo::node::LayoutRequest;
+use redynamo::peer::{Request, SyncRequest};
 use redynamo::resp::Reply;
 use redynamo::resp::parts::{field, items};
 use simulator::SimConfig;
-use simulator::net::Cut;
+use simulator::config::Second;
+use simulator::net::{Cut, PendingCall};
 use tokio::time::sleep;
 
-use super::scenario::{Trial, Verdict, stall, without_syncs};
-use crate::ranked::{Cluster, STRICT, bulk};
+use super::scenario::{Trial, Verdict, reads_show, stall, unfenced_without_syncs, without_syncs};
+use crate::ranked::{Cluster, SLOPPY, STRICT, bulk};
+use crate::scenarios::{config, unfenced};
 use crate::simulate;
 
 const FIRST: usize = 0;
@@ -30,9 +38,8 @@ const REGION: Region = Region {
 /// Long enough to deliver a message and commit its write.
 const MOMENT: Duration = Duration::from_millis(150);
 
-/// Returns a configuration with timeouts so long that the first owner detects no failure during a scenario.
-fn slow_to_suspect() -> SimConfig {
-    let mut config = without_syncs(3);
+/// Makes timeouts so long that the first owner detects no failure during a scenario.
+fn slow_to_suspect(mut config: SimConfig) -> SimConfig {
     config.options.peer_timeout = Duration::from_secs(3);
     config.options.failure_timeout = Duration::from_secs(10);
     config
@@ -41,7 +48,7 @@ fn slow_to_suspect() -> SimConfig {
 /// Starts a cluster in which all owners have `k`.
 async fn with_old_value(trial: Trial, config: SimConfig) -> Cluster {
     let cluster = trial.start(config).await;
-    let written = cluster.ask(FIRST, STRICT, "DYNAMO.WITH W 3 SET k old");
+    let written = cluster.ask(FIRST, STRICT, "SET k old");
     assert_eq!(written.await, Reply::ok());
     sleep(Duration::from_secs(10)).await;
     cluster
@@ -49,11 +56,11 @@ async fn with_old_value(trial: Trial, config: SimConfig) -> Cluster {
 
 /// Stalls the first owner's links, and makes the second take over immediately.
 async fn depose(cluster: &Cluster) {
-    stall(cluster, [SECOND, THIRD]);
+    stall(cluster, SECOND..cluster.order.len());
     // Wait for responses in flight, which would mark the first owner as live again.
     sleep(Duration::from_millis(10)).await;
     let first = cluster.node(FIRST).me;
-    for place in [SECOND, THIRD] {
+    for place in SECOND..cluster.order.len() {
         cluster.node(place).gossip.note_connect_failed(first);
     }
     let terms = cluster.node(SECOND).coordinator.terms().clone();
@@ -70,21 +77,22 @@ async fn depose(cluster: &Cluster) {
 async fn ask_deposed(cluster: &Cluster, words: &str) -> Reply {
     let heal = async {
         sleep(Duration::from_millis(1)).await;
-        cluster.part(FIRST, THIRD, None);
+        (THIRD..cluster.order.len()).for_each(|place| cluster.part(FIRST, place, None));
     };
     tokio::join!(cluster.ask(FIRST, STRICT, words), heal).0
 }
 
 /// Lets a write that the first owner has just begun reach the third, whose answers stay stalled.
 async fn deliver_unanswered(cluster: &Cluster) {
-    let (from, to) = (cluster.order[FIRST], cluster.order[THIRD]);
-    cluster.world.set_cut(from, to, None);
+    for to in &cluster.order[THIRD..] {
+        cluster.world.set_cut(cluster.order[FIRST], *to, None);
+    }
     sleep(MOMENT).await;
 }
 
 pub fn both_coordinators_grant_a_lock(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        let cluster = with_old_value(trial, slow_to_suspect(without_syncs(3))).await;
         depose(&cluster).await;
         let taken = cluster.ask(SECOND, STRICT, "SET lock b NX").await;
         assert_eq!(taken, Reply::ok());
@@ -95,17 +103,17 @@ pub fn both_coordinators_grant_a_lock(trial: Trial) -> Verdict {
     })
 }
 
-/// The successor has written nothing yet, so the third owner knows its term only from the claim. A deletion leaves no version
-/// that could be in conflict.
-pub fn a_deposed_coordinator_deletes(trial: Trial) -> Verdict {
+/// The successor has written nothing yet, so the other owners know its term only from the claim. A plain SET meets no conflict.
+pub fn both_coordinators_write_in_turn(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        let cluster = with_old_value(trial, slow_to_suspect(unfenced_without_syncs())).await;
         depose(&cluster).await;
-        let taken = ask_deposed(&cluster, "GETDEL k").await;
+        assert_eq!(ask_deposed(&cluster, "SET k a").await, Reply::ok());
         cluster.kill(FIRST);
-        let taken_again = cluster.ask(SECOND, STRICT, "GETDEL k").await;
-        if [taken, taken_again] == [bulk("old"), bulk("old")] {
-            return Err("two GETDELs, one after the other, return the same value".into());
+        assert_eq!(cluster.ask(SECOND, STRICT, "SET k b").await, Reply::ok());
+        let read = cluster.insist(SECOND, STRICT, "DYNAMO.GET k").await;
+        if items(field(&read, "siblings")).len() != 1 {
+            return Err("two writes, one after the other, become siblings".into());
         }
         Ok(())
     })
@@ -114,7 +122,7 @@ pub fn a_deposed_coordinator_deletes(trial: Trial) -> Verdict {
 /// The successor deletes a value and dies, so only the third owner's disk has its term.
 pub fn the_granter_of_a_term_restarts(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        let cluster = with_old_value(trial, slow_to_suspect(without_syncs(3))).await;
         depose(&cluster).await;
         assert_eq!(cluster.ask(SECOND, STRICT, "DEL k").await, Reply::Int(1));
         cluster.kill(SECOND);
@@ -128,10 +136,10 @@ pub fn the_granter_of_a_term_restarts(trial: Trial) -> Verdict {
 }
 
 /// The deposed coordinator's write reaches the third owner after the successor has synced from it. Its term is older, so terms do
-/// not alert the successor. Uses a hash field, since a deposed coordinator's string would be discarded later.
+/// not alert the successor.
 pub fn a_late_write_precedes_a_conditional_one(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        let cluster = with_old_value(trial, slow_to_suspect(unfenced_without_syncs())).await;
         depose(&cluster).await;
         // Reads return the sibling with the later timestamp. This clock skew is within the limit.
         cluster.world.set_clock(cluster.order[FIRST], 400);
@@ -149,37 +157,24 @@ pub fn a_late_write_precedes_a_conditional_one(trial: Trial) -> Verdict {
     })
 }
 
-/// The successor reads the old coordinator's increment before the old coordinator learns that it was deposed.
-pub fn both_coordinators_increment(trial: Trial) -> Verdict {
-    simulate(async {
-        let cluster = with_old_value(
-            trial,
-            SimConfig {
-                ..slow_to_suspect()
-            },
-        )
-        .await;
-        depose(&cluster).await;
-        let count_on = async {
-            deliver_unanswered(&cluster).await;
-            assert_eq!(cluster.ask(SECOND, STRICT, "GET n").await, bulk("1"));
-            assert_eq!(cluster.ask(SECOND, STRICT, "INCR n").await, Reply::Int(2));
-            cluster.part(FIRST, THIRD, None);
-        };
-        let (number, ()) = tokio::join!(cluster.ask(FIRST, STRICT, "INCR n"), count_on);
-        if number == Reply::Int(2) {
-            return Err("two increments return the same number".into());
+/// Fails all syncs, so that only a quorum read can tell a node what it has missed.
+fn allow_no_sync(cluster: &Cluster) {
+    let intercept = |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| match &request {
+        Request::Sync(it) if !matches!(it, SyncRequest::Row { .. }) => {
+            ready(Err(CallError::NoAnswer)).boxed()
         }
-        Ok(())
-    })
+        _ => send(&request),
+    };
+    *cluster.world.net.interceptor.lock() = Some(Arc::new(intercept));
 }
 
 /// The deposed coordinator still has a value that the successor has deleted.
 pub fn a_deposed_coordinator_reads(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        let cluster = with_old_value(trial, slow_to_suspect(unfenced_without_syncs())).await;
         depose(&cluster).await;
         assert_eq!(cluster.ask(SECOND, STRICT, "DEL k").await, Reply::Int(1));
+        allow_no_sync(&cluster);
         if ask_deposed(&cluster, "GET k").await == bulk("old") {
             return Err("a read returns a value whose deletion was acknowledged".into());
         }
@@ -189,7 +184,7 @@ pub fn a_deposed_coordinator_reads(trial: Trial) -> Verdict {
 
 pub fn a_deposed_coordinator_reads_siblings(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        let cluster = with_old_value(trial, slow_to_suspect(unfenced_without_syncs())).await;
         depose(&cluster).await;
         for words in ["DYNAMO.PUT r - a", "DYNAMO.PUT r - b"] {
             assert!(!cluster.ask(SECOND, STRICT, words).await.is_error());
@@ -205,7 +200,7 @@ pub fn a_deposed_coordinator_reads_siblings(trial: Trial) -> Verdict {
 /// The network delays a forwarded command until long after its client has received UNKNOWN.
 pub fn a_forwarded_command_arrives_late(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = with_old_value(trial, SimConfig { ..without_syncs(3) }).await;
+        let cluster = with_old_value(trial, unfenced_without_syncs()).await;
         stall(&cluster, [SECOND]);
         assert!(cluster.ask(SECOND, STRICT, "SET k late").await.is_error());
         sleep(Duration::from_secs(10)).await;
@@ -222,23 +217,39 @@ pub fn a_forwarded_command_arrives_late(trial: Trial) -> Verdict {
     })
 }
 
-/// With two coordinators, terms keep all replies correct. But each write deposes the other coordinator, so GETSET fails with
-/// UNKNOWN.
-pub fn one_link_stays_broken(trial: Trial) -> Verdict {
+/// The node must have its commands relayed, and not take stand-ins for the owners: see rule 25 (leadership).
+pub fn a_node_reaches_the_owners_only_through_another(trial: Trial) -> Verdict {
+    const REMOTE: usize = 3;
     simulate(async {
-        let cluster = with_old_value(trial, without_syncs(3)).await;
-        cluster.part(FIRST, SECOND, Some(Cut::Refuse));
+        let cluster = with_old_value(trial, config(5, 3, 1)).await;
+        (FIRST..=THIRD).for_each(|owner| cluster.part(owner, REMOTE, Some(Cut::Refuse)));
         sleep(Duration::from_secs(10)).await;
-        // The second owner coordinated until it learned from the third that the first is alive. This write reclaims the term for
-        // the first.
-        assert_eq!(cluster.ask(FIRST, STRICT, "SET k old").await, Reply::ok());
-        for place in [FIRST, SECOND].into_iter().cycle().take(20) {
-            let reply = cluster.ask(place, STRICT, "GETSET k new").await;
-            if reply.is_error() {
-                return Err(format!("a node that reaches W owners replies {reply:?}"));
-            }
+        let read = cluster.ask(REMOTE, SLOPPY, "GET k").await;
+        if read != bulk("old") {
+            return Err(format!(
+                "a node whose peer reaches all owners reads {read:?}"
+            ));
         }
         Ok(())
+    })
+}
+
+/// The third node owns the partition only in another database. It coordinates while the two owners of `k` catch up after a restart.
+pub fn a_node_coordinates_a_region_that_it_does_not_own(trial: Trial) -> Verdict {
+    simulate(async {
+        let mut config = unfenced(3, 2, 1);
+        config.second = Some(Second {
+            replicas: 3,
+            read: 3,
+            write: 1,
+        });
+        config.options.database_quorums = vec![(1, 3, 1)];
+        let cluster = with_old_value(trial, config).await;
+        (FIRST..THIRD).for_each(|owner| cluster.kill(owner));
+        sleep(Duration::from_secs(5)).await;
+        allow_no_sync(&cluster);
+        (FIRST..THIRD).for_each(|owner| cluster.revive(owner));
+        reads_show(&cluster, &bulk("old")).await
     })
 }
 
@@ -268,7 +279,7 @@ async fn leases_end_in_time(cluster: &Cluster) -> Verdict {
 /// Starts a cluster whose coordinator holds read leases. Syncs are enabled, since it gets leases only from owners that it has
 /// synced from.
 async fn with_leases(trial: Trial) -> Cluster {
-    let mut config = slow_to_suspect();
+    let mut config = slow_to_suspect(without_syncs(3));
     config.options.sync_interval = Duration::from_secs(1);
     let cluster = with_old_value(trial, config).await;
     read_until_leased(&cluster).await;

@@ -47,7 +47,7 @@ struct Move {
 
 impl Move {
     /// Writes `k`, and begins to drain its owner.
-    async fn begin(trial: Trial, unfenced: bool) -> Move {
+    async fn begin(trial: Trial) -> Move {
         let mut config = config(3, 1, 1);
         config.options.sync_interval = Duration::from_secs(3_600);
         let cluster = trial.start(config).await;
@@ -86,7 +86,7 @@ impl Move {
 /// The layout change must wait, and the current owner must keep the partition.
 pub fn the_next_owner_cannot_pull(trial: Trial) -> Verdict {
     simulate(async {
-        let Move { cluster, next, .. } = Move::begin(trial, false).await;
+        let Move { cluster, next, .. } = Move::begin(trial).await;
         stall(&cluster, [next]);
         reads_show(&cluster, &bulk("v")).await
     })
@@ -95,8 +95,7 @@ pub fn the_next_owner_cannot_pull(trial: Trial) -> Verdict {
 /// Writes continue during the transfer, and the old owner dies before its final handoff.
 pub fn an_owner_dies_once_it_was_pulled_from(trial: Trial) -> Verdict {
     simulate(async {
-        // Use unfenced writes: a fenced takeover would wait until the old owner returns or is removed.
-        let moving = Move::begin(trial, true).await;
+        let moving = Move::begin(trial).await;
         let cluster = &moving.cluster;
         let mut writes = JoinSet::new();
         while !moving.has_flipped() {
@@ -110,6 +109,14 @@ pub fn an_owner_dies_once_it_was_pulled_from(trial: Trial) -> Verdict {
             sleep(Duration::from_millis(5)).await;
         }
         cluster.kill(0);
+        // A takeover waits until the old owner returns or is removed.
+        sleep(Duration::from_secs(5)).await;
+        let remove = LayoutRequest::Remove(cluster.world.id(cluster.order[0]));
+        cluster
+            .node(moving.next)
+            .layout
+            .stage_edit(&remove, true)
+            .unwrap();
         for key in writes.join_all().await.into_iter().flatten() {
             let words = format!("GET {key}");
             if cluster.insist(moving.next, STRICT, &words).await != bulk("v") {
@@ -123,7 +130,7 @@ pub fn an_owner_dies_once_it_was_pulled_from(trial: Trial) -> Verdict {
 /// The old owner still serves reads locally, so no write may be acknowledged without it.
 pub fn an_owner_does_not_hear_that_it_was_replaced(trial: Trial) -> Verdict {
     simulate(async {
-        let moving = Move::begin(trial, false).await;
+        let moving = Move::begin(trial).await;
         let cluster = &moving.cluster;
         let flipped = async {
             while !moving.has_flipped() {

@@ -9,7 +9,7 @@ use redynamo::resp::Reply;
 use simulator::config::Second;
 use tokio::time::sleep;
 
-use super::scenario::{Trial, Verdict, reads_show, stall, without_syncs};
+use super::scenario::{Trial, Verdict, reads_show, stall, unfenced_without_syncs, without_syncs};
 use crate::ranked::{Cluster, STRICT, bulk};
 use crate::simulate;
 
@@ -78,8 +78,8 @@ pub fn an_owner_refuses(trial: Trial) -> Verdict {
 pub fn one_owner_acknowledges_many_writes(trial: Trial) -> Verdict {
     const WRITES: usize = 100;
     simulate(async {
-        let cluster = trial.start(without_syncs(3)).await;
-        stall(&cluster, [2]);
+        let cluster = trial.start(unfenced_without_syncs()).await;
+        stall(&cluster, [2, 3]);
         for key in 0..WRITES {
             let written = cluster.ask(0, STRICT, &format!("SET k{key} v")).await;
             assert_eq!(written, Reply::ok());

@@ -13,7 +13,7 @@ use simulator::{Plant, SimConfig, World};
 use tokio::time::sleep;
 
 use crate::ranked::{Cluster, STRICT};
-use crate::scenarios::{config, started_with};
+use crate::scenarios::{config, started_with, unfenced};
 
 /// The result of a scenario. An error describes the violated guarantee.
 pub type Verdict = Result<(), String>;
@@ -64,6 +64,13 @@ pub fn check(scenario: Scenario, plant: Plant, seeds: Range<u64>) -> Result<Stri
 /// `owners` nodes that own one partition. No periodic sync repairs what the scenario has arranged.
 pub fn without_syncs(owners: u8) -> SimConfig {
     let mut config = config(owners.into(), owners, 1);
+    config.options.sync_interval = Duration::from_secs(3_600);
+    config
+}
+
+/// Like [`without_syncs`], with N = 4, R = 3 and W = 2: writes are unfenced, and still wait for a peer.
+pub fn unfenced_without_syncs() -> SimConfig {
+    let mut config = unfenced(4, 4, 1);
     config.options.sync_interval = Duration::from_secs(3_600);
     config
 }

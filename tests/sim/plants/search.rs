@@ -46,10 +46,8 @@ pub fn suits(plant: Plant, config: &SimConfig) -> bool {
             | Plant::ReapedUnasked
     );
     let is_frequent = match plant {
-        Plant::TwoCoordinators => is_ambushed(config),
         _ if config.contended => false,
         Plant::SilenceIsConsent
-        | Plant::BatchUnapplied
         | Plant::ClearNotReceived
         | Plant::OneNForAll
         | Plant::WipeUnnoticed
@@ -58,7 +56,6 @@ pub fn suits(plant: Plant, config: &SimConfig) -> bool {
         | Plant::LayoutNotReceived
         | Plant::NewOwnersSkipped
         | Plant::FormerOwnersForget
-        | Plant::RemovedNodeAccepted
         | Plant::LeaseKeptOverLayouts => is_ambushed(config) && config.nodes > config.owners(),
         Plant::PauseUnnoticed => is_lively(config) && faults.crashes + faults.cuts == 0,
         Plant::SupersededForgotten
@@ -68,10 +65,19 @@ pub fn suits(plant: Plant, config: &SimConfig) -> bool {
         | Plant::RepairByTime
         | Plant::PulledInWordOnly
         | Plant::LeaseTooLong => is_ambushed(config),
+        Plant::BatchUnapplied => is_ambushed(config) && config.options.write_quorum > 1,
+        // Removing a dead node needs W > 1, so unfenced writes need more nodes than a cheap run has.
+        Plant::RemovedNodeAccepted => {
+            return config.nodes == 5
+                && config.owners() == 4
+                && !config.writes_meet()
+                && config.old.is_empty()
+                && is_ambushed(config);
+        }
         Plant::DiskLies => faults.blackouts,
         Plant::DotsReused => faults.crashes == 2,
         Plant::RowsForgottenWithoutClock => is_lively(config) && faults.crashes == 2,
-        Plant::ProxyUnanswered => is_lively(config) && faults.crashes == 2 && config.replicas > 1,
+        Plant::ProxyUnanswered => faults.crashes == 2 && config.think < Duration::from_millis(40),
         Plant::FewerOwnersUncompared => {
             let has_more = |second: Second| second.replicas > config.replicas;
             config.replicas > 1 && config.second.is_some_and(has_more) && faults.weather.loss > 0.1
@@ -88,7 +94,13 @@ pub fn suits(plant: Plant, config: &SimConfig) -> bool {
         // Almost any run exposes the remaining bugs, so pick short runs.
         _ => config.clients == 2 && config.chaos < Duration::from_secs(7),
     };
-    is_cheap(config) && (needs_old || config.old.is_empty()) && is_frequent
+    // Steps hide these bugs.
+    let needs_unfenced = matches!(plant, Plant::ProxyUnanswered | Plant::CommandsWithoutEnd);
+    let is_unfenced = !config.writes_meet() && config.quorums_meet() && config.all_strict();
+    is_cheap(config)
+        && (is_unfenced || !needs_unfenced)
+        && (needs_old || config.old.is_empty())
+        && is_frequent
 }
 
 /// Whether a run has few nodes, no long faults and no large collections.

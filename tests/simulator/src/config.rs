@@ -429,12 +429,12 @@ impl SimConfig {
     }
 
     /// Returns whether read and write quorums overlap (R + W > N).
-    pub(crate) fn quorums_meet(&self) -> bool {
+    pub fn quorums_meet(&self) -> bool {
         usize::from(self.options.read_quorum) + self.write_quorum() > self.owners()
     }
 
     /// Returns whether any two write quorums overlap (W > N/2).
-    pub(crate) fn writes_meet(&self) -> bool {
+    pub fn writes_meet(&self) -> bool {
         2 * self.write_quorum() > self.owners()
     }
 

@@ -155,8 +155,6 @@ plants! {
     OwnEyesOnly,
     /// Planted bug: no data is copied when a layout change only reorders a partition's owners.
     OrderAloneUnpulled,
-    /// Planted bug: both ends of a broken link act as coordinator, and conflicts between their writes go undetected.
-    TwoCoordinators,
     /// Planted bug: a drained node keeps its weight of 0 when it rejoins.
     JoinKeepsWeight,
     /// Planted bug: the network delay of a reply is counted as clock skew.
@@ -234,7 +232,7 @@ impl Plant {
                 *until_ms = None;
             }
             (
-                Plant::OwnEyesOnly | Plant::TwoCoordinators,
+                Plant::OwnEyesOnly,
                 Request::Cluster(ClusterRequest::Ping {
                     outlook: Some(outlook),
                     ..
@@ -437,9 +435,7 @@ impl Plant {
             (Plant::DelayTakenForSkew, _, Response::Pong { now_ms, .. }) => {
                 *now_ms -= asker.coordinator.env().now_ms().saturating_sub(*now_ms);
             }
-            (Plant::OwnEyesOnly | Plant::TwoCoordinators, _, Response::Pong { outlook, .. }) => {
-                miss_everybody(outlook)
-            }
+            (Plant::OwnEyesOnly, _, Response::Pong { outlook, .. }) => miss_everybody(outlook),
             (Plant::LeaseTooLong, _, Response::Pong { leased, .. }) => {
                 leased.iter_mut().for_each(|it| it.ms *= 16)
             }
@@ -522,16 +518,21 @@ impl Plant {
             Plant::RemovedNodeAccepted => {
                 config.operators.count > 0 && config.may_forget() > 0 && cuts + ambushes > 0
             }
-            _ if !config.shows_much() => false,
+            // These bugs alter unfenced writes and their quorum reads.
             Plant::BatchUnapplied
-            | Plant::LeaseTooLong
-            | Plant::PauseUnnoticed
-            | Plant::LeaseKeptOverLayouts
+            | Plant::ConflictNotReceived
+            | Plant::ClaimsGrantedBlindly
+            | Plant::RowsUnasked
+            | Plant::RowsWithoutDeletions
+            | Plant::RepairByTime => {
+                !config.writes_meet() && config.quorums_meet() && strict && cuts + ambushes > 0
+            }
+            _ if !config.shows_much() => false,
+            Plant::LeaseTooLong | Plant::PauseUnnoticed | Plant::LeaseKeptOverLayouts
                 if !strict =>
             {
                 false
             }
-            Plant::BatchUnapplied => ambushes > 0,
             Plant::LeaseTooLong => cuts + ambushes + config.faults.pauses > 0,
             Plant::PauseUnnoticed => config.faults.pauses > 0,
             Plant::LeaseKeptOverLayouts => config.operators.count > 0 && cuts + ambushes > 0,
@@ -559,14 +560,8 @@ impl Plant {
             | Plant::AcknowledgedUnapplied
             | Plant::SilenceIsConsent
             | Plant::DeposedNotReceived
-            | Plant::ConflictNotReceived
-            | Plant::ClaimsGrantedBlindly
             | Plant::TermsForgotten
-            | Plant::RowsUnasked
-            | Plant::RowsWithoutDeletions
             | Plant::ClockAfterTrees => strict && ambushes > 0,
-            Plant::TwoCoordinators => strict && config.contended && cuts + ambushes > 0,
-            Plant::RepairByTime => strict,
             Plant::AddressTakenForMember => config.faults.moves,
             _ => true,
         }
@@ -585,7 +580,6 @@ impl Plant {
         matches!(
             self,
             Plant::ConflictNotReceived
-                | Plant::TwoCoordinators
                 | Plant::ClaimsGrantedBlindly
                 | Plant::RowsUnasked
                 | Plant::RowsWithoutDeletions
