@@ -18,7 +18,7 @@ use tokio::task::yield_now;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Server;
-use super::migrate::Transfer;
+use super::migrate::{TRIES, Transfer};
 use crate::base::id::Db;
 use crate::commands::core::call::int_reply;
 use crate::commands::core::errors::Answer;
@@ -32,9 +32,8 @@ use crate::commands::generic::listing::keys_in_slot;
 use crate::commands::{Call, Prefixed, Session};
 use crate::coordinator::migrate::DumpedKey;
 use crate::memory::HEADROOM;
-use crate::model::Draft;
+use crate::model::{Draft, KeyReader};
 use crate::node::Node;
-use crate::replication::routing::start::MULTI_PARTITION_REPORT_ERROR;
 use crate::replication::{Finished, Task};
 use crate::resp::{Arguments, Reply};
 
@@ -42,6 +41,8 @@ use crate::resp::{Arguments, Reply};
 const MAX_EVALUATIONS: usize = 1_000;
 /// An evaluation stops after this many guesses, since a wrong one may keep a script in a loop.
 const MAX_GUESSES: usize = 10_000;
+/// After `IOERR`, Redis too may have a key on both servers.
+const COPIES_REMAIN_ERROR: &str = "IOERR the keys changed during MIGRATE: nothing was done here, but the target has copies of them";
 
 struct NodeQuestions {
     server: Arc<Server>,
@@ -62,9 +63,34 @@ struct State {
     latest: BTreeMap<String, Reply>,
     /// The questions to which the last evaluation had no answer, in order.
     open: Vec<Question>,
-    /// The keys that `MIGRATE` has sent, by the database and arguments of the call. One that changes before the step commits is sent
-    /// again, and replaces its copy.
-    sent: BTreeMap<(Db, Vec<Bytes>), BTreeSet<Bytes>>,
+    /// How often the last evaluation has made each call of `MIGRATE`.
+    repeats: BTreeMap<MigrateCall, usize>,
+    /// What `MIGRATE` has sent, for each time that the step makes a call.
+    sent: BTreeMap<MigrateCall, Vec<SentKeys>>,
+    /// The most times that one `MIGRATE` has sent its keys.
+    most_sends: usize,
+    /// The time of the last evaluation, and the seed of all.
+    now_ms: u64,
+    seed: Option<u64>,
+}
+
+/// A database and the arguments.
+type MigrateCall = (Db, Vec<Bytes>);
+
+/// A key that changes before the step commits is sent again, and replaces its copy.
+#[derive(Default)]
+struct SentKeys {
+    keys: BTreeSet<Bytes>,
+    /// The hash of the question that sent them last.
+    hash: u128,
+    sends: usize,
+}
+
+struct OpenMigration {
+    migration: Box<Migration>,
+    dumps: Vec<DumpedKey>,
+    /// How many equal calls precede it in the step.
+    repeat: usize,
 }
 
 #[derive(Clone, PartialEq)]
@@ -79,7 +105,7 @@ struct Question {
     spec: &'static Spec,
     args: Arguments,
     db: Db,
-    migration: Option<(Box<Migration>, Vec<DumpedKey>)>,
+    migration: Option<OpenMigration>,
     guess: Option<Known>,
 }
 
@@ -91,9 +117,10 @@ impl Server {
         session: &Session,
         mut task: Task,
     ) -> Finished {
-        if task.quorum.report {
-            return Reply::error(MULTI_PARTITION_REPORT_ERROR).into();
-        }
+        let form = Quorum {
+            report: std::mem::take(&mut task.quorum.report),
+            ..Quorum::PLAIN
+        };
         let questions = Arc::new(NodeQuestions {
             server: self.clone(),
             node: node.clone(),
@@ -118,8 +145,18 @@ impl Server {
             let finished = coordinator
                 .finish(coordinator.start_step(task.clone(), session.mode))
                 .await;
-            if !finished.needs_wider_scope() {
-                return finished;
+            let (is_open, sends) = (
+                finished.needs_wider_scope(),
+                questions.state.lock().most_sends,
+            );
+            if sends > 0 && matches!(finished.reply, Reply::NilArray) || sends >= TRIES && is_open {
+                return Reply::error(COPIES_REMAIN_ERROR).into();
+            }
+            if !is_open {
+                return Finished {
+                    reply: Prefixed::reply_within_step(form, finished.reply),
+                    ..finished
+                };
             }
             task.quorum = questions.ask_open().await;
         }
@@ -163,6 +200,7 @@ impl NodeQuestions {
     async fn ask(
         &self,
         Question {
+            hash,
             spec,
             args,
             db,
@@ -171,7 +209,12 @@ impl NodeQuestions {
         }: Question,
     ) -> Known {
         let (server, coordinator) = (&self.server, &self.node.coordinator);
-        let Some((migration, dumps)) = migration else {
+        let Some(OpenMigration {
+            migration,
+            dumps,
+            repeat,
+        }) = migration
+        else {
             let started = server.start_admitted(
                 &self.node,
                 &mut self.session_in(db),
@@ -192,14 +235,26 @@ impl NodeQuestions {
             };
         };
         let call = (db, args.to_vec());
-        let mut earlier = self.state.lock().sent.remove(&call).unwrap_or_default();
-        let (resent, new) = dumps.into_iter().partition(|it| earlier.contains(&it.key));
+        let mut repeats = self.state.lock().sent.remove(&call).unwrap_or_default();
+        repeats.resize_with(repeats.len().max(repeat + 1), SentKeys::default);
+        // The target will no longer have what this call and its later repeats have sent.
+        for outdated in &repeats[repeat..] {
+            self.state.lock().known.remove(&outdated.hash);
+        }
+        let earlier = &mut repeats[repeat];
+        let (resent, new) = dumps
+            .into_iter()
+            .partition(|it| earlier.keys.contains(&it.key));
         let (task, keeps) = (Task::new(spec, args, db, Quorum::PLAIN), migration.copy);
         let (reply, sent) = Transfer::new(server, coordinator, task, *migration)
             .send_only(new, resent)
             .await;
-        earlier.extend(sent.iter().cloned());
-        self.state.lock().sent.insert(call, earlier);
+        earlier.keys.extend(sent.iter().cloned());
+        earlier.hash = hash;
+        earlier.sends += usize::from(!sent.is_empty());
+        let mut state = self.state.lock();
+        state.most_sends = state.most_sends.max(earlier.sends);
+        state.sent.insert(call, repeats);
         Known {
             reply,
             moved: if keeps { Vec::new() } else { sent },
@@ -221,7 +276,16 @@ impl NodeQuestions {
             hasher.update(&part.len().to_be_bytes());
             hasher.update(part);
         }
-        let (hash, mut state) = (hasher.digest128(), self.state.lock());
+        let (mut state, mut repeat) = (self.state.lock(), 0);
+        if migration.is_some() {
+            let calls = state
+                .repeats
+                .entry((draft.db(), call.args.to_vec()))
+                .or_default();
+            repeat = std::mem::replace(calls, *calls + 1);
+        }
+        hasher.update(&repeat.to_be_bytes());
+        let hash = hasher.digest128();
         let known = state.known.get(&hash).cloned().or_else(|| {
             let guess = match &migration {
                 _ if state.open.len() >= MAX_GUESSES || HEADROOM.is_exhausted() => None,
@@ -247,7 +311,11 @@ impl NodeQuestions {
                 spec: call.spec,
                 args: call.args.iter().cloned().collect(),
                 db: draft.db(),
-                migration: migration.map(|it| (it, dumps)),
+                migration: migration.map(|migration| OpenMigration {
+                    migration,
+                    dumps,
+                    repeat,
+                }),
                 guess: guess.clone(),
             });
             guess
@@ -262,8 +330,18 @@ impl NodeQuestions {
 }
 
 impl Questions for NodeQuestions {
-    fn begin_evaluation(&self) {
-        self.state.lock().open.clear();
+    fn begin_evaluation(&self, draft: &mut Draft) {
+        let mut state = self.state.lock();
+        state.open.clear();
+        state.repeats.clear();
+        // A value that had to be sent again may depend on the time, as after `XADD key *`. Only then does the time stand still.
+        if state.most_sends < 2 {
+            state.now_ms = draft.now();
+        }
+        let seed = *state
+            .seed
+            .get_or_insert_with(|| KeyReader::next_random(draft));
+        draft.set_time_and_seed(state.now_ms, seed);
     }
 
     fn answer(&self, call: &Call, draft: &mut Draft) -> Answer {
@@ -273,9 +351,11 @@ impl Questions for NodeQuestions {
             Handler::Prefix(options) => {
                 let (asked, mut state) =
                     (Prefixed::parse(call, options)?.quorum, self.state.lock());
-                state.wanted = coordinator
-                    .quorums()
-                    .stricter_of(draft.db(), state.wanted, asked);
+                state.wanted = coordinator.quorums().stricter_of(
+                    draft.db(),
+                    state.wanted,
+                    asked.or(state.wanted),
+                );
                 if state.wanted == state.quorum {
                     Ok(Reply::ok())
                 } else {

@@ -3,7 +3,7 @@
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, Node, eventually};
+use super::process::{Cluster, Node};
 use super::transactions::coordinator_of;
 use super::wire::{Value, Wire, request};
 

@@ -269,6 +269,134 @@ fn migrate_sends_what_its_step_has_written_and_deletes_it_within_the_step() {
 }
 
 #[test]
+fn equal_calls_of_migrate_in_one_step_each_reach_the_target() {
+    let target = Cluster::of(1, &[]);
+    let migrate = format!("MIGRATE 127.0.0.1 {} k 0 9000", target.nodes[0].port);
+    let replace = format!("{migrate} REPLACE");
+    on_each_cluster(|cluster| {
+        let (mut wire, mut there) = (cluster.nodes.last().unwrap().wire(), target.nodes[0].wire());
+        transaction(
+            &mut wire,
+            &[
+                "SET k 1", &replace, "SET k 2", &replace, "SET k 1", &replace,
+            ],
+        );
+        assert_eq!(there.say("GETDEL k"), "1".into());
+        let replies = transaction(&mut wire, &["SET k 1", &migrate, "SET k 2", &migrate]);
+        assert!(replies[3].error().contains("BUSYKEY"));
+        assert_eq!(
+            [there.say("GETDEL k"), wire.say("GET k")],
+            ["1".into(), "2".into()]
+        );
+    });
+}
+
+#[test]
+fn migrate_sends_values_that_depend_on_the_time_and_on_chance() {
+    let target = Cluster::of(1, &[]);
+    let migrate = ["x", "s"].map(|key| {
+        format!(
+            "MIGRATE 127.0.0.1 {} {key} 0 9000 REPLACE",
+            target.nodes[0].port
+        )
+    });
+    on_each_cluster(|cluster| {
+        let (mut wire, mut there) = (cluster.nodes.last().unwrap().wire(), target.nodes[0].wire());
+        let fill = "for n = 1, 1000 do redis.call('XADD', KEYS[1], n, 'a', n) redis.call('SADD', KEYS[2], n) end";
+        assert_eq!(wire.call(&["EVAL", fill, "2", "x", "s"]), Value::Nil);
+        let replies = transaction(
+            &mut wire,
+            &["XADD x * a b", "SPOP s", &migrate[0], &migrate[1]],
+        );
+        assert_eq!(
+            there.say("XREVRANGE x + - COUNT 1").items()[0].items()[0],
+            replies[0]
+        );
+        assert_eq!(
+            there.say(&format!("SISMEMBER s {}", replies[1].text())),
+            Value::Int(0)
+        );
+        assert_eq!(
+            [there.say("SCARD s"), wire.say("EXISTS x s")],
+            [Value::Int(999), Value::Int(0)]
+        );
+    });
+}
+
+#[test]
+fn a_transaction_that_aborts_during_migrate_says_that_copies_remain() {
+    let (source, target) = (Cluster::of(1, &[]), Cluster::of(1, &[]));
+    let (mut wire, mut there) = (source.nodes[0].wire(), target.nodes[0].wire());
+    run(&mut there, &["CLIENT PAUSE 60000 WRITE"]);
+    let migrate = format!("MIGRATE 127.0.0.1 {} k 0 60000", target.nodes[0].port);
+    run(&mut wire, &["SET k 1", "WATCH w", "MULTI", &migrate]);
+    std::thread::scope(|scope| {
+        let exec = scope.spawn(|| wire.say("EXEC"));
+        eventually("the source connects", || {
+            there.say("CLIENT LIST").text().lines().count() > 1
+        });
+        run(&mut source.nodes[0].wire(), &["SET w 1"]);
+        run(&mut there, &["CLIENT UNPAUSE"]);
+        assert!(exec.join().unwrap().error().starts_with("IOERR"));
+    });
+    assert_eq!(
+        [wire.say("GET k"), there.say("GET k")],
+        ["1".into(), "1".into()]
+    );
+}
+
+#[test]
+fn tracking_that_begins_in_a_transaction_does_not_change_the_replies_of_its_scripts() {
+    let cluster = Cluster::of(1, &[]);
+    let (script, load) = ("EVAL return{1,2} 0", "SCRIPT LOAD return");
+    let replies = transaction(
+        &mut cluster.nodes[0].wire(),
+        &[script, "CLIENT TRACKING ON", load, script],
+    );
+    for at in [0, 3] {
+        assert_eq!(replies[at].items(), [Value::Int(1), Value::Int(2)]);
+    }
+}
+
+#[test]
+fn a_script_with_a_report_may_use_undeclared_keys() {
+    on_each_cluster(|cluster| {
+        let mut wire = cluster.nodes[0].wire();
+        let reply = wire.call(&[
+            "DYNAMO.WITH",
+            "REPORT",
+            "EVAL",
+            "return redis.call('INCR', 'other')",
+            "1",
+            "a",
+        ]);
+        assert_eq!(reply.items()[..2], ["reply".into(), Value::Int(1)]);
+    });
+}
+
+#[test]
+fn a_transaction_needs_no_majority_if_none_of_its_commands_does() {
+    let mut cluster = Cluster::of(3, &[]);
+    let mut wire = cluster.nodes[0].wire();
+    run(&mut wire, &["DYNAMO.WITH W 3 SET a 0"]);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    eventually("the majority is missed", || wire.say("GET a").is_error());
+    eventually("a weak write succeeds", || {
+        !wire.say("DYNAMO.WITH W 1 SET b 1").is_error()
+    });
+    assert_eq!(
+        transaction(&mut wire, &["DYNAMO.WITH W 1 SET a 1"]),
+        ["OK".into()]
+    );
+    assert_eq!(
+        transaction(&mut wire, &["DYNAMO.WITH R 1 GET a"]),
+        ["1".into()]
+    );
+    run(&mut wire, &["MULTI", "DYNAMO.WITH W 1 SET a 2", "SET b 2"]);
+    assert!(wire.say("EXEC").error().starts_with("NOREPLICAS"));
+}
+
+#[test]
 fn a_listing_in_a_script_does_not_repeat_the_event_of_the_write_before_it() {
     let cluster = Cluster::of(1, &["--notify-keyspace-events", "Kg$"]);
     let (mut wire, mut subscriber) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());

@@ -20,6 +20,8 @@ pub enum Mark {
     /// The command uses stored keys although it has no handler for a draft, so a transaction must not defer it: see
     /// [`Questions`](super::questions::Questions).
     AskedWithinStep,
+    /// It reports on the connection's earlier writes, so in a transaction it runs after the step.
+    WaitsForWrites,
     /// The reply depends only on the arguments.
     Pure,
     /// The command reads or sets a key's idle time or access frequency.

@@ -7,7 +7,7 @@ use crate::model::Draft;
 /// Answers a step's questions to its client's node. An evaluation cannot wait, so it may fail with
 /// [`OtherRegion`](super::outcome::Obstacle::OtherRegion), and is then repeated once the answers are known.
 pub(crate) trait Questions: Send + Sync {
-    fn begin_evaluation(&self);
+    fn begin_evaluation(&self, draft: &mut Draft);
 
     fn answer(&self, call: &Call, draft: &mut Draft) -> Answer;
 

@@ -216,11 +216,13 @@ pub const TABLE: &[Spec] = &[
         .children(OBJECT)
         .categories(&[]),
     cluster("WAIT", "numreplicas timeout", keyspace::wait)
+        .mark(Mark::WaitsForWrites)
         .doc("Waits until the given number of other replicas have this connection's writes.", "3.0.0", "O(1)")
         .categories(CONNECTION)
         .tips(TO_ALL)
         .in_script(InScript::DoesNotWait(|| Reply::Int(0))),
     cluster("WAITAOF", "numlocal numreplicas timeout", keyspace::waitaof)
+        .mark(Mark::WaitsForWrites)
         .doc(
             "Waits until this connection's writes are on disk locally and on the given number of replicas.",
             "7.2.0",

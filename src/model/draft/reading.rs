@@ -77,7 +77,7 @@ impl KeyReader for Draft<'_> {
     }
 
     fn next_random(&mut self) -> u64 {
-        self.row_source.next_random()
+        RowSource::next_random(self)
     }
 
     fn compact_limits(&mut self) -> CompactLimits {
@@ -233,6 +233,8 @@ impl RowSource for Draft<'_> {
     }
 
     fn next_random(&mut self) -> u64 {
-        self.row_source.next_random()
+        self.scope
+            .next_seeded_random()
+            .unwrap_or_else(|| self.row_source.next_random())
     }
 }

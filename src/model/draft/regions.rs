@@ -6,6 +6,8 @@ use super::*;
 
 /// The state of a draft that is not confined to one region.
 struct MultiRegionState {
+    /// The last random number, if the draft has a seed of its own.
+    random: Option<u64>,
     /// The actor and dot counter of each region from which a row was loaded.
     contexts: BTreeMap<Region, DraftContext>,
     /// Databases below this number may be selected.
@@ -42,6 +44,12 @@ impl DraftScope {
             .as_mut()
             .and_then(|any| any.contexts.get_mut(&RowKey::region_of(row, partitions)?))
             .unwrap_or(&mut self.context)
+    }
+
+    pub(super) fn next_seeded_random(&mut self) -> Option<u64> {
+        let last = self.any_region.as_mut()?.random.as_mut()?;
+        *last = xxhash_rust::xxh3::xxh3_64(&last.to_be_bytes());
+        Some(*last)
     }
 
     /// Issues the next dot of a draft that has one region.
@@ -96,8 +104,17 @@ impl Draft<'_> {
         self.scope.any_region = Some(MultiRegionState {
             contexts,
             databases,
+            random: None,
         });
         self
+    }
+
+    /// Makes a new draft in any region see the same time and random numbers as an earlier one.
+    pub(crate) fn set_time_and_seed(&mut self, now_ms: u64, seed: u64) {
+        if let Some(any) = &mut self.scope.any_region {
+            any.random = Some(seed);
+            self.scope.context.moment.now = now_ms.min(self.scope.context.moment.now);
+        }
     }
 
     /// Sets the backing of a draft that has one region.

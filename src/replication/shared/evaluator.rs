@@ -120,7 +120,7 @@ impl Evaluator {
         // Discard the events of an earlier evaluation, if the command was restarted.
         self.discard(noted);
         let questions = task.questions();
-        questions.inspect(|it| it.begin_evaluation());
+        questions.inspect(|it| it.begin_evaluation(draft));
         let mut change =
             |call: &Call, draft: &mut Draft| self.run_call(call, draft, questions, noted);
         let answer = match task.queue() {

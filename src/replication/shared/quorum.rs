@@ -199,7 +199,9 @@ impl Quorums {
     /// Returns `own`, with each demand raised to that of `other` if it is lower in `db`.
     pub(crate) fn stricter_of(&self, db: Db, own: Quorum, other: Quorum) -> Quorum {
         fn higher<T: Ord + Copy>(own: Option<T>, default: T, other: Option<T>) -> Option<T> {
-            other.filter(|it| *it > own.unwrap_or(default)).or(own)
+            Some(other.unwrap_or(default))
+                .filter(|it| *it > own.unwrap_or(default))
+                .or(own)
         }
         Quorum {
             read: higher(own.read, self.configured_r(db), other.read),

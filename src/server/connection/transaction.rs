@@ -42,6 +42,8 @@ pub(super) struct Queued {
     db: Db,
     /// The options of a `DYNAMO.WITH` or `DYNAMO.TRACE` that stood before the command.
     prefix: Quorum,
+    /// Whether the command is a script whose reply also lists the keys that it read, for `CLIENT TRACKING`.
+    lists_reads: bool,
     role: Role,
 }
 
@@ -203,6 +205,7 @@ impl Connection {
             args,
             db,
             prefix: Quorum::PLAIN,
+            lists_reads: false,
             role: Role::Deferred,
         });
         let queued = Finished::reply(Reply::status("QUEUED"));
@@ -273,30 +276,50 @@ impl Connection {
                 .view()
                 .load()
                 .all_support(NUMBERED_MESSAGES);
-        let (mut selected, mut quorum) = (db, self.session.quorum);
+        let mut selected = db;
         for (at, queued) in queue.iter_mut().enumerate() {
             self.refresh();
             queued.db = selected;
             if self.session.may(&queued.call(), selected).is_ok() {
                 selected = self.db_after(queued);
                 queued.role = self.role_of(node, queued, publishes).await;
-                quorum = node
-                    .coordinator
-                    .quorums()
-                    .stricter_of(queued.db, quorum, queued.prefix);
             }
-            if at < early && matches!(queued.role, Role::Deferred) {
+            if at < early
+                && matches!(queued.role, Role::Deferred)
+                && !queued.spec.has(Mark::WaitsForWrites)
+            {
                 queued.role = Role::Answered(self.run_queued(node, queued).await);
             }
         }
         if self.session.tracking.is_some() {
             self.track_queued(node, &queue);
         }
+        let quorum = self.quorum_of_step(node, &queue);
         let (data, ticket) = self.run_step(node, (db, quorum), &queue, watched).await;
         if !matches!(data.reply, Reply::Array(_)) {
             self.session.db = db;
         }
         (self.with_local_replies(node, queue, data).await, ticket)
+    }
+
+    /// Returns the highest demands of the step's commands.
+    fn quorum_of_step(&self, node: &Node, queue: &[Queued]) -> Quorum {
+        let own = self.session.quorum;
+        let mut asked = queue.iter().filter(|it| it.in_step().is_some()).map(|it| {
+            (
+                it.db,
+                Quorum {
+                    report: false,
+                    trace: false,
+                    ..it.prefix
+                }
+                .or(own),
+            )
+        });
+        let first = asked.next().map_or(own, |(_, quorum)| quorum);
+        asked.fold(first, |all, (db, next)| {
+            node.coordinator.quorums().stricter_of(db, all, next)
+        })
     }
 
     /// Decides when a permitted command runs, and takes off its prefix if it is part of the step.
@@ -311,6 +334,8 @@ impl Connection {
             (queued.prefix, queued.spec, queued.args) =
                 (quorum, inner.spec, inner.args.iter().cloned().collect());
         }
+        queued.lists_reads = matches!(queued.spec.run, Handler::Script(_))
+            && lists_reads(&self.session, self.session.quorum);
         let call = queued.call();
         let checked = debug::admits(call.spec, &self.session, &*self.server)
             .and_then(|()| call.keys().try_for_each(check_key_length));
@@ -417,14 +442,13 @@ impl Connection {
         };
         // Record the transaction's writes first, so that a `WAIT` in the same transaction includes them.
         self.wrote.record(&data.wrote, self.is_alone);
-        let lists_reads = lists_reads(&self.session, self.session.quorum);
         let tracked = self.session.tracking.as_ref().map(|it| it.options.clone());
         let mut replies = replies.into_iter();
         let mut all = Vec::with_capacity(queue.len());
         for queued in queue {
             all.push(if queued.in_step().is_some() {
                 let mut reply = replies.next().unwrap_or(Reply::Nil);
-                if lists_reads && matches!(queued.spec.run, Handler::Script(_)) {
+                if queued.lists_reads {
                     reply = read_keys::track_and_strip_keys(
                         reply,
                         &self.server.tracking,

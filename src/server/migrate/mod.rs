@@ -22,7 +22,7 @@ use crate::resp::{Reply, encode_command};
 /// The number of keys that are held in memory at once.
 const BATCH: usize = 32;
 /// The maximum number of attempts to migrate a key that keeps changing.
-const TRIES: usize = 5;
+pub(super) const TRIES: usize = 5;
 
 #[derive(Debug, thiserror::Error)]
 enum MigrateError {
