@@ -83,7 +83,7 @@ fn toggle_a_leaf(bencher: Bencher) {
     let mut rng = Rng::new(5);
     bencher
         .with_inputs(|| (rng.below(1024) as usize, u128::from(rng.next_u64())))
-        .bench_local_values(|(leaf, hash)| tree.toggle(black_box(leaf), black_box(hash)));
+        .bench_local_values(|(leaf, hash)| tree.xor_into_leaf(black_box(leaf), black_box(hash)));
 }
 
 /// 50 tasks that each submit one row and wait for it, a hundred times.
@@ -101,7 +101,7 @@ fn fifty_tasks_submit_and_wait_in_memory(bencher: Bencher) {
 fn group_commit(bencher: Bencher, store: Arc<dyn Store>, policy: SyncPolicy) {
     let committer = Committer::new(store, policy).unwrap();
     committer.enable_commit_by_waiters();
-    let bodies: [fn(&Committer); 2] = [Committer::run, Committer::run_sync];
+    let bodies: [fn(&Committer); 2] = [Committer::run_commit_loop, Committer::run_sync_loop];
     let threads = bodies.map(|body| {
         let committer = committer.clone();
         thread::spawn(move || body(&committer))

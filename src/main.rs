@@ -63,7 +63,7 @@ fn serve(settings: Settings, said: &str) -> ExitCode {
         Ok(handle) => settings.watch(move |config| handle.set_level(config.log_level)),
         Err(error) => return ended(Err(error)),
     }
-    let result = runtime::run(settings, cli::import::load_at_start);
+    let result = runtime::run_node(settings, cli::import::load_at_start);
     // Write the fatal error to the log file too, if there is one, since operators will look for it there.
     if let (Err(error), Some(_)) = (&result, &config.log_file) {
         tracing::error!("{error}");

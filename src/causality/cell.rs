@@ -26,7 +26,7 @@ pub struct Version {
 
 impl Version {
     /// Returns a copy that does not keep the receive buffer alive. A large value fills most of its buffer, so it is not copied.
-    pub(crate) fn detached(&self) -> Version {
+    pub(crate) fn copy_out_of_buffer(&self) -> Version {
         let mut version = self.clone();
         if let Some(Text::Whole(bytes)) = version.payload.text_mut()
             && bytes.len() < 64 << 10
@@ -110,7 +110,7 @@ pub struct RowAnswer {
 }
 
 impl Cell {
-    pub fn of(versions: impl IntoIterator<Item = Version>) -> Cell {
+    pub fn from_versions(versions: impl IntoIterator<Item = Version>) -> Cell {
         let mut cell = Cell::default();
         versions
             .into_iter()
@@ -120,13 +120,13 @@ impl Cell {
 
     /// Merges several replicas' copies of a row, each given with its replica's clock. A version is kept unless one of the
     /// replicas has seen it superseded.
-    pub(crate) fn of_copies(copies: &[(&Cell, KnownDots<'_>)]) -> Cell {
+    pub(crate) fn merge_copies(copies: &[(&Cell, KnownDots<'_>)]) -> Cell {
         let stays = |version: &&Version| {
             copies.iter().all(|(cell, known)| {
                 cell.is_visible(version.dot, *known) || !known.contains(version.dot)
             })
         };
-        Cell::of(
+        Cell::from_versions(
             copies
                 .iter()
                 .flat_map(|(cell, _)| &cell.versions)
@@ -148,7 +148,7 @@ impl Cell {
     }
 
     /// Returns true if the cell has neither versions nor a key summary, so the row need not be stored.
-    pub fn is_blank(&self) -> bool {
+    pub fn has_nothing_to_store(&self) -> bool {
         self.versions.is_empty() && self.summary.is_none()
     }
 
@@ -386,7 +386,10 @@ impl Cell {
 
     /// Fast path of [`Cell::read_stored`] for a cell with one value and no expiry. `keep` copies or shares the value's bytes.
     #[inline(always)]
-    pub(crate) fn read_plain(stored: &[u8], keep: impl FnOnce(&[u8]) -> Bytes) -> Option<Cell> {
+    pub(crate) fn read_single_value(
+        stored: &[u8],
+        keep: impl FnOnce(&[u8]) -> Bytes,
+    ) -> Option<Cell> {
         let (actor, rest) = stored.strip_prefix(&[1])?.split_first_chunk()?;
         let (counter, rest) = split_varint(rest)?;
         let (stamp, rest) = rest.split_first_chunk()?;
@@ -413,7 +416,7 @@ impl Cell {
 
 impl FromIterator<Version> for Cell {
     fn from_iter<I: IntoIterator<Item = Version>>(versions: I) -> Self {
-        Cell::of(versions)
+        Cell::from_versions(versions)
     }
 }
 
@@ -433,7 +436,7 @@ mod tests {
     fn version(counter: u64) -> Version {
         Version {
             dot: dot(counter),
-            stamp: Stamp::at(counter),
+            stamp: Stamp::first_in_ms(counter),
             payload: Payload::Value(Value::plain("v".into())),
         }
     }
@@ -469,7 +472,7 @@ mod tests {
             }
             let copies: Vec<(&Cell, KnownDots)> =
                 copies.iter().map(|(cell, clock, clear)| (cell, KnownDots { clock, clear: Some(clear) })).collect();
-            prop_assert_eq!(Cell::of_copies(&copies), merged);
+            prop_assert_eq!(Cell::merge_copies(&copies), merged);
         }
     }
 
@@ -612,7 +615,7 @@ mod tests {
     proptest! {
         #[test]
         fn cell_encoding_round_trips(versions in proptest::collection::vec(any_version(), 0..5)) {
-            let cell = Cell::of(versions);
+            let cell = Cell::from_versions(versions);
             prop_assert!(cell.versions().is_sorted_by(|a, b| a.dot < b.dot));
             let mut out = Vec::new();
             cell.put(&mut out);
@@ -645,7 +648,7 @@ mod tests {
     fn inserting_a_version_with_a_duplicate_dot_is_ignored() {
         let mut cell = cell([1]);
         cell.insert(Version {
-            payload: Payload::Share(CounterShare::of(None, 1)),
+            payload: Payload::Share(CounterShare::new(None, 1)),
             ..version(1)
         });
         assert_eq!(cell.versions(), [version(1)]);

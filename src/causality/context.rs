@@ -63,7 +63,7 @@ pub struct Context {
 
 impl Context {
     /// Returns the context of a client that has read `versions`.
-    pub fn of(versions: &[Version]) -> Context {
+    pub fn from_versions(versions: &[Version]) -> Context {
         let seen = cancelled_by_replacing(versions.iter());
         let named = versions
             .iter()
@@ -77,7 +77,7 @@ impl Context {
 
     /// Signs the context and encodes it as lower-case hex for the client.
     pub fn seal(&self, sealer: &Sealer, db: Db, name: &[u8]) -> String {
-        let mut out = self.body();
+        let mut out = self.encode_without_mac();
         let tag = compute_mac(sealer, db, name, &out);
         out.extend_from_slice(&tag);
         to_hex(&out)
@@ -105,7 +105,7 @@ impl Context {
     }
 
     /// Returns the encoded context, without the MAC.
-    pub fn body(&self) -> Vec<u8> {
+    pub fn encode_without_mac(&self) -> Vec<u8> {
         let mut out = vec![if self.clear.is_some() {
             FORMAT_OF_COLLECTION
         } else {
@@ -117,7 +117,7 @@ impl Context {
         out
     }
 
-    /// Decodes the output of [`Context::body`] without authenticating it. For a context from a client, use [`Context::open`],
+    /// Decodes the output of [`Context::encode_without_mac`] without authenticating it. For a context from a client, use [`Context::open`],
     /// which verifies the MAC.
     pub fn read(body: Bytes) -> Decoded<Context> {
         let mut reader = Reader::new(body);

@@ -201,7 +201,7 @@ mod tests {
     fn share(counter: u64, first: Option<u64>, sum: i128) -> Version {
         version(
             dot(counter),
-            Payload::Share(CounterShare::of(first.map(dot), sum)),
+            Payload::Share(CounterShare::new(first.map(dot), sum)),
         )
     }
 

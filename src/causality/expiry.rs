@@ -1,7 +1,7 @@
 //! Expiry of values and keys. Wall clocks decide only whether a write came before or after a deadline: see rule 10 (expiry).
 //!
 //! The deadline of a SET is part of its version. EXPIRE and PERSIST write a separate version that applies only to the values that
-//! they saw, identified by [`generation`]. Among concurrent expiries the latest deadline wins, and PERSIST beats any deadline. An
+//! they saw, identified by [`ttl_generation`]. Among concurrent expiries the latest deadline wins, and PERSIST beats any deadline. An
 //! expiry hides only versions stamped at or before its deadline, or its own stamp if that is later: see [`Deadline::write_cutoff_ms`].
 
 use super::cell::Version;
@@ -80,13 +80,13 @@ pub(crate) fn elements_hidden_until(head: &[Version], now: u64) -> Option<u64> {
 }
 
 /// Returns a value's generation: the dot of the write that last reset its time to live.
-pub fn generation(version: &Version, value: &Value) -> Dot {
+pub fn ttl_generation(version: &Version, value: &Value) -> Dot {
     value.generation.unwrap_or(version.dot)
 }
 
 /// Returns the effective deadline of a value, given all versions of its row.
 pub fn value_deadline(version: &Version, value: &Value, row: &[Version]) -> Deadline {
-    let generation = generation(version, value);
+    let generation = ttl_generation(version, value);
     expiries(row)
         .filter(|expiry| expiry.generations.contains(&generation))
         .map(|expiry| Deadline::from(expiry.deadline))
@@ -122,7 +122,7 @@ mod tests {
     fn version(counter: u64, payload: Payload) -> Version {
         Version {
             dot: dot(counter),
-            stamp: Stamp::at(counter),
+            stamp: Stamp::first_in_ms(counter),
             payload,
         }
     }
@@ -222,10 +222,10 @@ mod tests {
     #[test]
     fn a_passed_deadline_hides_only_versions_written_at_or_before_it() {
         let deadline = Deadline::At(100);
-        assert!(!deadline.hides(Stamp::at(50), &[], 100));
-        assert!(deadline.hides(Stamp::at(50), &[], 101));
-        assert!(deadline.hides(Stamp(Stamp::at(101).0 - 1), &[], 101));
-        assert!(!deadline.hides(Stamp::at(101), &[], 200));
+        assert!(!deadline.hides(Stamp::first_in_ms(50), &[], 100));
+        assert!(deadline.hides(Stamp::first_in_ms(50), &[], 101));
+        assert!(deadline.hides(Stamp(Stamp::first_in_ms(101).0 - 1), &[], 101));
+        assert!(!deadline.hides(Stamp::first_in_ms(101), &[], 200));
         assert!(!Deadline::Never.hides(Stamp::default(), &[], u64::MAX));
     }
 }

@@ -9,13 +9,13 @@ pub struct Stamp(pub u64);
 
 impl Stamp {
     /// Returns the first stamp in millisecond `ms`.
-    pub fn at(ms: u64) -> Stamp {
+    pub fn first_in_ms(ms: u64) -> Stamp {
         Stamp(ms.min(u64::MAX >> 16) << 16)
     }
 
     /// Returns the last stamp in millisecond `ms`.
-    pub(crate) fn last_in(ms: u64) -> Stamp {
-        Stamp(Stamp::at(ms).0 | 0xffff)
+    pub(crate) fn last_in_ms(ms: u64) -> Stamp {
+        Stamp(Stamp::first_in_ms(ms).0 | 0xffff)
     }
 
     pub fn next(self) -> Stamp {
@@ -51,7 +51,7 @@ pub struct Hlc(AtomicU64);
 impl Hlc {
     /// Issues a stamp at wall time `now` (milliseconds) that is greater than every stamp issued or observed so far.
     pub fn tick(&self, now: u64) -> Moment {
-        let floor = Stamp::at(now).0;
+        let floor = Stamp::first_in_ms(now).0;
         let mut last = self.0.load(Ordering::Relaxed);
         loop {
             let next = floor.max(last.saturating_add(1));
@@ -83,7 +83,8 @@ impl Hlc {
 
     /// Sets the clock back to wall time `now`.
     pub(crate) fn rewind(&self, now: u64) {
-        self.0.fetch_min(Stamp::at(now).0, Ordering::Relaxed);
+        self.0
+            .fetch_min(Stamp::first_in_ms(now).0, Ordering::Relaxed);
     }
 
     /// Returns the greatest stamp issued or observed.
@@ -109,18 +110,18 @@ mod tests {
     fn clock_advances_past_a_peer_timestamp_unless_it_is_too_far_ahead() {
         let hlc = Hlc::default();
         hlc.tick(1_000);
-        assert_eq!(hlc.observe(Stamp::at(1_400), 1_000, 500), Ok(()));
-        assert!(hlc.tick(1_000).stamp > Stamp::at(1_400));
+        assert_eq!(hlc.observe(Stamp::first_in_ms(1_400), 1_000, 500), Ok(()));
+        assert!(hlc.tick(1_000).stamp > Stamp::first_in_ms(1_400));
         assert_eq!(
-            hlc.observe(Stamp::at(9_000), 1_000, 500),
+            hlc.observe(Stamp::first_in_ms(9_000), 1_000, 500),
             Err(TooFarAhead { ahead_ms: 8_000 })
         );
-        assert!(hlc.last() < Stamp::at(9_000));
+        assert!(hlc.last() < Stamp::first_in_ms(9_000));
     }
 
     #[test]
     fn timestamps_after_a_restart_exceed_the_persisted_high_water_mark() {
-        let hlc = Hlc(AtomicU64::new(Stamp::at(5_000).0));
-        assert!(hlc.tick(1_000).stamp > Stamp::at(5_000));
+        let hlc = Hlc(AtomicU64::new(Stamp::first_in_ms(5_000).0));
+        assert!(hlc.tick(1_000).stamp > Stamp::first_in_ms(5_000));
     }
 }

@@ -93,7 +93,7 @@ pub struct CounterShare {
 }
 
 impl CounterShare {
-    pub fn of(first: Option<Dot>, sum: i128) -> Self {
+    pub fn new(first: Option<Dot>, sum: i128) -> Self {
         CounterShare {
             first,
             sum,
@@ -158,14 +158,15 @@ impl Payload {
                 generation: read_optional_dot(reader)?,
                 seen: CancelledSums::read(reader)?,
             }),
-            SHARE_FIRST => Payload::Share(CounterShare::of(None, reader.signed()?.into())),
-            SHARE => Payload::Share(CounterShare::of(
+            SHARE_FIRST => Payload::Share(CounterShare::new(None, reader.signed()?.into())),
+            SHARE => Payload::Share(CounterShare::new(
                 Some(Dot::read(reader)?),
                 reader.signed()?.into(),
             )),
-            SHARE_WIDE => {
-                Payload::Share(CounterShare::of(read_optional_dot(reader)?, reader.i128()?))
-            }
+            SHARE_WIDE => Payload::Share(CounterShare::new(
+                read_optional_dot(reader)?,
+                reader.i128()?,
+            )),
             SHARE_OF_SCORE => {
                 let first = read_optional_dot(reader)?;
                 let sum = reader.u64()?.into();
@@ -296,9 +297,9 @@ pub(crate) mod tests {
                     seen
                 })),
             (proptest::option::of(any_dot()), any::<i128>())
-                .prop_map(|(first, sum)| Payload::Share(CounterShare::of(first, sum))),
+                .prop_map(|(first, sum)| Payload::Share(CounterShare::new(first, sum))),
             (proptest::option::of(any_dot()), any::<i64>())
-                .prop_map(|(first, sum)| Payload::Share(CounterShare::of(first, sum.into()))),
+                .prop_map(|(first, sum)| Payload::Share(CounterShare::new(first, sum.into()))),
             (proptest::option::of(any_dot()), any::<[u64; 3]>()).prop_map(
                 |(first, [sum, score, beside])| {
                     Payload::Share(CounterShare {

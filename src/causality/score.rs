@@ -54,12 +54,12 @@ pub(crate) fn score_of(row: &[Version], base: Option<f64>) -> f64 {
     let double = |sum: i128| f64::from_bits(sum as u64);
     let added = live_share_sums(row.iter(), &seen)
         .map(|(sum, replaced)| double(sum) - replaced.map_or(0.0, double));
-    added.fold(base.unwrap_or(0.0), add)
+    added.fold(base.unwrap_or(0.0), add_scores)
 }
 
 /// Adds two scores where no error can be returned. Opposite infinities give 0, as in Redis' unions
 /// of sorted sets.
-pub(crate) fn add(score: f64, more: f64) -> f64 {
+pub(crate) fn add_scores(score: f64, more: f64) -> f64 {
     let sum = score + more;
     if sum.is_nan() { 0.0 } else { sum }
 }
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn sequential_score_increments_round_one_by_one_and_concurrent_ones_are_summed_per_actor() {
         let base = Payload::Value(Value::plain("0.1".into()));
-        let mut row = Cell::of([Version {
+        let mut row = Cell::from_versions([Version {
             dot: Dot::new(ActorId(1), 1),
             stamp: Stamp::default(),
             payload: base,
@@ -110,8 +110,8 @@ mod tests {
     fn adding_opposite_infinities_gives_zero() {
         assert_eq!(
             (
-                add(f64::INFINITY, f64::NEG_INFINITY),
-                add(f64::INFINITY, 1.0)
+                add_scores(f64::INFINITY, f64::NEG_INFINITY),
+                add_scores(f64::INFINITY, 1.0)
             ),
             (0.0, f64::INFINITY)
         );

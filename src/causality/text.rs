@@ -121,7 +121,7 @@ pub struct Loan {
 }
 
 impl Text {
-    pub fn open(source: Arc<dyn TextSource>) -> Text {
+    pub fn from_source(source: Arc<dyn TextSource>) -> Text {
         LargeText::Open(source).into()
     }
 

@@ -22,7 +22,7 @@ pub fn begin(
     words: impl IntoIterator<Item = OsString>,
     stdin: &str,
 ) -> Option<Result<(), String>> {
-    if !config.daemonize || Supervisor::find(config.supervised).is_systemd() {
+    if !config.daemonize || Supervisor::detect(config.supervised).is_systemd() {
         return None;
     }
     if std::env::var_os(STARTER_VARIABLE).is_some() {

@@ -120,7 +120,7 @@ wire!(struct Demotion { number, phase, reason, failures, at_ms });
 
 impl Demotion {
     /// Returns the key by which owners are ordered: first those without a demotion, and last those that are sick.
-    pub(crate) fn rank(demotion: Option<Demotion>) -> (bool, u64) {
+    pub(crate) fn owner_sort_key(demotion: Option<Demotion>) -> (bool, u64) {
         match demotion {
             Some(it) if it.phase != DemotionPhase::Lifted => {
                 (it.phase == DemotionPhase::Sick, it.number)
@@ -146,13 +146,13 @@ wire!(
 );
 
 impl Demotions {
-    pub(crate) fn of(&self, node: NodeId) -> Option<Demotion> {
+    pub(crate) fn get(&self, node: NodeId) -> Option<Demotion> {
         self.0.get(&node).copied()
     }
 
     /// Returns why `node` is sick, if it is.
     pub(crate) fn active_fault(&self, node: NodeId) -> Option<DemotionReason> {
-        self.of(node)?.active_fault()
+        self.get(node)?.active_fault()
     }
 
     /// Keeps the later state of each demotion.
@@ -172,7 +172,7 @@ impl Demotions {
     pub(crate) fn demote(&mut self, nodes: &[NodeId], reason: DemotionReason, now_ms: u64) {
         let latest = self.0.values().map(|it| it.number).max().unwrap_or(0);
         for node in nodes {
-            let former = self.of(*node);
+            let former = self.get(*node);
             let recent = former.filter(|it| now_ms.abs_diff(it.at_ms) < FAILURES_KEPT_MS);
             let is_new_failure = reason.is_failure() && self.active_fault(*node).is_none();
             let demotion = Demotion {
@@ -224,7 +224,7 @@ mod tests {
 
     fn order(demotions: &Demotions) -> [NodeId; 3] {
         let mut nodes = [A, B, C];
-        nodes.sort_by_key(|node| Demotion::rank(demotions.of(*node)));
+        nodes.sort_by_key(|node| Demotion::owner_sort_key(demotions.get(*node)));
         nodes
     }
 
@@ -257,7 +257,7 @@ mod tests {
             if recovers {
                 demotions.advance(A, DemotionPhase::Recovered);
             }
-            demotions.of(A).unwrap().failures
+            demotions.get(A).unwrap().failures
         };
         assert_eq!(fail(DemotionReason::Unreachable, 0, false), 1);
         assert_eq!(fail(DemotionReason::CutOff, 1, true), 1, "the same fault");

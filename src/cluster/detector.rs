@@ -90,7 +90,7 @@ pub(crate) enum SuspicionCause {
 
 /// The status of a peer, as shown to operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum PeerLiveness {
     /// The peer responds.
     Live,
     /// The peer is still considered live, but a call to it has failed or its reply is overdue.
@@ -103,15 +103,15 @@ pub enum Verdict {
     Away,
 }
 
-impl Verdict {
+impl PeerLiveness {
     /// Returns the display name.
     pub fn name(self) -> &'static str {
         match self {
-            Verdict::Live => "live",
-            Verdict::Suspect => "suspect",
-            Verdict::Cut => "cut",
-            Verdict::Dead => "dead",
-            Verdict::Away => "away",
+            PeerLiveness::Live => "live",
+            PeerLiveness::Suspect => "suspect",
+            PeerLiveness::Cut => "cut",
+            PeerLiveness::Dead => "dead",
+            PeerLiveness::Away => "away",
         }
     }
 }
@@ -119,7 +119,7 @@ impl Verdict {
 /// The status of a peer, with the evidence for it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PeerDiagnosis {
-    pub verdict: Verdict,
+    pub verdict: PeerLiveness,
     /// The suspicion level: -log10 of the probability of the peer's silence, at most 99.
     pub(crate) phi: f64,
     /// The time since the peer's last reply; `None` if it never replied or refuses connections.
@@ -438,15 +438,15 @@ impl Detector {
             }
         }
         let verdict = if self.is_suspect(node, now) {
-            Verdict::Suspect
+            PeerLiveness::Suspect
         } else if self.is_live(node, now) {
-            Verdict::Live
+            PeerLiveness::Live
         } else if !reached_by.is_empty() {
-            Verdict::Cut
+            PeerLiveness::Cut
         } else if !missed_by.is_empty() {
-            Verdict::Dead
+            PeerLiveness::Dead
         } else {
-            Verdict::Away
+            PeerLiveness::Away
         };
         PeerDiagnosis {
             verdict,

@@ -181,26 +181,26 @@ fn indirect_probes_tell_a_broken_link_from_a_crash_but_never_mark_a_peer_live() 
     let y = NodeId(8);
     let mut detector = Detector::new(TIMEOUT);
     let verdict = |detector: &Detector, now| detector.diagnosis(NODE, at(now)).verdict;
-    assert_eq!(verdict(&detector, 0), Verdict::Away);
+    assert_eq!(verdict(&detector, 0), PeerLiveness::Away);
     detector.note_health_reply(NODE, at(1_000), Health::HEALTHY);
-    assert_eq!(verdict(&detector, 1_100), Verdict::Live);
-    assert_eq!(verdict(&detector, 1_800), Verdict::Suspect);
+    assert_eq!(verdict(&detector, 1_100), PeerLiveness::Live);
+    assert_eq!(verdict(&detector, 1_800), PeerLiveness::Suspect);
     detector.note_indirect_probe(NODE, x, at(4_000), Some(at(100)));
     detector.note_indirect_probe(NODE, y, at(4_000), None);
     let opinion = detector.diagnosis(NODE, at(4_000));
     assert_eq!(
         (opinion.verdict, opinion.reached_by, opinion.missed_by),
-        (Verdict::Cut, vec![x], vec![y])
+        (PeerLiveness::Cut, vec![x], vec![y])
     );
     assert!(
         !detector.is_live(NODE, at(4_000)),
         "others' word makes nobody live"
     );
     detector.note_indirect_probe(NODE, x, at(6_000), Some(at(2_100)));
-    assert_eq!(verdict(&detector, 6_000), Verdict::Dead);
+    assert_eq!(verdict(&detector, 6_000), PeerLiveness::Dead);
     assert_eq!(
         verdict(&detector, 20_000),
-        Verdict::Away,
+        PeerLiveness::Away,
         "old reports expire"
     );
 }

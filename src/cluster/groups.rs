@@ -38,7 +38,7 @@ impl CoordinatorOrder {
     /// Returns the owners in the order in which they become coordinator. Picture all members in a circle, sorted by name: the
     /// order follows the circle, starting at the owner that has the most non-owners directly before it. Unlike starting at the
     /// lowest name, this favours no member.
-    pub(crate) fn of(&self, owners: &[NodeId]) -> Owners {
+    pub(crate) fn sort_owners(&self, owners: &[NodeId]) -> Owners {
         let mut owners = Owners::from_slice(owners);
         let (count, members) = (owners.len(), self.ranks.len());
         if members > 0 {

@@ -79,7 +79,7 @@ pub const SPREADS_COORDINATORS: u64 = 1 << 19;
 pub const REQUIRED_FEATURES: u64 = 0x07a6_ffff;
 
 /// Returns whether a node with these feature bits has all the features required of a peer.
-pub(crate) fn is_supported(features: u64) -> bool {
+pub(crate) fn has_required_features(features: u64) -> bool {
     features & REQUIRED_FEATURES == REQUIRED_FEATURES
 }
 
@@ -105,7 +105,7 @@ impl MemberState {
         }
     }
 
-    fn of(number: u8) -> Decoded<MemberState> {
+    fn from_code(number: u8) -> Decoded<MemberState> {
         match number {
             0 => Ok(MemberState::Up),
             1 => Ok(MemberState::Leaving),
@@ -174,7 +174,7 @@ impl Member {
         let mut own = Reader::new(reader.bytes()?);
         let mut member = Member::read_base_fields(&mut own)?;
         member.features = own.varint()?;
-        member.state = MemberState::of(own.u8()?)?;
+        member.state = MemberState::from_code(own.u8()?)?;
         member.decision = own.varint()?;
         // Older versions omit this field.
         member.cluster_port = if own.remaining() > 0 { own.u16()? } else { 0 };
@@ -253,7 +253,7 @@ impl Member {
     }
 
     /// Returns the member with `port` set to its TLS or plaintext port; `None` if it has no such port.
-    pub(crate) fn for_client(&self, tls: bool) -> Option<Member> {
+    pub(crate) fn with_client_port(&self, tls: bool) -> Option<Member> {
         let has_port = if tls {
             self.tls_port != 0
         } else {
@@ -342,8 +342,8 @@ impl Membership {
     }
 
     /// Returns a digest with which nodes compare their membership and layout.
-    pub fn digest(&self, layout: &Layout) -> Digest {
-        Digest {
+    pub fn digest(&self, layout: &Layout) -> MembershipDigest {
+        MembershipDigest {
             members: xxh3_64(&self.encode()),
             layout_version: layout.version(),
             layout: layout.hash(),
@@ -406,7 +406,7 @@ impl Membership {
 
 /// Hashes with which nodes compare their membership and layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Digest {
+pub struct MembershipDigest {
     /// The hash of the member list.
     pub members: u64,
     pub(crate) layout_version: u64,
@@ -414,15 +414,15 @@ pub struct Digest {
     pub layout: u128,
 }
 
-impl Digest {
+impl MembershipDigest {
     pub fn put(&self, out: &mut impl BufMut) {
         out.put_u64(self.members);
         put_varint(out, self.layout_version);
         out.put_u128(self.layout);
     }
 
-    pub fn read(reader: &mut Reader) -> Decoded<Digest> {
-        Ok(Digest {
+    pub fn read(reader: &mut Reader) -> Decoded<MembershipDigest> {
+        Ok(MembershipDigest {
             members: reader.u64()?,
             layout_version: reader.varint()?,
             layout: reader.u128()?,
@@ -430,7 +430,7 @@ impl Digest {
     }
 
     /// Returns whether `other` has the same members but a different layout.
-    pub(crate) fn has_layout_mismatch(&self, other: &Digest) -> bool {
+    pub(crate) fn has_layout_mismatch(&self, other: &MembershipDigest) -> bool {
         self.members == other.members && self.layout != other.layout
     }
 }
@@ -493,7 +493,7 @@ mod tests {
     prop_compose! {
         fn any_member()(id in 0u64..4, incarnation in 0u64..3, port in 0u16..2, decision in 0u64..3, state in 0u8..3)
             -> Member {
-            Member { incarnation, port, decision, state: MemberState::of(state).unwrap(), ..member(id) }
+            Member { incarnation, port, decision, state: MemberState::from_code(state).unwrap(), ..member(id) }
         }
     }
 
@@ -634,15 +634,18 @@ mod tests {
         let digest = all.digest(&all.active_layout());
         let mut wire = Vec::new();
         digest.put(&mut wire);
-        assert_eq!(Digest::read(&mut Reader::new(wire.into())), Ok(digest));
+        assert_eq!(
+            MembershipDigest::read(&mut Reader::new(wire.into())),
+            Ok(digest)
+        );
         assert!(
-            digest.has_layout_mismatch(&Digest {
+            digest.has_layout_mismatch(&MembershipDigest {
                 layout: 1,
                 ..digest
             }) && !digest.has_layout_mismatch(&digest)
         );
         assert!(
-            !digest.has_layout_mismatch(&Digest {
+            !digest.has_layout_mismatch(&MembershipDigest {
                 members: 1,
                 layout: 1,
                 ..digest

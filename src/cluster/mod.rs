@@ -16,17 +16,17 @@ pub(crate) mod view;
 
 pub use demotions::{Assessment, Demotion, DemotionPhase, DemotionReason, Demotions};
 pub(crate) use detector::{Detector, FreeSpaceLevel, PeerDiagnosis, SuspicionCause};
-pub use detector::{Health, Verdict};
+pub use detector::{Health, PeerLiveness};
 pub use layouts::{CurrentOwners, EditTarget, Layouts, Placement, ProposalError};
 pub use member::SPREADS_COORDINATORS;
 pub(crate) use member::{
-    BACKUP_CUT, Digest, INTERNAL_STEPS, LISTINGS, NEW_ROWS, NUMBERED_MESSAGES, SYNCED_STEPS,
-    is_supported,
+    BACKUP_CUT, INTERNAL_STEPS, LISTINGS, MembershipDigest, NEW_ROWS, NUMBERED_MESSAGES,
+    SYNCED_STEPS, has_required_features,
 };
 pub use member::{
     DEMOTIONS, FEATURES, Member, MemberState, Membership, REQUIRED_FEATURES, SCANS_OF_REGIONS,
     WATCHES,
 };
+pub(crate) use outlook::PeerUptimes;
 pub use outlook::PingReport;
-pub(crate) use outlook::Uptimes;
 pub(crate) use view::ClusterView;

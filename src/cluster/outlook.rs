@@ -52,7 +52,7 @@ impl PingReport {
 /// gives a lower bound on that offset, and the largest bound is the most accurate. The estimate is never ahead of the peer's
 /// clock.
 #[derive(Debug, Default)]
-pub(crate) struct Uptimes(Mutex<BTreeMap<NodeId, OffsetBounds>>);
+pub(crate) struct PeerUptimes(Mutex<BTreeMap<NodeId, OffsetBounds>>);
 
 /// Lower bounds on a peer's clock offset, from the replies of the current and the previous minute.
 #[derive(Debug, Clone, Copy)]
@@ -64,9 +64,9 @@ struct OffsetBounds {
     stale: bool,
 }
 
-impl Uptimes {
+impl PeerUptimes {
     /// Records a peer's clock reading `theirs_ms`, received at local time `own_ms`.
-    pub(crate) fn note(&self, node: NodeId, theirs_ms: u64, own_ms: u64) {
+    pub(crate) fn record_uptime(&self, node: NodeId, theirs_ms: u64, own_ms: u64) {
         let ahead = theirs_ms.cast_signed().wrapping_sub(own_ms.cast_signed());
         let mut sights = self.0.lock();
         let fresh = OffsetBounds {
@@ -110,19 +110,19 @@ mod tests {
 
     #[test]
     fn peer_clock_estimate_uses_the_fastest_reply_and_is_never_ahead() {
-        let uptimes = Uptimes::default();
+        let uptimes = PeerUptimes::default();
         let peer = NodeId(1);
         assert_eq!(uptimes.lower_bound_ms(peer, 1_000), None);
         // The peer's clock is 5,000 ms ahead, and replies take 40, 1 and 900 ms.
         for (sent, took) in [(1_000, 40), (2_000, 1), (3_000, 900)] {
-            uptimes.note(peer, sent + 5_000, sent + took);
+            uptimes.record_uptime(peer, sent + 5_000, sent + took);
         }
         assert_eq!(uptimes.lower_bound_ms(peer, 10_000), Some(14_999));
         // Neither a reply delayed by a minute nor the start of a new sampling window changes the estimate.
-        uptimes.note(peer, 15_000, 70_000);
+        uptimes.record_uptime(peer, 15_000, 70_000);
         assert_eq!(uptimes.lower_bound_ms(peer, 70_000), Some(74_999));
-        uptimes.note(peer, 75_000, 70_002);
-        uptimes.note(peer, 145_000, 140_002);
+        uptimes.record_uptime(peer, 75_000, 70_002);
+        uptimes.record_uptime(peer, 145_000, 140_002);
         assert_eq!(uptimes.lower_bound_ms(peer, 150_000), Some(154_998));
         uptimes.mark_stale(peer);
         assert_eq!(
@@ -130,7 +130,7 @@ mod tests {
             Some(154_998),
             "over a new link"
         );
-        uptimes.note(peer, 20, 150_000);
+        uptimes.record_uptime(peer, 20, 150_000);
         assert_eq!(
             uptimes.lower_bound_ms(peer, 150_000),
             Some(20),

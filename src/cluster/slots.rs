@@ -72,7 +72,7 @@ impl SlotMap {
                 }),
             }
         }
-        let hash = hash_of(&ranges, nodes);
+        let hash = hash_slot_map(&ranges, nodes);
         SlotMap { ranges, hash }
     }
 
@@ -86,7 +86,7 @@ impl SlotMap {
     }
 }
 
-fn hash_of(ranges: &[SlotRange], nodes: &BTreeMap<NodeId, MemberStatus>) -> u64 {
+fn hash_slot_map(ranges: &[SlotRange], nodes: &BTreeMap<NodeId, MemberStatus>) -> u64 {
     let mut text = Vec::new();
     for SlotRange { first, last, node } in ranges {
         text.extend([first.to_be_bytes(), last.to_be_bytes()].concat());

@@ -28,7 +28,7 @@ struct RoundTrips {
 
 impl PingDelays {
     /// Records a ping to `peer` that `took` this long, and ended at `now`. The delay of a peer that `is_busy` does not count.
-    pub(crate) fn note(
+    pub(crate) fn record_ping(
         &mut self,
         peer: NodeId,
         (took, is_busy): (Duration, bool),
@@ -91,7 +91,7 @@ pub(crate) struct CpuUse {
 
 impl CpuUse {
     /// Records that the process has `used` this much CPU time until `now`, and returns whether it is busy.
-    pub(crate) fn note(&mut self, now: Duration, used: Duration) -> bool {
+    pub(crate) fn record_and_check_busy(&mut self, now: Duration, used: Duration) -> bool {
         let period = now.saturating_sub(self.began.0);
         if period >= CPU_PERIOD {
             let used_now = used.saturating_sub(self.began.1);
@@ -115,7 +115,7 @@ impl<T> Default for ConditionTimer<T> {
 
 impl<T: PartialEq> ConditionTimer<T> {
     /// Records the condition's `state` at `now`. Returns for how long it has been the same, or `None` if it does not hold.
-    pub(crate) fn note(&mut self, state: Option<T>, now: Duration) -> Option<Duration> {
+    pub(crate) fn track_duration(&mut self, state: Option<T>, now: Duration) -> Option<Duration> {
         self.0 = match (self.0.take(), state) {
             (Some((former, since)), Some(state)) if former == state => Some((state, since)),
             (_, state) => state.map(|state| (state, now)),
@@ -149,7 +149,7 @@ mod tests {
             for (peer, (distance, delay, is_busy)) in PEERS.into_iter().zip(peers) {
                 let took = Duration::from_millis(distance + if ping < 20 { 0 } else { delay });
                 let now = Duration::from_millis(250 * ping);
-                delays.note(peer, (took, is_busy), now, TIMEOUT);
+                delays.record_ping(peer, (took, is_busy), now, TIMEOUT);
             }
         }
         delays.slow_among(&PEERS, TIMEOUT)
@@ -172,10 +172,13 @@ mod tests {
     #[test]
     fn a_process_is_busy_from_a_quarter_of_a_core() {
         let (mut cpu, ms) = (CpuUse::default(), Duration::from_millis);
-        assert!(!cpu.note(ms(1_000), ms(50)));
-        assert!(cpu.note(ms(2_000), ms(300)));
-        assert!(cpu.note(ms(2_100), ms(300)), "too short to measure");
-        assert!(!cpu.note(ms(3_000), ms(540)));
+        assert!(!cpu.record_and_check_busy(ms(1_000), ms(50)));
+        assert!(cpu.record_and_check_busy(ms(2_000), ms(300)));
+        assert!(
+            cpu.record_and_check_busy(ms(2_100), ms(300)),
+            "too short to measure"
+        );
+        assert!(!cpu.record_and_check_busy(ms(3_000), ms(540)));
     }
 
     #[test]

@@ -30,7 +30,7 @@ impl MemberStatus {
     /// Returns whether the member can coordinate: it has caught up, and has found no fault in itself that would stop commands or
     /// make them wrong. A member that only a third node reaches can too. If this node chose another, the two coordinators would
     /// keep deposing each other.
-    fn is_fit(&self) -> bool {
+    fn can_coordinate(&self) -> bool {
         let sickness = self.demotion.and_then(Demotion::active_fault);
         (self.live && self.health.ready || self.via.is_some())
             && !matches!(
@@ -229,12 +229,12 @@ impl ClusterView {
             };
             let votes = |it: &MemberStatus| it.live && it.health.votes;
             let owners = &sort_demoted_last(
-                succession.of(ring.owners(partition)),
+                succession.sort_owners(ring.owners(partition)),
                 (&ring, partition),
                 &nodes,
             );
             // An owner that has not caught up coordinates only if no owner is fit. See rule 25 (leadership).
-            first(owners, MemberStatus::is_fit)
+            first(owners, MemberStatus::can_coordinate)
                 .or_else(|| first(owners, votes))
                 .or_else(|| first(ring.stand_ins(partition), votes))
                 .or_else(|| first(owners, |it| it.live))
@@ -259,11 +259,11 @@ impl ClusterView {
             .iter()
             .map(|at| view.max_n_as_sole_replica(at))
             .collect();
-        let is_sole_everywhere = view.is_alone() && sole.iter().all(|most| *most == u8::MAX);
+        let is_sole_everywhere = view.is_sole_member() && sole.iter().all(|most| *most == u8::MAX);
         let counts = |node: &NodeId| view.counts_in_quorum(*node);
         ClusterView {
             is_sole_everywhere,
-            has_demotions: !view.is_alone() && view.all_support(DEMOTIONS),
+            has_demotions: !view.is_sole_member() && view.all_support(DEMOTIONS),
             is_whole: !view.epoch.is_changing()
                 && view.ring.preference_list(Partition(0)).iter().all(counts),
             sole,
@@ -519,13 +519,14 @@ impl ClusterView {
     }
 
     /// Whether all members know the short cursors of scans.
-    pub(crate) fn has_short_cursors(&self) -> bool {
+    pub(crate) fn all_support_short_cursors(&self) -> bool {
         self.all_support(super::member::SHORT_CURSORS)
     }
 
     /// Returns the owners of a region, in the order in which they become its coordinator.
     pub(crate) fn coordinator_order(&self, region: Region) -> SmallVec<[NodeId; 4]> {
-        let usual = CoordinatorOrder::new(&self.ring, &self.nodes).of(self.ring.owners_of(region));
+        let usual =
+            CoordinatorOrder::new(&self.ring, &self.nodes).sort_owners(self.ring.owners_of(region));
         sort_demoted_last(usual, (&self.ring, region.partition), &self.nodes)
     }
 
@@ -544,8 +545,10 @@ impl ClusterView {
     }
 
     /// Returns whether `node` is reachable, has caught up, and has no fault that keeps it from coordinating.
-    pub(crate) fn is_fit(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(MemberStatus::is_fit)
+    pub(crate) fn can_coordinate(&self, node: NodeId) -> bool {
+        self.nodes
+            .get(&node)
+            .is_some_and(MemberStatus::can_coordinate)
     }
 
     /// Returns whether a fit node other than `candidate` coordinates `partition`.
@@ -555,7 +558,7 @@ impl ClusterView {
         candidate: NodeId,
     ) -> bool {
         let coordinator = self.coordinator(partition);
-        coordinator.is_some_and(|node| node != candidate && self.is_fit(node))
+        coordinator.is_some_and(|node| node != candidate && self.can_coordinate(node))
     }
 
     pub(crate) fn reaches_most_members(&self) -> bool {
@@ -563,7 +566,7 @@ impl ClusterView {
     }
 
     /// Returns whether `node` usually coordinates some partitions and other nodes the rest, so that its role spreads the load.
-    pub(crate) fn shares_coordination(&self, node: NodeId) -> bool {
+    pub(crate) fn coordinates_some_not_all(&self, node: NodeId) -> bool {
         (1..usize::from(self.ring.partitions().count()))
             .contains(&self.usual_coordinated_count(node))
     }
@@ -571,7 +574,8 @@ impl ClusterView {
     /// Returns how many partitions a node coordinates when all nodes are ready and none is demoted.
     pub(crate) fn usual_coordinated_count(&self, node: NodeId) -> usize {
         let succession = CoordinatorOrder::new(&self.ring, &self.nodes);
-        let leads = |at: &Partition| succession.of(self.ring.owners(*at)).first() == Some(&node);
+        let leads =
+            |at: &Partition| succession.sort_owners(self.ring.owners(*at)).first() == Some(&node);
         self.ring.partitions().iter().filter(leads).count()
     }
 
@@ -604,7 +608,7 @@ impl ClusterView {
 
     /// Returns whether a majority of a region's owners is live and counts in quorums.
     #[inline]
-    pub(crate) fn has_majority(&self, region: Region) -> bool {
+    pub(crate) fn has_live_majority(&self, region: Region) -> bool {
         self.is_whole || self.is_majority(region, |node| self.counts_in_quorum(node))
     }
 
@@ -628,12 +632,12 @@ impl ClusterView {
     }
 
     /// Returns whether this node is the only member and the only owner in the layout.
-    pub fn is_sole_everywhere(&self) -> bool {
+    pub fn is_sole_member_and_owner(&self) -> bool {
         self.is_sole_everywhere
     }
 
     /// Returns whether this node is the only member.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(crate) fn is_sole_member(&self) -> bool {
         self.nodes.len() == 1
     }
 }
@@ -651,7 +655,7 @@ fn sort_demoted_last(
         kinds.filter(lacks).count()
     };
     let demotion = |id: &NodeId| nodes.get(id).and_then(|it| it.demotion);
-    owners.sort_by_key(|id| (databases_lacked(id), Demotion::rank(demotion(id))));
+    owners.sort_by_key(|id| (databases_lacked(id), Demotion::owner_sort_key(demotion(id))));
     owners
 }
 

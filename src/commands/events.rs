@@ -16,7 +16,7 @@ use crate::base::kind::Kind;
 use crate::causality::Cell;
 use crate::causality::expiry::{Deadline, key_level_deadline};
 use crate::model::key_reader::kind_of_head;
-use crate::model::{Draft, KeyTransition, RowKey, View, Visible};
+use crate::model::{Draft, KeyTransition, RowKey, View, VisibleRow};
 
 /// The flags of `notify-keyspace-events`: which events are published, and to which channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -331,7 +331,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &KeyTransition) -> SmallV
 
 /// Returns a key's expiry time, or `None` if the key does not exist.
 fn ends(cell: &Cell, now: u64) -> Option<Deadline> {
-    let text = || Visible::of(cell.versions(), now).map(|visible| visible.deadline());
+    let text = || VisibleRow::from_versions(cell.versions(), now).map(|visible| visible.deadline());
     match kind_of_head(cell, now)? {
         Kind::Text => text(),
         _ => Some(key_level_deadline(cell.versions())),

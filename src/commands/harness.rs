@@ -107,7 +107,7 @@ impl Rows {
             );
             if head == *row && summarize::added_tombstones(&before, &cell).next().is_some() {
                 let clear = summarize::added_tombstone_union(&before, &cell);
-                for (row, cell) in reindex::updates_for_key(self, &head, clear.as_ref(), &[])
+                for (row, cell) in reindex::index_updates_for_key(self, &head, clear.as_ref(), &[])
                     .expect("rows in memory")
                 {
                     if cell.is_empty() {
@@ -116,7 +116,7 @@ impl Rows {
                         self.cells.insert(row, cell)
                     };
                 }
-                let mut summary = summarize::begin_recount(&before, &cell);
+                let mut summary = summarize::summary_for_recount(&before, &cell);
                 summary.hidden = summary
                     .hidden
                     .filter(|_| self.rows_of(&head).next().is_some());
@@ -131,7 +131,7 @@ impl Rows {
                     .into_iter()
                     .for_each(|(row, cell)| drop(self.cells.insert(row, Arc::new(cell))));
             }
-            if cell.is_blank() {
+            if cell.has_nothing_to_store() {
                 self.cells.remove(row)
             } else {
                 self.cells.insert(row.clone(), Arc::new(cell))
@@ -150,12 +150,12 @@ impl Rows {
 
     fn count(&mut self, head: Bytes) {
         let mut cell = Cell::clone(&self.shown(&head));
-        let mut summary = summarize::begin_recount(&cell, &cell);
+        let mut summary = summarize::summary_for_recount(&cell, &cell);
         for row in self.rows_of(&head).cloned().collect::<Vec<_>>() {
-            summarize::count_row(&mut summary, &row, &self.shown(&row), |_, _| 0);
+            summarize::add_row_to_summary(&mut summary, &row, &self.shown(&row), |_, _| 0);
         }
         cell.set_summary(Some(Box::new(summary)));
-        if cell.is_blank() {
+        if cell.has_nothing_to_store() {
             self.cells.remove(&head)
         } else {
             self.cells.insert(head, Arc::new(cell))
@@ -595,7 +595,7 @@ impl TestReplica {
         if holds.kind().is_none() {
             return Ok(false);
         }
-        let image = self.view(db, |view| view.image(key))?;
+        let image = self.view(db, |view| view.visible_values(key))?;
         let mut exported_elements = Vec::new();
         let mut from = Some(Bytes::new());
         while let Some(first) = from {
@@ -609,7 +609,7 @@ impl TestReplica {
             }
             draft.remove(name)?;
             if let Some(image) = &image {
-                draft.put_image(name, image)?;
+                draft.put_string_siblings(name, image)?;
             }
             draft.set_copy_deadline(name, holds.text, holds.ends)?;
             draft

@@ -13,13 +13,13 @@ use crate::peer::{Response, ServerRequest};
 use crate::storage::{StoreError, Ticket};
 
 /// The ACL users of a process. They outlive the node, which is recreated after a storage failure.
-pub(crate) trait Access: Send + Sync {
+pub(crate) trait AccessControl: Send + Sync {
     fn all_users(&self) -> &Users;
 
     /// Merges user records from a peer. Returns the ticket of the commit that stores them.
     fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError>;
 
-    /// Enforces and stores the changes that were made to [`Access::all_users`], and sends them to all live nodes.
+    /// Enforces and stores the changes that were made to [`AccessControl::all_users`], and sends them to all live nodes.
     fn publish_users(&self) -> BoxFuture<'_, Result<(), StoreError>>;
 
     /// Answers a peer's request about settings, subscribers, monitors or pauses.
@@ -34,16 +34,16 @@ pub(crate) trait Access: Send + Sync {
 }
 
 /// A weak reference to the server's ACL state, set when the server starts.
-pub(super) type AccessSlot = OnceLock<Weak<dyn Access>>;
+pub(super) type AccessSlot = OnceLock<Weak<dyn AccessControl>>;
 
 impl Coordinator {
     /// Connects the coordinator to the server's ACL users. Later calls have no effect.
-    pub(crate) fn set_access(&self, access: Weak<dyn Access>) {
+    pub(crate) fn set_access(&self, access: Weak<dyn AccessControl>) {
         let _ = self.access.set(access);
     }
 
     /// Returns the interface to the ACL users; `None` in a simulated node.
-    pub(crate) fn access(&self) -> Option<Arc<dyn Access>> {
+    pub(crate) fn access(&self) -> Option<Arc<dyn AccessControl>> {
         self.access.get()?.upgrade()
     }
 }

@@ -94,9 +94,9 @@ impl Coordinator {
             ClusterCall::RandomKey => scanner.random_key(scope, db).await,
             ClusterCall::Flush(which) => {
                 let _flushing = self.tracking.begin_flush();
-                if self.view().load().is_sole_everywhere() {
+                if self.view().load().is_sole_member_and_owner() {
                     return self
-                        .finish(self.start_step(task, ClientMode::Standalone))
+                        .await_finished(self.start_step(task, ClientMode::Standalone))
                         .await;
                 }
                 return self.clearer().flush(scope, which, &task).await;
@@ -106,12 +106,14 @@ impl Coordinator {
                 Ok(Reply::ok())
             }
             ClusterCall::Migrate(_) => {
-                return Finished::not_done(
+                return Finished::too_few_replicas(
                     "this command connects to another server and requires a client connection",
                 );
             }
             ClusterCall::Status | ClusterCall::Ready | ClusterCall::Save => {
-                return Finished::not_done("this command is available only on a client connection");
+                return Finished::too_few_replicas(
+                    "this command is available only on a client connection",
+                );
             }
             ClusterCall::Listening(asked) if scope == ScanScope::OwnSlots => {
                 Ok(asked.combine(vec![self.publisher.query_local_subscriptions(&asked)]))
@@ -131,7 +133,7 @@ impl Coordinator {
             ClusterCall::Where(key) => Ok(self.key_placement(db, &key).await),
             ClusterCall::CopyTo { .. } | ClusterCall::Move { .. } | ClusterCall::Swap(_) => {
                 return self
-                    .finish(self.start_step(task, ClientMode::Standalone))
+                    .await_finished(self.start_step(task, ClientMode::Standalone))
                     .await;
             }
             ClusterCall::Wait {
@@ -150,12 +152,12 @@ impl Coordinator {
                 .wait_aof((db, &wrote), local, replicas, timeout_ms)
                 .await),
         };
-        reply.map_or_else(Finished::not_done, Finished::reply)
+        reply.map_or_else(Finished::too_few_replicas, Finished::from_reply)
     }
 
     /// Returns whether any part of the task's database is read without a majority of its owners, and so without a lock.
     fn reads_unfenced(&self, view: &ClusterView, task: &Task) -> bool {
-        !view.is_sole_everywhere()
+        !view.is_sole_member_and_owner()
             && view.ring.partitions().iter().any(|partition| {
                 let (steps, db) = (self.steps(), task.db);
                 let region = Region { db, partition };
@@ -213,7 +215,7 @@ impl Coordinator {
             let cell = self.replica().reader().cell(region, &row).ok()?;
             return Some(cell.dots().map(shown).collect());
         }
-        let asking = self.syncs().ask_row(node, region, &row, Vec::new());
+        let asking = self.syncs().fetch_row_delta(node, region, &row, Vec::new());
         let mut held = timeout(self.timeout(), asking).await.ok()?.ok()?;
         self.transfers().decline_loans(node, &mut held);
         let versions = held.rows.iter().flat_map(|(_, change)| &change.new);

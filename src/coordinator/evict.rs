@@ -13,7 +13,7 @@ use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::{Answer, Call};
 use crate::metrics;
 use crate::model::Draft;
-use crate::model::key_reader::written_ms;
+use crate::model::key_reader::last_write_ms;
 use crate::replica::Victim;
 use crate::replication::{Task, arguments};
 use crate::resp::Reply;
@@ -41,7 +41,8 @@ fn evict(call: &Call, draft: &mut Draft) -> Answer {
         return Ok(Reply::Int(0));
     };
     let head = draft.cell(key)?;
-    if written_ms(&head) > Some(written.unsigned_abs()) || is_volatile && deadline.ms().is_none() {
+    if last_write_ms(&head) > Some(written.unsigned_abs()) || is_volatile && deadline.ms().is_none()
+    {
         return Ok(Reply::Nil);
     }
     Ok(Reply::Int(draft.remove(key)?.into()))
@@ -71,7 +72,7 @@ impl Coordinator {
                     number(written),
                     number(is_volatile.into()),
                 ]);
-                deletions.push(self.finish(self.start(Task::new(
+                deletions.push(self.await_finished(self.start(Task::new(
                     &EVICT,
                     args,
                     victim.db,

@@ -16,9 +16,9 @@ use crate::replication::{Finished, Task};
 use crate::resp::Reply;
 use crate::resp::parts::items;
 
-pub(super) static DUMP: Spec = element_export::read_spec(".DUMP", "key", dump).arity(2);
+pub(super) static DUMP: Spec = element_export::read_command_spec(".DUMP", "key", dump).arity(2);
 pub(super) static DELETE_IF: Spec =
-    element_export::write_spec(".DELIF", "key fingerprint", delete_if).arity(3);
+    element_export::write_command_spec(".DELIF", "key fingerprint", delete_if_unchanged).arity(3);
 
 /// A key serialized for `MIGRATE`.
 pub(crate) struct DumpedKey {
@@ -53,7 +53,7 @@ impl Coordinator {
                 fingerprint: fingerprint.clone(),
             })),
             _ if done.reply == Reply::Nil => Ok(None),
-            _ => Err(Finished::not_done(
+            _ => Err(Finished::too_few_replicas(
                 "unexpected internal reply: a DUMP payload was expected",
             )),
         }
@@ -74,7 +74,9 @@ impl Coordinator {
             )
             .await;
         let done = done.map_err(|_| {
-            Finished::unknown("a key was copied to the target and may still exist on this server")
+            Finished::unknown_outcome(
+                "a key was copied to the target and may still exist on this server",
+            )
         })?;
         if done.reply != Reply::Int(1) {
             return Ok(None);
@@ -86,7 +88,7 @@ impl Coordinator {
 
 impl DumpedKey {
     /// Serializes a key; `None` if it does not exist.
-    pub(crate) fn of(view: &mut View, key: &Bytes) -> Result<Option<DumpedKey>, CommandError> {
+    pub(crate) fn dump(view: &mut View, key: &Bytes) -> Result<Option<DumpedKey>, CommandError> {
         let (Some(encoded), now) = (encode_whole(view, key)?, view.now()) else {
             return Ok(None);
         };
@@ -111,13 +113,13 @@ fn dump(call: &Call, view: &mut View) -> Answer {
             Reply::Bulk(it.fingerprint),
         ]
     };
-    Ok(DumpedKey::of(view, call.arg(1))?
+    Ok(DumpedKey::dump(view, call.arg(1))?
         .map(parts)
         .map_or(Reply::Nil, Reply::array))
 }
 
 /// `.DELIF key fingerprint`: deletes the key if its fingerprint matches. Returns 1 if it was deleted.
-fn delete_if(call: &Call, draft: &mut Draft) -> Answer {
+fn delete_if_unchanged(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let is_unchanged = fingerprint(&*draft.cell(key)?, draft.now(), 0) == call.arg(2);
     Ok(Reply::Int((is_unchanged && draft.remove(key)?).into()))

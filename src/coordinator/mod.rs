@@ -101,9 +101,9 @@ impl Coordinator {
     }
 
     /// Sets the byte limits for commands in progress, for deltas still replicating after their reply, and for the script cache.
-    pub(crate) fn limit_queues(&self, under_way: usize, behind: usize, scripts: usize) {
+    pub(crate) fn set_byte_limits(&self, under_way: usize, behind: usize, scripts: usize) {
         self.scripts.set_max_bytes(scripts);
-        self.limit_load(under_way, behind);
+        self.set_in_flight_limits(under_way, behind);
     }
 
     pub fn tracking(&self) -> &Arc<Tracking> {

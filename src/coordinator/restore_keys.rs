@@ -30,9 +30,11 @@ impl Coordinator {
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
     ) -> Result<Option<bool>, Finished> {
-        let (task, mut rows) = (put_task(db)?, BackedUpKey::of(rows));
+        let (task, mut rows) = (internal_put_task(db)?, BackedUpKey::from_rows(rows));
         let fallback = self.key_by_key(&task);
-        let read = rows.read(self, db, |view| Ok((view.contents(key)?, view.image(key)?)));
+        let read = rows.with_view(self, db, |view| {
+            Ok((view.contents(key)?, view.visible_values(key)?))
+        });
         let (holds, image) = read.map_err(unreadable_error)?;
         if holds.kind().is_none() {
             return Ok(None);
@@ -41,7 +43,7 @@ impl Coordinator {
         // Deleting the key first would let readers find it missing.
         let mut overwrites = replace && image.is_none();
         if !overwrites {
-            let put = fallback.put_image(db, key, image.as_ref(), !replace);
+            let put = fallback.put_value_and_siblings(db, key, image.as_ref(), !replace);
             if put.await?.reply != Reply::Int(1) {
                 return Ok(Some(false));
             }
@@ -51,7 +53,7 @@ impl Coordinator {
         let flag = |is_set: bool| Bytes::from(if is_set { "1" } else { "0" });
         while let Some(first) = from {
             let (page, next) = rows
-                .read(self, db, |view| view.exported_elements(key, &first))
+                .with_view(self, db, |view| view.exported_elements(key, &first))
                 .map_err(unreadable_error)?;
             from = next;
             if page.is_empty() {
@@ -80,11 +82,11 @@ impl Coordinator {
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
     ) -> Result<RestoredNames, Finished> {
-        let mut rows = BackedUpKey::of(rows);
+        let mut rows = BackedUpKey::from_rows(rows);
         let (mut codes, mut from) = (Vec::new(), Some(Bytes::new()));
         while let Some(first) = from {
             let (page, next) = rows
-                .read(self, Db::OWN, |view| {
+                .with_view(self, Db::OWN, |view| {
                     view.exported_elements(LIBRARIES_KEY, &first)
                 })
                 .map_err(unreadable_error)?;
@@ -95,9 +97,9 @@ impl Coordinator {
     }
 }
 
-fn put_task(db: Db) -> Result<Task, Finished> {
+fn internal_put_task(db: Db) -> Result<Task, Finished> {
     let spec = internal_spec(b".PUT").ok_or_else(|| {
-        Finished::not_done(
+        Finished::too_few_replicas(
             "an internal command is missing from the command table; this is a bug in redynamo",
         )
     })?;
@@ -105,7 +107,7 @@ fn put_task(db: Db) -> Result<Task, Finished> {
 }
 
 fn unreadable_error(fault: Fault) -> Finished {
-    Finished::not_done(fault.to_string())
+    Finished::too_few_replicas(fault.to_string())
 }
 
 /// The backed-up rows of one key.
@@ -114,17 +116,22 @@ struct BackedUpKey(BTreeMap<Bytes, Arc<Cell>>);
 
 impl BackedUpKey {
     /// Calls `read` with a view of the rows at the present time.
-    fn read<T>(&mut self, core: &CoordinatorCore, db: Db, read: impl FnOnce(&mut View) -> T) -> T {
+    fn with_view<T>(
+        &mut self,
+        core: &CoordinatorCore,
+        db: Db,
+        read: impl FnOnce(&mut View) -> T,
+    ) -> T {
         let now = core.env().now_ms();
         let moment = Moment {
             now,
-            stamp: Stamp::at(now),
+            stamp: Stamp::first_in_ms(now),
         };
         read(&mut View::new(self, core.replica().sealer(), db, moment))
     }
 
     /// Builds a key from its replicated rows, recomputing its summary and index rows.
-    fn of(rows: Vec<(Bytes, Cell)>) -> BackedUpKey {
+    fn from_rows(rows: Vec<(Bytes, Cell)>) -> BackedUpKey {
         let mut key = BackedUpKey::default();
         let Some(head) = rows.first().and_then(|(row, _)| RowKey::head_of(row)) else {
             return key;
@@ -134,9 +141,9 @@ impl BackedUpKey {
             .filter(|(row, _)| *row == head)
             .map(|(_, cell)| cell.clone())
             .unwrap_or_default();
-        let mut summary = summarize::begin_recount(&cell, &cell);
+        let mut summary = summarize::summary_for_recount(&cell, &cell);
         for (row, cell) in rows.into_iter().filter(|(row, _)| *row != head) {
-            summarize::count_row(&mut summary, &row, &cell, |_, _| 0);
+            summarize::add_row_to_summary(&mut summary, &row, &cell, |_, _| 0);
             let index = RowKey::tag_and_element(&row)
                 .and_then(|(tag, _)| summarize::index_row_of(&head, tag, &row, &cell));
             key.0.extend(index.map(|(row, cell)| (row, Arc::new(cell))));

@@ -73,7 +73,7 @@ impl WriteCredit {
     }
 
     /// Returns whether writers have requested more write credit since the last call.
-    pub(crate) fn take_demand(&self) -> bool {
+    pub(crate) fn take_credit_request(&self) -> bool {
         self.is_wanted.swap(false, SeqCst)
     }
 

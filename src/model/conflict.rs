@@ -2,7 +2,7 @@
 //! 7 (terms)).
 
 use super::delta::{Delta, adds_shares};
-use super::visible::Visible;
+use super::visible::VisibleRow;
 use crate::causality::counter::{cancelled_by_versions, share_of};
 use crate::causality::expiry::latest_deadline;
 use crate::causality::{Cell, Dot, Payload, RowChange, Value, Version};
@@ -32,7 +32,7 @@ impl Delta {
             return false;
         }
         let values = || {
-            Visible::of(cell.versions(), now)
+            VisibleRow::from_versions(cell.versions(), now)
                 .is_some_and(|v| v.values().any(|(version, _)| unknown(&version)))
         };
         let shares = || {
@@ -51,7 +51,7 @@ impl Delta {
     }
 
     /// Returns whether the versions written by `change` are intact, replaced or in conflict in the current `cell`.
-    pub fn outcome(&self, change: &RowChange, cell: &Cell, now: u64) -> WriteOutcome {
+    pub fn write_outcome(&self, change: &RowChange, cell: &Cell, now: u64) -> WriteOutcome {
         let removes = |version: &&Version| version.payload.is_tombstone();
         let mut written = change
             .new

@@ -62,7 +62,7 @@ impl Delta {
     /// Returns the counter rows that a replica with `clock` must fetch because it may have missed increments. If the delta's
     /// command read a version that is not in `clock`, these are all rows that the delta increments; otherwise there are none.
     /// Without the fetch, a later `INCR` on that replica could repeat an earlier reply.
-    pub(crate) fn counters_ahead_of(
+    pub(crate) fn counter_rows_to_fetch(
         &self,
         clock: &Clock,
     ) -> impl Iterator<Item = &Bytes> + use<'_> {

@@ -26,14 +26,14 @@ use self::key_changes::KeyChanges;
 pub(crate) use self::regions::{DraftScope, RegionChanges};
 pub(crate) use self::working_set::{KeyTransition, WorkingSet};
 use super::delta::Delta;
-use super::image::Image;
+use super::image::VisibleValues;
 use super::key_reader::{KeyReader, KindSummaries};
 use super::long_member;
 use super::order;
 use super::row::RowKey;
 use super::text::ReadText;
 use super::view::{Fault, KeyUsage, RowSource, SharedFeatures, UNISSUED_DOT_MESSAGE};
-use super::visible::Visible;
+use super::visible::VisibleRow;
 use crate::base::id::{ActorId, Db, Region};
 use crate::base::invariant::{self, check};
 use crate::base::kind::Kind;
@@ -102,7 +102,7 @@ impl From<Fault> for IncrError {
     }
 }
 
-/// Uncommitted row changes in one region, or [in several](Draft::in_any_region).
+/// Uncommitted row changes in one region, or [in several](Draft::allow_any_region).
 pub struct Draft<'a> {
     row_source: &'a mut dyn RowSource,
     sealer: &'a Sealer,
@@ -236,7 +236,7 @@ impl<'a> Draft<'a> {
         let clear = more.then(|| self.row_source.clock(&self.head_row(key)));
         Ok(Context {
             clear,
-            ..Context::of(self.row(key)?.cell.versions())
+            ..Context::from_versions(self.row(key)?.cell.versions())
         }
         .seal(sealer, db, key))
     }
@@ -255,7 +255,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Sets a restored key's idle time or access frequency, as reported by `OBJECT IDLETIME` and `OBJECT FREQ`.
-    pub(crate) fn restore_usage(
+    pub(crate) fn restore_access_stats(
         &self,
         key: &[u8],
         idle_seconds: Option<u64>,
@@ -278,7 +278,7 @@ impl<'a> Draft<'a> {
 
     /// Returns the state from which the draft writes the region of `key`.
     pub(crate) fn context_of(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
-        self.editor().context_of(key)
+        self.editor().draft_context_for(key)
     }
 
     /// Returns the dot that the next write to `key` will get. Callers can derive unique element names from it.
@@ -291,7 +291,7 @@ impl<'a> Draft<'a> {
         self.has_read = true;
         let now = self.now();
         let row = self.row(key)?;
-        let text = Visible::of(row.cell.versions(), now).is_some();
+        let text = VisibleRow::from_versions(row.cell.versions(), now).is_some();
         Ok(text || (row.more && self.kind(key)?.is_some()))
     }
 
@@ -300,7 +300,8 @@ impl<'a> Draft<'a> {
         self.has_read = true;
         let now = self.now();
         let row = self.row(key)?;
-        let text = Visible::of(row.cell.versions(), now).map(|visible| visible.deadline());
+        let text =
+            VisibleRow::from_versions(row.cell.versions(), now).map(|visible| visible.deadline());
         if !row.more {
             return Ok(text);
         }
@@ -326,11 +327,11 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the visible string values of `key` with their deadlines.
-    pub fn image(&mut self, key: &[u8]) -> Result<Option<Image>, Fault> {
+    pub fn string_siblings(&mut self, key: &[u8]) -> Result<Option<VisibleValues>, Fault> {
         self.has_read = true;
         let now = self.now();
         let cell = self.row(key)?.cell.clone();
-        Ok(Image::of(&*self.load_cell(cell)?, now))
+        Ok(VisibleValues::from_cell(&*self.load_cell(cell)?, now))
     }
 
     /// Replaces all content of `key` with a string.
@@ -404,11 +405,11 @@ impl<'a> Draft<'a> {
     }
 
     /// Replaces all content of `key` with the values in `image`, preserving siblings.
-    pub fn put_image(&mut self, key: &[u8], image: &Image) -> Result<(), Fault> {
+    pub fn put_string_siblings(&mut self, key: &[u8], image: &VisibleValues) -> Result<(), Fault> {
         if self.row(key)?.more {
             self.clear_for_overwrite(key, Ttl::Set(Deadline::Never))?;
         }
-        self.edit(key)?.put_image(image);
+        self.edit(key)?.put_visible_values(image);
         Ok(())
     }
 
@@ -420,7 +421,7 @@ impl<'a> Draft<'a> {
         deadline: Deadline,
         context: &Context,
     ) -> Result<(), Fault> {
-        self.check_issued(key, context)?;
+        self.check_dots_issued(key, context)?;
         self.editor().delete_elements_in_context(key, context)?;
         self.edit(key)?.put_with_context(data, deadline, context);
         Ok(())
@@ -432,7 +433,7 @@ impl<'a> Draft<'a> {
         key: &[u8],
         context: &Context,
     ) -> Result<bool, Fault> {
-        self.check_issued(key, context)?;
+        self.check_dots_issued(key, context)?;
         self.editor().delete_elements_in_context(key, context)?;
         let mut row = self.edit(key)?;
         row.remove_with_context(context);
@@ -501,7 +502,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Rejects a context that contains a dot which this actor has not issued yet.
-    fn check_issued(&mut self, key: &[u8], context: &Context) -> Result<(), Fault> {
+    fn check_dots_issued(&mut self, key: &[u8], context: &Context) -> Result<(), Fault> {
         let DraftContext { actor, counter, .. } = self.context_of(key)?;
         let shares = context
             .seen
@@ -591,7 +592,7 @@ impl Row {
         ChangedRow {
             row: key,
             before,
-            after: strings::with_patches(cell),
+            after: strings::edits_to_patches(cell),
             made,
             superseded,
         }

@@ -83,7 +83,7 @@ impl Rows {
             partitions: Partitions::new(1).unwrap(),
             moment: Moment {
                 now,
-                stamp: Stamp::at(now),
+                stamp: Stamp::first_in_ms(now),
             },
             actor: self.actor,
             counter: self.counter,
@@ -231,7 +231,7 @@ fn an_actor_reuses_its_counter_share_but_starts_a_new_one_after_data_loss() {
     let first = Dot::new(ActorId(1), 1);
     assert_eq!(
         rows.payloads("k"),
-        [Payload::Share(CounterShare::of(Some(first), 5))]
+        [Payload::Share(CounterShare::new(Some(first), 5))]
     );
     rows.forgot = rows.counter;
     rows.edit(|draft| assert_eq!(draft.increment(b"k", 1), Ok(6)));
@@ -375,12 +375,12 @@ fn copying_a_key_preserves_siblings_and_deadlines() {
         draft
             .put_with_context(b"k", "b".into(), Deadline::Never, &Context::default())
             .unwrap();
-        let image = draft.image(b"k").unwrap().unwrap();
+        let image = draft.string_siblings(b"k").unwrap().unwrap();
         assert_eq!(image.winner, ("b".into(), Deadline::Never));
         assert_eq!(image.siblings, [("a".into(), Deadline::At(NOW + 7))]);
         set(draft, "l", "in the way");
-        draft.put_image(b"l", &image).unwrap();
-        assert_eq!(draft.image(b"l"), Ok(Some(image)));
+        draft.put_string_siblings(b"l", &image).unwrap();
+        assert_eq!(draft.string_siblings(b"l"), Ok(Some(image)));
         assert_eq!(draft.sibling_count(b"l"), Ok(2));
     });
 }
@@ -476,9 +476,9 @@ fn perform(verb: &Verb, draft: &mut Draft, key: &[u8]) {
                 .unwrap();
         }
         Verb::Rename => {
-            if let Some(image) = draft.image(key).unwrap() {
+            if let Some(image) = draft.string_siblings(key).unwrap() {
                 draft.remove(key).unwrap();
-                draft.put_image(b"elsewhere", &image).unwrap();
+                draft.put_string_siblings(b"elsewhere", &image).unwrap();
             }
         }
     }
@@ -533,8 +533,8 @@ proptest! {
                 prop_assert!(names(&changed, Dot::new(sides[at].actor, counter)));
             }
             for row in sides[at].cells.values() {
-                if let Some(visible) = Visible::of(row.versions(), NOW + later) {
-                    prop_assert_eq!(visible.integer(), parse_i64(visible.text().inline_bytes()));
+                if let Some(visible) = VisibleRow::from_versions(row.versions(), NOW + later) {
+                    prop_assert_eq!(visible.integer(), parse_i64(visible.resolved_value().inline_bytes()));
                 }
             }
             untold[at].extend(changed);

@@ -2,23 +2,23 @@
 
 use bytes::Bytes;
 
-use super::visible::Visible;
+use super::visible::VisibleRow;
 use crate::causality::Cell;
 use crate::causality::expiry::Deadline;
 
 /// The visible values of a key with their deadlines. A counter is flattened to its number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Image {
+pub struct VisibleValues {
     /// The value that a plain read returns.
     pub(crate) winner: (Bytes, Deadline),
     /// The values that are concurrent with `winner`.
     pub siblings: Vec<(Bytes, Deadline)>,
 }
 
-impl Image {
+impl VisibleValues {
     /// Returns the visible values of a [loaded](super::ReadText::load_cell) cell at `now`, or `None` if the key is absent.
-    pub fn of(cell: &Cell, now: u64) -> Option<Image> {
-        let visible = Visible::of(cell.versions(), now)?;
+    pub fn from_cell(cell: &Cell, now: u64) -> Option<VisibleValues> {
+        let visible = VisibleRow::from_versions(cell.versions(), now)?;
         let first = visible.winner().map(|(version, _)| version.dot);
         let siblings = visible
             .values()
@@ -30,8 +30,11 @@ impl Image {
                 )
             })
             .collect();
-        Some(Image {
-            winner: (visible.text().inline_bytes().clone(), visible.deadline()),
+        Some(VisibleValues {
+            winner: (
+                visible.resolved_value().inline_bytes().clone(),
+                visible.deadline(),
+            ),
             siblings,
         })
     }

@@ -133,7 +133,7 @@ impl Intent {
                 continue;
             }
             let mut delta = delta.clone();
-            replace_pieces(&mut delta, |_, piece| {
+            replace_value_data(&mut delta, |_, piece| {
                 Ok(piece.large().map(|_| {
                     pieces.push(piece.clone());
                     value_placeholder(pieces.len() as u64 - 1, piece.len())
@@ -164,7 +164,7 @@ impl Intent {
                 .ok()
                 .filter(|it| it.region == part.region);
             let mut delta = delta.ok_or_else(invalid)?;
-            replace_pieces(&mut delta, value).map(|()| delta)
+            replace_value_data(&mut delta, value).map(|()| delta)
         };
         self.parts().map(read).collect()
     }
@@ -197,7 +197,7 @@ pub(crate) fn value_placeholder(number: u64, len: usize) -> Text {
 
 /// Changes how a delta's new values are represented. Calls `other` with the row key and each value (for a patch, each written
 /// range), and replaces that data if `other` returns `Some`.
-pub fn replace_pieces(
+pub fn replace_value_data(
     delta: &mut Delta,
     mut other: impl FnMut(&Bytes, &Text) -> Result<Option<Text>, Fault>,
 ) -> Result<(), Fault> {
@@ -222,7 +222,7 @@ pub(crate) fn issue_marker_dot(actor: ActorId, (changed, counter): &mut RegionCh
 }
 
 /// Builds the delta for a step's changed rows in one region. `first` is the first dot that the step issued there.
-pub(crate) fn delta_of(region: Region, first: Dot, changed: &[ChangedRow]) -> Delta {
+pub(crate) fn build_region_delta(region: Region, first: Dot, changed: &[ChangedRow]) -> Delta {
     let is_own = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
     let has_unused =
         changed.is_empty() || changed.iter().any(|it| it.superseded.iter().any(is_own));

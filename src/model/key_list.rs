@@ -29,7 +29,7 @@ pub struct PageRequest {
 
 impl KeyFilter {
     /// Selects all keys of a database, or those of one type.
-    pub(crate) fn of(db: Db, kind: Option<Kind>) -> KeyFilter {
+    pub(crate) fn by_kind(db: Db, kind: Option<Kind>) -> KeyFilter {
         KeyFilter {
             db,
             pattern: None,

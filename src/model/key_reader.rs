@@ -8,13 +8,13 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::compact::CompactLimits;
-use super::image::Image;
+use super::image::VisibleValues;
 use super::long_member;
 use super::order;
 use super::row::RowKey;
 use super::text::ReadText;
 use super::view::{CellScroll, Fault, View};
-use super::visible::Visible;
+use super::visible::VisibleRow;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::expiry::{Deadline, elements_hidden_until, key_level_deadline};
 use crate::causality::{Cell, KindSummary, Payload, Version};
@@ -69,12 +69,12 @@ pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     let last = head
         .summary()
         .and_then(|summary| summary.parts.iter().rfind(there));
-    let text = || Visible::of(head.versions(), now).map(|_| Kind::Text);
+    let text = || VisibleRow::from_versions(head.versions(), now).map(|_| Kind::Text);
     last.map(|part| part.kind).or_else(text)
 }
 
 /// Returns a key's last write time, in milliseconds since the epoch.
-pub(crate) fn written_ms(head: &Cell) -> Option<u64> {
+pub(crate) fn last_write_ms(head: &Cell) -> Option<u64> {
     let parts = head.summary().into_iter().flat_map(|it| &it.parts);
     let versions = head.versions().iter().map(|version| version.stamp.ms());
     versions.chain(parts.map(|part| part.latest)).max()
@@ -105,7 +105,8 @@ pub(crate) fn may_have_expired_data(head: &Cell, now: u64) -> bool {
 
 /// Returns the earliest deadline of a key or its fields, according to the head row.
 pub(crate) fn earliest_deadline(head: &Cell, now: u64) -> Option<u64> {
-    let text = Visible::of(head.versions(), now).and_then(|visible| visible.deadline().ms());
+    let text =
+        VisibleRow::from_versions(head.versions(), now).and_then(|visible| visible.deadline().ms());
     let Some(summary) = head.summary() else {
         return text;
     };
@@ -131,8 +132,8 @@ pub struct Element {
 impl Element {
     /// Returns the element's winning value, including counter increments.
     pub fn text(&self, now: u64) -> Bytes {
-        Visible::of(self.cell.versions(), now)
-            .map(|visible| visible.text().inline_bytes().clone())
+        VisibleRow::from_versions(self.cell.versions(), now)
+            .map(|visible| visible.resolved_value().inline_bytes().clone())
             .unwrap_or_default()
     }
 
@@ -141,7 +142,7 @@ impl Element {
         held: CollectionInfo,
         now: u64,
     ) -> Option<Element> {
-        Some(long_member::element_of(
+        Some(long_member::row_to_element(
             &row,
             unexpired_cell(cell, held, now)?,
         ))
@@ -150,16 +151,16 @@ impl Element {
 
 /// A half-open range of element names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Span<'a> {
+pub struct ElementRange<'a> {
     /// The inclusive start.
     pub from: &'a [u8],
     /// The exclusive end, or `None` for the end of the collection.
     pub to: Option<&'a [u8]>,
 }
 
-impl<'a> Span<'a> {
+impl<'a> ElementRange<'a> {
     pub fn new(from: &'a [u8], to: Option<&'a [u8]>) -> Self {
-        Span { from, to }
+        ElementRange { from, to }
     }
 
     /// Converts the span to a half-open range of row keys.
@@ -185,7 +186,7 @@ pub struct ExportedElement {
     /// The encoded member, field or list position.
     pub name: Bytes,
     /// The element's visible values, including siblings.
-    pub(crate) image: Image,
+    pub(crate) image: VisibleValues,
 }
 
 /// A key's summaries, one per data type.
@@ -265,7 +266,7 @@ pub trait KeyReader: ReadText {
     /// Returns the data types that `key` holds, with their sizes and expiry.
     fn contents(&mut self, key: &[u8]) -> Result<KeyContents, Fault> {
         let (known, now) = (self.head_facts(key)?, self.now());
-        let text = Visible::of(known.head.versions(), now).is_some();
+        let text = VisibleRow::from_versions(known.head.versions(), now).is_some();
         let ends = key_level_deadline(known.head.versions());
         let past = ends.expired_cutoff_ms(known.head.versions(), now);
         let mut parts = SmallVec::new();
@@ -338,7 +339,7 @@ pub trait KeyReader: ReadText {
                 let cell = self.row(&RowKey::element(&head, kind.tag(), &name))?;
                 // Confirm in the field's own row that it has expired, because the expiry index may not reflect an uncommitted
                 // change.
-                let there = |at| Visible::of(cell.versions(), at).is_some();
+                let there = |at| VisibleRow::from_versions(cell.versions(), at).is_some();
                 if there(0) && !there(now) && (ended.len() as u64) < most {
                     ended.push(name);
                 }
@@ -379,7 +380,7 @@ pub trait KeyReader: ReadText {
         tag: Tag,
         name: &[u8],
     ) -> Result<Option<Element>, Fault> {
-        let row = long_member::row_of(&self.head_row(key), tag, name);
+        let row = long_member::element_row_key(&self.head_row(key), tag, name);
         let (cell, now) = (self.row(&row)?, self.now());
         Ok(unexpired_cell(cell, held, now).map(|cell| Element {
             name: Bytes::copy_from_slice(name),
@@ -392,7 +393,7 @@ pub trait KeyReader: ReadText {
         &mut self,
         key: &[u8],
         held: CollectionInfo,
-        span: Span,
+        span: ElementRange,
         limit: usize,
     ) -> Result<Elements, Fault> {
         self.tagged_page(key, held, held.kind.tag(), span, limit)
@@ -404,7 +405,7 @@ pub trait KeyReader: ReadText {
         key: &[u8],
         held: CollectionInfo,
         tag: Tag,
-        span: Span,
+        span: ElementRange,
         limit: usize,
     ) -> Result<Elements, Fault> {
         let ((from, to), now) = (span.row_bounds(&self.head_row(key), tag), self.now());
@@ -421,7 +422,7 @@ pub trait KeyReader: ReadText {
         &mut self,
         key: &[u8],
         held: CollectionInfo,
-        span: Span,
+        span: ElementRange,
         limit: usize,
     ) -> Result<Elements, Fault> {
         self.tagged_page_back(key, held, held.kind.tag(), span, limit)
@@ -433,7 +434,7 @@ pub trait KeyReader: ReadText {
         key: &[u8],
         held: CollectionInfo,
         tag: Tag,
-        span: Span,
+        span: ElementRange,
         limit: usize,
     ) -> Result<Elements, Fault> {
         let ((from, to), now) = (span.row_bounds(&self.head_row(key), tag), self.now());
@@ -479,8 +480,13 @@ pub trait KeyReader: ReadText {
         let mut from = Some(Bytes::new());
         let mut rank = 0;
         while let Some(first) = from {
-            let (page, next) =
-                self.tagged_page(key, held, tag, Span::new(&first, Some(name)), PAGE_ROWS)?;
+            let (page, next) = self.tagged_page(
+                key,
+                held,
+                tag,
+                ElementRange::new(&first, Some(name)),
+                PAGE_ROWS,
+            )?;
             (from, rank) = (next, rank + page.len() as u64);
         }
         Ok(rank)
@@ -517,9 +523,9 @@ pub trait KeyReader: ReadText {
                 .min(PAGE_ROWS);
             let (page, next) = if back {
                 let to = Some(&place[..]).filter(|place| !place.is_empty());
-                self.tagged_page_back(key, held, tag, Span { from: b"", to }, limit)?
+                self.tagged_page_back(key, held, tag, ElementRange { from: b"", to }, limit)?
             } else {
-                self.tagged_page(key, held, tag, Span::new(&place, None), limit)?
+                self.tagged_page(key, held, tag, ElementRange::new(&place, None), limit)?
             };
             if let Some(element) = usize::try_from(left).ok().and_then(|at| page.get(at)) {
                 return Ok(Some(self.stored_name(key, tag, element.name.clone())));
@@ -535,7 +541,7 @@ pub trait KeyReader: ReadText {
         key: &[u8],
         held: CollectionInfo,
         tag: Tag,
-        span: Span,
+        span: ElementRange,
     ) -> Result<u64, Fault> {
         let before = if span.from.is_empty() {
             0
@@ -565,7 +571,7 @@ pub trait KeyReader: ReadText {
                 .collection(tag.kind()?)
                 .filter(|_| tag.role() != RowRole::Index)?;
             let Element { name, cell } = Element::from_row_if_visible((row, cell), held, now)?;
-            let image = Image::of(&cell, now)?;
+            let image = VisibleValues::from_cell(&cell, now)?;
             Some(ExportedElement { tag, name, image })
         });
         Ok((exported_elements.collect(), next))
@@ -578,7 +584,7 @@ pub trait KeyReader: ReadText {
         held: CollectionInfo,
         each: impl FnMut(Element) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.for_each_in_span(key, held, Span::default(), each)
+        self.for_each_in_span(key, held, ElementRange::default(), each)
     }
 
     /// Calls `each` with every element in a span, in order.
@@ -586,12 +592,13 @@ pub trait KeyReader: ReadText {
         &mut self,
         key: &[u8],
         held: CollectionInfo,
-        span: Span,
+        span: ElementRange,
         mut each: impl FnMut(Element) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut from = Some(Bytes::copy_from_slice(span.from));
         while let Some(first) = from {
-            let (elements, next) = self.page(key, held, Span::new(&first, span.to), PAGE_ROWS)?;
+            let (elements, next) =
+                self.page(key, held, ElementRange::new(&first, span.to), PAGE_ROWS)?;
             elements.into_iter().try_for_each(&mut each)?;
             from = next;
         }
@@ -616,18 +623,18 @@ pub(crate) fn unexpired_cell(
     {
         Arc::make_mut(&mut cell).retain(|version| version.stamp.ms() > until);
     }
-    Visible::of(cell.versions(), now)?;
+    VisibleRow::from_versions(cell.versions(), now)?;
     Some(cell)
 }
 
 impl View<'_> {
     /// Iterates in order over a snapshot of the collection's rows with `tag` in `span`.
-    pub fn scroll(
+    pub fn iter_elements(
         &mut self,
         key: &[u8],
         held: CollectionInfo,
         tag: Tag,
-        span: Span,
+        span: ElementRange,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
         let (from, to) = span.row_bounds(&self.head_row(key), tag);
         let rows = self.source().scroll(&from, &to)?;
@@ -635,12 +642,12 @@ impl View<'_> {
     }
 
     /// Iterates in descending order over a snapshot of the collection's rows with `tag` in `span`.
-    pub(crate) fn scroll_back(
+    pub(crate) fn iter_elements_rev(
         &mut self,
         key: &[u8],
         held: CollectionInfo,
         tag: Tag,
-        span: Span,
+        span: ElementRange,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
         let (from, to) = span.row_bounds(&self.head_row(key), tag);
         let rows = self.source().scroll_back(&from, &to)?;

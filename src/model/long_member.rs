@@ -42,12 +42,12 @@ pub(crate) fn stored_name<'a>(head: &[u8], tag: Tag, name: &'a [u8]) -> Cow<'a, 
 
 /// Returns the row key of the element `name`.
 #[inline]
-pub(crate) fn row_of(head: &[u8], tag: Tag, name: &[u8]) -> Bytes {
+pub(crate) fn element_row_key(head: &[u8], tag: Tag, name: &[u8]) -> Bytes {
     RowKey::element(head, tag, &stored_name(head, tag, name))
 }
 
 /// Appends `member` to the scores in its cell that lack it.
-pub(crate) fn attach(cell: &mut Cell, member: &[u8]) {
+pub(crate) fn attach_member(cell: &mut Cell, member: &[u8]) {
     for text in cell.texts_mut().filter(|text| text.len() == SCORE_BYTES) {
         *text = Text::Whole([&text.inline_bytes()[..], member].concat().into());
     }
@@ -63,7 +63,7 @@ pub(crate) fn attached_member(cell: &Cell) -> Option<Bytes> {
 
 /// Converts a row of any collection to an element. A long member moves from the value back into the name.
 #[inline]
-pub(crate) fn element_of(row: &Bytes, mut cell: Arc<Cell>) -> Element {
+pub(crate) fn row_to_element(row: &Bytes, mut cell: Arc<Cell>) -> Element {
     let mut name = RowKey::element_of(row);
     if name.len() == PREFIX_BYTES + ABBREVIATION_KEPT_BYTES + SHA256_OUTPUT_LEN
         && RowKey::tag_and_element(row).is_some_and(|(tag, _)| is_of_sorted_set(tag))

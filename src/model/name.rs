@@ -12,7 +12,7 @@ pub(crate) const HASH_BYTES: usize = 8;
 pub(crate) const ORDER: ScanOrder = ScanOrder::of_bits(63);
 
 /// Prefixes a member or field with its hash, which has 63 bits.
-pub fn name_of(member: &[u8]) -> Bytes {
+pub fn with_hash_prefix(member: &[u8]) -> Bytes {
     let mut name = BytesMut::with_capacity(HASH_BYTES + member.len());
     name.put_u64((xxh3_64(member) >> 1).max(1));
     name.put_slice(member);
@@ -20,12 +20,12 @@ pub fn name_of(member: &[u8]) -> Bytes {
 }
 
 /// Returns the hash prefix of an element name.
-pub(crate) fn hash_of(name: &[u8]) -> u64 {
+pub(crate) fn hash_prefix(name: &[u8]) -> u64 {
     name.first_chunk().map_or(0, |raw| u64::from_be_bytes(*raw))
 }
 
 /// Strips the hash prefix from an element name.
-pub(crate) fn member_of(name: &Bytes) -> Bytes {
+pub(crate) fn strip_hash_prefix(name: &Bytes) -> Bytes {
     if name.len() < HASH_BYTES {
         Bytes::new()
     } else {

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use super::key_reader::PAGE_ROWS;
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
-use super::visible::Visible;
+use super::visible::VisibleRow;
 use crate::causality::Cell;
 
 /// Returns whether a row holds an element, and so has a rank. An expired element keeps its rank until it is deleted.
 pub(crate) fn has_rank(cell: &Cell) -> bool {
-    Visible::of(cell.versions(), 0).is_some()
+    VisibleRow::from_versions(cell.versions(), 0).is_some()
 }
 
 /// Calls `each` with the rows in `[from, to)` that hold an element, in order, until it returns `Break`.

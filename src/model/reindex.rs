@@ -18,7 +18,7 @@ type Rows = Vec<(Bytes, Arc<Cell>)>;
 
 /// Returns the index updates for a key that the range tombstone `clear` partly deletes. The caller updates the index rows of
 /// `touched` elements.
-pub fn updates_for_key(
+pub fn index_updates_for_key(
     row_source: &mut impl RowSource,
     head: &Bytes,
     clear: Option<&Clock>,

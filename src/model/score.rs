@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::visible::Visible;
+use super::visible::VisibleRow;
 use crate::causality::score::score_of;
 
 /// The length of an encoded score, both as a sort key and as a value.
@@ -40,20 +40,20 @@ pub fn to_value(score: f64) -> Bytes {
 }
 
 /// Decodes the score in a member's stored value.
-pub fn of_value(value: &[u8]) -> f64 {
+pub fn from_value(value: &[u8]) -> f64 {
     let score = value
         .first_chunk()
         .map_or(0.0, |bytes| f64::from_be_bytes(*bytes));
     if score.is_nan() { 0.0 } else { score }
 }
 
-impl Visible<'_> {
+impl VisibleRow<'_> {
     /// Returns the score of a sorted-set member.
     pub fn score(&self) -> f64 {
         score_of(
             self.versions(),
             self.winner()
-                .map(|(_, value)| of_value(value.data.inline_bytes())),
+                .map(|(_, value)| from_value(value.data.inline_bytes())),
         )
     }
 }
@@ -69,7 +69,7 @@ mod tests {
         fn score_encoding_preserves_order_and_round_trips(a: f64, b: f64) {
             prop_assume!(!a.is_nan() && !b.is_nan());
             prop_assert_eq!(to_sort_key(a).cmp(&to_sort_key(b)), a.partial_cmp(&b).unwrap());
-            prop_assert_eq!((from_sort_key(to_sort_key(a)), of_value(&to_value(a))), (a, a));
+            prop_assert_eq!((from_sort_key(to_sort_key(a)), from_value(&to_value(a))), (a, a));
         }
     }
 

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::long_member;
-use super::name::{HASH_BYTES, name_of};
+use super::name::{HASH_BYTES, with_hash_prefix};
 use super::row::RowKey;
 use super::score::{SCORE_BYTES, to_sort_key};
-use super::visible::Visible;
+use super::visible::VisibleRow;
 use crate::base::invariant::check;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::counter::{CancelledSums, cancelled_by_version, share_of};
@@ -31,7 +31,7 @@ pub struct TouchedRow {
 
 /// Computes a key's new summary when its head row changes from `before` to `after` and its `touched` rows change. `clock` is the
 /// region's clock before the change, and `hash` digests a row. Returns `None` if versions may survive a new range tombstone; the
-/// caller must then [`begin_recount`] the rows.
+/// caller must then [`summary_for_recount`] the rows.
 pub fn summarize(
     before: &Cell,
     after: &Cell,
@@ -67,7 +67,7 @@ pub fn summarize(
             without_hidden(after, &fresh),
         );
         let part = summary.kind_summary_mut(kind);
-        count_row_change(part, *tag, element_name(row), &before, &after);
+        summarize_row_change(part, *tag, element_name(row), &before, &after);
         part.digest ^= digest_of(&hash, row, &before) ^ digest_of(&hash, row, &after);
     }
     for part in &summary.parts {
@@ -91,8 +91,8 @@ pub fn summarize(
     Some(summary)
 }
 
-/// Starts a summary with zero counts for a key whose head row changes from `before` to `after`. Add each row with [`count_row`].
-pub fn begin_recount(before: &Cell, after: &Cell) -> KeySummary {
+/// Starts a summary with zero counts for a key whose head row changes from `before` to `after`. Add each row with [`add_row_to_summary`].
+pub fn summary_for_recount(before: &Cell, after: &Cell) -> KeySummary {
     let mut summary = before.summary().cloned().unwrap_or_default();
     (summary.parts, summary.under) = Default::default();
     for clear in added_tombstones(before, after) {
@@ -102,7 +102,7 @@ pub fn begin_recount(before: &Cell, after: &Cell) -> KeySummary {
 }
 
 /// Adds a collection row to the summary. `cell` must exclude versions hidden by a range tombstone.
-pub fn count_row(
+pub fn add_row_to_summary(
     summary: &mut KeySummary,
     row: &[u8],
     cell: &Cell,
@@ -115,7 +115,7 @@ pub fn count_row(
         return;
     };
     let part = summary.kind_summary_mut(kind);
-    count_row_change(part, tag, element_name(row), &Cell::default(), cell);
+    summarize_row_change(part, tag, element_name(row), &Cell::default(), cell);
     part.digest ^= hash(row, cell);
 }
 
@@ -144,7 +144,7 @@ pub fn index_row_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(B
         Kind::Stream if tag == Tag::STREAM_SIDE => Tag::STREAM_PENDING,
         _ => return None,
     };
-    let visible = Visible::of(cell.versions(), 0)?;
+    let visible = VisibleRow::from_versions(cell.versions(), 0)?;
     let (_, name) = RowKey::tag_and_element(row).filter(|_| tag.role() != RowRole::Index)?;
     let name = match index {
         Tag::HASH_ENDS => [&visible.deadline().ms()?.to_be_bytes(), name].concat(),
@@ -206,8 +206,8 @@ pub(crate) fn indexed_element_row(head: &[u8], index: &[u8], cell: &Cell) -> Opt
     Some(match tag {
         Tag::ZSET_INDEX => {
             let long = long_member::attached_member(cell);
-            let name = name_of(long.as_deref().or_else(named)?);
-            long_member::row_of(head, Kind::Zset.tag(), &name)
+            let name = with_hash_prefix(long.as_deref().or_else(named)?);
+            long_member::element_row_key(head, Kind::Zset.tag(), &name)
         }
         Tag::STREAM_PENDING => RowKey::element(head, Tag::STREAM_SIDE, &pending_entry_name(place)?),
         _ => RowKey::element(head, Kind::Hash.tag(), named()?),
@@ -224,12 +224,12 @@ struct RowContribution {
 }
 
 impl RowContribution {
-    fn of(tag: Tag, cell: &Cell) -> RowContribution {
+    fn from_cell(tag: Tag, cell: &Cell) -> RowContribution {
         if cell.is_empty() {
             return RowContribution::default();
         }
         // Evaluate at time 0, so that expired elements count until they are deleted.
-        let visible = Visible::of(cell.versions(), 0);
+        let visible = VisibleRow::from_versions(cell.versions(), 0);
         let there = |role| u64::from(visible.is_some() && tag.role() == role);
         RowContribution {
             count: there(RowRole::Element),
@@ -247,7 +247,7 @@ impl RowContribution {
 }
 
 /// Updates a collection's summary, except its digest, for a change to one row.
-pub(super) fn count_row_change(
+pub(super) fn summarize_row_change(
     part: &mut KindSummary,
     tag: Tag,
     name: &[u8],
@@ -262,8 +262,8 @@ pub(super) fn count_row_change(
         (count + new).saturating_sub(old)
     };
     let (old, new) = (
-        RowContribution::of(tag, before),
-        RowContribution::of(tag, after),
+        RowContribution::from_cell(tag, before),
+        RowContribution::from_cell(tag, after),
     );
     part.rows = moved(
         part.rows,

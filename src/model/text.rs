@@ -64,7 +64,7 @@ pub trait ReadText {
             Some(LargeText::Edited(edited)) => {
                 let base = edited.base.as_ref();
                 let below = base.map(|(_, base)| self.read_part(base, range.clone()));
-                Ok(edited_part(edited, below.transpose()?, range))
+                Ok(apply_edits_to_range(edited, below.transpose()?, range))
             }
             _ => Ok(text.read(range)?),
         }
@@ -126,7 +126,7 @@ pub trait ReadText {
             Some(LargeText::Paged(paged)) => self.source().open_pages(paged),
             Some(LargeText::Edited(edited)) => {
                 let base = edited.base.as_ref().map(|(_, base)| self.open_text(base));
-                Ok(Text::open(Arc::new(OpenEdited {
+                Ok(Text::from_source(Arc::new(OpenEdited {
                     base: base.transpose()?,
                     edited: edited.clone(),
                     len: text.len(),
@@ -171,7 +171,7 @@ pub(crate) fn load_unbudgeted(text: &Text) -> Result<Bytes, Fault> {
 }
 
 /// Returns a range of an edited value. `below` holds the base value's bytes in that range.
-fn edited_part(edited: &EditedText, below: Option<Bytes>, range: Range<usize>) -> Bytes {
+fn apply_edits_to_range(edited: &EditedText, below: Option<Bytes>, range: Range<usize>) -> Bytes {
     let mut out = below.map(Vec::from).unwrap_or_default();
     out.resize(range.len(), 0);
     for (offset, bytes) in edited.writes_in(range.clone()) {
@@ -193,6 +193,10 @@ impl TextSource for OpenEdited {
 
     fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
         let below = self.base.as_ref().map(|base| base.read(range.clone()));
-        Ok(edited_part(&self.edited, below.transpose()?, range))
+        Ok(apply_edits_to_range(
+            &self.edited,
+            below.transpose()?,
+            range,
+        ))
     }
 }

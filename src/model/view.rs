@@ -7,13 +7,13 @@ use bytes::Bytes;
 
 use super::compact::CompactLimits;
 use super::draft::DraftContext;
-use super::image::Image;
+use super::image::VisibleValues;
 use super::key_list::{Flush, KeyPage, PageRequest};
 use super::key_reader::{KeyReader, PAGE_ROWS, RowPage, may_have_expired_data};
 use super::rank;
 use super::row::RowKey;
 use super::text::{ReadText, TextSizes};
-use super::visible::Visible;
+use super::visible::VisibleRow;
 use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
@@ -87,7 +87,7 @@ pub trait RowSource {
 
     /// Reads rows of one key in `[from, to)`, descending. If there may be more, also returns the `to` for the next page.
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let mut rows = all_pages(from, |first| self.range(first, to, limit))?;
+        let mut rows = read_all_pages(from, |first| self.range(first, to, limit))?;
         rows.reverse();
         let more = (rows.len() > limit).then(|| rows[limit.saturating_sub(1)].0.clone());
         rows.truncate(limit);
@@ -115,13 +115,13 @@ pub trait RowSource {
 
     /// Iterates over a snapshot of one key's rows in `[from, to)`.
     fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        let rows = all_pages(from, |first| self.range(first, to, PAGE_ROWS))?;
+        let rows = read_all_pages(from, |first| self.range(first, to, PAGE_ROWS))?;
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
     /// Iterates in descending order over a snapshot of one key's rows in `[from, to)`.
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        let rows = all_pages(to, |end| self.range_back(from, end, PAGE_ROWS))?;
+        let rows = read_all_pages(to, |end| self.range_back(from, end, PAGE_ROWS))?;
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
@@ -152,7 +152,7 @@ pub trait RowSource {
     /// Returns the region's clock for a head row that has been read. Deleting a collection uses it as the range tombstone.
     fn clock(&self, head: &[u8]) -> Clock;
 
-    /// Locks another region for a [multi-region draft](super::Draft::in_any_region), and returns its actor and dot counter.
+    /// Locks another region for a [multi-region draft](super::Draft::allow_any_region), and returns its actor and dot counter.
     fn lock_region(&mut self, _region: Region, _moment: Moment) -> Result<DraftContext, Fault> {
         Err(Fault::Store(
             "internal error: a command limited to one region tried to lock another".into(),
@@ -208,7 +208,7 @@ pub trait RowSource {
 }
 
 /// Concatenates the pages that `read` returns. Each page names the start of the next one.
-fn all_pages(
+fn read_all_pages(
     start: &Bytes,
     mut read: impl FnMut(&Bytes) -> Result<RowPage, Fault>,
 ) -> Result<Vec<(Bytes, Arc<Cell>)>, Fault> {
@@ -293,14 +293,14 @@ impl<'a> View<'a> {
         let clear = more.then(|| self.row_source.clock(&RowKey::head(self.db, key)));
         Context {
             clear,
-            ..Context::of(cell.versions())
+            ..Context::from_versions(cell.versions())
         }
         .seal(self.sealer, self.db, key)
     }
 
     /// Returns the signed causal context for a client that has read one row of a collection.
     pub(crate) fn seal_row_context(&self, row: &[u8], cell: &Cell) -> String {
-        Context::of(cell.versions()).seal(self.sealer, self.db, row)
+        Context::from_versions(cell.versions()).seal(self.sealer, self.db, row)
     }
 
     pub(crate) fn db(&self) -> Db {
@@ -343,7 +343,8 @@ impl<'a> View<'a> {
         if cell.summary().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);
         }
-        Ok(Visible::of(cell.versions(), self.now()).map(|visible| visible.text()))
+        Ok(VisibleRow::from_versions(cell.versions(), self.now())
+            .map(|visible| visible.resolved_value()))
     }
 
     /// Returns the type of `key` as ordinary commands see it, or `None` if the key does not exist.
@@ -353,14 +354,15 @@ impl<'a> View<'a> {
 
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let cell = self.cell(key)?;
-        let text = Visible::of(cell.versions(), self.now()).is_some();
+        let text = VisibleRow::from_versions(cell.versions(), self.now()).is_some();
         Ok(text || (cell.summary().is_some() && self.kind(key)?.is_some()))
     }
 
     /// Returns the expiry of `key`, or `None` if the key does not exist.
     pub(crate) fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         let cell = self.cell(key)?;
-        let text = Visible::of(cell.versions(), self.now()).map(|visible| visible.deadline());
+        let text = VisibleRow::from_versions(cell.versions(), self.now())
+            .map(|visible| visible.deadline());
         if cell.summary().is_none() {
             return Ok(text);
         }
@@ -373,9 +375,12 @@ impl<'a> View<'a> {
     }
 
     /// Returns a copy of the visible string values of `key` with their deadlines.
-    pub fn image(&mut self, key: &[u8]) -> Result<Option<Image>, Fault> {
+    pub fn visible_values(&mut self, key: &[u8]) -> Result<Option<VisibleValues>, Fault> {
         let cell = self.cell(key)?;
-        Ok(Image::of(&*self.load_cell(cell)?, self.now()))
+        Ok(VisibleValues::from_cell(
+            &*self.load_cell(cell)?,
+            self.now(),
+        ))
     }
 }
 

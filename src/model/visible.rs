@@ -10,16 +10,16 @@ use crate::causality::{Payload, Text, Value, Version};
 
 /// The visible state of an existing key or element.
 #[derive(Debug, Clone)]
-pub struct Visible<'a> {
+pub struct VisibleRow<'a> {
     row: &'a [Version],
     now: u64,
     winner: Option<(&'a Version, &'a Value)>,
     shares: Option<i128>,
 }
 
-impl<'a> Visible<'a> {
+impl<'a> VisibleRow<'a> {
     /// Evaluates `row` at `now` (milliseconds since the epoch). Returns `None` if the key is absent.
-    pub fn of(row: &'a [Version], now: u64) -> Option<Visible<'a>> {
+    pub fn from_versions(row: &'a [Version], now: u64) -> Option<VisibleRow<'a>> {
         // Fast path: nearly every key has one value and no deadline.
         if let [
             only @ Version {
@@ -29,14 +29,14 @@ impl<'a> Visible<'a> {
         ] = row
             && value.deadline.is_none()
         {
-            return Some(Visible {
+            return Some(VisibleRow {
                 row,
                 now,
                 winner: Some((only, value)),
                 shares: None,
             });
         }
-        let mut visible = Visible {
+        let mut visible = VisibleRow {
             row,
             now,
             winner: None,
@@ -88,7 +88,7 @@ impl<'a> Visible<'a> {
 
     /// Returns the value that clients see: the winning sibling, plus any counter increments if it is an integer. For a sorted set
     /// member whose score was incremented, returns the resulting score in its stored encoding.
-    pub fn text(&self) -> Text {
+    pub fn resolved_value(&self) -> Text {
         let spelled = |number: i128| Bytes::from(number.to_string()).into();
         let of_score = || {
             self.row

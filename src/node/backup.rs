@@ -207,12 +207,12 @@ impl Backups {
     }
 
     pub(crate) fn last_backup(&self) -> LastBackup {
-        *self.backup_record().lock()
+        *self.last_backup_mutex().lock()
     }
 
     /// Records a backup attempt. `good_ms` is its start time if it succeeded, and `None` if it failed.
-    pub(crate) fn note_backup(&self, good_ms: Option<u64>) {
-        let mut last = self.backup_record().lock();
+    pub(crate) fn note_backup_result(&self, good_ms: Option<u64>) {
+        let mut last = self.last_backup_mutex().lock();
         *last = LastBackup {
             good_ms: good_ms.or(last.good_ms),
             failed: good_ms.is_none(),
@@ -225,17 +225,17 @@ impl Backups {
         }
     }
 
-    fn backup_record(&self) -> &Mutex<LastBackup> {
+    fn last_backup_mutex(&self) -> &Mutex<LastBackup> {
         self.last_backup.get_or_init(|| {
             Mutex::new(LastBackup {
-                good_ms: self.core.stored_number(LAST_GOOD_KEY),
+                good_ms: self.core.read_metadata_u64(LAST_GOOD_KEY),
                 failed: false,
                 incomplete: false,
             })
         })
     }
 
-    fn note_begun(&self, name: &str, stage: BackupStage) -> Result<(), BackupError> {
+    fn try_mark_running(&self, name: &str, stage: BackupStage) -> Result<(), BackupError> {
         let mut status = self.backup.lock();
         if status.is_running() {
             return Err(BackupError::Busy {
@@ -252,12 +252,12 @@ impl Backups {
         Ok(())
     }
 
-    fn note_ended(&self, done: Result<(), BackupError>) {
+    fn mark_finished(&self, done: Result<(), BackupError>) {
         let mut status = self.backup.lock();
         status.ended_ms = self.core.env.now_ms().max(1);
         let was_writing = status.stage.is_backing_up();
         if was_writing {
-            self.note_backup(done.is_ok().then_some(status.began_ms));
+            self.note_backup_result(done.is_ok().then_some(status.began_ms));
         }
         match done {
             Ok(()) if was_writing => status.stage = BackupStage::Written,

@@ -29,8 +29,8 @@ use crate::env::blocking;
 use crate::replica::Intake;
 use crate::replication::leadership::term::GrantedTerm;
 use crate::replication::repair::sync::SyncError;
-use crate::replication::shared::quorum::owners_to_meet_write_quorums;
-use crate::replication::shared::throttle::Work;
+use crate::replication::shared::quorum::min_overlapping_owners;
+use crate::replication::shared::throttle::WorkPriority;
 use crate::replication::step::takeover;
 
 /// How long the catch-up loop waits before it retries or checks for new work.
@@ -102,9 +102,9 @@ impl CatchUp {
         let mut recollection = RecoveryProgress::new();
         while !self.core.is_stopping() {
             if self.core.replica().identity().is_actor_suspended()
-                || self.members.take_disk_outdated()
+                || self.members.take_disk_outdated_flag()
             {
-                if !self.switch_actor().await {
+                if !self.become_amnesiac().await {
                     sleep(POLL_INTERVAL).await;
                     continue;
                 }
@@ -121,7 +121,7 @@ impl CatchUp {
     }
 
     /// Takes a new actor id and stops counting in quorums, because a peer has shown that this node's disk is outdated.
-    async fn switch_actor(&self) -> bool {
+    async fn become_amnesiac(&self) -> bool {
         tracing::warn!(
             "This node takes a new actor id and is excluded from quorums until it has caught up with the other nodes"
         );
@@ -173,7 +173,7 @@ impl CatchUp {
         }
         let supported = self.core.terms().claimable_partitions(&coordinated).await;
         let holds = self.core.terms().claim(&supported).await;
-        self.pull_all(&coordinated, &holds, Work::CatchUp, recollection)
+        self.pull_partitions(&coordinated, &holds, WorkPriority::CatchUp, recollection)
             .await;
         let left: BTreeSet<Partition> = if trusts_itself {
             self.partitions_to_catch_up().0.into_iter().collect()
@@ -184,8 +184,8 @@ impl CatchUp {
         let unclaimed = BTreeMap::new();
         tokio::select! {
             biased;
-            () = self.until_claim_is_due(&coordinated) => return self.core.catch_up_due.notify_one(),
-            () = self.pull_all(&left, &unclaimed, Work::Repair, recollection) => {}
+            () = self.until_term_claim_is_due(&coordinated) => return self.core.catch_up_due.notify_one(),
+            () = self.pull_partitions(&left, &unclaimed, WorkPriority::Repair, recollection) => {}
         }
         self.advance_recovery(recollection).await;
         self.replace_unproven_actor(recollection).await;
@@ -194,7 +194,7 @@ impl CatchUp {
 
     /// Waits until some partition needs this node to claim a term. Partitions in `tried`, whose claim was already attempted,
     /// count only after [`CLAIM_RETRY_INTERVAL`] has passed.
-    async fn until_claim_is_due(&self, tried: &[Partition]) {
+    async fn until_term_claim_is_due(&self, tried: &[Partition]) {
         let began = Instant::now();
         loop {
             let unclaimed = self.partitions_to_catch_up().1;
@@ -207,11 +207,11 @@ impl CatchUp {
     }
 
     /// Pulls partitions in batches from all their live owners, and marks each as caught up if enough owners responded.
-    async fn pull_all(
+    async fn pull_partitions(
         self: &Arc<Self>,
         partitions: &[Partition],
         holds: &BTreeMap<Partition, GrantedTerm>,
-        work: Work,
+        work: WorkPriority,
         recollection: &mut RecoveryProgress,
     ) {
         let mut away = BTreeSet::new();
@@ -246,7 +246,7 @@ impl CatchUp {
                 if pulled.ended == Some(SyncError::Away) {
                     away.insert(peer);
                 }
-                self.sync_schedule.note_verified(peer, &pulled.partitions);
+                self.sync_schedule.record_synced(peer, &pulled.partitions);
                 for partition in pulled.partitions {
                     recollection
                         .responders
@@ -283,7 +283,7 @@ impl CatchUp {
                 .core
                 .terms()
                 .meets_all_write_quorums(*partition, others)
-                || self.are_all_remaining_owners(*partition, others)
+                || self.all_other_owners_responded(*partition, others)
             {
                 self.core.terms().set_caught_up(*partition, true);
             }
@@ -302,7 +302,7 @@ impl CatchUp {
     /// Returns whether this node owns `partition` and every other owner is among `responders` or was removed from the cluster.
     /// Waiting for removed owners would deadlock, since only a caught-up node takes them out of the layout. A true result does
     /// not make this node authoritative.
-    fn are_all_remaining_owners(&self, partition: Partition, responders: &[NodeId]) -> bool {
+    fn all_other_owners_responded(&self, partition: Partition, responders: &[NodeId]) -> bool {
         let view = self.core.view();
         let is_awaited = |id: &NodeId| {
             *id != self.core.me && view.nodes.contains_key(id) && !responders.contains(id)
@@ -363,7 +363,7 @@ impl CatchUp {
         missing.retain(|peer| !recollection.informants.contains(peer));
         recollection
             .informants
-            .extend(self.members.exchange_with(missing).await);
+            .extend(self.members.exchange_members_with_all(missing).await);
         // Read the member list again, since the exchange with the peers may have added members.
         let others = self.core.peer_ids();
         let view = self.core.view();
@@ -403,7 +403,7 @@ impl CatchUp {
     }
 
     /// Whether so many owners were removed that the remaining owners may lack an acknowledged write.
-    fn lacks_owners(&self, recollection: &RecoveryProgress) -> bool {
+    fn too_many_owners_removed(&self, recollection: &RecoveryProgress) -> bool {
         let view = self.core.view();
         let lacks = |region: Region, owners: &[NodeId], need: usize| {
             let votes = owners
@@ -432,7 +432,7 @@ impl CatchUp {
             let mut mine = sets.into_iter().filter(|owners| owners.contains(&view.me));
             mine.any(|owners| {
                 let write = self.core.coordinator.min_copies(owners.len(), write);
-                let need = owners_to_meet_write_quorums(owners.len(), write).min(owners.len() - 1);
+                let need = min_overlapping_owners(owners.len(), write).min(owners.len() - 1);
                 test(region, owners, need)
             })
         })
@@ -447,13 +447,13 @@ impl CatchUp {
             if recollection.stand_ins.contains(&peer) {
                 continue;
             }
-            let pulled = self.core.sync_with(peer, &mine, Work::Repair).await;
+            let pulled = self.core.sync_with(peer, &mine, WorkPriority::Repair).await;
             if pulled.ended.is_some() {
                 return false;
             }
             recollection.stand_ins.insert(peer);
         }
-        !self.lacks_owners(recollection)
+        !self.too_many_owners_removed(recollection)
             || self
                 .core
                 .peer_ids()
@@ -524,17 +524,17 @@ impl CatchUp {
     /// Partitions that this node owns and coordinates.
     fn coordinated_partitions(&self) -> Vec<Partition> {
         self.core
-            .partitions(|view, at| view.owns(at) && view.coordinator(at) == Some(view.me))
+            .partitions_where(|view, at| view.owns(at) && view.coordinator(at) == Some(view.me))
     }
 
     pub(super) fn owned_partitions(&self) -> Vec<Partition> {
-        self.core.partitions(|view, at| view.owns(at))
+        self.core.partitions_where(|view, at| view.owns(at))
     }
 
     /// Returns the partitions that this node owns, including those that it gains or loses in the current layout change.
     fn owned_or_pending_partitions(&self) -> Vec<Partition> {
         self.core
-            .partitions(|view, at| view.joint_partition_owners(at).contains(&view.me))
+            .partitions_where(|view, at| view.joint_partition_owners(at).contains(&view.me))
     }
 
     /// Maps each live peer to those of `partitions` that it owns, or will own after the layout change in progress.

@@ -30,29 +30,35 @@ pub(crate) enum NoDescription {
 
 impl Node {
     /// Sets the source of this node's status report. Only the first call has an effect.
-    pub(crate) fn set_description(&self, by: Weak<dyn StatusSource>) {
+    pub(crate) fn set_status_source(&self, by: Weak<dyn StatusSource>) {
         let _ = self.described_by.set(by);
     }
 
     /// Returns this node's status, or nil if no server is attached.
-    pub(super) fn description(&self) -> Reply {
+    pub(super) fn status_report(&self) -> Reply {
         let by: Option<Arc<dyn StatusSource>> = self.described_by.get().and_then(Weak::upgrade);
         by.map_or(Reply::Nil, |by| by.describe())
     }
 
     /// Requests the status of every member, and returns the results by node id.
-    pub(crate) async fn descriptions(&self) -> BTreeMap<String, Result<Reply, NoDescription>> {
+    pub(crate) async fn fetch_status_reports(
+        &self,
+    ) -> BTreeMap<String, Result<Reply, NoDescription>> {
         let view = self.coordinator.view().load_full();
         let asked = view
             .nodes
             .keys()
-            .map(|id| async { (id.to_string(), self.description_of(&view, *id).await) });
+            .map(|id| async { (id.to_string(), self.fetch_status_report(&view, *id).await) });
         join_all(asked).await.into_iter().collect()
     }
 
-    async fn description_of(&self, view: &ClusterView, id: NodeId) -> Result<Reply, NoDescription> {
+    async fn fetch_status_report(
+        &self,
+        view: &ClusterView,
+        id: NodeId,
+    ) -> Result<Reply, NoDescription> {
         if id == self.me {
-            return Ok(self.description());
+            return Ok(self.status_report());
         }
         if !view.is_live(id) {
             return Err(NoDescription::Unreached);

@@ -69,7 +69,7 @@ impl FormerAddresses {
     }
 
     /// Returns the storage write that persists the former addresses, or `None` if there are none.
-    pub(crate) fn to_store(&self) -> Option<Change> {
+    pub(crate) fn to_store_change(&self) -> Option<Change> {
         (!self.0.is_empty())
             .then(|| Change::put(Space::Node, KEY, self.all().join("\n").into_bytes()))
     }

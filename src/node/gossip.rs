@@ -18,7 +18,7 @@ use super::membership::Members;
 use super::shared::NodeCore;
 use super::watch::Liveness;
 use crate::base::id::NodeId;
-use crate::cluster::{Digest, PingReport, SuspicionCause};
+use crate::cluster::{MembershipDigest, PingReport, SuspicionCause};
 use crate::env::CallError;
 use crate::peer::{ClusterRequest, Request, Response};
 
@@ -92,7 +92,7 @@ impl Gossip {
                 .core
                 .coordinator
                 .leases()
-                .request(peer)
+                .build_request(peer)
                 .terms
                 .is_empty()
             {
@@ -122,7 +122,7 @@ impl Gossip {
 
     /// Pings a member to exchange health states and request read leases.
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
-        let leases = self.core.coordinator.leases().request(peer);
+        let leases = self.core.coordinator.leases().build_request(peer);
         let digest = self.members.digest();
         let (outlook, assessment) = (
             Some(self.ping_report()),
@@ -195,12 +195,17 @@ impl Gossip {
     }
 
     /// Records a peer's uptime, and the members that it considers unavailable.
-    pub(super) fn note_ping_report(&self, peer: NodeId, outlook: PingReport, theirs: &Digest) {
+    pub(super) fn note_ping_report(
+        &self,
+        peer: NodeId,
+        outlook: PingReport,
+        theirs: &MembershipDigest,
+    ) {
         let PingReport { uptime_ms, misses } = outlook;
         self.core
             .coordinator
             .uptimes()
-            .note(peer, uptime_ms, self.core.env.uptime_ms());
+            .record_uptime(peer, uptime_ms, self.core.env.uptime_ms());
         // Trust the peer's list of unavailable members only if both nodes have the same membership.
         let misses = (theirs.members == self.members.digest().members).then_some(misses);
         self.liveness
@@ -257,7 +262,7 @@ impl Gossip {
 
     /// Returns the milliseconds since a member last responded. Returns `None` if it never did, is known to be down, or has an
     /// incarnation later than `incarnation`.
-    pub(super) fn last_contact_ms(&self, about: NodeId, incarnation: u64) -> Option<u64> {
+    pub(super) fn ms_since_last_reply(&self, about: NodeId, incarnation: u64) -> Option<u64> {
         if self
             .members
             .lock()

@@ -19,7 +19,7 @@ use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::Delta;
 use crate::peer::{DeltaRequest, PeerRefusal, Request, Response, SyncRequest};
-use crate::replication::shared::throttle::Work;
+use crate::replication::shared::throttle::WorkPriority;
 
 /// The interval between checks for data to hand off.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -110,7 +110,7 @@ impl Handoff {
     }
 
     /// Waits until all hints for live owners are delivered, and returns the number of remaining hints.
-    pub(crate) async fn hand_off_hints(&self) -> u64 {
+    pub(crate) async fn wait_for_hint_delivery(&self) -> u64 {
         let (core, hints) = (&self.core, self.core.replica().hints());
         let is_done = || {
             let mut owners = hints.stats().into_iter();
@@ -145,7 +145,7 @@ impl Handoff {
                 .iter()
                 .map(|(number, _, delta)| (*number, delta.rows.len()));
             let rows: BTreeMap<u64, usize> = rows.collect();
-            let delivered = self.deliver(owner, hints).await;
+            let delivered = self.deliver_hint_batch(owner, hints).await;
             let all = delivered.len() == sent;
             metrics::HINTS_DELIVERED.add(delivered.len() as u64);
             let rows: usize = delivered.iter().filter_map(|number| rows.get(number)).sum();
@@ -158,7 +158,11 @@ impl Handoff {
     }
 
     /// Sends hints, and returns the ids of the acknowledged ones.
-    async fn deliver(self: &Arc<Self>, owner: NodeId, hints: Vec<(u64, u64, Delta)>) -> Vec<u64> {
+    async fn deliver_hint_batch(
+        self: &Arc<Self>,
+        owner: NodeId,
+        hints: Vec<(u64, u64, Delta)>,
+    ) -> Vec<u64> {
         let (rows, bytes) = hints.iter().fold((0, 0), |sum, (.., delta)| {
             (sum.0 + delta.rows.len(), sum.1 + delta.approx_bytes())
         });
@@ -267,7 +271,7 @@ impl Handoff {
             return Duration::ZERO;
         }
         let slice = self.core.coordinator.throttle().current_rate();
-        if slice.foreground.is_some() && !self.core.partitions(ClusterView::owns).is_empty() {
+        if slice.foreground.is_some() && !self.core.partitions_where(ClusterView::owns).is_empty() {
             (took * DROP_PAUSE_FACTOR).min(MAX_DROP_PAUSE)
         } else {
             Duration::ZERO
@@ -316,7 +320,7 @@ impl Handoff {
             };
         }
         // Owners pull from the store, so pending writes must be committed first.
-        if committer.wait(committer.last()).await.is_err() {
+        if committer.wait(committer.last_submitted()).await.is_err() {
             return false;
         }
         let Some(live) = self.live_owners_if_quorum(region) else {
@@ -390,7 +394,7 @@ impl Handoff {
     }
 
     /// Asks every other live owner to pull a region from this node. Returns whether all succeeded.
-    pub(super) async fn offer_to_owners(&self, region: Region) -> bool {
+    pub(super) async fn ask_owners_to_pull(&self, region: Region) -> bool {
         let view = self.core.coordinator.view().load_full();
         let mut live = live_incarnations(&view, view.ring.owners_of(region));
         live.remove(&self.core.me);
@@ -405,7 +409,11 @@ impl Handoff {
     }
 
     /// Pulls a region that `from` is handing off.
-    pub(super) async fn pull(self: Arc<Self>, from: NodeId, region: Region) -> Response {
+    pub(super) async fn pull_offered_region(
+        self: Arc<Self>,
+        from: NodeId,
+        region: Region,
+    ) -> Response {
         if !self.core.replica().is_valid_region(region) || !self.core.view().is_joint_owner(region)
         {
             return Response::Refused(PeerRefusal::NotOwner(region));
@@ -414,7 +422,7 @@ impl Handoff {
             .core
             .coordinator
             .syncs()
-            .sync_region(from, region, Work::Repair)
+            .sync_region(from, region, WorkPriority::Repair)
             .await
         {
             Ok(_) => Response::Done,

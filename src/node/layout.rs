@@ -18,7 +18,7 @@ use crate::cluster::view::OwnershipEpoch;
 use crate::cluster::{EditTarget, Member, MemberState, Membership, Placement, ProposalError};
 use crate::metrics;
 use crate::replication::repair::sync::{PullResult, SyncVolume};
-use crate::replication::shared::throttle::Work;
+use crate::replication::shared::throttle::WorkPriority;
 use crate::replication::step::takeover;
 use crate::ring::Layout;
 
@@ -94,7 +94,7 @@ pub enum LayoutRequest {
 
 /// This node's transfer progress in the latest layout change that assigned it new partitions.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Transfer {
+pub(crate) struct LayoutTransfer {
     /// The version of the target layout; 0 before the first transfer.
     pub(crate) version: u64,
     /// The number of partitions pulled completely.
@@ -103,12 +103,12 @@ pub(crate) struct Transfer {
     pub(crate) brought: SyncVolume,
 }
 
-impl Transfer {
+impl LayoutTransfer {
     fn begin(&mut self, version: u64) {
         if self.version != version {
-            *self = Transfer {
+            *self = LayoutTransfer {
                 version,
-                ..Transfer::default()
+                ..LayoutTransfer::default()
             };
         }
     }
@@ -119,7 +119,7 @@ pub struct LayoutChanges {
     core: Arc<NodeCore>,
     liveness: Arc<Liveness>,
     members: Arc<Members>,
-    transfer: Mutex<Transfer>,
+    transfer: Mutex<LayoutTransfer>,
     /// The version of the layout whose partitions are being transferred, and the start time.
     pulling: Mutex<Option<(u64, Instant)>>,
 }
@@ -208,8 +208,13 @@ impl LayoutChanges {
         self.core.spawn(async move {
             while !this.core.is_stopping() {
                 let others = this.core.live_peers_except(this.core.me);
-                if !this.members.exchange_with(others).await.is_empty() {
-                    this.finish_commands().await;
+                if !this
+                    .members
+                    .exchange_members_with_all(others)
+                    .await
+                    .is_empty()
+                {
+                    this.drain_client_commands().await;
                     return this.members.leave();
                 }
                 sleep(CHANGE_POLL_INTERVAL).await;
@@ -222,13 +227,13 @@ impl LayoutChanges {
     fn commands_need_membership(&self) -> bool {
         let coordinator = &self.core.coordinator;
         coordinator.steps().runs_a_step()
-            || coordinator.load().shares() > 0
+            || coordinator.in_flight_budget().shares() > 0
                 && coordinator.progress().extended_deadline(None).is_some()
     }
 
     /// Waits until no client command is in progress, for at most the peer timeout.
-    async fn finish_commands(&self) {
-        let finished = self.core.coordinator.load().until_unused();
+    async fn drain_client_commands(&self) {
+        let finished = self.core.coordinator.in_flight_budget().until_unused();
         let _ = timeout(self.core.options.peer_timeout, finished).await;
     }
 
@@ -387,7 +392,9 @@ impl LayoutChanges {
         let syncs = coordinator.syncs();
         let has_intents =
             takeover::copy_fences_and_intents(coordinator.steps(), owner, partitions).await;
-        let mut pulled = syncs.sync_with(owner, partitions, Work::Repair).await;
+        let mut pulled = syncs
+            .sync_with(owner, partitions, WorkPriority::Repair)
+            .await;
         pulled.votes &= has_intents;
         if pulled.votes && !pulled.partitions.is_empty() {
             pulled.votes = coordinator
@@ -458,7 +465,7 @@ impl LayoutChanges {
             // Stage the edit and start its layout change in one membership update. Otherwise the automatic removal of a replaced
             // member could start its own layout change in between.
             Ok(if commits && !subjects.is_empty() {
-                propose(next, &subjects)
+                propose_layout(next, &subjects)
             } else {
                 Ok(())
             })
@@ -480,7 +487,7 @@ impl LayoutChanges {
     /// Starts the staged layout changes selected by `subjects`, or all staged changes if `subjects` is empty.
     pub fn commit(self: &Arc<Self>, subjects: &[EditTarget]) -> Result<(), LayoutError> {
         self.check_caught_up()?;
-        self.update_membership(|next| propose(next, subjects))
+        self.update_membership(|next| propose_layout(next, subjects))
     }
 
     /// Discards the staged changes.
@@ -638,13 +645,13 @@ impl LayoutChanges {
 
     /// Estimates the remaining transfer time of a new owner that has received `held` of its `due` partitions. Returns `None` if
     /// it has received none or all.
-    pub fn time_left(&self, (due, held): (usize, usize)) -> Option<Duration> {
+    pub fn transfer_time_left(&self, (due, held): (usize, usize)) -> Option<Duration> {
         let took = self.transfer_elapsed().filter(|_| 0 < held && held < due)?;
         Some(took.mul_f64((due - held) as f64 / held as f64))
     }
 
     /// Returns the progress of this node's latest partition transfer.
-    pub(crate) fn transfer_progress(&self) -> Transfer {
+    pub(crate) fn transfer_progress(&self) -> LayoutTransfer {
         *self.transfer.lock()
     }
 
@@ -656,7 +663,7 @@ impl LayoutChanges {
 }
 
 /// Proposes a layout with the staged changes selected by `subjects`, or with all of them if `subjects` is empty.
-fn propose(next: &mut Membership, subjects: &[EditTarget]) -> Result<(), LayoutError> {
+fn propose_layout(next: &mut Membership, subjects: &[EditTarget]) -> Result<(), LayoutError> {
     let mut wanted = next.staged_edits();
     wanted.retain(|at| subjects.is_empty() || subjects.contains(at));
     if !wanted.is_empty() {

@@ -103,7 +103,7 @@ impl Leadership {
         let (now, used) = (self.liveness.now(), self.core.env.cpu_time());
         let mut state = self.state.lock();
         Some(Assessment {
-            is_busy: state.cpu.note(now, used),
+            is_busy: state.cpu.record_and_check_busy(now, used),
             slow: state.slow.get(&self.core.me).cloned().unwrap_or_default(),
             demotions: state.demotions.clone(),
         })
@@ -123,7 +123,9 @@ impl Leadership {
         state.demotions.merge(&theirs.demotions);
         state.slow.insert(peer, theirs.slow);
         if let Some(took) = round_trip {
-            state.delays.note(peer, (took, is_busy), now, timeout);
+            state
+                .delays
+                .record_ping(peer, (took, is_busy), now, timeout);
         }
     }
 
@@ -166,7 +168,8 @@ impl Leadership {
         if !view.reaches_most_members() {
             return Err(FailoverError::NoMajority);
         }
-        let is_well = |node: &NodeId| view.is_fit(*node) && view.active_fault(*node).is_none();
+        let is_well =
+            |node: &NodeId| view.can_coordinate(*node) && view.active_fault(*node).is_none();
         let well: Vec<NodeId> = view.nodes.keys().copied().filter(is_well).collect();
         let co_owners = |node: NodeId| {
             let owners = view.ring.partitions().iter().map(|at| view.ring.owners(at));
@@ -209,7 +212,7 @@ impl Leadership {
             return;
         };
         // The views of a starting or isolated node say nothing about the cluster.
-        if !old.is_fit(from) || !new.is_fit(to) || !new.reaches_most_members() {
+        if !old.can_coordinate(from) || !new.can_coordinate(to) || !new.reaches_most_members() {
             return;
         }
         let name = |node| {
@@ -229,7 +232,7 @@ impl Leadership {
                 name(from),
                 DemotionReason::Unreachable.description()
             ),
-            _ if !new.is_fit(from) => {
+            _ if !new.can_coordinate(from) => {
                 format!("{} {}", name(from), DemotionReason::NotReady.description())
             }
             _ => format!("{} took its usual share", name(to)),
@@ -285,7 +288,7 @@ impl DemotionReview<'_> {
                 && self.is_majority(1 + self.count_unavailable_reports(peer))
             {
                 self.demote(peer, reason);
-            } else if self.finds_slow(self.core.me, peer)
+            } else if self.member_reports_slow(self.core.me, peer)
                 && self.is_majority(1 + self.count_slow_reports(peer))
             {
                 self.demote(peer, DemotionReason::Slow);
@@ -307,18 +310,20 @@ impl DemotionReview<'_> {
 
     fn update_own_demotion(&mut self, has_large_work: bool) {
         let (me, is_ready) = (self.core.me, self.core.is_ready());
-        let (ailment, own) = (self.own_fault(has_large_work), self.state.demotions.of(me));
+        let (ailment, own) = (self.own_fault(has_large_work), self.state.demotions.get(me));
         match (ailment, own) {
             (Some(reason), _) if own.and_then(Demotion::active_fault) != ailment => {
                 self.demote(me, reason)
             }
             (Some(_), _) => {}
-            (None, Some(own)) if own.phase == DemotionPhase::Sick => self.recover(own),
+            (None, Some(own)) if own.phase == DemotionPhase::Sick => {
+                self.recover_from_demotion(own)
+            }
             (None, _) if !is_ready && self.state.was_ready => {
                 self.demote(me, DemotionReason::NotReady)
             }
             (None, Some(own)) if own.phase == DemotionPhase::Recovered => {
-                self.return_after_probation(own)
+                self.fail_back_after_probation(own)
             }
             (None, _) => {}
         }
@@ -329,10 +334,17 @@ impl DemotionReview<'_> {
     fn own_fault(&mut self, has_large_work: bool) -> Option<DemotionReason> {
         let (options, committer) = (&self.core.options, self.core.replica().committer());
         let committed = committer.committed();
-        let waits = committer.last() > committed && !committer.has_failed() && !has_large_work;
-        let stalled = self.state.stall.note(waits.then_some(committed), self.now);
+        let waits =
+            committer.last_submitted() > committed && !committer.has_failed() && !has_large_work;
+        let stalled = self
+            .state
+            .stall
+            .track_duration(waits.then_some(committed), self.now);
         let is_cut_off = self.is_cut_off();
-        let cut_off = self.state.cut_off.note(is_cut_off.then_some(()), self.now);
+        let cut_off = self
+            .state
+            .cut_off
+            .track_duration(is_cut_off.then_some(()), self.now);
         let peers = self.view.nodes.keys();
         let ahead_ms: Vec<i64> = peers
             .filter_map(|it| self.detector.clock_offset_ms(*it))
@@ -378,7 +390,7 @@ impl DemotionReview<'_> {
     }
 
     /// Catches up on what this node missed while it was sick, and ends the sickness once no peer sees a fault.
-    fn recover(&mut self, Demotion { number, reason, .. }: Demotion) {
+    fn recover_from_demotion(&mut self, Demotion { number, reason, .. }: Demotion) {
         let me = self.core.me;
         if !self.state.was_ready {
             (self.state.restarted_after, self.state.caught_up_for) = (number, number);
@@ -401,7 +413,7 @@ impl DemotionReview<'_> {
     }
 
     /// Gives this node its usual place back once it has been well for long enough, if that spreads the load.
-    fn return_after_probation(&mut self, own: Demotion) {
+    fn fail_back_after_probation(&mut self, own: Demotion) {
         let (me, number) = (self.core.me, own.number);
         let is_well = self.core.is_ready()
             && self.count_unavailable_reports(me) + self.count_slow_reports(me) == 0
@@ -409,7 +421,7 @@ impl DemotionReview<'_> {
         let well_for = self
             .state
             .recovery
-            .note(is_well.then_some(number), self.now);
+            .track_duration(is_well.then_some(number), self.now);
         // A restart mends most faults, so the first one needs no probation.
         let strikes = match own.reason {
             DemotionReason::Request => return,
@@ -419,7 +431,7 @@ impl DemotionReview<'_> {
                 .saturating_sub((self.state.restarted_after == number).into()),
         };
         let probation = timeouts::node::probation(self.core.options.failure_timeout, strikes);
-        if well_for >= Some(probation) && self.view.shares_coordination(me) {
+        if well_for >= Some(probation) && self.view.coordinates_some_not_all(me) {
             self.state.demotions.advance(me, DemotionPhase::Lifted);
         }
     }
@@ -449,10 +461,12 @@ impl DemotionReview<'_> {
 
     fn count_slow_reports(&self, node: NodeId) -> usize {
         let peers = self.live.iter();
-        peers.filter(|peer| self.finds_slow(**peer, node)).count()
+        peers
+            .filter(|peer| self.member_reports_slow(**peer, node))
+            .count()
     }
 
-    fn finds_slow(&self, member: NodeId, node: NodeId) -> bool {
+    fn member_reports_slow(&self, member: NodeId, node: NodeId) -> bool {
         let slow = self.state.slow.get(&member);
         slow.is_some_and(|slow| slow.contains(&node))
     }

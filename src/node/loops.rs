@@ -55,7 +55,7 @@ impl PeriodicJobs {
     pub(super) async fn expiry_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
-            coordinator.reaper().note_lost_copies();
+            coordinator.reaper().record_restarts_and_leaves();
             let is_behind = self.core.replica().intake().accepts(Intake::Removals)
                 && self.reaping.load(Ordering::Relaxed)
                 && coordinator.reaper().reap(self.core.options.max_skew).await;
@@ -83,7 +83,7 @@ impl PeriodicJobs {
                 .filter(|_| takes)
                 .collect::<Vec<_>>()
             {
-                if let Err(fault) = self.purge(region).await {
+                if let Err(fault) = self.purge_hidden_rows(region).await {
                     tracing::debug!(%region, %fault, "could not purge deleted rows");
                 }
                 if let Err(fault) = self.purge_keys(region, forgets).await {
@@ -98,13 +98,13 @@ impl PeriodicJobs {
     async fn wait_for_commit_queue(&self) -> Result<(), Fault> {
         let committer = self.core.replica().committer();
         if committer.bytes_pending() >= MAX_PAGE_BYTES {
-            committer.wait(committer.last()).await?;
+            committer.wait(committer.last_submitted()).await?;
         }
         Ok(())
     }
 
     /// Deletes the rows that a region's range tombstone hides, and then drops the tombstone.
-    async fn purge(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
+    async fn purge_hidden_rows(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
         let Some(ticket) = self.core.replica().reclaimer().pending_purge_ticket(region) else {
             return Ok(());
         };
@@ -118,14 +118,17 @@ impl PeriodicJobs {
             let step = blocking(&*self.core.env, move || {
                 replica
                     .reclaimer()
-                    .purge(region, ticket, &row, PURGE_BATCH_ROWS)
+                    .purge_hidden_rows(region, ticket, &row, PURGE_BATCH_ROWS)
             })
             .await;
             let Some(step) = step else { return Ok(()) };
             from = step?;
             self.wait_for_commit_queue().await?;
         }
-        committer.wait(committer.last()).await.map_err(stored)?;
+        committer
+            .wait(committer.last_submitted())
+            .await
+            .map_err(stored)?;
         self.core.replica().reclaimer().drop_range_tombstone(region)
     }
 
@@ -155,7 +158,10 @@ impl PeriodicJobs {
         };
         let committer = self.core.replica().committer().clone();
         let stored = |error: crate::storage::StoreError| Fault::Store(error.to_string());
-        committer.wait(committer.last()).await.map_err(stored)?;
+        committer
+            .wait(committer.last_submitted())
+            .await
+            .map_err(stored)?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
             let replica = self.core.replica().clone();
@@ -176,7 +182,10 @@ impl PeriodicJobs {
         }
         // Wait until the deletions are committed before marking the key as purged, so that no hidden row is still in the store by
         // then.
-        committer.wait(committer.last()).await.map_err(stored)?;
+        committer
+            .wait(committer.last_submitted())
+            .await
+            .map_err(stored)?;
         self.core
             .replica()
             .reclaimer()
@@ -215,7 +224,7 @@ impl PeriodicJobs {
     }
 
     /// Reports the regions in which large commands or transfers are progressing, so that peers extend their timeouts.
-    pub(super) async fn progress_loop(self: Arc<Self>) {
+    pub(super) async fn progress_report_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
             let request = Request::Large(LargeRequest::Progress(
@@ -243,7 +252,11 @@ impl PeriodicJobs {
             && self.core.replica().intake().check_operational().is_ok()
         {
             let replica = self.core.replica().clone();
-            match blocking(&*self.core.env, move || replica.checkpoints().warm_up()).await {
+            match blocking(&*self.core.env, move || {
+                replica.checkpoints().warm_next_keys()
+            })
+            .await
+            {
                 Some(Ok(_)) => {}
                 Some(Err(fault)) => {
                     tracing::warn!("Cannot load some keys into the cache, retrying: {fault}");

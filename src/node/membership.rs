@@ -20,7 +20,7 @@ use super::watch::Liveness;
 use crate::base::id::{NodeId, Partition};
 use crate::base::timeouts;
 use crate::cluster::view::{MemberStatus, OwnershipEpoch};
-use crate::cluster::{ClusterView, Demotions, Digest, Health, Member, Membership};
+use crate::cluster::{ClusterView, Demotions, Health, Member, Membership, MembershipDigest};
 use crate::metrics;
 use crate::peer::{ClusterRequest, HandshakeRefusal, Request, Response};
 use crate::storage::{Change, Space};
@@ -48,7 +48,7 @@ pub struct Members {
     membership: Mutex<Membership>,
     former_addresses: Mutex<FormerAddresses>,
     /// Digest of the membership, for pings.
-    digest: Mutex<Digest>,
+    digest: Mutex<MembershipDigest>,
     /// Whether this node has lost contact with all its peers.
     lonely: AtomicBool,
     /// This node's previous incarnation, as recorded on its disk.
@@ -71,7 +71,7 @@ impl Members {
         liveness: &Arc<Liveness>,
         leadership: &Arc<Leadership>,
         membership: Membership,
-        digest: Digest,
+        digest: MembershipDigest,
     ) -> Arc<Members> {
         let former = FormerAddresses::load(&**core.replica().store(), MEMBERSHIP_KEY, &membership);
         Arc::new(Members {
@@ -173,7 +173,7 @@ impl Members {
             return;
         };
         if !recorded.is_present() {
-            self.dismiss(&removal_message(self.core.me));
+            self.dismiss_self(&removal_message(self.core.me));
         } else if recorded.incarnation > own.incarnation {
             let is_here = recorded.peer_port == own.peer_port
                 && (recorded.host == own.host || own.host.is_empty());
@@ -193,7 +193,7 @@ impl Members {
                 *recorded = own;
             } else {
                 let place = recorded.peer_addr();
-                self.dismiss(&format!(
+                self.dismiss_self(&format!(
                     "another node took the place of this one: it is at {place} under the same id"
                 ));
             }
@@ -215,7 +215,7 @@ impl Members {
 
     /// Returns the addresses at which to search for unreachable members: `seeds` and former addresses, except those of live
     /// members. The result is empty if all members are live.
-    pub fn addresses_to_search(&self, seeds: &[String]) -> BTreeSet<String> {
+    pub fn rediscovery_addresses(&self, seeds: &[String]) -> BTreeSet<String> {
         let view = self.core.view();
         let mut former = self.former_addresses.lock();
         if view.nodes.values().all(|it| it.live) {
@@ -254,13 +254,13 @@ impl Members {
     }
 
     /// Ends this node's membership, so that it shuts down and reports `why`.
-    pub fn dismiss(&self, why: &str) {
-        self.depart(Departure::Dismissed(why.to_owned()));
+    pub fn dismiss_self(&self, why: &str) {
+        self.signal_departure(Departure::Dismissed(why.to_owned()));
     }
 
     /// Shuts this node down after it has handed off its data.
     pub(super) fn leave(&self) {
-        self.depart(Departure::Left);
+        self.signal_departure(Departure::Left);
     }
 
     /// Whether this node has left the cluster on request.
@@ -268,7 +268,7 @@ impl Members {
         matches!(self.dismissed.get(), Some(Departure::Left))
     }
 
-    fn depart(&self, departure: Departure) {
+    fn signal_departure(&self, departure: Departure) {
         if self.dismissed.set(departure).is_ok() {
             self.dismissal.notify_one();
         }
@@ -448,7 +448,7 @@ impl Members {
         let is_reranked = old
             .nodes
             .iter()
-            .any(|(id, it)| it.demotion != demotions.of(*id));
+            .any(|(id, it)| it.demotion != demotions.get(*id));
         if !members_changed && !is_reranked && old.nodes.values().all(same) {
             return;
         }
@@ -539,7 +539,7 @@ impl Members {
                         .into_iter()
                         .any(gained)
             };
-            if moved && !new.is_alone() {
+            if moved && !new.is_sole_member() {
                 self.core.terms().set_caught_up(partition, false);
             } else if mine && (!was_mine(&partition) || gains()) {
                 self.core.terms().revoke_authority(partition);
@@ -577,7 +577,7 @@ impl Members {
 
     pub(super) fn store_membership(&self, membership: &Membership) {
         let change = Change::put(Space::Node, MEMBERSHIP_KEY, membership.encode());
-        let addresses = self.former_addresses.lock().to_store();
+        let addresses = self.former_addresses.lock().to_store_change();
         let changes = [change].into_iter().chain(addresses);
         if let Err(error) = self.core.replica().committer().submit(changes, &[]) {
             tracing::warn!("the membership could not be stored: {error}");
@@ -585,7 +585,7 @@ impl Members {
     }
 
     /// Exchanges memberships with several peers concurrently. Returns the peers that responded.
-    pub(super) async fn exchange_with(&self, peers: Vec<NodeId>) -> Vec<NodeId> {
+    pub(super) async fn exchange_members_with_all(&self, peers: Vec<NodeId>) -> Vec<NodeId> {
         let exchange = |peer| async move { self.exchange_members(peer).await.then_some(peer) };
         let responders = join_all(peers.into_iter().map(exchange)).await;
         responders.into_iter().flatten().collect()
@@ -607,7 +607,7 @@ impl Members {
     }
 
     /// Returns the digest of the membership and layout.
-    pub fn digest(&self) -> Digest {
+    pub fn digest(&self) -> MembershipDigest {
         *self.digest.lock()
     }
 
@@ -636,7 +636,7 @@ impl Members {
 
     /// Returns whether peers have reported a later incarnation of this node than its disk records, and resets that flag. If so,
     /// the disk may have been rolled back, and the node must switch to a new actor.
-    pub(super) fn take_disk_outdated(&self) -> bool {
+    pub(super) fn take_disk_outdated_flag(&self) -> bool {
         self.outlived.swap(false, Ordering::Relaxed)
     }
 }
@@ -705,7 +705,7 @@ pub(crate) fn member_statuses(
                 live,
                 health,
                 via,
-                demotion: demotions.of(member.id),
+                demotion: demotions.get(member.id),
             },
         )
     };

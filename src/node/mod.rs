@@ -46,7 +46,7 @@ pub use self::leadership::{Failover, FailoverError};
 pub(crate) use self::loops::PeriodicJobs;
 pub(crate) use self::membership::Members;
 pub use self::membership::{AdmitOutcome, MEMBERSHIP_KEY};
-pub(crate) use self::replacement::{ReplacementRefusal, check_other_owners};
+pub(crate) use self::replacement::{ReplacementRefusal, check_not_sole_owner};
 pub(crate) use self::shared::NodeCore;
 pub(crate) use self::watch::Liveness;
 
@@ -247,7 +247,7 @@ impl Node {
         self.spawn(self.chores.clone().housekeeping_loop());
         self.spawn(self.chores.clone().reclaim_loop());
         self.spawn(self.chores.clone().warm_up_loop());
-        self.spawn(self.chores.clone().progress_loop());
+        self.spawn(self.chores.clone().progress_report_loop());
         self.spawn(self.chores.clone().waiter_repair_loop());
         self.spawn(intents::resolve_loop(self.clone()));
     }

@@ -30,7 +30,7 @@ pub(crate) enum ReplacementRefusal {
 }
 
 /// Checks that every region that `me` owns has another owner.
-pub(crate) fn check_other_owners(
+pub(crate) fn check_not_sole_owner(
     membership: &Membership,
     me: NodeId,
 ) -> Result<(), ReplacementRefusal> {
@@ -63,14 +63,15 @@ impl Node {
         &self,
         is_in_the_way: bool,
     ) -> Result<(), ReplacementRefusal> {
-        check_other_owners(&self.membership(), self.me)?;
+        check_not_sole_owner(&self.membership(), self.me)?;
         // Exchange health states first. If two nodes are damaged, at least one then knows of the other, so they do not both
         // discard their stores at once.
         self.gossip.ping_all().await;
         let view = self.coordinator.view().load_full();
         let mut awaited = co_owners(&view);
-        awaited
-            .retain(|id| !(is_intact(&view, *id) || view.counts_in_quorum(*id) && *id > self.me));
+        awaited.retain(|id| {
+            !(is_ready_voter(&view, *id) || view.counts_in_quorum(*id) && *id > self.me)
+        });
         let is_turn = awaited.is_empty();
         awaited.retain(|id| !(is_in_the_way && view.is_live(*id)));
         if let Some(id) = awaited.first() {
@@ -85,12 +86,12 @@ impl Node {
             // to replace its store and there are at least two sources, since two owners are unlikely to be damaged in the same
             // rows.
             if !is_turn || sources.len() < 2 {
-                sources.retain(|id| is_intact(&view, *id));
+                sources.retain(|id| is_ready_voter(&view, *id));
             }
             let has_second_copy = trusts_quorums
                 && !sources.is_empty()
                 && self.coordinator.quorums().configured_w(region.db) > 1;
-            if !has_second_copy && !self.is_held_by(&sources, region).await {
+            if !has_second_copy && !self.peers_cover_own_clock(&sources, region).await {
                 return Err(ReplacementRefusal::OnlyCopy(region));
             }
         }
@@ -98,7 +99,7 @@ impl Node {
         // copy of the data.
         self.gossip.ping_all().await;
         let now = self.coordinator.view().load();
-        let state = |view: &ClusterView, id| (view.counts_in_quorum(id), is_intact(view, id));
+        let state = |view: &ClusterView, id| (view.counts_in_quorum(id), is_ready_voter(view, id));
         let changed = co_owners(&now)
             .into_iter()
             .find(|id| state(&now, *id) != state(&view, *id));
@@ -110,12 +111,14 @@ impl Node {
     /// Whether there are other owners, and all of them are ready.
     pub(crate) fn are_other_owners_intact(&self) -> bool {
         let view = self.coordinator.view().load();
-        co_owners(&view).into_iter().all(|id| is_intact(&view, id))
-            && check_other_owners(&self.membership(), self.me).is_ok()
+        co_owners(&view)
+            .into_iter()
+            .all(|id| is_ready_voter(&view, id))
+            && check_not_sole_owner(&self.membership(), self.me).is_ok()
     }
 
     /// Whether the combined clocks of `peers` cover this node's clock for a region.
-    async fn is_held_by(&self, peers: &[NodeId], region: Region) -> bool {
+    async fn peers_cover_own_clock(&self, peers: &[NodeId], region: Region) -> bool {
         let (mine, mut theirs) = (self.replica().clock(region), Clock::new());
         for peer in peers {
             if theirs.covers(&mine) {
@@ -143,6 +146,6 @@ fn co_owners(view: &ClusterView) -> Vec<NodeId> {
     view.nodes.keys().copied().filter(shares).collect()
 }
 
-fn is_intact(view: &ClusterView, id: NodeId) -> bool {
+fn is_ready_voter(view: &ClusterView, id: NodeId) -> bool {
     view.counts_in_quorum(id) && view.nodes.get(&id).is_some_and(|node| node.health.ready)
 }

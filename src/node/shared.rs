@@ -18,7 +18,7 @@ use crate::peer::{Request, Response};
 use crate::replica::{Intake, Replica};
 use crate::replication::leadership::term::HeldTerms;
 use crate::replication::repair::sync::PullResult;
-use crate::replication::shared::throttle::Work;
+use crate::replication::shared::throttle::WorkPriority;
 use crate::storage::Space;
 
 /// The state that every part of a node may use, and the signals by which they wake each other.
@@ -79,7 +79,7 @@ impl NodeCore {
 
     /// Marks this node as not ready after it has missed writes, so that it catches up before it coordinates again.
     pub(crate) fn catch_up_again(&self) {
-        if !self.view().is_alone() {
+        if !self.view().is_sole_member() {
             self.mark_behind();
             self.catch_up_due.notify_one();
         }
@@ -141,7 +141,9 @@ impl NodeCore {
     /// Waits until the background throttle admits this much repair work.
     pub(super) async fn pace_repair(&self, rows: usize, bytes: usize) {
         let throttle = self.coordinator.throttle();
-        throttle.acquire_rows(Work::Repair, rows, bytes).await;
+        throttle
+            .acquire_rows(WorkPriority::Repair, rows, bytes)
+            .await;
     }
 
     /// Pulls partitions from a peer, and logs a failure.
@@ -149,7 +151,7 @@ impl NodeCore {
         &self,
         peer: NodeId,
         some: &[Partition],
-        work: Work,
+        work: WorkPriority,
     ) -> PullResult {
         let pulled = self.coordinator.syncs().sync_with(peer, some, work).await;
         if let Some(error) = &pulled.ended {
@@ -164,7 +166,7 @@ impl NodeCore {
     }
 
     /// Returns the partitions that satisfy `test` in the current view.
-    pub(super) fn partitions(
+    pub(super) fn partitions_where(
         &self,
         test: impl Fn(&ClusterView, Partition) -> bool,
     ) -> Vec<Partition> {
@@ -174,7 +176,7 @@ impl NodeCore {
     }
 
     /// Reads a big-endian number from [`Space::Node`]; `None` if it is missing or unreadable.
-    pub(crate) fn stored_number(&self, key: &[u8]) -> Option<u64> {
+    pub(crate) fn read_metadata_u64(&self, key: &[u8]) -> Option<u64> {
         let raw = self.replica().store().get(Space::Node, key).ok()??;
         raw.first_chunk().copied().map(u64::from_be_bytes)
     }
@@ -187,7 +189,8 @@ impl NodeCore {
     pub fn is_ready(&self) -> bool {
         let may = self.ready.load(Ordering::Relaxed) && !self.resignation.has_resigned();
         // A node with a damaged table reports not ready, so that peers coordinate instead and do not rely on its copies.
-        let is_damaged = self.replica().damage().affects_whole_store() && !self.view().is_alone();
+        let is_damaged =
+            self.replica().damage().affects_whole_store() && !self.view().is_sole_member();
         may && !is_damaged && self.replica().intake().accepts(Intake::All)
     }
 
@@ -223,7 +226,7 @@ impl NodeCore {
     /// Whether this node has peers and none of them is live.
     pub fn is_isolated(&self) -> bool {
         let view = self.view();
-        !view.is_alone() && view.nodes.values().filter(|standing| standing.live).count() == 1
+        !view.is_sole_member() && view.nodes.values().filter(|standing| standing.live).count() == 1
     }
 
     pub(super) fn peer_ids(&self) -> Vec<NodeId> {

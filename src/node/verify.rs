@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::shared::NodeCore;
 use crate::base::id::{NodeId, Partition};
-use crate::replication::shared::throttle::Work;
+use crate::replication::shared::throttle::WorkPriority;
 
 /// How many times per anti-entropy period the scheduler checks for comparisons that are due.
 const CHECKS_PER_PERIOD: u32 = 8;
@@ -89,7 +89,7 @@ impl SyncSchedule {
             let _ = timeout(pause + jitter, self.wakeup.notified()).await;
             let mut away = BTreeSet::new();
             for (peer, partitions) in self.due_comparisons() {
-                if !away.contains(&peer) && !self.compare(peer, &partitions).await {
+                if !away.contains(&peer) && !self.sync_with_peer(peer, &partitions).await {
                     away.insert(peer);
                 }
             }
@@ -102,7 +102,7 @@ impl SyncSchedule {
             self.core.options.sync_interval - self.core.options.sync_interval / CHECKS_PER_PERIOD;
         let wanted = self.state.lock().wanted.clone();
         let view = self.core.view();
-        let mut due = self.sync_pairs();
+        let mut due = self.sync_ages();
         due.retain(|pair| {
             view.is_live(pair.peer)
                 && (pair.age >= after || wanted.contains(&(pair.partition, pair.peer)))
@@ -121,17 +121,20 @@ impl SyncSchedule {
         batches
     }
 
-    async fn compare(self: &Arc<Self>, peer: NodeId, partitions: &[Partition]) -> bool {
+    async fn sync_with_peer(self: &Arc<Self>, peer: NodeId, partitions: &[Partition]) -> bool {
         self.state.lock().running = Some((peer, partitions.len()));
-        let pulled = self.core.sync_with(peer, partitions, Work::Repair).await;
+        let pulled = self
+            .core
+            .sync_with(peer, partitions, WorkPriority::Repair)
+            .await;
         self.state.lock().running = None;
-        self.note_verified(peer, &pulled.partitions);
+        self.record_synced(peer, &pulled.partitions);
 
         pulled.ended.is_none()
     }
 
     /// Records that these partitions were fully pulled from `peer`.
-    pub(super) fn note_verified(&self, peer: NodeId, partitions: &[Partition]) {
+    pub(super) fn record_synced(&self, peer: NodeId, partitions: &[Partition]) {
         let mut state = self.state.lock();
         for partition in partitions {
             state.verified.insert((*partition, peer), Instant::now());
@@ -150,9 +153,12 @@ impl SyncSchedule {
     }
 
     /// Returns each (owned partition, other owner) pair, with the time since its last comparison.
-    pub fn sync_pairs(&self) -> Vec<SyncAge> {
+    pub fn sync_ages(&self) -> Vec<SyncAge> {
         let view = self.core.view();
-        let mine = self.core.partitions(|_, at| view.owns(at)).into_iter();
+        let mine = self
+            .core
+            .partitions_where(|_, at| view.owns(at))
+            .into_iter();
         let others = |partition| {
             view.ring
                 .owners(partition)
@@ -168,7 +174,7 @@ impl SyncSchedule {
     /// Returns the progress of anti-entropy.
     pub fn sync_status(&self) -> SyncStatus {
         let period = self.core.options.sync_interval;
-        let pairs = self.sync_pairs();
+        let pairs = self.sync_ages();
         let view = self.core.view();
         let oldest =
             |pairs: &mut dyn Iterator<Item = &SyncAge>| pairs.max_by_key(|pair| pair.age).copied();
@@ -194,7 +200,7 @@ impl SyncSchedule {
     /// Schedules an immediate comparison, optionally limited to one partition or peer. Returns the number of (partition, peer)
     /// pairs scheduled.
     pub fn sync_now(&self, partition: Option<Partition>, peer: Option<NodeId>) -> usize {
-        let mut pairs = self.sync_pairs();
+        let mut pairs = self.sync_ages();
         pairs.retain(|pair| partition.is_none_or(|partition| partition == pair.partition));
         pairs.retain(|pair| peer.is_none_or(|peer| peer == pair.peer));
         self.state

@@ -184,12 +184,17 @@ impl Liveness {
 
     /// Calls `node`, and returns whether it responds and has not restarted since `incarnation`.
     pub(super) async fn is_responding(&self, node: NodeId, incarnation: u64) -> bool {
-        let answer = self.last_contact(node, node, incarnation).await;
+        let answer = self.ask_last_contact(node, node, incarnation).await;
         matches!(answer, Some(Response::LastContact(Some(_))))
     }
 
     /// Asks the peer `at` for its last contact with `node`.
-    async fn last_contact(&self, at: NodeId, node: NodeId, incarnation: u64) -> Option<Response> {
+    async fn ask_last_contact(
+        &self,
+        at: NodeId,
+        node: NodeId,
+        incarnation: u64,
+    ) -> Option<Response> {
         let probe = ClusterRequest::Probe { node, incarnation };
         self.core.call_peer(at, Request::Cluster(probe)).await
     }
@@ -229,7 +234,7 @@ impl Liveness {
     /// Asks `witnesses` for their last contact with a member. Returns whether any of them reaches it.
     async fn probe(&self, about: NodeId, incarnation: u64, witnesses: Vec<NodeId>) -> bool {
         let asked = witnesses.into_iter().map(|witness| async move {
-            let answer = self.last_contact(witness, about, incarnation).await;
+            let answer = self.ask_last_contact(witness, about, incarnation).await;
             let Some(Response::LastContact(ago)) = answer else {
                 return false;
             };

@@ -27,13 +27,13 @@ pub struct Acknowledgement {
     /// The number of changes that the receiver decoded from the batch.
     pub count: u32,
     /// The changes whose result is not a plain acknowledgement, sorted by their index in the batch.
-    pub exceptions: Vec<(u32, Exception)>,
+    pub exceptions: Vec<(u32, AckException)>,
 }
 
 messages! {
     /// The result of a batched change, if it is not a plain acknowledgement.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-    pub enum Exception: "exception" {
+    pub enum AckException: "exception" {
         /// The change is stored, but the receiver knows this later term.
         1 => Deposed(term: Term),
         /// The change is stored, but the row has live versions that the writer did not see.
@@ -90,9 +90,9 @@ impl ChangeBatch {
 
 impl Acknowledgement {
     /// Returns the result of the batched change at this index, or `None` if it was stored normally.
-    pub(crate) fn exception(&self, number: u32) -> Option<Exception> {
+    pub(crate) fn exception_at(&self, number: u32) -> Option<AckException> {
         if number >= self.count {
-            return Some(Exception::Refused);
+            return Some(AckException::Refused);
         }
         let found = self.exceptions.binary_search_by_key(&number, |it| it.0);
         Some(self.exceptions.get(found.ok()?)?.1)
@@ -108,7 +108,7 @@ impl Codec for Acknowledgement {
     }
 
     fn read(reader: &mut Reader) -> Decoded<Acknowledgement> {
-        let (count, exceptions): (u32, Vec<(u32, Exception)>) = Codec::read(reader)?;
+        let (count, exceptions): (u32, Vec<(u32, AckException)>) = Codec::read(reader)?;
         // `exceptions` is binary-searched. If it were unsorted, a failed change could be missed and count as stored.
         if !exceptions.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(DecodeError::Invalid("order of exceptions"));
@@ -117,16 +117,16 @@ impl Codec for Acknowledgement {
     }
 }
 
-impl Exception {
+impl AckException {
     /// Converts a replica's response to one delta into an entry of the batch's acknowledgement. Returns `None` for plain success,
     /// which the acknowledgement does not list.
-    pub(crate) fn of(response: &Response) -> Option<Exception> {
+    pub(crate) fn from_response(response: &Response) -> Option<AckException> {
         match response {
             Response::Done => None,
-            Response::Deposed(term) => Some(Exception::Deposed(*term)),
-            Response::Conflict => Some(Exception::Conflict),
-            Response::NonVoting => Some(Exception::NonVoting),
-            _ => Some(Exception::Refused),
+            Response::Deposed(term) => Some(AckException::Deposed(*term)),
+            Response::Conflict => Some(AckException::Conflict),
+            Response::NonVoting => Some(AckException::NonVoting),
+            _ => Some(AckException::Refused),
         }
     }
 }
@@ -180,11 +180,11 @@ mod tests {
     fn batch_acknowledgement_reports_the_result_of_each_change() {
         let term = Term::NONE.next(NodeId(7));
         let named = [
-            Exception::Deposed(term),
-            Exception::Conflict,
-            Exception::NonVoting,
-            Exception::Refused,
-            Exception::Delayed(9),
+            AckException::Deposed(term),
+            AckException::Conflict,
+            AckException::NonVoting,
+            AckException::Refused,
+            AckException::Delayed(9),
         ];
         let mut sent = Acknowledgement {
             count: 7,
@@ -197,7 +197,7 @@ mod tests {
         };
         let decoded = read(&sent).unwrap();
         assert_eq!(decoded, sent);
-        let stored = (0..9).filter(|number| decoded.exception(*number).is_none());
+        let stored = (0..9).filter(|number| decoded.exception_at(*number).is_none());
         assert_eq!(stored.collect::<Vec<_>>(), [0, 6]);
         sent.exceptions.reverse();
         assert!(read(&sent).is_err());

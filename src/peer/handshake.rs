@@ -23,7 +23,7 @@ use super::codec::{Codec, codec, read_if};
 use super::objection::HandshakeRefusal;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
-use crate::cluster::{Member, Membership, is_supported};
+use crate::cluster::{Member, Membership, has_required_features};
 use crate::commands::acl::UserRecord;
 
 /// The peer protocol version. Nodes whose versions differ by at most one interoperate, using the features that both have. Raise
@@ -100,7 +100,7 @@ impl LinkSecret {
     }
 
     /// Verifies a proof in constant time.
-    pub fn accepts(
+    pub fn is_valid_proof(
         &self,
         proof: &Proof,
         side: Prover,
@@ -141,7 +141,7 @@ codec!(enum HandshakeStep: "handshake step" {
     7 => User(record),
     9 => NoCluster(sender),
 } irregular(put_welcome, read_welcome) { 4 8 });
-codec! { HandshakeRefusal, |it, out| it.to_string().put(out), |reader| HandshakeRefusal::of_text(reader.text()?) }
+codec! { HandshakeRefusal, |it, out| it.to_string().put(out), |reader| HandshakeRefusal::from_wire_text(reader.text()?) }
 
 fn put_welcome(step: &HandshakeStep, out: &mut BytesMut) {
     if let HandshakeStep::Welcome {
@@ -223,7 +223,7 @@ impl Hello {
             Some((theirs, cluster)) if theirs != cluster => Some(HandshakeRefusal::OtherCluster(
                 format!("{theirs} is not {cluster}"),
             )),
-            _ if !is_supported(self.member.features) => {
+            _ if !has_required_features(self.member.features) => {
                 Some(HandshakeRefusal::TooOld(self.member.name.clone()))
             }
             _ => None,
@@ -232,7 +232,7 @@ impl Hello {
 
     /// Whether the dialler belongs to a different cluster with the same cluster name, and expects a member called `name` at this
     /// address.
-    pub(crate) fn claims_for_other_cluster(
+    pub(crate) fn is_from_same_name_cluster(
         &self,
         cluster_name: &str,
         cluster: ClusterId,
@@ -344,11 +344,11 @@ mod tests {
         let ours = LinkSecret::derive(b"s");
         let theirs = LinkSecret::derive(b"t");
         let proof = ours.proof(Prover::Dialler, b"hello", &[1; 16]);
-        assert!(ours.accepts(&proof, Prover::Dialler, b"hello", &[1; 16]));
-        assert!(!ours.accepts(&proof, Prover::Acceptor, b"hello", &[1; 16]));
-        assert!(!ours.accepts(&proof, Prover::Dialler, b"hello", &[2; 16]));
-        assert!(!ours.accepts(&proof, Prover::Dialler, b"hullo", &[1; 16]));
-        assert!(!theirs.accepts(&proof, Prover::Dialler, b"hello", &[1; 16]));
+        assert!(ours.is_valid_proof(&proof, Prover::Dialler, b"hello", &[1; 16]));
+        assert!(!ours.is_valid_proof(&proof, Prover::Acceptor, b"hello", &[1; 16]));
+        assert!(!ours.is_valid_proof(&proof, Prover::Dialler, b"hello", &[2; 16]));
+        assert!(!ours.is_valid_proof(&proof, Prover::Dialler, b"hullo", &[1; 16]));
+        assert!(!theirs.is_valid_proof(&proof, Prover::Dialler, b"hello", &[1; 16]));
     }
 
     #[test]
@@ -360,14 +360,14 @@ mod tests {
 
     #[test]
     fn hello_reveals_membership_in_two_clusters_if_names_match_but_cluster_ids_differ() {
-        assert!(hello().claims_for_other_cluster("c", ClusterId(8), "b"));
+        assert!(hello().is_from_same_name_cluster("c", ClusterId(8), "b"));
         assert!(
-            !hello().claims_for_other_cluster("c", ClusterId(9), "b"),
+            !hello().is_from_same_name_cluster("c", ClusterId(9), "b"),
             "it is this very cluster"
         );
         assert!(
-            !hello().claims_for_other_cluster("d", ClusterId(8), "b")
-                && !hello().claims_for_other_cluster("c", ClusterId(8), "a")
+            !hello().is_from_same_name_cluster("d", ClusterId(8), "b")
+                && !hello().is_from_same_name_cluster("c", ClusterId(8), "a")
         );
     }
 

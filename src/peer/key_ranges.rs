@@ -18,8 +18,8 @@ pub(super) fn put_key_ranges(out: &mut BytesMut, key_ranges: &[DescribedRange]) 
         out,
         key_ranges,
         |out, DescribedRange { key_range, said }| {
-            put_name(out, &last, &key_range.from);
-            put_name(out, &key_range.from, &key_range.to);
+            put_prefix_compressed(out, &last, &key_range.from);
+            put_prefix_compressed(out, &key_range.from, &key_range.to);
             last = key_range.to.clone();
             match said {
                 RangeContents::Rows(hashes) => {
@@ -39,8 +39,8 @@ pub(super) fn put_key_ranges(out: &mut BytesMut, key_ranges: &[DescribedRange]) 
 pub(super) fn read_key_ranges(reader: &mut Reader) -> Decoded<Vec<DescribedRange>> {
     let mut last = Bytes::new();
     reader.list(|reader| {
-        let from = read_name(reader, &last)?;
-        let to = read_name(reader, &from)?;
+        let from = read_prefix_compressed(reader, &last)?;
+        let to = read_prefix_compressed(reader, &from)?;
         last = to.clone();
         let said = match reader.u8()? {
             0 => RangeContents::Rows(reader.list(Reader::u128)?),
@@ -55,7 +55,7 @@ pub(super) fn read_key_ranges(reader: &mut Reader) -> Decoded<Vec<DescribedRange
 }
 
 /// Encodes `name` as the length of the prefix shared with `last`, followed by the remaining bytes.
-fn put_name(out: &mut BytesMut, last: &[u8], name: &[u8]) {
+fn put_prefix_compressed(out: &mut BytesMut, last: &[u8], name: &[u8]) {
     let same = last
         .iter()
         .zip(name)
@@ -65,7 +65,7 @@ fn put_name(out: &mut BytesMut, last: &[u8], name: &[u8]) {
     put_bytes(out, name.get(same..).unwrap_or_default());
 }
 
-fn read_name(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
+fn read_prefix_compressed(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
     let same = usize::try_from(reader.varint()?)
         .ok()
         .and_then(|same| last.get(..same));
@@ -116,7 +116,7 @@ codec! { HeldVersions, |it, out| put_held_versions(out, it), |reader| read_held_
 fn put_held_versions(out: &mut BytesMut, held: &HeldVersions) {
     let mut last = Bytes::new();
     put_all(out, &held.rows, |out, (row, dots)| {
-        put_name(out, &last, row);
+        put_prefix_compressed(out, &last, row);
         last = row.clone();
         put_dots(out, dots);
     });
@@ -127,7 +127,7 @@ fn put_held_versions(out: &mut BytesMut, held: &HeldVersions) {
 fn read_held_versions(reader: &mut Reader) -> Decoded<HeldVersions> {
     let mut last = Bytes::new();
     let rows = reader.list(|reader| {
-        last = read_name(reader, &last)?;
+        last = read_prefix_compressed(reader, &last)?;
         Ok((last.clone(), read_dots(reader)?))
     })?;
     Ok(HeldVersions {

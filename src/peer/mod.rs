@@ -26,7 +26,7 @@ mod weight;
 
 pub(crate) use awaited::AwaitedKeys;
 pub use batch::Acknowledgement;
-pub(crate) use batch::{BatchWriter, ChangeBatch, Exception};
+pub(crate) use batch::{AckException, BatchWriter, ChangeBatch};
 pub(crate) use changed_keys::{ChangedKeys, KeyLogPage};
 pub(crate) use export::FeedPlan;
 pub use export::FeedStep;

@@ -45,7 +45,7 @@ pub enum HandshakeRefusal {
 
 impl HandshakeRefusal {
     /// Parses the reason that a peer sent for refusing this node's connection.
-    pub(super) fn of_text(text: String) -> HandshakeRefusal {
+    pub(super) fn from_wire_text(text: String) -> HandshakeRefusal {
         match OTHER_CLUSTER.detail_of(&text) {
             Some(ids) => HandshakeRefusal::OtherCluster(ids.to_owned()),
             None => HandshakeRefusal::Stated(text),
@@ -63,10 +63,10 @@ mod tests {
         let released = "cluster id 01 is not 02: another cluster";
         let objection = HandshakeRefusal::OtherCluster("01 is not 02".into());
         assert_eq!(objection.to_string(), released);
-        assert_eq!(HandshakeRefusal::of_text(released.into()), objection);
+        assert_eq!(HandshakeRefusal::from_wire_text(released.into()), objection);
         let alike = "the name x: another cluster";
         assert_eq!(
-            HandshakeRefusal::of_text(alike.into()),
+            HandshakeRefusal::from_wire_text(alike.into()),
             HandshakeRefusal::Stated(alike.into())
         );
     }

@@ -15,7 +15,7 @@ use crate::base::wire::{Wire, wire};
 use crate::causality::cell::RowChange;
 use crate::causality::text::Loan;
 use crate::causality::{Cell, Clock, Dot};
-use crate::cluster::{Digest, Health, Membership, PingReport};
+use crate::cluster::{Health, Membership, MembershipDigest, PingReport};
 use crate::commands::acl::UserRecord;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::{MAX_ZONES, Quorum};
@@ -35,8 +35,8 @@ macro_rules! encoded_by {
 
 encoded_by!(encode, decode: bool, u128, Bytes, Db, Partition, Region, NodeId, Term, Quorum, CommandOutcome);
 encoded_by!(encode, decode: FillReport, KeyLogPage, SettingRecord, ServerRequest, StepOptions, StepRequest, StepResponse);
-encoded_by!(put, read: Cell, Clock, Digest, Dot, Health, KeySet, Loan, Membership, PingReport, Reply, RowChange);
-encoded_by!(put, decode: CatalogEntry);
+encoded_by!(put, read: Cell, Clock, MembershipDigest, Dot, Health, KeySet, Loan, Membership, PingReport, Reply, RowChange);
+encoded_by!(encode_into, decode: CatalogEntry);
 
 codec! { u8, |it, out| out.put_u8(*it), |reader| reader.u8()? }
 codec! { u16, |it, out| out.put_u16(*it), |reader| reader.u16()? }
@@ -46,7 +46,7 @@ codec! { String, |it, out| put_bytes(out, it.as_bytes()), |reader| reader.text()
 codec! { Kind, |it, out| out.put_u8(*it as u8), |reader| read_kind(reader.u8()?)? }
 codec! { ReplyShape, |it, out| out.put_u8(*it as u8), |reader| read_shape(reader)? }
 codec! { UserRecord, |it, out| out.put_slice(&it.encode()), |reader| UserRecord::read(reader)? }
-codec! { PeerRefusal, |it, out| it.wire_text().put(out), |reader| PeerRefusal::of_text(reader.text()?) }
+codec! { PeerRefusal, |it, out| it.wire_text().put(out), |reader| PeerRefusal::from_wire_text(reader.text()?) }
 codec!(
     BTreeSet<u16>,
     |it, out| Vec::from_iter(it.iter().copied()).put(out),

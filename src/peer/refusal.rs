@@ -101,8 +101,8 @@ impl PeerRefusal {
     }
 
     /// Parses a refusal from its text.
-    pub(super) fn of_text(text: String) -> PeerRefusal {
-        let regions = text.split(' ').filter_map(region_of);
+    pub(super) fn from_wire_text(text: String) -> PeerRefusal {
+        let regions = text.split(' ').filter_map(parse_region);
         let regional =
             regions.flat_map(|it| [PeerRefusal::NoSuchRegion(it), PeerRefusal::NotOwner(it)]);
         let known = PeerRefusal::WITH_FIXED_TEXT
@@ -114,7 +114,7 @@ impl PeerRefusal {
 }
 
 /// Parses a region of the form `db3/p17`.
-fn region_of(word: &str) -> Option<Region> {
+fn parse_region(word: &str) -> Option<Region> {
     let (db, partition) = word.strip_prefix("db")?.split_once("/p")?;
     Some(Region {
         db: Db(db.parse().ok()?),

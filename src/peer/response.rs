@@ -14,7 +14,7 @@ use crate::base::wire::Wire;
 use crate::causality::Dot;
 use crate::causality::cell::RowAnswer;
 use crate::causality::text::Loan;
-use crate::cluster::{Assessment, Digest, Health, Membership, PingReport};
+use crate::cluster::{Assessment, Health, Membership, MembershipDigest, PingReport};
 use crate::commands::acl::UserRecord;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::config::SettingRecord;
@@ -51,7 +51,7 @@ messages! {
         /// The response to a ping, with the responder's membership digest and health.
         1 => Pong {
             /// Digest of the membership.
-            digest: Digest,
+            digest: MembershipDigest,
             health: Health,
             /// The responder's wall-clock time.
             now_ms: u64,

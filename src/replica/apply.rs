@@ -16,12 +16,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use self::dot_changes::{apply_row_change, check_updates, heads_first, superseded_dots};
+use self::dot_changes::{apply_row_change, assert_dots_match_rows, heads_first, superseded_dots};
 pub(super) use self::several::RegionDraft;
-use self::storing::{store_change, stored_form};
+use self::storing::{encode_row_change, stored_form};
 use super::cache::ranks::RankUpdates;
 use super::cache::row_cache::NewHead;
-use super::checkpoint::region_notes::{begin_derived_note, note_dots};
+use super::checkpoint::region_notes::{begin_derived_note, put_dots_note};
 use super::checkpoint::{self, CheckpointState};
 use super::data_size::DataSize;
 use super::doubt::version_has_unissued_dot;
@@ -44,7 +44,8 @@ use crate::replica::cache::row_cache::RowCache;
 use crate::replica::observer::ObserverSlot;
 use crate::replica::region_table::RegionTable;
 use crate::replica::{
-    Arrivals, Hints, Identity, IntakeGate, LongWork, Pages, RowReader, Taps, Watches,
+    ChangeTrackers, Hints, Identity, IntakeGate, LongWorkRegistry, Pages, RemoteWriteCounts,
+    RowReader, Watches,
 };
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
@@ -107,17 +108,17 @@ pub(super) struct ApplyPath<'a> {
     partitions: Partitions,
     hash_seed: u64,
     regions: &'a RegionTable,
-    long_work: &'a Arc<LongWork>,
+    long_work: &'a Arc<LongWorkRegistry>,
     row_cache: &'a RowCache,
     pages: &'a Arc<Pages>,
     identity: &'a Identity,
     intake: &'a IntakeGate,
     hints: &'a Hints,
     stamps: &'a Stamps,
-    taps: &'a Taps,
+    taps: &'a ChangeTrackers,
     watches: &'a Watches,
     observer: &'a ObserverSlot,
-    arrivals: &'a Arrivals,
+    arrivals: &'a RemoteWriteCounts,
 }
 
 impl Replica {
@@ -220,7 +221,7 @@ impl ApplyPath<'_> {
                     });
             }
             if let Some(conditional) = fan_out {
-                self.make_ready_to_send(state, &mut changed)?;
+                self.make_values_sendable(state, &mut changed)?;
                 delta.rows.push((changed.row.clone(), changed.change()));
                 delta
                     .kept
@@ -232,7 +233,7 @@ impl ApplyPath<'_> {
     }
 
     /// Converts the large values that a draft wrote into the form in which they are sent to peers.
-    fn make_ready_to_send(
+    fn make_values_sendable(
         &self,
         state: &RegionState,
         changed: &mut ChangedRow,
@@ -308,9 +309,9 @@ impl ApplyPath<'_> {
             if change.superseded.iter().any(is_unknown) && stands.dots().any(|dot| !is_new(dot)) {
                 missed_updates.push(row.clone());
             }
-            state.note_arrival(row, change, None);
+            state.report_arrival_to_syncs(row, change, None);
             if let Some(after) = after {
-                self.note_arrival(row, &before, &after);
+                self.count_remote_write(row, &before, &after);
                 row_update.push(self.row_update(
                     delta.region,
                     row.clone(),
@@ -322,7 +323,7 @@ impl ApplyPath<'_> {
         // If the increment read a version that this replica lacks, its counter rows must be fetched, or a later `INCR` here could
         // return the same number again. A stand-in skips this check, since it lacks most data and does not serve exact values.
         if hint.is_none() {
-            missed_updates.extend(delta.counters_ahead_of(&state.clock).cloned());
+            missed_updates.extend(delta.counter_rows_to_fetch(&state.clock).cloned());
         }
         if !row_update.is_empty() || !gained.is_empty() || hint.is_some() {
             self.apply_updates(state, delta.region, row_update, gained, hint)?;
@@ -380,13 +381,13 @@ impl ApplyPath<'_> {
             self.watches
                 .invalidate_if_unseen_writes(row, cells, gained.iter(), |_| false);
         }
-        state.note_arrival(row, &change, Some(peer.clock));
+        state.report_arrival_to_syncs(row, &change, Some(peer.clock));
         state
             .syncs_in_flight
             .record_deleted_by_pull(&change.superseded, peer.clock);
         let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
         if let Some(after) = after {
-            self.note_arrival(row, &before, &after);
+            self.count_remote_write(row, &before, &after);
             row_update.push(self.row_update(region, row.clone(), before, Arc::new(after))?);
         }
         self.apply_updates(state, region, row_update, gained, None)
@@ -394,11 +395,11 @@ impl ApplyPath<'_> {
     }
 
     /// Records that a region's clock gains dots whose rows this replica has not seen.
-    pub(super) fn note_unseen_writes(&self, region: Region) {
+    pub(super) fn invalidate_watches(&self, region: Region) {
         self.watches.forget_region(region);
     }
 
-    fn note_arrival(&self, row: &Bytes, before: &Cell, after: &Cell) {
+    fn count_remote_write(&self, row: &Bytes, before: &Cell, after: &Cell) {
         if after.dots().any(|dot| !before.holds(dot)) {
             self.arrivals.record(row);
         }
@@ -406,7 +407,7 @@ impl ApplyPath<'_> {
 
     /// Inserts versions that an anti-entropy pull found missing from a row. Unlike a normal merge, it does so even if the
     /// region's clock already contains their dots.
-    pub(super) fn restore_versions<'v>(
+    pub(super) fn insert_missing_versions<'v>(
         &self,
         region: Region,
         row: &Bytes,
@@ -426,7 +427,7 @@ impl ApplyPath<'_> {
             gained.push(version.dot);
         }
         gained.retain(|dot| !state.clock.contains(*dot));
-        self.note_arrival(row, &before, &after);
+        self.count_remote_write(row, &before, &after);
         let row_update = self.row_update(region, row.clone(), before, Arc::new(after))?;
         self.apply_updates(
             &mut state,
@@ -457,7 +458,7 @@ impl ApplyPath<'_> {
         let hides_all = clear.covers(&state.clock);
         self.store_range_tombstone(state, region, clear)?;
         if hides_all {
-            state.reset_derived();
+            state.reset_derived_state();
         } else {
             self.rebuild_derived_state(state, region)
                 .inspect_err(|_| state.is_miscounted = true)?;
@@ -581,12 +582,12 @@ impl ApplyPath<'_> {
         pages: &mut PageChanges,
     ) -> Result<EncodedRows, Fault> {
         if invariant::is_checking() {
-            check_updates(state, region, &row_update, gained);
+            assert_dots_match_rows(state, region, &row_update, gained);
         }
-        self.observer.note_rows(region, &row_update);
+        self.observer.notify_rows_if_observed(region, &row_update);
         if self.taps.any_open() {
             self.taps
-                .note_rows(&mut self.reader.rows(state), region, &row_update);
+                .mark_rows_dirty(&mut self.reader.rows(state), region, &row_update);
         }
         if !state.syncs_in_flight.is_empty() {
             state
@@ -610,7 +611,7 @@ impl ApplyPath<'_> {
             }
             let shown = state.clear.is_none().then_some(&*head.before);
             self.store_large_values(state, pages, (&head.row, shown), &mut head.after)?;
-            growth.count_head(&head.row, &head.before, &head.after);
+            growth.count_head_change(&head.row, &head.before, &head.after);
             let difference =
                 merkle_hash_change(self.hash_seed, &head.row, &head.before, &head.after);
             marks.push((
@@ -621,7 +622,7 @@ impl ApplyPath<'_> {
         }
         for (row, mut cell) in cells {
             self.store_large_values(state, pages, (&row, None), &mut cell)?;
-            others.push(store_change(row, &cell));
+            others.push(encode_row_change(row, &cell));
         }
         for RowUpdate { row, after, .. } in &heads {
             // Update the region's list of keys that await range tombstone cleanup. Skip this in the common case that the list is
@@ -631,7 +632,7 @@ impl ApplyPath<'_> {
             }
         }
         let mut notes = Vec::with_capacity(64);
-        note_dots(region, gained, &mut notes);
+        put_dots_note(region, gained, &mut notes);
         let derived_at = notes.len();
         if let Some(mut entries) = begin_derived_note(state, region, &mut notes) {
             for (head, (_, hash, _)) in heads.iter().zip(&marks) {
@@ -678,7 +679,7 @@ impl ApplyPath<'_> {
         for (head, (hash, difference, stored)) in heads.into_iter().zip(marks) {
             state
                 .tree
-                .toggle(leaf_of(self.partitions, head.token), difference);
+                .xor_into_leaf(leaf_of(self.partitions, head.token), difference);
             if state.count_head_change(head.token, &head.before, &head.after) {
                 metrics::siblings_made(Kind::Text);
             }
@@ -710,7 +711,7 @@ impl ApplyPath<'_> {
 
     /// Rebuilds a region's counts and Merkle tree from the rows that its range tombstone does not hide. Takes linear time.
     fn rebuild_derived_state(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
-        state.reset_derived();
+        state.reset_derived_state();
         let mut fault = None;
         for row in self.reader.stored_rows(region)? {
             match self.reader.rows(state).read_row(&row) {
@@ -744,7 +745,7 @@ impl ApplyPath<'_> {
             cell,
         );
         state.count_head_change(token, &Cell::default(), cell);
-        state.size.count_head(row, &Cell::default(), cell);
+        state.size.count_head_change(row, &Cell::default(), cell);
     }
 
     /// Rewrites a row's stored representation. No dot is issued, so peers see no change.

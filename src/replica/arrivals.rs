@@ -13,11 +13,11 @@ use crate::ring::Token;
 /// the 14 bits of the hash slot, plus two.
 const KEY_GROUP_BITS: u32 = 16;
 
-pub(crate) struct Arrivals(Box<[AtomicU32]>);
+pub(crate) struct RemoteWriteCounts(Box<[AtomicU32]>);
 
-impl Arrivals {
-    pub(super) fn new() -> Arrivals {
-        Arrivals(
+impl RemoteWriteCounts {
+    pub(super) fn new() -> RemoteWriteCounts {
+        RemoteWriteCounts(
             (0..1 << KEY_GROUP_BITS)
                 .map(|_| AtomicU32::new(0))
                 .collect(),

@@ -16,7 +16,7 @@ use crate::base::id::Region;
 use crate::base::invariant::check;
 use crate::base::kind::RowRole;
 use crate::causality::{Cell, KeySummary, KindSummary};
-use crate::model::summarize::{count_row, index_row_of};
+use crate::model::summarize::{add_row_to_summary, index_row_of};
 use crate::model::{Fault, RowKey};
 use crate::replica::read::row_bounds;
 use crate::storage::{Space, Ticket};
@@ -32,10 +32,11 @@ impl Replica {
     /// Checks the in-memory terms, and some of the regions changed since their last check, against the store.
     pub(super) fn audit(&self) {
         let committed = self.committer.committed();
-        self.terms.audit(&*self.store, self.partitions, committed);
+        self.terms
+            .assert_grants_stored(&*self.store, self.partitions, committed);
         let due = |region| {
             let state = self.regions.try_lock_existing(region)?;
-            let version = version_of(&state).filter(|(_, last)| *last <= committed)?;
+            let version = stable_region_version(&state).filter(|(_, last)| *last <= committed)?;
             match state.audited {
                 AuditStatus::Never => Some((None, region, version)),
                 AuditStatus::At(before) if before != state.last => {
@@ -53,7 +54,9 @@ impl Replica {
                 return;
             };
             let state = self.regions.try_lock_existing(region);
-            if let Some(mut state) = state.filter(|state| version_of(state) == Some(version)) {
+            if let Some(mut state) =
+                state.filter(|state| stable_region_version(state) == Some(version))
+            {
                 state.audited = rows.map_or(AuditStatus::TooLarge, |rows| {
                     self.audit_region(&state, region, &rows);
                     AuditStatus::At(state.last)
@@ -94,7 +97,9 @@ impl Replica {
             }
             self.apply_path()
                 .add_head_to_derived_state(&mut derived, row, cell);
-            derived.size.count_element(row, &Cell::default(), cell);
+            derived
+                .size
+                .count_element_change(row, &Cell::default(), cell);
         }
         // The in-memory counts and Merkle tree must match the stored rows. See rule 9 (digests).
         let counts = |state: &RegionState| KeyCounts {
@@ -141,7 +146,7 @@ impl Replica {
                     .as_ref()
                     .is_some_and(|hides| hides.contains(version.dot))
             });
-            count_row(&mut stored, row, &cell, |row, cell| {
+            add_row_to_summary(&mut stored, row, &cell, |row, cell| {
                 row_hash(self.hash_seed, row, cell)
             });
             match RowKey::tag_and_element(row) {
@@ -184,6 +189,6 @@ impl Replica {
 
 /// Returns a value that changes whenever a region's rows do. Returns `None` while the stored rows may legitimately differ from
 /// the in-memory state: during a reservation, or while the region has a range tombstone.
-fn version_of(state: &RegionState) -> Option<(u64, Ticket)> {
+fn stable_region_version(state: &RegionState) -> Option<(u64, Ticket)> {
     (state.fence.is_none() && state.clear.is_none()).then_some((state.incarnation, state.last))
 }

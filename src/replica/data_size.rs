@@ -25,7 +25,7 @@ pub(crate) struct DataSize {
 
 impl DataSize {
     /// Returns the fields in the order in which a checkpoint stores them.
-    pub(crate) fn sums(&self) -> [i64; 4] {
+    pub(crate) fn to_array(self) -> [i64; 4] {
         [
             self.head_bytes,
             self.visible_elements,
@@ -34,7 +34,7 @@ impl DataSize {
         ]
     }
 
-    pub(crate) fn of_sums(
+    pub(crate) fn from_array(
         [head_bytes, visible_elements, stored_elements, element_bytes]: [i64; 4],
     ) -> DataSize {
         DataSize {
@@ -51,14 +51,14 @@ impl DataSize {
 
     /// Accounts for a change in a head row's visible versions.
     #[inline]
-    pub(crate) fn count_head(&mut self, row: &[u8], before: &Cell, after: &Cell) {
+    pub(crate) fn count_head_change(&mut self, row: &[u8], before: &Cell, after: &Cell) {
         let (old, new) = (element_count(before), element_count(after));
         self.head_bytes += row_bytes(row, after, new) - row_bytes(row, before, old);
         self.visible_elements += new - old;
     }
 
     /// Accounts for a change in an element row's stored versions.
-    pub(crate) fn count_element(&mut self, row: &[u8], before: &Cell, after: &Cell) {
+    pub(crate) fn count_element_change(&mut self, row: &[u8], before: &Cell, after: &Cell) {
         let counts = |role: RowRole| matches!(role, RowRole::Element | RowRole::Side);
         let Some((tag, _)) = RowKey::tag_and_element(row).filter(|(tag, _)| counts(tag.role()))
         else {
@@ -86,18 +86,18 @@ impl DataSize {
 
     /// Bytes of the visible rows.
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes_with_elements(self.head_bytes, self.visible_elements)
+        self.plus_average_elements(self.head_bytes, self.visible_elements)
     }
 
     /// Estimates the bytes of one key from its head row.
     pub(crate) fn estimate_key_bytes(&self, row: &[u8], head: &Cell) -> u64 {
-        self.bytes_with_elements(
+        self.plus_average_elements(
             row_bytes(row, head, element_count(head)),
             element_count(head),
         )
     }
 
-    fn bytes_with_elements(&self, bytes: i64, count: i64) -> u64 {
+    fn plus_average_elements(&self, bytes: i64, count: i64) -> u64 {
         let all = i128::from(self.element_bytes) * i128::from(count);
         let share = all.checked_div(self.stored_elements.into()).unwrap_or(0);
         u64::try_from(i128::from(bytes) + share).unwrap_or(0)

@@ -16,7 +16,7 @@ pub(super) fn delta_has_unissued_dot(state: &RegionState, delta: &Delta) -> bool
     delta
         .clear
         .as_ref()
-        .is_some_and(|clear| state.has_unissued(clear))
+        .is_some_and(|clear| state.has_unissued_dots(clear))
         || delta.kept.iter().chain(&delta.marker_dot()).any(unissued)
         || delta.rows.iter().any(|(_, change)| {
             change.superseded.iter().any(unissued)
@@ -29,7 +29,7 @@ pub(super) fn delta_has_unissued_dot(state: &RegionState, delta: &Delta) -> bool
 
 /// Returns whether a peer's clock or range tombstone contains a dot of this node that the node never issued.
 pub(super) fn clock_has_unissued_dot(state: &RegionState, peer: KnownDots<'_>) -> bool {
-    let has = |clock: &Clock| state.has_unissued(clock);
+    let has = |clock: &Clock| state.has_unissued_dots(clock);
     has(peer.clock) || peer.clear.is_some_and(has)
 }
 
@@ -58,6 +58,6 @@ pub(super) fn version_has_unissued_dot(state: &RegionState, version: &Version) -
             Payload::Share(share) => share.first.is_some_and(unissued),
             Payload::CounterTombstone(seen) => seen_unissued(seen),
             Payload::Expiry(expiry) => expiry.generations.iter().any(|dot| unissued(*dot)),
-            Payload::RangeTombstone(clock) => state.has_unissued(clock),
+            Payload::RangeTombstone(clock) => state.has_unissued_dots(clock),
         }
 }

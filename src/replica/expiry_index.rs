@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::base::invariant::check;
 use crate::causality::expiry::{key_level_deadline, latest_deadline};
 use crate::causality::{Cell, KeySummary};
-use crate::model::Visible;
+use crate::model::VisibleRow;
 use crate::ring::slot::Token;
 use crate::storage::tree::LEAVES;
 
@@ -77,7 +77,7 @@ pub(crate) struct ExpirySum {
 
 impl ExpiryIndex {
     /// Creates an expiry index from a checkpoint, which has only the earliest deadline of each Merkle leaf.
-    pub(crate) fn of_checkpoint(sum: ExpirySum, earliest: BTreeMap<usize, u64>) -> ExpiryIndex {
+    pub(crate) fn from_checkpoint(sum: ExpirySum, earliest: BTreeMap<usize, u64>) -> ExpiryIndex {
         let mut index = ExpiryIndex {
             sum,
             ..ExpiryIndex::default()
@@ -112,7 +112,11 @@ impl ExpiryIndex {
     /// Adds exact per-key expiry times to an index that was restored from a checkpoint, which holds only a lower bound per Merkle
     /// leaf. `is_last` marks the final batch, after which those bounds are dropped. Does nothing if the index has been reset or
     /// trimmed since the restore.
-    pub(crate) fn load(&mut self, entries: BTreeMap<(u64, Token), u32>, is_last: bool) {
+    pub(crate) fn load_exact_deadlines(
+        &mut self,
+        entries: BTreeMap<(u64, Token), u32>,
+        is_last: bool,
+    ) {
         if self.spilled.as_ref().is_some_and(|it| it.is_restored) {
             self.keys.extend(entries);
             self.spilled.take_if(|_| is_last);
@@ -196,7 +200,7 @@ impl ExpiryIndex {
 
     /// Returns the Merkle leaves that may contain expired keys without an index entry: first any partly scanned leaf, then the
     /// most overdue.
-    pub(crate) fn due_leaves(&self, now: u64) -> Vec<usize> {
+    pub(crate) fn leaves_due_for_scan(&self, now: u64) -> Vec<usize> {
         let Some(spilled) = &self.spilled else {
             return Vec::new();
         };
@@ -299,7 +303,7 @@ fn string_deadline(row: &Cell) -> Option<u64> {
     let end = latest_deadline(row.versions()).ms()?;
     // Return the expiry time only if the key really disappears then. A version written after that time is not affected by it, and
     // keeps the key alive.
-    let ends =
-        Visible::of(row.versions(), 0).is_some() && Visible::of(row.versions(), u64::MAX).is_none();
+    let ends = VisibleRow::from_versions(row.versions(), 0).is_some()
+        && VisibleRow::from_versions(row.versions(), u64::MAX).is_none();
     ends.then_some(end)
 }

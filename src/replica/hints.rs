@@ -56,11 +56,11 @@ pub(super) struct NewHint {
 pub struct Hints {
     store: Arc<dyn Store>,
     intake: Arc<IntakeGate>,
-    inner: Mutex<Inner>,
+    inner: Mutex<HintIndex>,
     limit_bytes: AtomicU64,
 }
 
-struct Inner {
+struct HintIndex {
     owners: BTreeMap<NodeId, Queue>,
     bytes: u64,
     /// The number of hints in each partition.
@@ -111,7 +111,7 @@ impl Hints {
         partitions: Partitions,
         intake: Arc<IntakeGate>,
     ) -> Result<Hints, StoreError> {
-        let mut inner = Inner {
+        let mut inner = HintIndex {
             owners: BTreeMap::new(),
             bytes: 0,
             partitions: vec![0; usize::from(partitions.count())],
@@ -146,7 +146,7 @@ impl Hints {
         now: u64,
     ) -> Result<Ticket, Fault> {
         self.intake.check_accepts(Intake::Removals)?;
-        self.submit([], &[], NewHint::new(owner, delta, now))
+        self.submit_with_hint([], &[], NewHint::new(owner, delta, now))
     }
 
     /// Reads about `limit_bytes` of `owner`'s hints from the store, in order, starting after sequence number `after`. Returns at
@@ -166,11 +166,11 @@ impl Hints {
         let mut odd = None;
         let visited = self.store.visit(
             Space::Hints,
-            &key_of(owner, from),
+            &hint_key(owner, from),
             &key_upper_bound(owner),
             &mut |key, raw| {
                 bytes = bytes.saturating_add(raw.len());
-                match (owner_and_number(key), read(raw)) {
+                match (owner_and_number(key), decode_hint(raw)) {
                     (Some((_, number)), Ok((ms, delta))) => hints.push((number, ms, delta)),
                     (_, read) => {
                         odd = Some(Fault::Store(format!(
@@ -195,7 +195,7 @@ impl Hints {
         let mut inner = self.inner.lock();
         let removed = numbers
             .iter()
-            .map(|number| Change::remove(Space::Hints, key_of(owner, *number)));
+            .map(|number| Change::remove(Space::Hints, hint_key(owner, *number)));
         let ticket = self.intake.submit(removed, &[])?;
         numbers
             .iter()
@@ -228,7 +228,7 @@ impl Hints {
     }
 
     /// Submits changes to storage, with the hint in the same batch unless hints have reached their size limit.
-    pub(super) fn submit(
+    pub(super) fn submit_with_hint(
         &self,
         changes: impl IntoIterator<Item = Change>,
         note: &[u8],
@@ -250,7 +250,7 @@ impl Hints {
             .or_default()
             .last
             .saturating_add(1);
-        let row = Change::put(Space::Hints, key_of(hint.owner, number), hint.value);
+        let row = Change::put(Space::Hints, hint_key(hint.owner, number), hint.value);
         let weight = row.size_bytes();
         let ticket = self.intake.submit(changes.into_iter().chain([row]), note)?;
         inner.add(hint.owner, number, hint.ms, weight, hint.partition);
@@ -258,7 +258,7 @@ impl Hints {
     }
 }
 
-impl Inner {
+impl HintIndex {
     fn add(&mut self, owner: NodeId, number: u64, ms: u64, bytes: usize, partition: Partition) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.bytes = self.bytes.saturating_add(bytes.into());
@@ -318,7 +318,7 @@ impl Inner {
     }
 }
 
-fn key_of(owner: NodeId, number: u64) -> Bytes {
+fn hint_key(owner: NodeId, number: u64) -> Bytes {
     let mut key = BytesMut::with_capacity(16);
     key.put_u64(owner.0);
     key.put_u64(number);
@@ -341,7 +341,7 @@ fn owner_and_number(key: &[u8]) -> Option<(NodeId, u64)> {
     ))
 }
 
-fn read(raw: &[u8]) -> Decoded<(u64, Delta)> {
+fn decode_hint(raw: &[u8]) -> Decoded<(u64, Delta)> {
     let mut reader = Reader::new(Bytes::copy_from_slice(raw));
     let hint = (reader.u64()?, Delta::read(&mut reader)?);
     reader.finish()?;

@@ -126,7 +126,7 @@ impl Identity {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
         let mark = store
             .mark()?
-            .map(|raw| IdentityRecord::read(raw).map_err(|error| corruption_error(&error)))
+            .map(|raw| IdentityRecord::decode(raw).map_err(|error| corruption_error(&error)))
             .transpose()?;
         mark.filter(|mark| mark.clean)
             .map_or(Ok(()), |mark| check_shutdown_marker(&*store, &mark))?;
@@ -299,7 +299,7 @@ impl Identity {
             amnesiac,
             ..self.record_for(&incarnation, ceiling)
         };
-        self.store.set_mark(&mark.write())?;
+        self.store.set_mark(&mark.encode())?;
         self.amnesiac.store(amnesiac, Ordering::Release);
         self.incarnation.store(Arc::new(incarnation));
         self.trusted.notify_waiters();
@@ -315,7 +315,7 @@ impl Identity {
                 amnesiac: false,
                 ..now
             }
-            .write(),
+            .encode(),
         )?;
         self.amnesiac.store(false, Ordering::Release);
         Ok(())
@@ -337,7 +337,7 @@ impl Identity {
                     synced: false,
                     ..now
                 }
-                .write(),
+                .encode(),
             )?;
             self.synced.store(false, Ordering::Release);
         }
@@ -355,7 +355,7 @@ impl Identity {
         );
         self.store.write(vec![last], Durability::Synced)?;
         self.store
-            .set_mark(&IdentityRecord { clean: true, ..now }.write())
+            .set_mark(&IdentityRecord { clean: true, ..now }.encode())
     }
 
     /// Fails if a request contains a dot under this node's actor id that the node has no record of issuing. This reveals data
@@ -383,7 +383,7 @@ impl Identity {
         let now = self.current_record();
         let ceiling = ceiling.max(now.ceiling);
         self.store
-            .set_mark(&IdentityRecord { ceiling, ..now }.write())?;
+            .set_mark(&IdentityRecord { ceiling, ..now }.encode())?;
         self.incarnation().ceiling.store(ceiling, Ordering::Release);
         Ok(())
     }
@@ -414,7 +414,7 @@ impl Identity {
 }
 
 impl IdentityRecord {
-    fn write(&self) -> Bytes {
+    fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(64);
         out.put_u8(FORMAT);
         out.put_u64(self.actor.0);
@@ -428,7 +428,7 @@ impl IdentityRecord {
         out.into()
     }
 
-    fn read(raw: Bytes) -> Decoded<IdentityRecord> {
+    fn decode(raw: Bytes) -> Decoded<IdentityRecord> {
         let mut reader = Reader::new(raw);
         if reader.u8()? != FORMAT {
             return Err(DecodeError::Unknown("mark"));
@@ -549,7 +549,7 @@ mod tests {
         first.switch_actor(ActorId(2), true).unwrap();
         let mark = IdentityRecord {
             boot: 7,
-            ..IdentityRecord::read(store.mark().unwrap().unwrap()).unwrap()
+            ..IdentityRecord::decode(store.mark().unwrap().unwrap()).unwrap()
         };
         let why = |boot| why_amnesiac(Some(mark), Some(mark), given(3), boot);
         assert!(why(7).contains("lost data and stopped"), "killed");

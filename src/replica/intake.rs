@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use super::region::RegionState;
 use crate::model::draft::ChangedRow;
-use crate::model::{Fault, Visible};
+use crate::model::{Fault, VisibleRow};
 use crate::storage::{Change, Committer, StoreError, Ticket};
 
 /// Which changes a replica accepts, depending on its free disk space.
@@ -68,7 +68,7 @@ impl IntakeGate {
 
     /// Returns the commit ticket of the most recently queued change.
     pub(super) fn last_submitted(&self) -> Ticket {
-        self.committer.last()
+        self.committer.last_submitted()
     }
 
     /// Restricts the kinds of changes that the replica accepts. `why` becomes the error text of refused changes.
@@ -125,7 +125,8 @@ impl IntakeGate {
 
     /// Fails if disk space is low and a command's changes are not all deletions.
     pub(super) fn check_space_for(&self, changed: &SmallVec<[ChangedRow; 1]>) -> Result<(), Fault> {
-        let gone = |changed: &ChangedRow| Visible::of(changed.after.versions(), 0).is_none();
+        let gone =
+            |changed: &ChangedRow| VisibleRow::from_versions(changed.after.versions(), 0).is_none();
         match self.restriction() {
             Some(held) if held.0 > Intake::Leaving && !changed.iter().all(gone) => {
                 Err(Fault::NoWrites(held.1.clone()))

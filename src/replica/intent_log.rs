@@ -224,7 +224,7 @@ impl IntentLog {
             let record = Change::put(
                 Space::Node,
                 key(INTENT_PREFIX, &number),
-                self.record_of(&intent)?,
+                self.encode_for_storage(&intent)?,
             );
             self.intake.submit([record], &[])?;
             state.intents.insert(intent.id, (number, intent));
@@ -245,7 +245,7 @@ impl IntentLog {
         Ok(self.intake.last_submitted())
     }
 
-    fn record_of(&self, intent: &Intent) -> Result<Bytes, Fault> {
+    fn encode_for_storage(&self, intent: &Intent) -> Result<Bytes, Fault> {
         if intent.is_large() {
             let pieces = self.pages.retain_intent_blobs(&intent.pieces)?;
             return Ok(Intent {

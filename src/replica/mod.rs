@@ -57,7 +57,7 @@ use crate::model::{ChangedRow, Delta, Draft, Fault, KeySet, RowSource, View};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Damage, Store, StoreError, SyncPolicy, Ticket};
 
-pub(crate) use self::arrivals::Arrivals;
+pub(crate) use self::arrivals::RemoteWriteCounts;
 use self::cache::access_stats::AccessStats;
 use self::cache::row_cache::RowCache;
 use self::doubt::delta_has_unissued_dot;
@@ -68,14 +68,14 @@ pub(crate) use self::identity::Identity;
 pub use self::identity::SHUTDOWN_MARKER_KEY;
 pub(crate) use self::intake::{Intake, IntakeGate};
 pub(crate) use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
-use self::long_work::Access;
-pub(crate) use self::long_work::{AccessRequest, ExpectedDuration, LongWork, ROW_BYTES};
+use self::long_work::RegionAccess;
+pub(crate) use self::long_work::{AccessRequest, ExpectedDuration, LongWorkRegistry, ROW_BYTES};
 pub(crate) use self::observer::{ObservedRow, RowObserver};
 pub use self::open::Options;
 pub(crate) use self::open::ReplicaOpenError;
 pub(crate) use self::pages::Pages;
-pub use self::pages::load_stored;
-use self::policy_switch::PolicySwitch;
+pub use self::pages::load_paged_values;
+use self::policy_switch::FsyncPolicySwitch;
 pub(crate) use self::read::RowReader;
 pub(crate) use self::read::backup::{CopiedRows, RegionCopy};
 pub(crate) use self::read::shown::TombstoneFilter;
@@ -95,12 +95,12 @@ pub(crate) use self::sync::proof::HeldVersions;
 use self::sync::proof::MissedRows;
 pub use self::sync::pulling::PullGuard;
 pub use self::sync::range_digests::{
-    Comparison, ComparisonAction, DescribedRange, RangeFindings, described_row_count,
+    ComparisonAction, DescribedRange, RangeComparison, RangeFindings, described_row_count,
 };
 pub(crate) use self::sync::range_digests::{KeyRange, PageEnd, RangeContents};
 pub use self::sync::region_snapshot::Snapshot;
 pub(crate) use self::sync::weight::{ROW_COST_BYTES, row_and_byte_counts};
-pub(crate) use self::tap::{Tap, TapError, Taps};
+pub(crate) use self::tap::{ChangeTracker, ChangeTrackers, TapError};
 pub(crate) use self::terms::{TERM_KEYS, TermTable};
 pub use self::watches::{RegionWatches, SentWatch};
 pub(crate) use self::watches::{Watches, fingerprint};
@@ -116,22 +116,22 @@ pub struct Replica {
     hash_seed: u64,
 
     regions: RegionTable,
-    long_work: Arc<LongWork>,
+    long_work: Arc<LongWorkRegistry>,
     row_cache: RowCache,
     pages: Arc<Pages>,
     identity: Arc<Identity>,
     intake: Arc<IntakeGate>,
-    policy: PolicySwitch,
+    policy: FsyncPolicySwitch,
     stamps: Stamps,
     terms: Arc<TermTable>,
     intents: IntentLog,
     hints: Hints,
     pins: Pins,
-    taps: Taps,
+    taps: ChangeTrackers,
     watches: Watches,
     observer: observer::ObserverSlot,
     missed: MissedRows,
-    arrivals: Arrivals,
+    arrivals: RemoteWriteCounts,
     overgrown: OversizedRows,
     checkpoint_progress: checkpoint::CheckpointProgress,
 }
@@ -208,7 +208,7 @@ impl Replica {
         &self.pages
     }
 
-    pub(crate) fn long_work(&self) -> &LongWork {
+    pub(crate) fn long_work(&self) -> &LongWorkRegistry {
         &self.long_work
     }
 
@@ -217,12 +217,12 @@ impl Replica {
         self.is_valid_region(region) && self.regions.is_held_by_long_work(region, keys)
     }
 
-    pub(crate) fn arrivals(&self) -> &Arrivals {
+    pub(crate) fn remote_write_counts(&self) -> &RemoteWriteCounts {
         &self.arrivals
     }
 
     /// Returns the registry of taps, which record changed keys for Redis replicas.
-    pub(crate) fn taps(&self) -> &Taps {
+    pub(crate) fn taps(&self) -> &ChangeTrackers {
         &self.taps
     }
 
@@ -300,7 +300,8 @@ impl Replica {
             return read(&mut EmptyRowSource(Ok(())));
         }
         loop {
-            let attempt = |state: &mut Access| Ok(self.try_read(state, &mut read));
+            let attempt =
+                |state: &mut RegionAccess| Ok(self.read_or_request_retry(state, &mut read));
             match self.regions.with_access(region, demand, attempt) {
                 Ok((answer, false)) => return answer,
                 Ok((_, true)) => {}
@@ -310,7 +311,7 @@ impl Replica {
     }
 
     /// Runs `read` once. Also returns whether it must be retried because a rank query has not finished counting rows.
-    fn try_read<T>(
+    fn read_or_request_retry<T>(
         &self,
         state: &RegionState,
         read: impl FnOnce(&mut dyn RowSource) -> T,
@@ -374,8 +375,8 @@ impl Replica {
                     return Ok((answer, None));
                 }
                 state.effort.charge_rows(changed.len(), &self.long_work)?;
-                state.effort.prepare_commit(changed.len())?;
-                if state.effort.stop_reason().is_some() {
+                state.effort.claim_commit_memory(changed.len())?;
+                if state.effort.interrupt_reason().is_some() {
                     return Err(Fault::Stopped.into());
                 }
                 self.intake.check_space_for(&changed)?;
@@ -392,12 +393,12 @@ impl Replica {
     #[inline]
     fn commit<S>(
         &self,
-        state: &mut Access,
+        state: &mut RegionAccess,
         region: Region,
         (changed, counter, conditional): (SmallVec<[ChangedRow; 1]>, u64, bool),
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<Commit<S>, Fault> {
-        state.effort.begin_commit();
+        state.effort.forbid_interrupts();
         let last = state.dot(counter);
         if counter > state.counter {
             self.identity.check_may_issue_dots(last.actor, counter)?;
@@ -418,7 +419,7 @@ impl Replica {
 
     /// Deletes all data of a region for `FLUSHDB`, by writing its clock as a range tombstone, and passes the delta to
     /// `replicate`. With `issues_dot` the tombstone gets its own [dot](Delta::marker_dot).
-    pub fn clear<S>(
+    pub fn clear_region<S>(
         &self,
         region: Region,
         issues_dot: bool,
@@ -439,7 +440,7 @@ impl Replica {
         let mut ticket = self
             .apply_path()
             .store_range_tombstone(&mut state, region, &clear)?;
-        state.reset_derived();
+        state.reset_derived_state();
         if let Some(dot) = first {
             (_, ticket) = self.apply_path().commit_draft(
                 &mut state,
@@ -484,7 +485,7 @@ impl Replica {
         deltas: impl Iterator<Item = (&'d Delta, bool)> + Clone,
         now: u64,
     ) -> SmallVec<[Result<Applied, Fault>; 1]> {
-        let mut state = self.access_for(region, deltas.clone().map(|(delta, _)| delta));
+        let mut state = self.lock_or_reserve_for(region, deltas.clone().map(|(delta, _)| delta));
         let apply = |(delta, conditional)| {
             let state = state.as_mut().map_err(|fault| fault.clone())?;
             self.receive_delta(state, delta, now, conditional, None)
@@ -499,17 +500,17 @@ impl Replica {
         conditional: bool,
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
-        let mut state = self.access_for(delta.region, std::iter::once(delta))?;
+        let mut state = self.lock_or_reserve_for(delta.region, std::iter::once(delta))?;
         self.receive_delta(&mut state, delta, now, conditional, hint)
     }
 
     /// Obtains exclusive access for applying `deltas`. Normally this locks the region. If a delta has many rows, only the deltas'
     /// keys are reserved, so that other keys stay available.
-    fn access_for<'d>(
+    fn lock_or_reserve_for<'d>(
         &self,
         region: Region,
         deltas: impl Iterator<Item = &'d Delta> + Clone,
-    ) -> Result<Access<'_>, Fault> {
+    ) -> Result<RegionAccess<'_>, Fault> {
         self.intake.check_accepts(Intake::Removals)?;
         let is_long = deltas.clone().all(|delta| delta.clear.is_none())
             && deltas
@@ -614,13 +615,13 @@ impl Replica {
     pub(crate) async fn wait_for_commit_queue(&self) {
         while self.is_commit_queue_full() {
             // Ignore a commit failure here: the next write reports it.
-            let _ = self.committer.wait(self.committer.last()).await;
+            let _ = self.committer.wait(self.committer.last_submitted()).await;
         }
     }
 
     /// Returns whether the commit queue is over its limit, so that new work must wait.
     pub(crate) fn is_commit_queue_full(&self) -> bool {
-        self.committer.over_limit() && !self.committer.has_failed()
+        self.committer.is_queue_over_limit() && !self.committer.has_failed()
     }
 
     /// Sets the callback that supplies the error for requests waiting on a region that a script has held for too long. Call it
@@ -631,7 +632,7 @@ impl Replica {
 }
 
 fn view_of<'a>(rows: &'a mut dyn RowSource, sealer: &'a Sealer, db: Db, now: u64) -> View<'a> {
-    let stamp = Stamp::at(now);
+    let stamp = Stamp::first_in_ms(now);
     View::new(rows, sealer, db, Moment { now, stamp })
 }
 

@@ -31,7 +31,7 @@ pub(super) struct ObserverSlot {
 
 impl ObserverSlot {
     #[inline]
-    pub(crate) fn note_rows(&self, region: Region, updates: &[RowUpdate]) {
+    pub(crate) fn notify_rows_if_observed(&self, region: Region, updates: &[RowUpdate]) {
         if self.is_set.load(Ordering::SeqCst) {
             self.notify_row_changes(region, updates);
         }

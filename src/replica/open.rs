@@ -14,9 +14,9 @@ use super::checkpoint::region_notes::ReplayedNotes;
 use super::hints::Hints;
 use super::identity::{Identity, StartupConditions};
 use super::intake::IntakeGate;
-use super::long_work::LongWork;
+use super::long_work::LongWorkRegistry;
 use super::pages::{Pages, may_be_paged};
-use super::policy_switch::PolicySwitch;
+use super::policy_switch::FsyncPolicySwitch;
 use super::region::{RegionState, leaf_of};
 use super::region_table::RegionTable;
 use super::stamps::Stamps;
@@ -94,7 +94,7 @@ impl Replica {
         store.sync()?;
         let committer = Committer::new(store.clone(), options.sync)?;
         let intake = Arc::new(IntakeGate::new(committer.clone()));
-        let long_work = LongWork::new(options.text_sizes.long_rows);
+        let long_work = LongWorkRegistry::new(options.text_sizes.long_rows);
         let incarnation = options.fresh_actor.0.to_be_bytes();
         let first_id = xxh3_64_with_seed(&incarnation, committer.current_batch());
         let pages = Pages::new(
@@ -121,10 +121,10 @@ impl Replica {
                 long_work.clone(),
             ),
             long_work,
-            arrivals: super::Arrivals::new(),
+            arrivals: super::RemoteWriteCounts::new(),
             pages,
             row_cache: RowCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
-            policy: PolicySwitch::new(identity.clone(), committer.clone()),
+            policy: FsyncPolicySwitch::new(identity.clone(), committer.clone()),
             stamps: Stamps::new(options.max_skew_ms),
             terms,
             hints: Hints::open(store.clone(), options.partitions, intake.clone())?,
@@ -140,7 +140,7 @@ impl Replica {
             committer,
             store,
         };
-        let notes = replica.replay()?;
+        let notes = replica.replay_clock_log()?;
         replica.load_clocks(notes.clocks)?;
         for part in replica.intents.all().iter().flat_map(|it| it.parts()) {
             replica.check_region_valid(part.region)?;
@@ -149,11 +149,11 @@ impl Replica {
         let mut from = Bytes::new();
         for [first, end] in replica.checkpoints().restore(notes.derived)? {
             if from < first {
-                replica.scan_rows(&from, &first)?;
+                replica.derive_state_from_rows(&from, &first)?;
             }
             from = end;
         }
-        replica.scan_rows(&from, &[])?;
+        replica.derive_state_from_rows(&from, &[])?;
         replica.pages.find_garbage()?;
         Ok(replica)
     }
@@ -167,7 +167,7 @@ impl Replica {
                 )
             })?;
             self.check_region_valid(region)?;
-            let state = RegionState::of_record(record).map_err(|error| {
+            let state = RegionState::from_record(record).map_err(|error| {
                 ReplicaOpenError::Damaged(format!("cannot read the clock of {region}: {error}"))
             })?;
             states.insert(region, state);
@@ -178,16 +178,16 @@ impl Replica {
             state.clock.join(&clock);
         }
         for (region, state) in states {
-            self.install(region, state)?;
+            self.install_region(region, state)?;
         }
         Ok(())
     }
 
-    fn replay(&self) -> Result<ReplayedNotes, ReplicaOpenError> {
+    fn replay_clock_log(&self) -> Result<ReplayedNotes, ReplicaOpenError> {
         let mut noted = ReplayedNotes::default();
         let mut damage = None;
         replay_notes(&*self.store, |batch, notes| {
-            if let Err(error) = noted.add(notes) {
+            if let Err(error) = noted.replay_batch(notes) {
                 damage = Some(ReplicaOpenError::Damaged(format!(
                     "cannot read the metadata of batch {batch}: {error}"
                 )));
@@ -208,7 +208,7 @@ impl Replica {
         }
     }
 
-    fn install(&self, region: Region, state: RegionState) -> Result<(), ReplicaOpenError> {
+    fn install_region(&self, region: Region, state: RegionState) -> Result<(), ReplicaOpenError> {
         self.check_region_valid(region)?;
         if self.regions.install(region, state) {
             Ok(())
@@ -219,14 +219,13 @@ impl Replica {
         }
     }
 
-    fn scan_rows(&self, from: &[u8], to: &[u8]) -> Result<(), ReplicaOpenError> {
+    fn derive_state_from_rows(&self, from: &[u8], to: &[u8]) -> Result<(), ReplicaOpenError> {
         let mut fault = None;
         let (mut latest, mut rows) = (Stamp::default(), 0u64);
-        self.store.visit(
-            Space::Data,
-            from,
-            to,
-            &mut |row, raw| match self.scan_row(row, raw) {
+        self.store
+            .visit(Space::Data, from, to, &mut |row, raw| match self
+                .add_row_to_derived_state(row, raw)
+            {
                 Ok(stamp) => {
                     (latest, rows) = (latest.max(stamp), rows + 1);
                     if rows.is_multiple_of(ROWS_UNTIL_SPILL) {
@@ -238,8 +237,7 @@ impl Replica {
                     fault = Some(error);
                     ControlFlow::Break(())
                 }
-            },
-        )?;
+            })?;
         if let Some(fault) = fault {
             return Err(fault.into());
         }
@@ -250,7 +248,7 @@ impl Replica {
     }
 
     /// Adds a stored row to the Merkle tree and counts. Returns its latest timestamp.
-    fn scan_row(&self, row: &[u8], raw: &[u8]) -> Result<Stamp, Fault> {
+    fn add_row_to_derived_state(&self, row: &[u8], raw: &[u8]) -> Result<Stamp, Fault> {
         let odd = || {
             Fault::Store("a stored row is outside the configured databases or partitions".into())
         };
@@ -280,10 +278,12 @@ impl Replica {
             stamps.max().unwrap_or_default()
         };
         if !RowKey::is_head(&row) {
-            state.size.count_element(&row, &Default::default(), &cell);
+            state
+                .size
+                .count_element_change(&row, &Default::default(), &cell);
             return Ok(latest(&cell));
         }
-        self.row_cache.warm(&row, &cell, raw);
+        self.row_cache.preload_head(&row, &cell, raw);
         let visible = self.reader().rows(&state).read_row(&row)?;
         self.apply_path()
             .add_head_to_derived_state(&mut state, &row, &visible);

@@ -9,7 +9,7 @@ use crate::model::{Delta, Draft, Fault, KeySet, RowSource, WriteOutcome};
 impl Replica {
     /// Returns whether the versions that `attempt` wrote are intact, replaced or in conflict at `now` (Unix milliseconds). If the
     /// outcome differs between rows, a conflict takes precedence, then a replacement. Call it after merging the peers' rows.
-    pub fn write_outcome(
+    pub fn outcome_of_attempt(
         &self,
         region: Region,
         attempt: &Delta,
@@ -24,7 +24,7 @@ impl Replica {
         let mut worst = WriteOutcome::Stands;
         for (row, change) in &attempt.rows {
             let cell = self.reader().rows(&state).read_row(row)?;
-            worst = worst.max(attempt.outcome(change, &cell, now));
+            worst = worst.max(attempt.write_outcome(change, &cell, now));
         }
         Ok(worst)
     }

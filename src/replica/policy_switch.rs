@@ -10,7 +10,7 @@ use crate::storage::{Committer, StoreError, SyncPolicy};
 
 /// Changes the fsync policy at run time. A switch away from `always` takes effect only once the `MARK` file records that
 /// acknowledged writes may be unsynced. Otherwise the node could lose writes in a power failure without noticing.
-pub(super) struct PolicySwitch {
+pub(super) struct FsyncPolicySwitch {
     identity: Arc<Identity>,
     committer: Committer,
     /// A requested fsync policy weaker than `Always`. It takes effect once the identity file records that acknowledged writes may
@@ -18,9 +18,9 @@ pub(super) struct PolicySwitch {
     wanted: Mutex<Option<SyncPolicy>>,
 }
 
-impl PolicySwitch {
-    pub(crate) fn new(identity: Arc<Identity>, committer: Committer) -> PolicySwitch {
-        PolicySwitch {
+impl FsyncPolicySwitch {
+    pub(crate) fn new(identity: Arc<Identity>, committer: Committer) -> FsyncPolicySwitch {
+        FsyncPolicySwitch {
             identity,
             committer,
             wanted: Mutex::default(),
@@ -28,7 +28,7 @@ impl PolicySwitch {
     }
 
     /// Sets the fsync policy. If the identity file says that every write is synced, a weaker policy takes effect only after
-    /// [`PolicySwitch::apply_pending`] has updated that file.
+    /// [`FsyncPolicySwitch::apply_pending`] has updated that file.
     pub(crate) fn set(&self, policy: SyncPolicy) {
         let mut wanted = self.wanted.lock();
         *wanted = (policy != SyncPolicy::Always && self.identity.is_marked_always_synced())

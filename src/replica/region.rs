@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::cache::pending::PendingRows;
-use super::cache::ranks::Ranks;
+use super::cache::ranks::RankIndex;
 use super::checkpoint::CheckpointState;
 use super::data_size::DataSize;
 use super::expiry_index::{ExpiryIndex, head_deadline};
@@ -25,7 +25,7 @@ use crate::base::invariant::{check, enforce};
 use crate::causality::{Cell, Clock, Dot, KeySummary, Moment, Payload, RowChange};
 use crate::model::delta::put_region;
 use crate::model::key_reader::{earliest_deadline, kind_of_head};
-use crate::model::{Backing, DraftContext, Fault, KeySet, Visible};
+use crate::model::{Backing, DraftContext, Fault, KeySet, VisibleRow};
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
 use crate::storage::tree::LEAVES;
@@ -73,7 +73,7 @@ pub(crate) struct RegionState {
     pub(super) audited: AuditStatus,
     /// Cached row counts for finding an element by rank in a large collection. They are built by the first such read, hence the
     /// `RefCell`.
-    pub(crate) ranks: RefCell<Ranks>,
+    pub(crate) ranks: RefCell<RankIndex>,
     /// The ticket of the region's last change. Once that is committed, the store has the whole
     /// region.
     pub(crate) last: Ticket,
@@ -135,7 +135,7 @@ pub struct KeyCounts {
 
 impl KeyCounts {
     /// Returns the counts in the order in which a checkpoint stores them.
-    pub fn counts(&self) -> [u64; 4] {
+    pub fn to_array(&self) -> [u64; 4] {
         [self.keys, self.expiring, self.tombstones, self.siblings]
     }
 
@@ -210,7 +210,12 @@ impl RegionState {
 
     /// Reports versions received from another node to the anti-entropy syncs in progress. `by` identifies the sync that delivered
     /// them, if any, by its peer's clock.
-    pub(crate) fn note_arrival(&mut self, row: &Bytes, change: &RowChange, by: Option<&Clock>) {
+    pub(crate) fn report_arrival_to_syncs(
+        &mut self,
+        row: &Bytes,
+        change: &RowChange,
+        by: Option<&Clock>,
+    ) {
         if !self.syncs_in_flight.is_empty() {
             let new = change
                 .new
@@ -240,7 +245,7 @@ impl RegionState {
 
     /// Returns whether `clock` contains a dot with this node's actor id that this node has no record of issuing, as after a disk
     /// rollback.
-    pub(crate) fn has_unissued(&self, clock: &Clock) -> bool {
+    pub(crate) fn has_unissued_dots(&self, clock: &Clock) -> bool {
         self.actor.is_some_and(|actor| {
             clock.highest_counter(actor) > self.counter
                 || clock.overlaps_interval(actor, self.skipped)
@@ -324,7 +329,7 @@ impl RegionState {
             None => Ok(()),
             Some(ReservedKeys::Within(keys)) if keys.has_row(row) => Ok(()),
             Some(ReservedKeys::Around(keys)) if !keys.has_row(row) => Ok(()),
-            Some(_) => Err(self.effort.stop(InterruptReason::Strayed)),
+            Some(_) => Err(self.effort.interrupt(InterruptReason::Strayed)),
         }
     }
 
@@ -389,7 +394,7 @@ impl RegionState {
         if part.learned != NO_REMOTE_CHANGE {
             self.record_remote_change();
         }
-        self.tree.toggle_all(&part.tree);
+        self.tree.xor_with(&part.tree);
         let count = |of: fn(&KeyCounts) -> u64| {
             let sum = of(&self.counts) + of(&part.counts);
             check!(
@@ -427,9 +432,9 @@ impl RegionState {
 
     /// Updates the key counts and expiry index for a changed head row. Returns whether the key has just gained siblings.
     pub(crate) fn count_head_change(&mut self, token: Token, before: &Cell, after: &Cell) -> bool {
-        let (changes @ [.., siblings], may_expire) = count_changes(before, after);
+        let (changes @ [.., siblings], may_expire) = key_count_changes(before, after);
         if changes != [0; 4] {
-            self.add_counts(changes);
+            self.add_to_key_counts(changes);
         }
         if may_expire {
             self.expiry_index
@@ -438,8 +443,8 @@ impl RegionState {
         siblings > 0
     }
 
-    /// Adds to the counts, in the order of [`KeyCounts::counts`].
-    pub(crate) fn add_counts(&mut self, changes: [i64; 4]) {
+    /// Adds to the counts, in the order of [`KeyCounts::to_array`].
+    pub(crate) fn add_to_key_counts(&mut self, changes: [i64; 4]) {
         let KeyCounts {
             keys,
             expiring,
@@ -469,11 +474,11 @@ impl RegionState {
         after: &Cell,
     ) {
         self.tree
-            .toggle(leaf, merkle_hash_change(seed, row, before, after));
+            .xor_into_leaf(leaf, merkle_hash_change(seed, row, before, after));
     }
 
     /// Resets the counts, Merkle tree and indexes to those of an empty region.
-    pub(crate) fn reset_derived(&mut self) {
+    pub(crate) fn reset_derived_state(&mut self) {
         self.tree = HashTree::new();
         self.counts = KeyCounts::default();
         self.is_miscounted = false;
@@ -498,7 +503,7 @@ impl RegionState {
     }
 
     /// Decodes a stored region record. A checkpoint or a scan then supplies the counts and Merkle tree.
-    pub(crate) fn of_record(raw: Bytes) -> Decoded<RegionState> {
+    pub(crate) fn from_record(raw: Bytes) -> Decoded<RegionState> {
         let mut reader = Reader::new(raw);
         let format = reader.u8()?;
         let (actor, counter) = match format {
@@ -637,7 +642,7 @@ fn is_plain_string(cell: &Cell) -> bool {
 }
 
 /// Returns a head row's contribution to the region's key counts.
-fn count_contribution(cell: &Cell) -> RowFacts {
+fn key_count_contribution(cell: &Cell) -> RowFacts {
     if let Some(summary) = cell.summary().filter(|_| cell.versions().is_empty()) {
         // Fast path: the head row of most collections has only a summary, and no versions.
         let there = || summary.parts.iter().filter(|part| part.exists());
@@ -650,7 +655,7 @@ fn count_contribution(cell: &Cell) -> RowFacts {
         };
     }
     // Evaluate at time 0, so that expired keys count until they are deleted.
-    let visible = Visible::of(cell.versions(), 0);
+    let visible = VisibleRow::from_versions(cell.versions(), 0);
     let more = cell.summary().is_some();
     let present = visible.is_some() || (more && kind_of_head(cell, 0).is_some());
     let counter_tombstone = !present
@@ -675,19 +680,19 @@ fn count_contribution(cell: &Cell) -> RowFacts {
 /// Returns whether a change took a row from at most one value to several concurrent values.
 pub(crate) fn makes_siblings(before: &Cell, after: &Cell) -> bool {
     after.versions().len() > 1
-        && count_contribution(after).siblings
-        && !count_contribution(before).siblings
+        && key_count_contribution(after).siblings
+        && !key_count_contribution(before).siblings
 }
 
-/// Returns the amounts to add to the key counts ([`KeyCounts::counts`]) when a head row changes from `before` to `after`, and whether
+/// Returns the amounts to add to the key counts ([`KeyCounts::to_array`]) when a head row changes from `before` to `after`, and whether
 /// the key's expiry time may have changed.
 #[inline]
-pub(crate) fn count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool) {
-    if is_plain_string(after) && (is_plain_string(before) || before.is_blank()) {
-        return ([before.is_blank().into(), 0, 0, 0], false);
+pub(crate) fn key_count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool) {
+    if is_plain_string(after) && (is_plain_string(before) || before.has_nothing_to_store()) {
+        return ([before.has_nothing_to_store().into(), 0, 0, 0], false);
     }
     let [old, new] = [before, after]
-        .map(count_contribution)
+        .map(key_count_contribution)
         .map(|it| [it.present, it.expiring, it.counter_tombstone, it.siblings]);
     (
         std::array::from_fn(|at| i64::from(new[at]) - i64::from(old[at])),
@@ -708,7 +713,7 @@ mod tests {
             let payload = Payload::Value(Value::plain("v".into()));
             cell.insert(Version {
                 dot: Dot::new(ActorId(1), at),
-                stamp: Stamp::at(at),
+                stamp: Stamp::first_in_ms(at),
                 payload,
             });
         });

@@ -7,7 +7,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::task::block_in_place;
 
 use super::identity::Identity;
-use super::long_work::{Access, AccessRequest, ExpectedDuration, InterruptReason, LongWork};
+use super::long_work::{
+    AccessRequest, ExpectedDuration, InterruptReason, LongWorkRegistry, RegionAccess,
+};
 use super::region::RegionState;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::timeouts::storage::{OUT_OF_ORDER_LOCK_WAIT, USUAL_LOCK_HOLD};
@@ -27,7 +29,7 @@ pub(super) struct RegionTable {
     partitions: Partitions,
     identity: Arc<Identity>,
     busy: OnceLock<BusyCheck>,
-    long_work: Arc<LongWork>,
+    long_work: Arc<LongWorkRegistry>,
 }
 
 pub(super) struct LockedRegion<'a>(MutexGuard<'a, RegionState>);
@@ -59,7 +61,7 @@ impl RegionTable {
         databases: u16,
         partitions: Partitions,
         identity: Arc<Identity>,
-        long_work: Arc<LongWork>,
+        long_work: Arc<LongWorkRegistry>,
     ) -> RegionTable {
         let places = (usize::from(databases) + 1) * usize::from(partitions.count());
         RegionTable {
@@ -287,12 +289,12 @@ impl RegionTable {
         &self,
         region: Region,
         mut demand: AccessRequest,
-        mut work: impl FnMut(&mut Access) -> Result<T, E>,
+        mut work: impl FnMut(&mut RegionAccess) -> Result<T, E>,
     ) -> Result<T, E> {
         loop {
             let mut access = self.acquire_access(region, demand)?;
             let done = work(&mut access);
-            match access.effort.stop_reason() {
+            match access.effort.interrupt_reason() {
                 None => return done,
                 Some(InterruptReason::Long) => demand.length = ExpectedDuration::Long,
                 Some(InterruptReason::Strayed) => demand.keys = &KeySet::all,
@@ -307,14 +309,14 @@ impl RegionTable {
         &self,
         region: Region,
         demand: AccessRequest,
-    ) -> Result<Access<'_>, Fault> {
+    ) -> Result<RegionAccess<'_>, Fault> {
         let mut access = if demand.length == ExpectedDuration::Long {
-            Access::reserve(self, region, (demand.keys)())?
+            RegionAccess::reserve(self, region, (demand.keys)())?
         } else {
-            Access::Locked(self.lock_for_keys(region, demand.keys)?)
+            RegionAccess::Locked(self.lock_for_keys(region, demand.keys)?)
         };
         let when_long = demand.length == ExpectedDuration::Unknown;
-        access.effort.allow_stops(when_long, demand.may_refuse);
+        access.effort.allow_interrupts(when_long, demand.may_refuse);
         Ok(access)
     }
 
@@ -335,7 +337,7 @@ impl RegionTable {
         LockedRegion(state)
     }
 
-    pub(crate) fn long_work(&self) -> &Arc<LongWork> {
+    pub(crate) fn long_work(&self) -> &Arc<LongWorkRegistry> {
         &self.long_work
     }
 }

@@ -31,7 +31,7 @@ use crate::replica::apply::ApplyPath;
 use crate::replica::cache::row_cache::RowCache;
 use crate::replica::region_table::RegionTable;
 use crate::replica::stamps::Stamps;
-use crate::replica::{Identity, IntakeGate, LongWork, Pages, RowReader, view_of};
+use crate::replica::{Identity, IntakeGate, LongWorkRegistry, Pages, RowReader, view_of};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Ticket};
 
@@ -74,7 +74,7 @@ pub(crate) struct StepEvaluator<'a> {
     partitions: Partitions,
     sealer: &'a Sealer,
     regions: &'a RegionTable,
-    long_work: &'a Arc<LongWork>,
+    long_work: &'a Arc<LongWorkRegistry>,
     row_cache: &'a RowCache,
     pages: &'a Arc<Pages>,
     identity: &'a Identity,
@@ -155,10 +155,10 @@ impl StepEvaluator<'_> {
             forgot: 0,
             backing: Backing::Owners,
         };
-        let mut draft = Draft::new(held, self.sealer, context).in_any_region(databases);
+        let mut draft = Draft::new(held, self.sealer, context).allow_any_region(databases);
         let answer = change(&mut draft);
         let unissued = draft.saw_unissued_dot();
-        let changes = draft.finish_regions();
+        let changes = draft.into_changes_by_region();
         if let Some(state) = held.states.values().next() {
             self.identity.reject_unissued_dot(state, || unissued)?;
         }
@@ -222,8 +222,8 @@ impl StepEvaluator<'_> {
                 .sum::<usize>()
         };
         let (count, bytes) = (rows().count(), rows().map(bytes_of).sum::<usize>());
-        held.charge_rows(count + bytes / ROW_BYTES)?;
-        held.effort.prepare_commit(count)?;
+        held.add_processed_rows(count + bytes / ROW_BYTES)?;
+        held.effort.claim_commit_memory(count)?;
         // Refuse to commit a step that was interrupted. This is checked here because a command may have ignored the error that
         // signalled the interruption.
         if held.stop_reason().is_some() || held.contended.is_some() {
@@ -246,7 +246,7 @@ impl StepEvaluator<'_> {
             let is_flushed = held.flushed.contains(&region.db) && !state.clock.is_empty();
             let unchanged = || is_flushed.then(|| (Default::default(), state.counter));
             if let Some((changed, counter)) = changes.remove(region).or_else(unchanged) {
-                state.effort.begin_commit();
+                state.effort.forbid_interrupts();
                 last = Some((*region, state.dot(counter)));
                 drafts.push((&mut **state, *region, (changed, counter)));
             }

@@ -21,13 +21,13 @@ const ENTRY_BYTES: usize = 200;
 
 /// The registry of a replica's change recorders.
 #[derive(Default)]
-pub(crate) struct Taps {
+pub(crate) struct ChangeTrackers {
     any: AtomicBool,
-    all: Mutex<Vec<Weak<Tap>>>,
+    all: Mutex<Vec<Weak<ChangeTracker>>>,
 }
 
 /// Records which keys change in the selected partitions. Recording stops when this value is dropped.
-pub struct Tap {
+pub struct ChangeTracker {
     partitions: BTreeSet<Partition>,
     limit: usize,
     noted: Mutex<Result<RecordedChanges, TapError>>,
@@ -57,15 +57,15 @@ struct DirtyRegion {
     bytes: usize,
 }
 
-impl Taps {
+impl ChangeTrackers {
     #[inline]
     pub(super) fn any_open(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
 
     /// Starts recording the changes of some partitions, using up to `limit` bytes.
-    pub(crate) fn open(&self, partitions: &[Partition], limit: usize) -> Arc<Tap> {
-        let tap = Arc::new(Tap {
+    pub(crate) fn open(&self, partitions: &[Partition], limit: usize) -> Arc<ChangeTracker> {
+        let tap = Arc::new(ChangeTracker {
             partitions: partitions.iter().copied().collect(),
             limit,
             noted: Mutex::new(Ok(RecordedChanges::default())),
@@ -78,7 +78,7 @@ impl Taps {
 
     /// Records the rows that are about to change, so that they are later sent to the Redis replicas that follow this region.
     #[cold]
-    pub(super) fn note_rows(
+    pub(super) fn mark_rows_dirty(
         &self,
         row_source: &mut impl RowSource,
         region: Region,
@@ -86,7 +86,7 @@ impl Taps {
     ) {
         self.record_in_each(region, |dirty| {
             rows.iter()
-                .try_for_each(|row| dirty.note_row(row_source, row))
+                .try_for_each(|row| dirty.mark_row_dirty(row_source, row))
         });
     }
 
@@ -109,7 +109,7 @@ impl Taps {
         });
     }
 
-    /// Calls `note` to record a change in each [`Tap`] (a Redis replica's set of unsent changes) that covers `region`. An error
+    /// Calls `note` to record a change in each [`ChangeTracker`] (a Redis replica's set of unsent changes) that covers `region`. An error
     /// invalidates that tap, but never fails the write.
     fn record_in_each(
         &self,
@@ -121,9 +121,10 @@ impl Taps {
         if all.is_empty() {
             self.any.store(false, Ordering::SeqCst);
         }
-        let covers =
-            |tap: &Arc<Tap>| region.db != Db::OWN && tap.partitions.contains(&region.partition);
-        let taps: Vec<Arc<Tap>> = all
+        let covers = |tap: &Arc<ChangeTracker>| {
+            region.db != Db::OWN && tap.partitions.contains(&region.partition)
+        };
+        let taps: Vec<Arc<ChangeTracker>> = all
             .iter()
             .filter_map(Weak::upgrade)
             .filter(covers)
@@ -141,7 +142,7 @@ impl Taps {
     }
 }
 
-impl Tap {
+impl ChangeTracker {
     /// Returns the regions in which something has changed.
     pub(crate) fn dirty_regions(&self) -> Result<Vec<Region>, TapError> {
         self.with_changes(|noted| noted.regions.keys().copied().collect())
@@ -156,7 +157,7 @@ impl Tap {
         })
     }
 
-    /// Removes and returns a region's recorded changes. The caller must return them with [`Tap::return_changes`]; the region stays
+    /// Removes and returns a region's recorded changes. The caller must return them with [`ChangeTracker::return_changes`]; the region stays
     /// listed as changed meanwhile.
     fn check_out_changes(&self, region: Region) -> Result<DirtyRegion, TapError> {
         self.with_changes(|noted| {
@@ -189,7 +190,7 @@ impl Tap {
 }
 
 impl DirtyRegion {
-    fn note_row(
+    fn mark_row_dirty(
         &mut self,
         row_source: &mut impl RowSource,
         row_update: &RowUpdate,
@@ -227,7 +228,10 @@ impl DirtyRegion {
                 .map(|version| version.payload.data_len())
                 .sum();
             self.bytes += ENTRY_BYTES + row.len() + data;
-            let copies = before.versions().iter().map(|version| version.detached());
+            let copies = before
+                .versions()
+                .iter()
+                .map(|version| version.copy_out_of_buffer());
             former.insert(Bytes::copy_from_slice(row), Arc::new(copies.collect()));
         }
         Ok(())

@@ -23,7 +23,7 @@ pub(crate) const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..PREFIX_END;
 /// The latest term of every partition.
 pub struct TermTable {
     latest: RwLock<Vec<Term>>,
-    /// The commit ticket of the latest term change, until [`TermTable::audit`] checks that the change is in the store.
+    /// The commit ticket of the latest term change, until [`TermTable::assert_grants_stored`] checks that the change is in the store.
     unaudited: Mutex<Option<Ticket>>,
     intake: Arc<IntakeGate>,
 }
@@ -36,7 +36,7 @@ impl TermTable {
         intake: Arc<IntakeGate>,
     ) -> Result<TermTable, StoreError> {
         Ok(TermTable {
-            latest: RwLock::new(load(store, partitions)?),
+            latest: RwLock::new(load_terms(store, partitions)?),
             unaudited: Mutex::default(),
             intake,
         })
@@ -44,14 +44,19 @@ impl TermTable {
 
     /// Asserts that every term that this node has granted is in the store, since a restart would otherwise forget the grant. Does
     /// nothing until the commit position `committed` has reached the latest grant.
-    pub(super) fn audit(&self, store: &dyn Store, partitions: Partitions, committed: Ticket) {
+    pub(super) fn assert_grants_stored(
+        &self,
+        store: &dyn Store,
+        partitions: Partitions,
+        committed: Ticket,
+    ) {
         let granted = {
             let terms = self.latest.read();
             let due = self.unaudited.lock().take_if(|ticket| *ticket <= committed);
             due.map(|_| terms.clone())
         };
         if let Some(granted) = granted
-            && let Ok(stored) = load(store, partitions)
+            && let Ok(stored) = load_terms(store, partitions)
         {
             for ((partition, granted), stored) in partitions.iter().zip(granted).zip(stored) {
                 check!(
@@ -126,7 +131,9 @@ impl TermTable {
                 "the term of {partition:?} decreased from {known:?} to {term:?}"
             );
         }
-        let ticket = self.intake.submit(news.iter().map(store_change), &[])?;
+        let ticket = self
+            .intake
+            .submit(news.iter().map(term_to_store_change), &[])?;
         *self.unaudited.lock() = Some(ticket);
         for (partition, term) in news {
             terms
@@ -139,11 +146,11 @@ impl TermTable {
     }
 }
 
-fn load(store: &dyn Store, partitions: Partitions) -> Result<Vec<Term>, StoreError> {
+fn load_terms(store: &dyn Store, partitions: Partitions) -> Result<Vec<Term>, StoreError> {
     let mut terms = vec![Term::NONE; usize::from(partitions.count())];
     let mut odd = false;
     store.visit(Space::Node, PREFIX, PREFIX_END, &mut |key, raw| {
-        match (partition_of(key), read(raw)) {
+        match (partition_of(key), decode_term(raw)) {
             (Some(at), Ok(term)) => terms
                 .iter_mut()
                 .skip(at)
@@ -162,7 +169,7 @@ fn load(store: &dyn Store, partitions: Partitions) -> Result<Vec<Term>, StoreErr
     }
 }
 
-fn store_change((partition, term): &(Partition, Term)) -> Change {
+fn term_to_store_change((partition, term): &(Partition, Term)) -> Change {
     let mut key = PREFIX.to_vec();
     key.put_u16(partition.0);
     let mut value = Vec::with_capacity(16);
@@ -176,7 +183,7 @@ fn partition_of(key: &[u8]) -> Option<usize> {
     Some(usize::from(u16::from_be_bytes(raw)))
 }
 
-fn read(raw: &[u8]) -> Decoded<Term> {
+fn decode_term(raw: &[u8]) -> Decoded<Term> {
     let mut reader = Reader::new(Bytes::copy_from_slice(raw));
     let term = Term {
         number: reader.u64()?,

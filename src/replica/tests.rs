@@ -13,7 +13,7 @@ use crate::base::kind::Kind;
 use crate::causality::context::{Context, ContextKey};
 use crate::causality::expiry::Deadline;
 use crate::causality::{Clock, Payload, RowChange, Version};
-use crate::model::{RowKey, Ttl, Visible, WriteOutcome};
+use crate::model::{RowKey, Ttl, VisibleRow, WriteOutcome};
 use crate::storage::tree::LEAVES;
 use crate::storage::{Change, Durability, MemoryStore, Space};
 
@@ -149,7 +149,7 @@ fn batch_of_deltas_applies_in_order_and_continues_after_an_invalid_one() {
 fn range_tombstone_written_during_a_purge_outlives_that_purge() {
     let (_, replica) = new(1);
     set(&replica, "k", "1");
-    replica.clear(REGION, false, |_| ()).unwrap();
+    replica.clear_region(REGION, false, |_| ()).unwrap();
     replica.committer.commit_pending();
     let found = replica.reclaimer().pending_purge_ticket(REGION).unwrap();
     // Write a row and flush the region again. The purge's scan misses this row, which is still uncommitted, so the second flush's
@@ -158,9 +158,11 @@ fn range_tombstone_written_during_a_purge_outlives_that_purge() {
     replica
         .update(REGION, 0, later, Some(|_: Delta, _: bool| ()))
         .unwrap();
-    replica.clear(REGION, false, |_| ()).unwrap();
+    replica.clear_region(REGION, false, |_| ()).unwrap();
     assert_eq!(
-        replica.reclaimer().purge(REGION, found, &Bytes::new(), 10),
+        replica
+            .reclaimer()
+            .purge_hidden_rows(REGION, found, &Bytes::new(), 10),
         Ok(None)
     );
     replica.committer.commit_pending();
@@ -169,7 +171,9 @@ fn range_tombstone_written_during_a_purge_outlives_that_purge() {
 
     let found = replica.reclaimer().pending_purge_ticket(REGION).unwrap();
     assert_eq!(
-        replica.reclaimer().purge(REGION, found, &Bytes::new(), 10),
+        replica
+            .reclaimer()
+            .purge_hidden_rows(REGION, found, &Bytes::new(), 10),
         Ok(None)
     );
     replica.committer.commit_pending();
@@ -208,7 +212,10 @@ fn duplicate_delta_is_not_acknowledged_before_the_original_is_stored() {
     let (_, writer) = new(1);
     let (_, other) = new(2);
     let written = set(&writer, "k", "v");
-    let (_, cleared) = writer.clear(REGION, false, |delta| delta).unwrap().unwrap();
+    let (_, cleared) = writer
+        .clear_region(REGION, false, |delta| delta)
+        .unwrap()
+        .unwrap();
     for delta in [written, cleared] {
         for _ in 0..2 {
             assert!(other.apply(&delta, 0, false).unwrap().ticket > other.committer.committed());
@@ -719,7 +726,7 @@ fn key_with_siblings_expires_only_when_the_last_sibling_expires() {
     let (mut sibling, _) = outgoing.unwrap();
     // Backdate the sibling, so that the version that expires first is the visible one.
     sibling.rows[0].1.new[0].stamp =
-        crate::causality::Stamp::at(earlier.stamp.ms().saturating_sub(1));
+        crate::causality::Stamp::first_in_ms(earlier.stamp.ms().saturating_sub(1));
     here.apply(&sibling, 5, false).unwrap();
     assert_eq!(
         here.reclaimer().expired_keys(REGION, 15_000, 9).unwrap(),

@@ -28,7 +28,7 @@ fn cached_collection_needs_no_store_reads_after_many_adds_and_removes() {
 fn reading_a_recreated_key_does_not_scan_its_deleted_rows() {
     let deletions: [fn(&Replica); 2] = [
         |replica| drop(run(replica, |draft| draft.remove(b"k")).unwrap()),
-        |replica| assert!(replica.clear(REGION, false, drop).unwrap().is_some()),
+        |replica| assert!(replica.clear_region(REGION, false, drop).unwrap().is_some()),
     ];
     for delete in deletions {
         let (_, replica) = new(1);

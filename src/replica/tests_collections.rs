@@ -10,9 +10,9 @@ use crate::base::kind::{Kind, RowRole, Tag};
 use crate::base::rng::Rng;
 use crate::causality::{KeySummary, KnownDots};
 use crate::model::key_reader::PAGE_ROWS;
-use crate::model::name::name_of;
+use crate::model::name::with_hash_prefix;
 use crate::model::summarize::index_row_of;
-use crate::model::{Element, KeyReader, Span, rank};
+use crate::model::{Element, ElementRange, KeyReader, rank};
 use crate::storage::HashTree;
 use crate::storage::tree::LEAVES;
 
@@ -66,7 +66,7 @@ fn scroll(
     replica.view(REGION, 0, |view| {
         let held = view.open_collection(key.as_bytes(), SET).unwrap()?;
         Some(
-            view.scroll(key.as_bytes(), held, SET.tag(), Span::default())
+            view.iter_elements(key.as_bytes(), held, SET.tag(), ElementRange::default())
                 .unwrap(),
         )
     })
@@ -244,7 +244,10 @@ fn flush_deletes_collections_but_keeps_concurrently_added_elements() {
         )
     });
     let beside = add(&theirs, "k", "beside").unwrap().1.unwrap().0;
-    let (_, clear) = mine.clear(REGION, false, |delta| delta).unwrap().unwrap();
+    let (_, clear) = mine
+        .clear_region(REGION, false, |delta| delta)
+        .unwrap()
+        .unwrap();
     assert_eq!((count(&mine, "k"), mine.key_counts(REGION).keys), (None, 0));
     apply(&theirs, &clear);
     apply(&mine, &beside);
@@ -264,7 +267,10 @@ fn flush_deletes_collections_but_keeps_concurrently_added_elements() {
     let mut from = Some(Bytes::new());
     while let Some(row) = from {
         again.committer.commit_pending();
-        from = again.reclaimer().purge(REGION, found, &row, 7).unwrap();
+        from = again
+            .reclaimer()
+            .purge_hidden_rows(REGION, found, &row, 7)
+            .unwrap();
     }
     again.committer.commit_pending();
     again.reclaimer().drop_range_tombstone(REGION).unwrap();
@@ -351,7 +357,7 @@ impl World {
             21 => run(replica, |draft| write(draft, key, "v")).map(|(_, outgoing)| outgoing),
             24..=31 => run(replica, |draft| {
                 draft.prepare_write(key.as_bytes(), Kind::Zset)?;
-                let (name, score) = (name_of(member.as_bytes()), f64::from(by as i32));
+                let (name, score) = (with_hash_prefix(member.as_bytes()), f64::from(by as i32));
                 match by {
                     -4..=-2 => drop(draft.remove_element(key.as_bytes(), Kind::Zset, &name)?),
                     -1..=1 => drop(draft.increment_score(key.as_bytes(), &name, score)?),
@@ -417,15 +423,16 @@ impl World {
         let snapshot = theirs.anti_entropy().snapshot(REGION).unwrap().0;
         let incarnation = mine.anti_entropy().incarnation(REGION);
         let leaves = (0..LEAVES as u16).filter(|leaf| differs(mine, theirs, *leaf));
-        let mut comparison =
-            Comparison::of(leaves.map(|leaf| mine.anti_entropy().key_range_of_leaf(REGION, leaf)));
+        let mut comparison = RangeComparison::from_ranges(
+            leaves.map(|leaf| mine.anti_entropy().key_range_of_leaf(REGION, leaf)),
+        );
         loop {
             let rows = match comparison.next_action(mine, REGION, &snapshot).unwrap() {
                 ComparisonAction::Ask(key_ranges) => comparison
-                    .receive(
+                    .handle_findings(
                         theirs
                             .anti_entropy()
-                            .compare(REGION, &key_ranges, 100)
+                            .compare_ranges(REGION, &key_ranges, 100)
                             .unwrap(),
                     )
                     .unwrap(),
@@ -448,7 +455,7 @@ impl World {
         for head in self.replicas[me].reclaimer().keys_to_clean_up(REGION) {
             let clears = self.replicas[me]
                 .reclaimer()
-                .purged_tombstones(REGION, &head)
+                .removable_tombstones(REGION, &head)
                 .unwrap();
             let seen = |dot: &Dot, clear: &Clock| {
                 clocks
@@ -550,7 +557,7 @@ impl World {
             check_index(replica, &state, &row(key));
             let leaf =
                 super::region::leaf_of(replica.partitions, RowKey::token_of(&row(key)).unwrap());
-            tree.toggle(
+            tree.xor_into_leaf(
                 leaf,
                 super::region::merkle_hash_change(1, &row(key), &Cell::default(), &head),
             );

@@ -17,7 +17,7 @@ fn unissued(replica: &Replica) -> Dot {
 fn version(dot: Dot, payload: Payload) -> Version {
     Version {
         dot,
-        stamp: Stamp::at(1),
+        stamp: Stamp::first_in_ms(1),
         payload,
     }
 }
@@ -72,7 +72,7 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
         })),
         5 => new(Payload::Value(Value { seen, ..plain() })),
         6 => new(Payload::CounterTombstone(seen)),
-        7 => new(Payload::Share(CounterShare::of(Some(dot), 1))),
+        7 => new(Payload::Share(CounterShare::new(Some(dot), 1))),
         8 => new(Payload::Expiry(Expiry {
             deadline: None,
             generations: vec![dot],
@@ -88,7 +88,7 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
             .anti_entropy()
             .merge_rows(
                 REGION,
-                &[(row("k"), Cell::of([value(dot)]))],
+                &[(row("k"), Cell::from_versions([value(dot)]))],
                 snapshot.known_dots(),
             )
             .map(drop),
@@ -277,7 +277,7 @@ fn new_actor_starts_its_dot_counter_at_one_and_continues_after_a_restart() {
     assert_eq!(made.dot, Dot::new(ActorId(2), 1));
     assert_eq!(
         made.payload,
-        Payload::Share(CounterShare::of(None, 2)),
+        Payload::Share(CounterShare::new(None, 2)),
         "another's run is not extended"
     );
     replica.identity().mark_recovered().unwrap();
@@ -291,7 +291,7 @@ fn new_actor_starts_its_dot_counter_at_one_and_continues_after_a_restart() {
     );
     assert_eq!(
         made.payload,
-        Payload::Share(CounterShare::of(Some(Dot::new(ActorId(2), 1)), 5))
+        Payload::Share(CounterShare::new(Some(Dot::new(ActorId(2), 1)), 5))
     );
 }
 
@@ -304,7 +304,7 @@ fn new_actor_id_is_durable_before_it_is_used() {
         Err(StoreError::Failed(_))
     ));
     assert_eq!(replica.actor(), ActorId(1));
-    store.heal();
+    store.stop_failing_writes();
     replica.identity().switch_actor(ActorId(2), false).unwrap();
     store.crash(0);
     drop(replica);
@@ -433,7 +433,7 @@ fn weaker_fsync_policy_takes_effect_only_after_it_is_recorded_on_disk() {
     store.fail_writes("full");
     assert!(replica.run_maintenance().is_err());
     assert_eq!(replica.committer.policy(), SyncPolicy::Always);
-    store.heal();
+    store.stop_failing_writes();
     replica.set_sync_policy(SyncPolicy::Always);
     replica.run_maintenance().unwrap();
     assert_eq!(

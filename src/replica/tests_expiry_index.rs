@@ -55,7 +55,10 @@ impl Side {
     fn step(&mut self, step: Step, key: &str, now: u64, other: &Side) {
         match step {
             Step::Clear => {
-                let cleared = self.replica.clear(REGION, false, |delta| delta).unwrap();
+                let cleared = self
+                    .replica
+                    .clear_region(REGION, false, |delta| delta)
+                    .unwrap();
                 self.untold.extend(cleared.map(|(_, delta)| delta));
             }
             Step::Broadcast => self
@@ -131,7 +134,8 @@ impl Side {
                     .as_ref()
                     .is_some_and(|clear| clear.contains(version.dot))
             });
-            Visible::of(cell.versions(), 0).is_some() && Visible::of(cell.versions(), now).is_none()
+            VisibleRow::from_versions(cell.versions(), 0).is_some()
+                && VisibleRow::from_versions(cell.versions(), now).is_none()
         });
         expired
             .map(|(row, _)| RowKey::decode(row).unwrap().key)
@@ -295,7 +299,7 @@ fn range_tombstones_dropped_from_memory_are_reloaded_and_cleaned_up() {
         for head in replica.reclaimer().keys_to_clean_up(REGION) {
             let clears = replica
                 .reclaimer()
-                .purged_tombstones(REGION, &head)
+                .removable_tombstones(REGION, &head)
                 .unwrap();
             let dots: Vec<_> = clears.iter().map(|(dot, _)| *dot).collect();
             run(&replica, |draft| {

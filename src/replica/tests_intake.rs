@@ -50,7 +50,7 @@ fn writes_of_a_failed_commit_are_invisible_to_clients_and_peers() {
         no_writes(replica.apply(&Delta::new(REGION), 0, false))
             && no_writes(replica.checkpoints().write())
     );
-    store.heal();
+    store.stop_failing_writes();
     assert!(
         no_writes(change(&replica, |draft| write(draft, "late", "x"))),
         "only opening it again ends it"
@@ -72,7 +72,7 @@ fn region_refuses_reads_after_its_flushdb_fails_to_commit() {
     let (store, replica) = new(1);
     set(&replica, "k", "v");
     store.fail_writes("no space left");
-    replica.clear(REGION, false, drop).unwrap();
+    replica.clear_region(REGION, false, drop).unwrap();
     assert_eq!(text(&replica, "k"), None, "it is on its way");
     replica.committer.commit_pending();
     assert!(no_writes(
@@ -82,7 +82,7 @@ fn region_refuses_reads_after_its_flushdb_fails_to_commit() {
         no_writes(replica.reader().cell(REGION, &row("k")))
             && no_writes(replica.reader().scan(REGION, 0, 10, 0, None))
     );
-    store.heal();
+    store.stop_failing_writes();
     assert_eq!(text(&open(&store, 2), "k").as_deref(), Some("v"));
 }
 
@@ -124,7 +124,8 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
         .remove(b"other")
         .map(drop))));
     assert!(
-        no_writes(replica.apply(&delta, 0, false)) && no_writes(replica.clear(REGION, false, drop))
+        no_writes(replica.apply(&delta, 0, false))
+            && no_writes(replica.clear_region(REGION, false, drop))
     );
     assert!(
         replica.intake().check_operational().is_ok()

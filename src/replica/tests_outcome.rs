@@ -40,12 +40,14 @@ fn perform(replica: &Replica, deed: Deed) -> Outgoing {
 /// The reference model: returns whether `after` has a version outside `known` that conflicts with the command.
 fn surprises(deed: Deed, known: &BTreeSet<Dot>, after: &Cell) -> bool {
     let unknown = |version: &&Version| !known.contains(&version.dot);
-    let visible = Visible::of(after.versions(), 0);
+    let visible = VisibleRow::from_versions(after.versions(), 0);
     let values = visible
         .iter()
         .flat_map(|visible| visible.values())
         .any(|(version, _)| unknown(&version));
-    let sum = |cell: &Cell| Visible::of(cell.versions(), 0).and_then(|visible| visible.shares());
+    let sum = |cell: &Cell| {
+        VisibleRow::from_versions(cell.versions(), 0).and_then(|visible| visible.shares())
+    };
     let adds = |version: &Version| {
         let mut without = after.clone();
         without.remove(version.dot);
@@ -139,28 +141,28 @@ fn replica_reports_whether_a_write_is_still_current_has_a_sibling_or_was_overwri
     let (one, other) = (new(1).1, new(2).1);
     let attempt = set(&one, "k", "mine");
     assert_eq!(
-        one.write_outcome(REGION, &attempt, 0),
+        one.outcome_of_attempt(REGION, &attempt, 0),
         Ok(WriteOutcome::Stands)
     );
     apply(&one, &set(&other, "k", "theirs"));
     assert_eq!(
-        one.write_outcome(REGION, &attempt, 0),
+        one.outcome_of_attempt(REGION, &attempt, 0),
         Ok(WriteOutcome::Contested)
     );
     set(&one, "k", "later");
     assert_eq!(
-        one.write_outcome(REGION, &attempt, 0),
+        one.outcome_of_attempt(REGION, &attempt, 0),
         Ok(WriteOutcome::Replaced)
     );
     assert_eq!(
-        new(3).1.write_outcome(REGION, &attempt, 0),
+        new(3).1.outcome_of_attempt(REGION, &attempt, 0),
         Ok(WriteOutcome::Replaced),
         "nothing is known of it"
     );
     let removal = run(&one, |draft| draft.remove(b"k")).unwrap().1.unwrap().0;
     set(&one, "k", "again");
     assert_eq!(
-        one.write_outcome(REGION, &removal, 0),
+        one.outcome_of_attempt(REGION, &removal, 0),
         Ok(WriteOutcome::Stands),
         "what is gone is gone"
     );
@@ -192,7 +194,7 @@ fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them()
         "until the gap is filled"
     );
     assert_eq!(
-        one.write_outcome(REGION, &attempt, 0),
+        one.outcome_of_attempt(REGION, &attempt, 0),
         Ok(WriteOutcome::Replaced)
     );
 }
@@ -233,7 +235,7 @@ fn replica_detects_remote_writes_and_deletions_received_after_a_given_local_writ
 
     let attempt = last(&set(&one, "k", "once more"));
     other
-        .clear(REGION, false, |cleared| apply(&one, &cleared))
+        .clear_region(REGION, false, |cleared| apply(&one, &cleared))
         .unwrap()
         .unwrap();
     assert!(one.has_remote_changes_since(REGION, attempt));

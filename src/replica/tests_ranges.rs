@@ -31,7 +31,7 @@ fn range_reads_include_uncommitted_rows() {
     let page = |from: &[u8], to: Option<&[u8]>| {
         replica.view(REGION, 0, |view| {
             let held = view.open_collection(b"k", SET)?.unwrap();
-            view.page(b"k", held, Span { from, to }, PAGE_ROWS)
+            view.page(b"k", held, ElementRange { from, to }, PAGE_ROWS)
         })
     };
     let (elements, next) = page(b"100", Some(b"103")).unwrap();
@@ -45,7 +45,7 @@ fn range_reads_include_uncommitted_rows() {
                 view.page_back(
                     b"k",
                     held,
-                    Span {
+                    ElementRange {
                         from: b"010",
                         to: to.as_deref(),
                     },

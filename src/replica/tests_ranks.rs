@@ -13,14 +13,14 @@ pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
     rank::scan_elements(&mut row_source, &first, &end, each).unwrap();
     for (row, place) in there.iter().zip(0..) {
         assert_eq!(
-            ranks.at_rank(&mut row_source, kin, place),
+            ranks.row_at_rank(&mut row_source, kin, place),
             Ok(Some(row.clone())),
             "place {place}"
         );
         assert_eq!(ranks.rank(&mut row_source, row), Ok(place));
     }
     assert_eq!(
-        ranks.at_rank(&mut row_source, kin, there.len() as u64),
+        ranks.row_at_rank(&mut row_source, kin, there.len() as u64),
         Ok(None)
     );
 }
@@ -88,7 +88,7 @@ fn rank_counts_built_in_batches_stay_correct_under_interleaved_writes() {
     let kin = RowKey::element(&row("k"), SET.tag(), b"");
     let turn = || {
         let state = replica.regions.lock(REGION);
-        replica.try_read(&state, |rows| rows.at_rank(&kin, 70))
+        replica.read_or_request_retry(&state, |rows| rows.at_rank(&kin, 70))
     };
     while let (found, true) = turn() {
         assert!(matches!(found, Err(Fault::Uncounted)), "{found:?}");
@@ -128,7 +128,7 @@ fn check_places(
     );
     let row = reader.row_at_rank(&RowKey::element(&row("k"), SET.tag(), b""), place)?;
     assert_eq!(row.map(|row| RowKey::element_of(&row)), found);
-    let span = Span {
+    let span = ElementRange {
         from: name.as_bytes(),
         to: None,
     };

@@ -70,11 +70,11 @@ pub type RegionWatches = (Region, (Clock, Vec<SentWatch>));
 
 /// Returns what `WATCH` compares of a key; empty if the key is absent and has no offset.
 pub(crate) fn fingerprint(cell: &Cell, now: u64, offset: u128) -> Bytes {
-    let hash = hash_of(cell, now, offset);
+    let hash = fingerprint_hash(cell, now, offset);
     hash.map_or_else(Bytes::new, |it| Bytes::copy_from_slice(&it.to_be_bytes()))
 }
 
-fn hash_of(cell: &Cell, now: u64, offset: u128) -> Option<u128> {
+fn fingerprint_hash(cell: &Cell, now: u64, offset: u128) -> Option<u128> {
     let offset = match kind_of_head(cell, now) {
         None => return (offset != 0).then_some(offset),
         Some(Kind::Text) => 0,
@@ -114,8 +114,9 @@ impl Watches {
 
     /// Watches a key whose head row is `cell`, and returns its offset. That is `fresh` unless the key is watched already. The
     /// caller holds the key's lock.
-    pub(crate) fn begin(&self, key: KeyId, cell: &Cell, now: u64, fresh: u128) -> u128 {
-        let is_current = |it: &Watch| it.offset != 0 && it.seen == hash_of(cell, now, it.offset);
+    pub(crate) fn watch_key(&self, key: KeyId, cell: &Cell, now: u64, fresh: u128) -> u128 {
+        let is_current =
+            |it: &Watch| it.offset != 0 && it.seen == fingerprint_hash(cell, now, it.offset);
         let known = self.with_watch(key, |watch| watch.take().filter(is_current));
         self.insert(key, cell, now, known.map_or(fresh, |it| it.offset))
     }
@@ -132,7 +133,7 @@ impl Watches {
     pub(super) fn invalidate_if_changed(&self, key: KeyId, before: &Cell, after: &Cell) {
         let is_written = |it: &mut Watch| {
             kind_of_head(before, it.at) != kind_of_head(after, it.at)
-                || hash_of(after, it.at, it.offset) != it.seen
+                || fingerprint_hash(after, it.at, it.offset) != it.seen
         };
         self.with_watch(key, |watch| watch.take_if(is_written));
     }
@@ -195,8 +196,8 @@ impl Watches {
     }
 
     fn insert(&self, key: KeyId, cell: &Cell, at: u64, offset: u128) -> u128 {
-        let seen = hash_of(cell, at, offset);
-        self.put(SentWatch {
+        let seen = fingerprint_hash(cell, at, offset);
+        self.insert_sent_watch(SentWatch {
             key,
             offset,
             seen,
@@ -205,7 +206,7 @@ impl Watches {
         offset
     }
 
-    fn put(&self, watch: SentWatch) {
+    fn insert_sent_watch(&self, watch: SentWatch) {
         let (key, mut table) = (watch.key, self.table.lock());
         let watch = Watch {
             offset: watch.offset,
@@ -252,7 +253,13 @@ impl Replica {
 
     /// Watches a key as its coordinator does, so that the watch survives a failover. `clock` holds the writes that the coordinator
     /// has checked. If this replica has applied any other, that may have been to the key, and nothing is done.
-    pub(crate) fn copy_watch(&self, head: &Bytes, offset: u128, clock: &Clock, now: u64) {
+    pub(crate) fn adopt_coordinator_watch(
+        &self,
+        head: &Bytes,
+        offset: u128,
+        clock: &Clock,
+        now: u64,
+    ) {
         let Some(key) = KeyId::of_row(head).filter(|_| RowKey::is_head(head)) else {
             return;
         };
@@ -307,7 +314,7 @@ impl Replica {
             if watch.key.region(self.partitions) == region
                 && self.watches.digest_offset(watch.key).is_none()
             {
-                self.watches.put(watch);
+                self.watches.insert_sent_watch(watch);
             }
         }
     }

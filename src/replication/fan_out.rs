@@ -38,7 +38,7 @@ use crate::env::CallError;
 use crate::memory::{Budget, COUNTED_FROM, Share};
 use crate::metrics;
 use crate::model::Delta;
-use crate::peer::{DeltaRequest, Exception, Request, Response};
+use crate::peer::{AckException, DeltaRequest, Request, Response};
 use crate::storage::{CommitWait, Ticket};
 
 /// The maximum number of rows in a delta that is batched with others for replication. A larger delta is sent separately, so that
@@ -46,7 +46,7 @@ use crate::storage::{CommitWait, Ticket};
 const MAX_STREAMED_ROWS: usize = 256;
 
 /// A replica's response to a delta. `Ok(None)` means that it was stored normally.
-type Ack = Result<Option<Exception>, CallError>;
+type Ack = Result<Option<AckException>, CallError>;
 
 /// The source of a pending acknowledgement.
 enum AckSource {
@@ -81,7 +81,7 @@ pub(in crate::replication) struct SendOptions {
 
 impl SendOptions {
     /// Returns the options for a non-strict delta that stand-ins do not check for conflicts.
-    pub(crate) fn plain(term: Option<Term>) -> SendOptions {
+    pub(crate) fn without_stand_in_check(term: Option<Term>) -> SendOptions {
         SendOptions {
             term,
             stand_ins_check: false,
@@ -244,12 +244,12 @@ impl Replicator {
         need: RequiredQuorum,
     ) -> Result<Nodes, WriteError> {
         let replica_slots = self.core.view.load().replica_slots(delta.region);
-        let under = SendOptions::plain(None);
+        let under = SendOptions::without_stand_in_check(None);
         let mut fan_out = self.start_fan_out(&replica_slots, delta, under, false);
         self.add_local_commit(
             &mut fan_out,
             &replica_slots,
-            self.core.replica.committer().last(),
+            self.core.replica.committer().last_submitted(),
         );
         let copies = match fan_out
             .await_acks(self, need, self.core.call_deadline())
@@ -288,13 +288,13 @@ impl Replicator {
     /// that are not overdue, it waits with a callback, to save the cost of a task. Otherwise it spawns a task.
     fn collect_late_acks(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
         let mut context = Context::from_waker(Waker::noop());
-        while fan_out.is_only_streamed() {
+        while fan_out.has_no_pending_calls() {
             match fan_out.poll(&self, false, &mut context) {
                 AckPoll::Answer(at, ack) => fan_out.handle_ack(&self, at, ack),
                 AckPoll::Timely => {
                     if let Some(receipt) = fan_out.first_receipt() {
                         receipt.on_response_or_overdue(move || {
-                            self.resume_late_acks(fan_out, entered)
+                            self.resume_ack_collection(fan_out, entered)
                         });
                     }
                     return;
@@ -309,8 +309,10 @@ impl Replicator {
 
     /// Resumes collecting a write's acknowledgements, after the batch that carried it to a replica was acknowledged or became
     /// overdue. For an overdue batch, a separate task continues the wait.
-    fn resume_late_acks(self: Arc<Self>, fan_out: Box<FanOut>, entered: Share) {
-        let delivery = fan_out.first_receipt().map(|it| it.delivery(Waker::noop()));
+    fn resume_ack_collection(self: Arc<Self>, fan_out: Box<FanOut>, entered: Share) {
+        let delivery = fan_out
+            .first_receipt()
+            .map(|it| it.poll_delivery(Waker::noop()));
         match delivery {
             Some(Delivery::Late) => self.spawn_ack_collector(fan_out, entered),
             _ => self.collect_late_acks(fan_out, entered),
@@ -338,12 +340,12 @@ impl Replicator {
     pub(crate) fn mark_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
         let known = self.core.replica.terms().latest(region.partition);
         if known > term {
-            fan_out.depose(known);
+            fan_out.mark_deposed(known);
         }
     }
 
     /// Sends a delta to the other live owners, without a term and without waiting.
-    pub(crate) fn replicate(&self, delta: Delta) {
+    pub(crate) fn replicate_best_effort(&self, delta: Delta) {
         let peers = self.core.view.load().live_joint_peers(delta.region);
         let request = Request::Delta(DeltaRequest::Apply {
             delta,
@@ -450,7 +452,7 @@ impl FanOut {
         let (committer, mut polled) = (replicator.core.replica.committer(), AckPoll::Unwatched);
         for (at, (_, expected)) in self.pending.iter_mut().enumerate() {
             let ack = match expected {
-                AckSource::Streamed(receipt) => match receipt.delivery(context.waker()) {
+                AckSource::Streamed(receipt) => match receipt.poll_delivery(context.waker()) {
                     Delivery::Answered(ack) => Poll::Ready(ack),
                     Delivery::Timely => {
                         polled = AckPoll::Timely;
@@ -458,7 +460,9 @@ impl FanOut {
                     }
                     Delivery::Late => Poll::Pending,
                 },
-                AckSource::Called(call) => call.poll_unpin(context).map_ok(|it| Exception::of(&it)),
+                AckSource::Called(call) => call
+                    .poll_unpin(context)
+                    .map_ok(|it| AckException::from_response(&it)),
                 AckSource::Committed(ticket, wait)
                     if awaits_commit || *ticket <= committer.committed() =>
                 {
@@ -485,7 +489,7 @@ impl FanOut {
         *self.late_at.get_or_insert(self.began + late)
     }
 
-    fn is_only_streamed(&self) -> bool {
+    fn has_no_pending_calls(&self) -> bool {
         let mut expected = self.pending.iter().map(|(_, expected)| expected);
         !expected.any(|expected| matches!(expected, AckSource::Called(_)))
     }
@@ -581,7 +585,7 @@ impl FanOut {
     }
 
     /// Records that a later term exists.
-    pub(super) fn depose(&mut self, term: Term) {
+    pub(super) fn mark_deposed(&mut self, term: Term) {
         self.deposed = self.deposed.max(Some(term));
     }
 
@@ -617,7 +621,7 @@ impl FanOut {
             self.stored.iter().all(|it| it.node != node),
             "node {node} counts twice towards a quorum"
         );
-        if let Ok(Some(Exception::Delayed(number))) = ack {
+        if let Ok(Some(AckException::Delayed(number))) = ack {
             let call = replicator
                 .core
                 .env
@@ -634,9 +638,9 @@ impl FanOut {
         });
         match ack {
             Ok(None) => self.stored.push(replica_slot),
-            Ok(Some(Exception::Deposed(term))) => self.depose(term),
-            Ok(Some(Exception::Conflict)) => self.conflicts.push(node),
-            Ok(Some(Exception::NonVoting)) => {
+            Ok(Some(AckException::Deposed(term))) => self.mark_deposed(term),
+            Ok(Some(AckException::Conflict)) => self.conflicts.push(node),
+            Ok(Some(AckException::NonVoting)) => {
                 self.stored.push(ReplicaSlot {
                     votes: false,
                     ..replica_slot

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::founding::{ClusterClaim, Seeds};
 use super::meeting::{
-    DISMISSED_ERROR, HandshakeContext, NoCluster, OTHER_CLUSTER_ERROR, Welcome, dial,
+    DISMISSED_ERROR, HandshakeContext, NoClusterError, OTHER_CLUSTER_ERROR, Welcome, dial,
 };
 use super::peers::answer_without_cluster;
 use super::sockets::Listeners;
@@ -78,7 +78,7 @@ async fn ask_seeds(
                     is_refused = true;
                     error.to_string()
                 }
-                Ok(Err(error)) => match NoCluster::sender(&error) {
+                Ok(Err(error)) => match NoClusterError::sender(&error) {
                     // This seed is the node itself. That goes unnoticed at startup if the seed's DNS name does not resolve yet.
                     Some(id) if id == me.id => {
                         is_first |= config.join.first() == Some(seed);
@@ -171,13 +171,15 @@ pub(crate) async fn search_missing_members(introduction: &HandshakeContext, node
     // Search all names in the `join` setting, even one that resolved to this node at startup, because it may also resolve to
     // other nodes.
     let join = introduction.policy.settings.config().join.clone();
-    let names = node.members.addresses_to_search(&join);
-    let searches = names.iter().map(|name| search_at(name, introduction, node));
+    let names = node.members.rediscovery_addresses(&join);
+    let searches = names
+        .iter()
+        .map(|name| search_members_at(name, introduction, node));
     join_all(searches).await.contains(&true)
 }
 
 /// Dials all addresses that `name` resolves to.
-async fn search_at(name: &str, introduction: &HandshakeContext, node: &Node) -> bool {
+async fn search_members_at(name: &str, introduction: &HandshakeContext, node: &Node) -> bool {
     let Ok(Ok(addresses)) = timeout(DIAL_TIMEOUT, lookup_host(name)).await else {
         tracing::debug!(%name, "could not resolve an address");
         return false;
@@ -189,7 +191,7 @@ async fn search_at(name: &str, introduction: &HandshakeContext, node: &Node) -> 
                 node.members.merge_from_handshake(&welcome.membership, welcome.former);
                 return true;
             }
-            Ok(Err(error)) if error.kind() == DISMISSED_ERROR => node.members.dismiss(&error.to_string()),
+            Ok(Err(error)) if error.kind() == DISMISSED_ERROR => node.members.dismiss_self(&error.to_string()),
             Ok(Err(error)) => tracing::debug!(%address, %error, "no member found"),
             Err(_) => tracing::debug!(%address, "no member found in time: the connection attempt timed out"),
         }
@@ -200,7 +202,7 @@ async fn search_at(name: &str, introduction: &HandshakeContext, node: &Node) -> 
 
 /// Periodically searches for unreachable members, which may have changed address. A node without peers also checks whether its
 /// `join` addresses belong to a cluster that was down when it started.
-pub(crate) async fn search_loop(
+pub(crate) async fn member_search_loop(
     seeds: Seeds,
     introduction: HandshakeContext,
     current: CurrentNode,
@@ -213,7 +215,7 @@ pub(crate) async fn search_loop(
             search_missing_members(&introduction, &node).await;
             searched = Instant::now();
         }
-        if node.coordinator.view().load().is_alone()
+        if node.coordinator.view().load().is_sole_member()
             && let Some(me) = node.own_member()
             && let Some(claim) =
                 find_other_cluster(&seeds.others, &introduction, &node.membership(), &me).await

@@ -63,8 +63,8 @@ impl Env for TokioEnv {
         // `block_in_place` moves this thread's tasks to another thread, but they may move back if that thread blocks too. To
         // verify the move, block this thread briefly outside `block_in_place`, and retry if a test task does not run meanwhile.
         for _ in 0..HANDOVER_ATTEMPTS {
-            tokio::task::block_in_place(|| runs_a_task_within(HANDOVER_TIMEOUT));
-            if runs_a_task_within(HANDOVER_TIMEOUT / 10) {
+            tokio::task::block_in_place(|| is_runtime_responsive(HANDOVER_TIMEOUT));
+            if is_runtime_responsive(HANDOVER_TIMEOUT / 10) {
                 return;
             }
         }
@@ -108,7 +108,7 @@ pub(crate) fn random() -> u64 {
 }
 
 /// Blocks until the runtime has run a newly spawned task. Returns false on timeout.
-fn runs_a_task_within(time: Duration) -> bool {
+fn is_runtime_responsive(time: Duration) -> bool {
     let (ran, has_run) = std::sync::mpsc::channel();
     tokio::spawn(async move { ran.send(()) });
     has_run.recv_timeout(time).is_ok()

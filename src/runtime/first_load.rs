@@ -79,7 +79,7 @@ impl FirstLoad {
             )
         } else {
             (
-                find(config, &files.rdb),
+                find_in_data_dir(config, &files.rdb),
                 "loading an AOF needs 'appendonly yes'",
             )
         };
@@ -96,7 +96,7 @@ impl FirstLoad {
     }
 
     /// Loads the file into the node of `server`, and makes the result durable.
-    pub(super) async fn run(
+    pub(super) async fn load_file(
         &self,
         server: &Arc<Server>,
         importer: LoadFile,
@@ -110,7 +110,7 @@ impl FirstLoad {
             importer(&load, own)?;
             let committer = node.replica().committer();
             Handle::current()
-                .block_on(committer.wait(committer.last()))
+                .block_on(committer.wait(committer.last_submitted()))
                 .map_err(StartError::from_error)?;
             committer.sync().map_err(StartError::from_error)?;
             format::finish_load(&dir).map_err(StartError::from_error)
@@ -128,7 +128,9 @@ impl FirstLoad {
 
 /// Warns that Redis' data in a new node's directory is not loaded, if there is any.
 pub(super) fn warn_not_loaded(config: &Config, why: &str) {
-    if let Some(path) = find_aof(config).or_else(|| find(config, &config.redis_files.rdb)) {
+    if let Some(path) =
+        find_aof(config).or_else(|| find_in_data_dir(config, &config.redis_files.rdb))
+    {
         let path = path.display();
         tracing::warn!(
             "{path} is not loaded: {why}. If you need its keys, run 'redynamo import {path}'"
@@ -138,11 +140,12 @@ pub(super) fn warn_not_loaded(config: &Config, why: &str) {
 
 fn find_aof(config: &Config) -> Option<PathBuf> {
     let files = &config.redis_files;
-    find(config, &files.manifest).or_else(|| find(config, &files.single_aof))
+    find_in_data_dir(config, &files.manifest)
+        .or_else(|| find_in_data_dir(config, &files.single_aof))
 }
 
 /// Looks for a file in the data directory. If access fails, the file counts as present, so that the node does not start empty.
-fn find(config: &Config, name: &Path) -> Option<PathBuf> {
+fn find_in_data_dir(config: &Config, name: &Path) -> Option<PathBuf> {
     let path = config.dir.join(name);
     (name.file_name().is_some() && path.try_exists().unwrap_or(true)).then_some(path)
 }

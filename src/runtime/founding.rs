@@ -183,7 +183,7 @@ pub(crate) struct Seeds {
 
 impl Seeds {
     /// Splits the `join` list into this node's own address and those of other nodes.
-    pub(crate) fn of(config: &Config) -> Seeds {
+    pub(crate) fn from_config(config: &Config) -> Seeds {
         let others = config.join.iter().filter(|it| !is_own_address(config, it));
         let others: Vec<String> = others.cloned().collect();
         Seeds {
@@ -227,7 +227,7 @@ impl HandshakeContext {
         current: &crate::node::CurrentNode,
     ) -> ClusterClaim {
         let claim = self.claims.0.wait().await.clone();
-        if current.get().coordinator.view().load().is_alone() {
+        if current.get().coordinator.view().load().is_sole_member() {
             return claim;
         }
         tracing::warn!(

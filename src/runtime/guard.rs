@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use super::watch::Watchdog;
+use super::write_limits::Watchdog;
 use crate::base::timeouts::server::ORDERLY_EXIT_TIMEOUT;
 use crate::config::Settings;
 use crate::node::CurrentNode;
@@ -52,7 +52,7 @@ fn watchdog_loop(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) 
             began.elapsed(),
             current.load().replica().committer().clone(),
         );
-        let still = disk.check(now, &committer);
+        let still = disk.measure_stall(now, &committer);
         if still >= limit && !committer.has_failed() {
             committer.halt(&format!(
                 "the disk has made no progress for {} s",
@@ -65,7 +65,7 @@ fn watchdog_loop(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) 
             let before = std::mem::replace(&mut computed_us, cpu.system_us + cpu.user_us);
             worked += u64::from(u128::from(computed_us - before) >= BUSY_CPU_TIME.as_micros());
         }
-        if serving.check(now, u64::MAX, beats + worked) >= limit + ORDERLY_EXIT_TIMEOUT {
+        if serving.measure_stall(now, u64::MAX, beats + worked) >= limit + ORDERLY_EXIT_TIMEOUT {
             let dir = settings.config().dir.display().to_string();
             tracing::error!(
                 "All worker threads are blocked on the disk of {dir}: the process exits"
@@ -83,15 +83,17 @@ struct DiskWatchdog {
 }
 
 impl DiskWatchdog {
-    fn check(&mut self, now: Duration, committer: &Committer) -> Duration {
+    fn measure_stall(&mut self, now: Duration, committer: &Committer) -> Duration {
         let (committed, synced) = (committer.committed().0, committer.synced().0);
         let to_sync = if committer.policy() == SyncPolicy::No {
             synced
         } else {
             committed
         };
-        let commits = self.commits.check(now, committer.last().0, committed);
-        commits.max(self.syncs.check(now, to_sync, synced))
+        let commits = self
+            .commits
+            .measure_stall(now, committer.last_submitted().0, committed);
+        commits.max(self.syncs.measure_stall(now, to_sync, synced))
     }
 }
 
@@ -105,7 +107,7 @@ mod tests {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::EverySec).unwrap();
         let mut disk = DiskWatchdog::default();
         let second = Duration::from_secs(1);
-        let mut check = |at: u32| disk.check(second * at, &committer);
+        let mut check = |at: u32| disk.measure_stall(second * at, &committer);
         assert_eq!(
             (check(0), check(1)),
             (Duration::ZERO, Duration::ZERO),

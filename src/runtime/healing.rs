@@ -23,11 +23,11 @@ use crate::base::id::NodeId;
 use crate::cluster::Membership;
 use crate::config::Config;
 use crate::metrics;
-use crate::node::{MEMBERSHIP_KEY, Node, ReplacementRefusal, check_other_owners};
+use crate::node::{MEMBERSHIP_KEY, Node, ReplacementRefusal, check_not_sole_owner};
 use crate::replica::{Intake, STEP_KEYS, TERM_KEYS};
 use crate::server::Server;
 use crate::storage::capacity::DiskCapacity;
-use crate::storage::{Batch, Change, DAMAGE_HELP, FileCheck, Space, StoreError, aside};
+use crate::storage::{Batch, Change, DAMAGE_HELP, Space, StoreError, StoreFileVerifier, aside};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum wait before replacing a damaged store. It gives this node time to notice a peer that is also replacing its store,
@@ -53,7 +53,7 @@ pub(crate) fn mark_store_for_replacement(config: &Config, what: impl Display) ->
     let dir = &config.dir;
     let damaged = format!("{} is damaged: {what}", dir.display());
     StartError(
-        match check_node_rows(dir).map(|()| aside::request_replacement(dir, &damaged)) {
+        match check_peers_can_refill(dir).map(|()| aside::request_replacement(dir, &damaged)) {
             Ok(Ok(())) => format!("{damaged}. {}", replacement_message(dir)),
             Ok(Err(error)) => format!(
                 "{damaged}. The damaged store cannot be set aside for replacement: {error}. Make the disk writable, and start the node again"
@@ -69,9 +69,10 @@ pub(crate) fn mark_store_for_replacement(config: &Config, what: impl Display) ->
 /// Converts a read failure at startup into an error. A damaged store is marked for replacement if possible.
 pub(crate) fn handle_read_failure(config: &Config, error: &StoreError) -> StartError {
     match error {
-        StoreError::Damaged(what) => {
-            mark_store_for_replacement(config, FileCheck::append_damaged_file(&config.dir, what))
-        }
+        StoreError::Damaged(what) => mark_store_for_replacement(
+            config,
+            StoreFileVerifier::message_with_damaged_file(&config.dir, what),
+        ),
         error => StartError(format!("{}: {error}", config.dir.display())),
     }
 }
@@ -85,7 +86,7 @@ fn replacement_message(dir: &Path) -> String {
 }
 
 /// Checks the saved copy of the membership for other owners that can refill an empty store.
-fn check_node_rows(dir: &Path) -> Result<(), ReplacementRefusal> {
+fn check_peers_can_refill(dir: &Path) -> Result<(), ReplacementRefusal> {
     let read = || {
         let rows = aside::read_node_rows(dir)?;
         let row = |key: &[u8]| rows.iter().find(|row| row.key == key)?.value.clone();
@@ -96,11 +97,11 @@ fn check_node_rows(dir: &Path) -> Result<(), ReplacementRefusal> {
         ))
     };
     let (membership, me) = read().ok_or(ReplacementRefusal::NoMembers)?;
-    check_other_owners(&membership, me)
+    check_not_sole_owner(&membership, me)
 }
 
 /// Finds and repairs damage for as long as the process runs.
-pub async fn run(server: Arc<Server>) {
+pub async fn healing_loop(server: Arc<Server>) {
     HAS_STARTED.store(true, Ordering::Relaxed);
     tokio::spawn(server.scrubs().clone().scrub_loop());
     tokio::spawn(server.scrubs().clone().repair_loop());
@@ -115,7 +116,7 @@ pub async fn run(server: Arc<Server>) {
             let waited = undamaged_at.elapsed();
             let is_in_the_way = fails_reads && waited >= RELAX_CONDITIONS_AFTER;
             let checked = node.check_replaceable(is_in_the_way).await;
-            let kept = checked.and_then(|()| check_node_rows(&dir)).err();
+            let kept = checked.and_then(|()| check_peers_can_refill(&dir)).err();
             match (server.scrubs().set_kept(kept.clone()), kept) {
                 (_, None) => reason_to_replace = (waited >= MIN_REPLACEMENT_DELAY).then_some(what),
                 (true, Some(kept)) => tracing::warn!("The damaged store is kept: {kept}"),
@@ -150,7 +151,7 @@ fn advance_store_replacement(
         && is_short_of_space(node, dir)
         && node.are_other_owners_intact()
     {
-        aside::free_disk_space(dir)?;
+        aside::truncate_damaged_stores(dir)?;
     }
     if replica.intake().check_operational().is_err() {
         return Ok(());
@@ -158,7 +159,7 @@ fn advance_store_replacement(
     if replica.damage().is_refilling() {
         finish_refill(node, dir)?;
     }
-    copy_node_rows(node, dir)?;
+    update_recovery_file(node, dir)?;
     if let Some(what) = reason_to_replace {
         aside::request_replacement(dir, &what)?;
         tracing::warn!("{}", replacement_message(dir));
@@ -179,22 +180,24 @@ fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
     let replica = node.replica();
     // Delete the damaged store only once peers have refilled the new one. A node whose peers were all removed ends its recovery
     // without fetching data, so the damaged store may be the only copy.
-    if !replica.identity().is_amnesiac() && !node.coordinator.view().load().is_alone() {
+    if !replica.identity().is_amnesiac() && !node.coordinator.view().load().is_sole_member() {
         replica.committer().sync().map_err(io::Error::other)?;
-        aside::remove(dir)?;
+        aside::remove_damaged_stores(dir)?;
         tracing::info!("The store is refilled, and the damaged one is deleted");
     }
     // Report the node as refilling from its peers for as long as the old, damaged store remains on disk. If no intact replica is
     // left to refill from, an operator ends this state by deleting the damaged store.
-    replica.damage().set_refilling(aside::exists(dir)?);
+    replica
+        .damage()
+        .set_refilling(aside::has_damaged_store(dir)?);
     Ok(())
 }
 
 /// Updates the recovery file, from which the node restores its identity and users after replacing a damaged store. Terms, intents
 /// and fences are omitted, because they change often and are relearned from peers: see rule 6 (amnesia). Blocks.
-fn copy_node_rows(node: &Node, dir: &Path) -> io::Result<()> {
+fn update_recovery_file(node: &Node, dir: &Path) -> io::Result<()> {
     let copy = aside::read_node_rows(dir);
-    if copy.is_none() && node.coordinator.view().load().is_alone() {
+    if copy.is_none() && node.coordinator.view().load().is_sole_member() {
         return Ok(());
     }
     let mut rows = Batch::new();

@@ -25,8 +25,8 @@ use super::disk_probe::{DiskCallRunner, probe};
 use super::env::{TokioEnv, random, wall_ms};
 use super::links::Links;
 use super::wait_group::WaitGroup;
-use super::watch::{DiskNeeds, IndexMemory, format_megabytes};
-use super::{StartError, node_options, open_replica, open_store, start_committing};
+use super::write_limits::{DiskNeeds, IndexMemory, format_megabytes};
+use super::{StartError, node_options, open_replica, open_store, start_commit_threads};
 use crate::base::id::ActorId;
 use crate::base::timeouts::server::{DISK_PROBE_TIMEOUT, DISK_SPACE_TIMEOUT, STORE_CLOSE_TIMEOUT};
 use crate::cluster::Membership;
@@ -121,7 +121,7 @@ impl StoreMonitor {
     }
 
     /// Monitors the store until the node ceases to be a member or the store is unrecoverable.
-    pub(crate) async fn run(&mut self) -> StopReason {
+    pub(crate) async fn monitor_until_stopped(&mut self) -> StopReason {
         let mut reported = Instant::now();
         loop {
             let node = self.current.get();
@@ -135,7 +135,7 @@ impl StoreMonitor {
             self.check_disk_space().await;
             if reported.elapsed() >= REPORT_INTERVAL {
                 reported = Instant::now();
-                self.report_dropped_lines();
+                self.report_dropped_log_lines();
             }
             let failure = self.committer().failure();
             if let Some(failure) = failure
@@ -147,7 +147,7 @@ impl StoreMonitor {
         }
     }
 
-    fn report_dropped_lines(&mut self) {
+    fn report_dropped_log_lines(&mut self) {
         let count = metrics::LOG_LINES_LEFT_OUT.get();
         let more = count.saturating_sub(std::mem::replace(&mut self.left_out, count));
         if more > 0 {
@@ -176,7 +176,7 @@ impl StoreMonitor {
         self.space_is_tight = needs.is_near_limit(space.free) || indexes.is_near_limit();
         let may_wait =
             self.intake_since.elapsed() < PEER_NOTICE_DELAY && !needs.is_critically_low(space.free);
-        let next = match (self.intake, needs.intake(space.free, self.intake)) {
+        let next = match (self.intake, needs.allowed_intake(space.free, self.intake)) {
             // Keep accepting writes briefly while reporting this node as unhealthy, so that peers take over before any write is
             // refused.
             (Intake::All, Intake::Removals) => Intake::Leaving,
@@ -216,7 +216,7 @@ impl StoreMonitor {
         if next == Intake::All {
             node.catch_up_again();
         }
-        notify_peers(node);
+        gossip_to_all_peers(node);
     }
 
     /// Opens the store again as soon as the disk takes writes.
@@ -234,11 +234,11 @@ impl StoreMonitor {
             INITIAL_PROBE_BACKOFF
         };
         old.replica().committer().stop();
-        notify_peers(old.clone());
+        gossip_to_all_peers(old.clone());
         sleep(self.pause).await;
         self.wait_for_writable_disk().await?;
         old.stop();
-        self.close().await?;
+        self.close_store().await?;
         let mut tries = 0;
         let node = loop {
             match self.reopen(&old).await {
@@ -279,7 +279,7 @@ impl StoreMonitor {
                 self.measure_space()
                     .await
                     .is_some_and(|SpaceReport { space, needs, .. }| {
-                        needs.intake(space.free, Intake::Nothing) != Intake::Nothing
+                        needs.allowed_intake(space.free, Intake::Nothing) != Intake::Nothing
                     });
             match writes {
                 Some(Ok(())) if left && has_space => return Ok(()),
@@ -292,7 +292,7 @@ impl StoreMonitor {
         }
     }
 
-    async fn close(&self) -> Result<(), StartError> {
+    async fn close_store(&self) -> Result<(), StartError> {
         let store = self.open.store.clone();
         let closing = tokio::task::spawn_blocking(move || store.close(STORE_CLOSE_TIMEOUT));
         match timeout(STORE_CLOSE_TIMEOUT * 2, closing).await {
@@ -311,7 +311,10 @@ impl StoreMonitor {
         }
         let members = membership.clone();
         let (opening, committed) = (config.clone(), old.replica().committer().committed_batch());
-        let opened = tokio::task::spawn_blocking(move || open(&opening, &members, committed)).await;
+        let opened = tokio::task::spawn_blocking(move || {
+            reopen_and_verify_store(&opening, &members, committed)
+        })
+        .await;
         let (replica, open) = opened.map_err(StartError::from_error)??;
         self.open = open;
         let node = Node::new(
@@ -342,7 +345,7 @@ impl StoreMonitor {
             .run_with_timeout(DISK_SPACE_TIMEOUT, measure)
             .await?
             .ok()?;
-        let needs = DiskNeeds::of(self.settings.config().disk_free_min, space.size, &usage);
+        let needs = DiskNeeds::from_usage(self.settings.config().disk_free_min, space.size, &usage);
         self.server.note_disk(DiskSpace {
             free: space.free,
             size: space.size,
@@ -362,11 +365,11 @@ impl StoreMonitor {
         // it from the required space; writers wait for space instead.
         let evicts = self.settings.config().eviction.policy.is_some();
         let needs = if evicts && self.intake == Intake::All && usage.compactions_running > 0 {
-            needs.without_merge()
+            needs.without_merge_space()
         } else {
             needs
         };
-        let indexes = IndexMemory::of(self.settings.config().maxmemory, &usage);
+        let indexes = IndexMemory::from_usage(self.settings.config().maxmemory, &usage);
         Some(SpaceReport {
             space,
             needs,
@@ -387,7 +390,7 @@ impl StoreMonitor {
 }
 
 /// Reopens the store, and checks that it has all batches up to number `committed`.
-fn open(
+fn reopen_and_verify_store(
     config: &Config,
     membership: &Membership,
     committed: u64,
@@ -399,7 +402,7 @@ fn open(
             tracing::error!("The store has lost committed writes: this node is excluded from quorums until it has recovered them from other nodes");
             replica.identity().switch_actor(ActorId(random()), true).map_err(StartError::from_error)?;
         }
-        let committing = start_committing(replica.committer())?;
+        let committing = start_commit_threads(replica.committer())?;
         Ok((Arc::new(replica), committing))
     });
     match opened {
@@ -412,6 +415,6 @@ fn open(
 }
 
 /// Sends this node's state to all peers without waiting for the next ping.
-fn notify_peers(node: Arc<Node>) {
+fn gossip_to_all_peers(node: Arc<Node>) {
     tokio::spawn(async move { node.gossip.ping_all().await });
 }

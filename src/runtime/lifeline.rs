@@ -7,11 +7,11 @@ use std::thread;
 pub(crate) fn when_stdin_closes(then: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new()
         .name("lifeline".to_owned())
-        .spawn(move || until_closed(io::stdin(), then))
+        .spawn(move || call_after_eof(io::stdin(), then))
         .map(drop)
 }
 
-fn until_closed(mut input: impl Read, then: impl FnOnce()) {
+fn call_after_eof(mut input: impl Read, then: impl FnOnce()) {
     // A read error counts as the end of the input.
     let _ = io::copy(&mut input, &mut io::sink());
     then();
@@ -27,7 +27,7 @@ mod tests {
         let (mut reader, writer) = io::pipe().unwrap();
         let (sender, receiver) = mpsc::channel();
         let waiting =
-            thread::spawn(move || until_closed(&mut reader, move || sender.send(()).unwrap()));
+            thread::spawn(move || call_after_eof(&mut reader, move || sender.send(()).unwrap()));
         io::Write::write_all(&mut &writer, b"noise\n").unwrap();
         assert_eq!(receiver.try_recv(), Err(mpsc::TryRecvError::Empty));
         drop(writer);

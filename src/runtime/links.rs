@@ -191,7 +191,11 @@ impl Links {
             if !self.links.contains_key(id) {
                 let link = Arc::new(Link::default());
                 self.links.insert(*id, link.clone());
-                tokio::spawn(link.run(*id, current.clone(), introduction.clone()));
+                tokio::spawn(link.connect_and_serve_loop(
+                    *id,
+                    current.clone(),
+                    introduction.clone(),
+                ));
             }
         }
     }
@@ -302,7 +306,7 @@ impl Link {
     }
 
     /// Connects to the peer and serves the link, reconnecting after each failure.
-    async fn run(
+    async fn connect_and_serve_loop(
         self: Arc<Self>,
         id: NodeId,
         current: CurrentNode,
@@ -348,7 +352,7 @@ impl Link {
                     }
                 }
                 Err(error) if error.kind() == DISMISSED_ERROR => {
-                    return current.get().members.dismiss(&error.to_string());
+                    return current.get().members.dismiss_self(&error.to_string());
                 }
                 // A rejection persists until an operator acts, so log it once.
                 Err(error)
@@ -431,7 +435,7 @@ impl Link {
         let ended = tokio::select! {
             biased;
             // Read first, so that responses received while this process was paused prevent a false timeout.
-            Err(error) = self.read(&mut reading, &mut input) => Err(error),
+            Err(error) = self.read_responses(&mut reading, &mut input) => Err(error),
             ended = write => ended,
             ended = watch => ended,
         };
@@ -471,12 +475,16 @@ impl Link {
 
     /// Reads the remaining responses from a replaced connection, which carried the requests up to id `last`.
     async fn drain_responses(self: Arc<Self>, mut stream: Stream, mut input: BytesMut, last: u64) {
-        let _ = timeout(SWITCH_DRAIN_TIMEOUT, self.read(&mut stream, &mut input)).await;
+        let _ = timeout(
+            SWITCH_DRAIN_TIMEOUT,
+            self.read_responses(&mut stream, &mut input),
+        )
+        .await;
         self.state.lock().waiting.retain(|id, _| *id > last);
     }
 
     /// Hands answers to their callers until the connection fails.
-    async fn read(
+    async fn read_responses(
         &self,
         reading: &mut (impl AsyncRead + Unpin),
         input: &mut BytesMut,
@@ -552,7 +560,7 @@ impl Target<'_> {
             .get()
             .members
             .merge_from_handshake(&welcome.membership, welcome.former);
-        welcome.link_to(self.id)
+        welcome.into_verified_link(self.id)
     }
 
     /// Waits for a new connection that matches the TLS and secret settings better than `present`.
@@ -563,7 +571,7 @@ impl Target<'_> {
     ) -> AuthenticatedStream {
         loop {
             sleep(protection::CHECK_INTERVAL).await;
-            if !policy.prefers(present)
+            if !policy.is_preferred(present)
                 && let Ok((stream, protection)) = self.connect().await
                 && protection != *present
             {

@@ -16,7 +16,7 @@ use super::protection::{LinkPolicy, Protection};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::timeouts::server::IDENTIFY_TIMEOUT;
 use crate::base::timeouts::server::OPTIONAL_TLS_TIMEOUT;
-use crate::cluster::is_supported;
+use crate::cluster::has_required_features;
 use crate::cluster::{Member, Membership};
 use crate::commands::acl::UserRecord;
 use crate::config::Requirement;
@@ -41,12 +41,12 @@ pub(crate) const OTHER_CLUSTER_ERROR: ErrorKind = ErrorKind::Unsupported;
 /// A handshake error: the peer with this id belongs to no cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("the contacted node has not founded or joined a cluster yet")]
-pub struct NoCluster(NodeId);
+pub struct NoClusterError(NodeId);
 
-impl NoCluster {
-    /// Returns the peer's id if `error` wraps a [`NoCluster`].
+impl NoClusterError {
+    /// Returns the peer's id if `error` wraps a [`NoClusterError`].
     pub(crate) fn sender(error: &Error) -> Option<NodeId> {
-        Some(error.get_ref()?.downcast_ref::<NoCluster>()?.0)
+        Some(error.get_ref()?.downcast_ref::<NoClusterError>()?.0)
     }
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct HandshakeContext {
 }
 
 impl HandshakeContext {
-    pub(crate) fn of(server: &Server) -> HandshakeContext {
+    pub(crate) fn for_server(server: &Server) -> HandshakeContext {
         let config = server.settings().config();
         HandshakeContext {
             cluster_name: config.cluster_name.clone(),
@@ -134,7 +134,7 @@ impl DialOptions {
 
 /// The result of a successful outgoing handshake.
 pub struct Welcome {
-    /// The connection. It is private so that callers must verify the peer's identity, with [`Welcome::link_to`].
+    /// The connection. It is private so that callers must verify the peer's identity, with [`Welcome::into_verified_link`].
     stream: Stream,
     protection: Protection,
     sender: NodeId,
@@ -148,7 +148,10 @@ pub struct Welcome {
 
 impl Welcome {
     /// Returns the connection if the peer is the `expected` member: see rule 15 (identity).
-    pub(crate) fn link_to(self, expected: NodeId) -> std::io::Result<(Stream, Protection)> {
+    pub(crate) fn into_verified_link(
+        self,
+        expected: NodeId,
+    ) -> std::io::Result<(Stream, Protection)> {
         check_sender(&self.membership, self.sender, expected)
             .map_err(|why| refusal_to_error(&why))?;
         Ok((self.stream, self.protection))
@@ -194,15 +197,15 @@ pub(crate) async fn dial(addr: &str, greeting: &DialOptions) -> std::io::Result<
     }
     let handshake = policy.tls.connect(connect().await?);
     if policy.encryption() == Requirement::Yes {
-        return initiate_handshake(handshake.await.map_err(explain_tls)?, greeting)
+        return initiate_handshake(handshake.await.map_err(tls_error_to_refusal)?, greeting)
             .await
-            .map_err(explain_tls);
+            .map_err(tls_error_to_refusal);
     }
     let Ok(Ok(stream)) = timeout(OPTIONAL_TLS_TIMEOUT, handshake).await else {
         return plain().await;
     };
     match initiate_handshake(stream, greeting).await {
-        Err(error) if NoCluster::sender(&error).is_some() => Err(error),
+        Err(error) if NoClusterError::sender(&error).is_some() => Err(error),
         // TLS is optional here, so retry in plaintext. The error may mean that the peer rejected this node's certificate, which
         // TLS 1.3 reports only after the handshake.
         Err(error) if ![DISMISSED_ERROR, OTHER_CLUSTER_ERROR].contains(&error.kind()) => {
@@ -213,7 +216,7 @@ pub(crate) async fn dial(addr: &str, greeting: &DialOptions) -> std::io::Result<
 }
 
 /// Converts a TLS error caused by the peer into a handshake refusal, so that the cause is logged.
-fn explain_tls(error: Error) -> Error {
+fn tls_error_to_refusal(error: Error) -> Error {
     match error
         .get_ref()
         .and_then(|inner| inner.downcast_ref::<rustls::Error>())
@@ -273,7 +276,7 @@ async fn initiate_handshake(
     let proved = policy
         .secrets()
         .into_iter()
-        .find(|secret| secret.accepts(&proof, Prover::Acceptor, &transcript, &nonce));
+        .find(|secret| secret.is_valid_proof(&proof, Prover::Acceptor, &transcript, &nonce));
     let secret = proved.ok_or_else(|| refusal_to_error(&HandshakeRefusal::Secret))?;
     send(
         &mut stream,
@@ -296,8 +299,9 @@ async fn initiate_handshake(
                 let Some(sender) = sender else {
                     // Such a version does not say which member it is.
                     let mut others = membership.current_members().filter(|it| it.id != me);
-                    let old = others
-                        .find(|it| expected.map_or(!is_supported(it.features), |id| id == it.id));
+                    let old = others.find(|it| {
+                        expected.map_or(!has_required_features(it.features), |id| id == it.id)
+                    });
                     let name = old.map_or("at this address", |it| &it.name);
                     return Err(refusal_to_error(&HandshakeRefusal::TooOld(name.to_owned())));
                 };
@@ -310,7 +314,7 @@ async fn initiate_handshake(
                     users,
                 });
             }
-            HandshakeStep::NoCluster(id) => return Err(Error::other(NoCluster(id))),
+            HandshakeStep::NoCluster(id) => return Err(Error::other(NoClusterError(id))),
             HandshakeStep::Dismissed(why) => return Err(Error::new(DISMISSED_ERROR, why)),
             HandshakeStep::Refused(why) => return Err(refusal_to_error(&why)),
             _ => return Err(permission_error("unexpected handshake message")),
@@ -320,7 +324,7 @@ async fn initiate_handshake(
 
 /// Accepts a peer's handshake. On success, returns the link, the peer's identity, and the request
 /// bytes that have arrived already.
-pub(crate) async fn accept(
+pub(crate) async fn accept_handshake(
     stream: &mut Stream,
     node: &Node,
     introduction: &HandshakeContext,
@@ -329,7 +333,7 @@ pub(crate) async fn accept(
     let (hello, transcript) = receive_hello(stream, &mut input).await?;
     let membership = node.membership();
     let objection = hello.refusal_reason(&introduction.cluster_name, Some(membership.cluster));
-    let claims = hello.claims_for_other_cluster(
+    let claims = hello.is_from_same_name_cluster(
         &introduction.cluster_name,
         membership.cluster,
         &introduction.name,
@@ -448,7 +452,7 @@ async fn authenticate(
     send(stream, &HandshakeStep::Challenge { nonce, proof }).await?;
     match receive(stream, input).await? {
         HandshakeStep::Proof(proof)
-            if secret.accepts(&proof, Prover::Dialler, &transcript, &nonce) =>
+            if secret.is_valid_proof(&proof, Prover::Dialler, &transcript, &nonce) =>
         {
             Ok(secret)
         }

@@ -31,7 +31,7 @@ pub(crate) mod supervisor;
 mod unix_socket;
 mod vacant;
 mod wait_group;
-mod watch;
+mod write_limits;
 
 use std::fmt;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ impl StartError {
 }
 
 /// Runs a node until shutdown.
-pub fn run(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError> {
+pub fn run_node(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError> {
     let config = settings.config();
     tracing::info!(
         "redynamo is starting: version {}, pid {}",
@@ -116,16 +116,16 @@ pub fn run(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError
     lower_maxclients(&settings);
     // Startup runs twice if the store is damaged. Both runs share this, so a signal during the first also stops the second.
     let stop = Arc::new(Notify::new());
-    match run_once(settings.clone(), stop.clone(), importer) {
+    match run_node_once(settings.clone(), stop.clone(), importer) {
         Err(error) if healing::should_retry_start(&config) => {
             tracing::error!("{error}");
-            run_once(settings, stop, importer)
+            run_node_once(settings, stop, importer)
         }
         ended => ended,
     }
 }
 
-fn run_once(
+fn run_node_once(
     settings: Arc<Settings>,
     stop: Arc<Notify>,
     importer: LoadFile,
@@ -194,7 +194,7 @@ async fn serve(
     })?;
     let _socket_file = listeners.bind_unix(&config)?;
     let _pid_file = config.pid_file.as_deref().and_then(PidFile::write);
-    let supervisor = Supervisor::find(config.supervised);
+    let supervisor = Supervisor::detect(config.supervised);
     let links = Arc::new(Links::new(memory_shares(&config).peer_link));
     let env = Arc::new(TokioEnv::new(links.clone()));
     let current = CurrentNode::new(placeholder_node(&config, env.clone())?);
@@ -205,12 +205,12 @@ async fn serve(
         .map_err(|why| StartError(format!("Failed to configure TLS: {why}")))?;
     tokio::spawn(server.tls().clone().watch_files());
     server.keep_closed();
-    listeners.serve(&server);
+    listeners.serve_clients(&server);
     tokio::spawn(server.logins().clone().watch_logins());
     let store = open_store(&config)?;
-    let introduction = HandshakeContext::of(&server);
+    let introduction = HandshakeContext::for_server(&server);
     let me = own_member(&*store, &config)?;
-    let seeds = Seeds::of(&config);
+    let seeds = Seeds::from_config(&config);
     let joined = tokio::select! {
         biased;
         () = stop.notified() => return Ok(()),
@@ -224,7 +224,7 @@ async fn serve(
     let replica = open_replica(&config, store.clone(), &membership, joined.returning)?;
     let replica = Arc::new(replica);
     let open = OpenStore {
-        committing: start_committing(replica.committer())?,
+        committing: start_commit_threads(replica.committer())?,
         store,
     };
     let node = Node::new(env.clone(), replica, membership, me, node_options(&config));
@@ -236,7 +236,7 @@ async fn serve(
         tokio::select! {
             biased;
             () = stop.notified() => return Ok(()),
-            loaded = load.run(&server, importer) => loaded?,
+            loaded = load.load_file(&server, importer) => loaded?,
         }
     }
     listeners.serve_peers(&current, &links, &introduction);
@@ -252,7 +252,7 @@ async fn serve(
         }),
         () = discover_peers(&current, &links, &introduction, joined.founded) => {}
     }
-    tokio::spawn(discovery::search_loop(
+    tokio::spawn(discovery::member_search_loop(
         seeds,
         introduction.clone(),
         current.clone(),
@@ -269,8 +269,8 @@ async fn serve(
         .map_err(|error| handle_read_failure(&config, &error))?;
     server.open();
     server.spawn_background_tasks();
-    tokio::spawn(schedule::run(server.clone()));
-    tokio::spawn(healing::run(server.clone()));
+    tokio::spawn(schedule::run_backup_schedule(server.clone()));
+    tokio::spawn(healing::healing_loop(server.clone()));
     tracing::info!("Ready to accept connections");
     if let Some(port) = config.port {
         tracing::info!("try: redis-cli -p {port} ping");
@@ -282,7 +282,7 @@ async fn serve(
     let ended = tokio::select! {
         biased;
         () = stop.notified() => None,
-        ended = keeper.run() => Some(ended),
+        ended = keeper.monitor_until_stopped() => Some(ended),
         claim = introduction.wait_for_cluster_claim(&current) => {
             return Err(stop_on_cluster_claim(&current.get(), keeper.into_store(), &config, claim)?);
         }
@@ -456,7 +456,7 @@ fn build_replica(
 ) -> Result<Replica, StartError> {
     let hash_seed = blake3::derive_key("redynamo 2026-11 hash tree seed", &membership.key);
     let options = Options {
-        databases: databases(config),
+        databases: database_count(config),
         partitions: membership.partitions,
         cache_bytes: memory_shares(config).rows,
         sealer: Sealer {
@@ -486,7 +486,7 @@ fn build_replica(
 }
 
 /// Starts the committer's threads: one for commits, and one for syncs and store maintenance.
-fn start_committing(committer: &Committer) -> Result<WaitGroup, StartError> {
+fn start_commit_threads(committer: &Committer) -> Result<WaitGroup, StartError> {
     committer.enable_commit_by_waiters();
     let (threads, token) = WaitGroup::new();
     let start = |name: &str, work: fn(&Committer)| {
@@ -498,8 +498,8 @@ fn start_committing(committer: &Committer) -> Result<WaitGroup, StartError> {
         let thread = std::thread::Builder::new().name(name.to_owned());
         thread.spawn(run).map_err(StartError::from_error)
     };
-    start("redynamo-commit", Committer::run)?;
-    start("redynamo-sync", Committer::run_sync)?;
+    start("redynamo-commit", Committer::run_commit_loop)?;
+    start("redynamo-sync", Committer::run_sync_loop)?;
     Ok(threads)
 }
 
@@ -521,7 +521,7 @@ fn own_member(store: &dyn Store, config: &Config) -> Result<Member, StartError> 
                 "all rows are missing, though the MARK file shows that the directory was used before",
             ));
         }
-        None => new_id(store)?,
+        None => create_node_id(store)?,
     };
     Ok(Member {
         id,
@@ -546,7 +546,7 @@ fn own_member(store: &dyn Store, config: &Config) -> Result<Member, StartError> 
     })
 }
 
-fn new_id(store: &dyn Store) -> Result<NodeId, StartError> {
+fn create_node_id(store: &dyn Store) -> Result<NodeId, StartError> {
     let id = NodeId(random());
     store_node_id(store, id).map(|()| id)
 }
@@ -745,7 +745,7 @@ fn register_new_incarnation(membership: &mut Membership, mut me: Member) -> Resu
 
 fn node_options(config: &Config) -> NodeOptions {
     NodeOptions {
-        databases: databases(config),
+        databases: database_count(config),
         read_quorum: config.read_quorum,
         write_quorum: config.write_quorum,
         database_quorums: config.database_quorums.clone(),
@@ -759,6 +759,6 @@ fn node_options(config: &Config) -> NodeOptions {
     }
 }
 
-fn databases(config: &Config) -> u16 {
+fn database_count(config: &Config) -> u16 {
     config.databases.clamp(1, 255) as u16
 }

@@ -17,7 +17,8 @@ use tokio::time::{Duration, Instant, timeout};
 use super::files::move_to_high_descriptor;
 use super::links::{Links, invalid_data_error};
 use super::meeting::{
-    HandshakeContext, accept, accept_without_cluster, refuse_encryption, set_socket_options,
+    HandshakeContext, accept_handshake, accept_without_cluster, refuse_encryption,
+    set_socket_options,
 };
 use super::outbox::Outbox;
 use super::protection::LinkPolicy;
@@ -37,7 +38,7 @@ const MAX_ANSWER_BYTES: usize = 16 << 20;
 
 /// The queued responses for one peer.
 #[derive(Default)]
-struct Answers {
+struct ResponseQueue {
     out: Mutex<Outbox>,
     /// Whether the queue contains the reply to a forwarded command.
     forwarded: AtomicBool,
@@ -47,7 +48,7 @@ struct Answers {
     written: Notify,
 }
 
-impl Answers {
+impl ResponseQueue {
     fn push(&self, id: u64, response: &Response) {
         let mut out = self.out.lock();
         let was_empty = out.is_empty();
@@ -85,7 +86,9 @@ pub(crate) async fn accept_peers(
                 let links = links.clone();
                 let introduction = introduction.clone();
                 tokio::spawn(async move {
-                    if let Err(error) = serve(stream, current, &links, introduction, place).await {
+                    if let Err(error) =
+                        serve_peer(stream, current, &links, introduction, place).await
+                    {
                         tracing::debug!(%addr, %error, "a peer's connection ended");
                     }
                 });
@@ -152,7 +155,7 @@ async fn negotiate_tls(socket: TcpStream, policy: &LinkPolicy) -> std::io::Resul
     Err(error)
 }
 
-async fn serve(
+async fn serve_peer(
     socket: TcpStream,
     current: CurrentNode,
     links: &Links,
@@ -168,13 +171,13 @@ async fn serve(
     .await??;
     let (member, protection, input) = timeout(
         HANDSHAKE_TIMEOUT,
-        accept(&mut stream, &current.get(), &introduction),
+        accept_handshake(&mut stream, &current.get(), &introduction),
     )
     .await??;
     let _counted = (!protection.tls).then(|| policy.tls.count_plain_link());
     drop(place);
     links.skip_reconnect_backoff(member.id);
-    let answers = Arc::new(Answers::default());
+    let answers = Arc::new(ResponseQueue::default());
     let (mut reading, mut writing) = tokio::io::split(stream);
     let write = async {
         loop {
@@ -203,7 +206,7 @@ async fn serve(
                 let node = current.get();
                 node.replica().wait_for_commit_queue().await;
                 answers.wait_for_capacity().await;
-                answer(&node, member.id, frame.id, request, &answers);
+                answer_request(&node, member.id, frame.id, request, &answers);
             }
             input.reserve(16 * 1024);
             let read = reading.read_buf(&mut input).await?;
@@ -223,7 +226,13 @@ async fn serve(
 
 /// Executes a peer's request in arrival order, and responds at once or from a separate task. Slow requests run entirely in such a
 /// task, since the peer expects no order among commands that are in flight together.
-fn answer(node: &Arc<Node>, from: NodeId, id: u64, request: Request, answers: &Arc<Answers>) {
+fn answer_request(
+    node: &Arc<Node>,
+    from: NodeId,
+    id: u64,
+    request: Request,
+    answers: &Arc<ResponseQueue>,
+) {
     if node.may_take_long(&request) {
         let (node, answers) = (node.clone(), answers.clone());
         tokio::spawn(async move {

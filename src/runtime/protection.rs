@@ -61,7 +61,7 @@ impl LinkPolicy {
     }
 
     /// Returns whether `link` already uses the preferred encryption and the primary secret.
-    pub(crate) fn prefers(&self, link: &Protection) -> bool {
+    pub(crate) fn is_preferred(&self, link: &Protection) -> bool {
         (link.tls || self.encryption() == Requirement::No) && link.secret == self.secret()
     }
 

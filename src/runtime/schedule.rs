@@ -22,8 +22,8 @@ const STAGGER_SECONDS: u64 = 1;
 const MAX_LATENESS_SECONDS: u64 = 300;
 
 /// Starts each scheduled backup when it is due.
-pub(super) async fn run(server: Arc<Server>) {
-    let mut attempts = Attempts::since(wall_ms() / 1000);
+pub(super) async fn run_backup_schedule(server: Arc<Server>) {
+    let mut attempts = BackupAttempts::starting_at(wall_ms() / 1000);
     loop {
         sleep(TICK).await;
         let (node, now) = (server.node(), wall_ms() / 1000);
@@ -35,7 +35,7 @@ pub(super) async fn run(server: Arc<Server>) {
             .as_ref()
             .and_then(|times| times.before((now + 1).saturating_sub(start_delay_seconds(&node))))
         else {
-            attempts = Attempts::since(now);
+            attempts = BackupAttempts::starting_at(now);
             continue;
         };
         let status = node.backups.backup_status();
@@ -50,7 +50,7 @@ pub(super) async fn run(server: Arc<Server>) {
                 && let Err(error) = node.backups.begin_backup(&name, BackupTrigger::Schedule)
             {
                 tracing::warn!("The scheduled backup {name} did not begin: {error}");
-                node.backups.note_backup(None);
+                node.backups.note_backup_result(None);
             }
         }
     }
@@ -70,7 +70,7 @@ fn start_delay_seconds(node: &Node) -> u64 {
 }
 
 /// Decides when to start or retry a scheduled backup. Times are Unix seconds.
-struct Attempts {
+struct BackupAttempts {
     /// Backups due up to this time have been attempted, or were due before the schedule took effect.
     handled: u64,
     /// When the latest attempt at a scheduled backup began, in seconds. A failed backup is retried no sooner than `RETRY_SECONDS`
@@ -78,9 +78,9 @@ struct Attempts {
     latest: Option<u64>,
 }
 
-impl Attempts {
-    fn since(now: u64) -> Attempts {
-        Attempts {
+impl BackupAttempts {
+    fn starting_at(now: u64) -> BackupAttempts {
+        BackupAttempts {
             handled: now,
             latest: None,
         }
@@ -91,14 +91,14 @@ impl Attempts {
         if self.handled > now + MAX_LATENESS_SECONDS {
             // The last backup's time is far in the future, so the clock was set back. Restart the schedule from now, or no backup
             // would run until that time.
-            *self = Attempts::since(now);
+            *self = BackupAttempts::starting_at(now);
         }
         let retry = failed
             && due == self.handled
             && self.latest.is_some_and(|at| now >= at + RETRY_SECONDS);
         let begin = (due > self.handled || retry) && now <= due + MAX_LATENESS_SECONDS;
         if begin {
-            *self = Attempts {
+            *self = BackupAttempts {
                 handled: due,
                 latest: Some(now),
             };
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     fn hourly(started: u64, seconds: impl Iterator<Item = u64>, failed: bool) -> Vec<u64> {
-        let mut attempts = Attempts::since(started);
+        let mut attempts = BackupAttempts::starting_at(started);
         seconds
             .filter(|now| attempts.try_begin(now / 3600 * 3600, *now, failed))
             .collect()

@@ -113,7 +113,7 @@ impl Listeners {
     }
 
     /// Starts accepting client and admin connections.
-    pub(crate) fn serve(&mut self, server: &Arc<Server>) {
+    pub(crate) fn serve_clients(&mut self, server: &Arc<Server>) {
         for listener in self.admin.drain(..) {
             self.serving
                 .push(tokio::spawn(admin::serve(listener, server.clone())));

@@ -29,8 +29,8 @@ pub(crate) enum Supervisor {
 
 impl Supervisor {
     /// Detects the supervisor from the `supervised` setting and the environment.
-    pub(crate) fn find(supervised: Supervised) -> Supervisor {
-        match Supervisor::of(supervised, std::env::var_os(SOCKET_VARIABLE).as_deref()) {
+    pub(crate) fn detect(supervised: Supervised) -> Supervisor {
+        match Supervisor::from_setting(supervised, std::env::var_os(SOCKET_VARIABLE).as_deref()) {
             Supervisor::Nobody if std::env::var_os(STARTER_VARIABLE).is_some() => {
                 Supervisor::Starter
             }
@@ -39,10 +39,10 @@ impl Supervisor {
     }
 
     /// Selects the supervisor from the `supervised` setting and `socket`, the value of [`SOCKET_VARIABLE`].
-    fn of(supervised: Supervised, socket: Option<&OsStr>) -> Supervisor {
+    fn from_setting(supervised: Supervised, socket: Option<&OsStr>) -> Supervisor {
         match (supervised, socket) {
             (Supervised::Systemd | Supervised::Auto, Some(socket)) => {
-                address(socket).map_or(Supervisor::Nobody, Supervisor::Systemd)
+                parse_socket_address(socket).map_or(Supervisor::Nobody, Supervisor::Systemd)
             }
             (Supervised::Upstart, _) => {
                 tracing::info!(
@@ -89,7 +89,7 @@ fn send(address: &SocketAddr, state: &str) -> io::Result<()> {
     socket.send_to_addr(state.as_bytes(), address).map(drop)
 }
 
-fn address(socket: &OsStr) -> Option<SocketAddr> {
+fn parse_socket_address(socket: &OsStr) -> Option<SocketAddr> {
     let address = match socket.as_bytes() {
         [] => return None,
         [b'@', name @ ..] => abstract_address(name),
@@ -126,7 +126,7 @@ mod tests {
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
         for supervised in [Supervised::Systemd, Supervised::Auto] {
-            let supervisor = Supervisor::of(supervised, Some(path.as_os_str()));
+            let supervisor = Supervisor::from_setting(supervised, Some(path.as_os_str()));
             supervisor.notify_ready();
             supervisor.notify_stopping();
             assert!(received(&socket).starts_with("READY=1\n"));
@@ -139,14 +139,15 @@ mod tests {
     fn systemd_notify_socket_may_have_an_abstract_name() {
         let name = format!("redynamo-test-{}", std::process::id());
         let socket = UnixDatagram::bind_addr(&abstract_address(name.as_bytes()).unwrap()).unwrap();
-        Supervisor::of(Supervised::Systemd, Some(OsStr::new(&format!("@{name}")))).notify_ready();
+        Supervisor::from_setting(Supervised::Systemd, Some(OsStr::new(&format!("@{name}"))))
+            .notify_ready();
         assert!(received(&socket).starts_with("READY=1\n"));
     }
 
     #[test]
     fn systemd_notification_requires_both_the_setting_and_a_socket() {
         let path = OsStr::new("/run/notify");
-        assert!(Supervisor::of(Supervised::Systemd, Some(path)).is_systemd());
+        assert!(Supervisor::from_setting(Supervised::Systemd, Some(path)).is_systemd());
         let cases = [
             (Supervised::No, Some(path)),
             (Supervised::Upstart, Some(path)),
@@ -155,7 +156,7 @@ mod tests {
         ];
         for (supervised, socket) in cases {
             assert!(
-                !Supervisor::of(supervised, socket).is_systemd(),
+                !Supervisor::from_setting(supervised, socket).is_systemd(),
                 "{supervised:?}"
             );
         }
@@ -165,6 +166,6 @@ mod tests {
     fn notifying_a_missing_supervisor_socket_does_not_panic() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("gone");
-        Supervisor::of(Supervised::Systemd, Some(path.as_os_str())).notify_ready();
+        Supervisor::from_setting(Supervised::Systemd, Some(path.as_os_str())).notify_ready();
     }
 }

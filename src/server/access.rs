@@ -8,7 +8,7 @@ use super::Server;
 use crate::base::id::{Db, NodeId};
 use crate::commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
 use crate::commands::{Call, CommandError, Session};
-use crate::coordinator::access::Access;
+use crate::coordinator::access::AccessControl;
 use crate::peer::{Response, ServerRequest};
 use crate::storage::{StoreError, Ticket};
 
@@ -64,7 +64,7 @@ impl Server {
     }
 }
 
-impl Access for Server {
+impl AccessControl for Server {
     fn all_users(&self) -> &Users {
         self.accounts.users()
     }

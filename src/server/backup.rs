@@ -139,7 +139,7 @@ pub(super) fn backups(node: &Node, config: &Config) -> Reply {
 pub(super) fn backup_list(node: &Node, config: &Config, refresh: bool) -> Reply {
     let config = &config.backup;
     if refresh {
-        node.backups.list_backups(config.clone());
+        node.backups.begin_listing(config.clone());
     }
     let Listing {
         running,

@@ -335,8 +335,10 @@ pub(super) fn configure(node: &Node, config: &Config) {
         .tracking()
         .table()
         .set_max_keys(config.tracked_keys);
-    node.coordinator.leases().set_on(config.read_leases);
-    node.coordinator.given_leases().set_on(config.read_leases);
+    node.coordinator.leases().set_enabled(config.read_leases);
+    node.coordinator
+        .given_leases()
+        .set_enabled(config.read_leases);
     node.replica().hints().set_limit(config.hint_limit);
     apply_shares(&memory_shares(config), node);
     let (scripts, cache) = (node.coordinator.scripts(), node.replica().row_cache());
@@ -349,7 +351,7 @@ pub(super) fn configure(node: &Node, config: &Config) {
     cache.set_compact_limits(config.compact_limits);
     node.coordinator
         .publisher()
-        .set_classes(Classes::of(&config.keyspace_events));
+        .set_event_classes(Classes::of(&config.keyspace_events));
 }
 
 /// The settings of the background throttle.

@@ -159,7 +159,7 @@ impl Server {
             waiting: Vec::new(),
             pipeline: Pipeline::default(),
             wrote: ConnectionWrites::default(),
-            is_alone: self.node().coordinator.view().load().is_alone(),
+            is_alone: self.node().coordinator.view().load().is_sole_member(),
             queue: Vec::new(),
             was_moved: false,
             slot_refresh: SlotRefresh::default(),
@@ -321,7 +321,7 @@ impl Connection {
     async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut Stream) -> Result<(), End> {
         self.refresh();
         let mut began = Instant::now();
-        if self.session.requester.is_none() && !node.coordinator.view().load().is_alone() {
+        if self.session.requester.is_none() && !node.coordinator.view().load().is_sole_member() {
             self.session.requester = Some(Requester::default());
         }
         let requester = self.session.requester.clone();
@@ -472,7 +472,7 @@ impl Connection {
         began: &'a mut Instant,
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
-        self.is_alone = node.coordinator.view().load().is_alone();
+        self.is_alone = node.coordinator.view().load().is_sole_member();
         self.show(spec, &args);
         let held = self.server.slow.hold(spec, &args);
         let may_wait = waiting::may_wait(&self.session, spec, &args);

@@ -215,7 +215,7 @@ impl Server {
                 if let Some(change) = change {
                     server.shared.share(change).await;
                 }
-                node.coordinator.finish(spread).await
+                node.coordinator.await_finished(spread).await
             }));
         }
         if let Some(change) = change {
@@ -331,7 +331,7 @@ fn uncallable(session: &Session, error: CommandError) -> Started {
 }
 
 fn done(reply: Reply) -> Started {
-    Started::Done(Finished::reply(reply))
+    Started::Done(Finished::from_reply(reply))
 }
 
 #[cfg(test)]

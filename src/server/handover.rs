@@ -105,7 +105,7 @@ impl Handover {
     async fn pass_on_work(&self, node: &Arc<Node>, time_limit: Duration) {
         let (gone, left) = join(
             timeout(time_limit, self.move_clients(node)),
-            timeout(time_limit, node.handoff.hand_off_hints()),
+            timeout(time_limit, node.handoff.wait_for_hint_delivery()),
         )
         .await;
         if gone.is_err() {
@@ -191,10 +191,10 @@ impl Handover {
             .nodes
             .get(&view.me)?
             .member
-            .for_client(client.tls)
+            .with_client_port(client.tls)
             .map(|own| own.port);
         let others = view.nodes.values().filter_map(|standing| {
-            let member = standing.member.for_client(client.tls)?;
+            let member = standing.member.with_client_port(client.tls)?;
             // Send redis-py only to a node with the same port as this one. It ignores the port in the notification, so on a
             // single machine it would reconnect to this node.
             let finds = Some(member.port) == port || !is_redis_py(client);

@@ -300,7 +300,10 @@ fn transfers(node: &Node) -> Reply {
             all - left
         };
         let (rate, eta) = if held < due {
-            (pulled as f64 / took, node.layout.time_left((*due, *held)))
+            (
+                pulled as f64 / took,
+                node.layout.transfer_time_left((*due, *held)),
+            )
         } else {
             (0.0, None)
         };
@@ -345,7 +348,10 @@ pub(super) fn to_take_over(node: &Node) -> (u64, Option<Duration>) {
         .get(&node.me)
         .copied()
         .unwrap_or_default();
-    ((due - held) as u64, node.layout.time_left((due, held)))
+    (
+        (due - held) as u64,
+        node.layout.transfer_time_left((due, held)),
+    )
 }
 
 /// Estimates the bytes per partition of each database, to predict how much data a layout change moves. This node's disk usage is

@@ -125,7 +125,11 @@ impl Server {
     /// `UNBLOCK` or `TRACKING REDIRECT` may reach another node, where it must not name an unrelated client.
     fn next_client_id(&self) -> u64 {
         let view = self.node().coordinator.view().load_full();
-        let node = if view.is_alone() { 0 } else { view.me.0 >> 44 };
+        let node = if view.is_sole_member() {
+            0
+        } else {
+            view.me.0 >> 44
+        };
         (node << 32) + self.clients.next_id()
     }
 

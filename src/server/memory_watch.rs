@@ -33,10 +33,10 @@ pub(crate) fn memory_shares(config: &Config) -> MemoryShares {
 pub(super) fn apply_shares(shares: &MemoryShares, node: &Node) {
     let replica = node.replica();
     replica.pages().budget().set_limit(shares.in_flight);
-    replica.committer().set_capped_limit(shares.commits);
+    replica.committer().set_capped_queue_limit(shares.commits);
     node.evictor.set_stats_memory_limit(shares.key_stats);
     node.coordinator
-        .limit_queues(shares.commands, shares.deltas, shares.scripts);
+        .set_byte_limits(shares.commands, shares.deltas, shares.scripts);
 }
 
 impl Server {

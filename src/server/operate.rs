@@ -104,7 +104,7 @@ pub(super) fn nodes(node: &Node) -> Reply {
         let own = known_of_itself(node, id == view.me);
         let tls = standing
             .member
-            .for_client(true)
+            .with_client_port(true)
             .map(|member| ("tls-address", Reply::bulk(member.client_addr())));
         Reply::map(
             described
@@ -137,7 +137,7 @@ fn known_of_itself(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
 }
 
 fn round_trip(node: &Node, id: NodeId) -> [(&'static str, Reply); 3] {
-    let pace = node.coordinator.peer_latencies().of(id);
+    let pace = node.coordinator.peer_latencies().for_peer(id);
     let same = !node.gossip.peers_with_other_layout().contains(&id);
     [
         ("mean-us", micros(pace.mean())),
@@ -180,7 +180,7 @@ fn hints(node: &Node) -> Reply {
 fn sync_status(node: &Node) -> Reply {
     let view = node.coordinator.view().load_full();
     let status = node.sync_schedule.sync_status();
-    let pairs = node.sync_schedule.sync_pairs();
+    let pairs = node.sync_schedule.sync_ages();
     let peers: BTreeSet<NodeId> = pairs.iter().map(|pair| pair.peer).collect();
     let running = status.running.map(|(peer, partitions)| {
         Reply::map([
@@ -218,7 +218,7 @@ fn sync_of(node: &Node, partition: Partition) -> Result<Reply, String> {
     }
     let pairs = node
         .sync_schedule
-        .sync_pairs()
+        .sync_ages()
         .into_iter()
         .filter(|pair| pair.partition == partition);
     Ok(Reply::array(

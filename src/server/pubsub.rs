@@ -27,7 +27,7 @@ use crate::commands::core::session::{ClientMode, Subscription};
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::{Call, Session};
 use crate::config::{OutputLimit, Settings};
-use crate::coordinator::pubsub::publish::Audience;
+use crate::coordinator::pubsub::publish::LocalSubscribers;
 use crate::coordinator::pubsub::subscriber_counts::{SubscriberCounts, topic};
 use crate::memory::{HEADROOM, STEP};
 use crate::peer::Topic;
@@ -271,7 +271,7 @@ impl PubSub {
     }
 }
 
-impl Audience for PubSub {
+impl LocalSubscribers for PubSub {
     fn subscribers(&self) -> &SubscriberCounts {
         &self.subscribers
     }

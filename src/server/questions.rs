@@ -137,13 +137,13 @@ impl Server {
             }),
         });
         let coordinator = &node.coordinator;
-        task.evaluate_here(questions.clone());
+        task.require_local_evaluation(questions.clone());
         for _ in 0..MAX_EVALUATIONS {
             if !task.allows_retry(false) {
                 return Finished::abandoned();
             }
             let finished = coordinator
-                .finish(coordinator.start_step(task.clone(), session.mode))
+                .await_finished(coordinator.start_step(task.clone(), session.mode))
                 .await;
             let (is_open, sends) = (
                 finished.needs_wider_scope(),
@@ -224,7 +224,7 @@ impl NodeQuestions {
                 &None.into(),
             );
             let reply = coordinator
-                .finish(started)
+                .await_finished(started)
                 .await
                 .fetch_whole_reply()
                 .await
@@ -265,7 +265,7 @@ impl NodeQuestions {
     fn recall(&self, call: &Call, draft: &mut Draft, migration: Option<Box<Migration>>) -> Answer {
         let mut dumps = Vec::new();
         for key in migration.iter().flat_map(|it| &it.keys) {
-            dumps.extend(draft.read(|view| DumpedKey::of(view, key))?);
+            dumps.extend(draft.read(|view| DumpedKey::dump(view, key))?);
         }
         let mut hasher = Xxh3::with_seed(draft.db().0.into());
         for part in call

@@ -33,7 +33,7 @@ impl<'a> RdbFile<'a> {
     ) -> Result<RdbFile<'a>, ExportError> {
         let libraries = coordinator.libraries().library_codes(coordinator).await;
         let libraries = libraries.ok_or(ExportError::NoFunctions)?;
-        let mut summary = export.measure().await?;
+        let mut summary = export.measure_snapshots().await?;
         let wanted = if wants.without_functions {
             &[]
         } else {

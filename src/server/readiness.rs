@@ -83,7 +83,7 @@ impl Server {
     pub(super) async fn probed_health(&self, limit: Duration) -> Result<(), Unready> {
         let node = self.node();
         if !self.is_starting() && !node.has_resigned() {
-            node.coordinator.probe(limit).await;
+            node.coordinator.probe_coordinators(limit).await;
         }
         self.health()
     }
@@ -93,7 +93,7 @@ impl Server {
         let server = self.clone();
         Started::Later(Box::pin(async move {
             let health = server.probed_health(PROBE_WAIT).await;
-            health.map_or_else(Finished::not_done, |()| Reply::ok().into())
+            health.map_or_else(Finished::too_few_replicas, |()| Reply::ok().into())
         }))
     }
 
@@ -187,7 +187,7 @@ impl Server {
             ),
         ];
         if !self.is_starting() {
-            let weak = node.coordinator.weak_databases();
+            let weak = node.coordinator.weak_quorum_databases();
             let weak = Vec::from_iter(weak.iter().map(|db| db.0.to_string()));
             facts.extend([
                 ("weak_databases", weak.join(" ")),
@@ -206,7 +206,7 @@ impl Server {
 }
 
 fn check_probes(node: &Node) -> Result<(), Unready> {
-    let mut failed = node.coordinator.unexplained_failures(node.health());
+    let mut failed = node.coordinator.unexplained_probe_errors(node.health());
     failed.pop_first().map_or(Ok(()), |(coordinator, why)| {
         let view = node.coordinator.view().load();
         let name = view.nodes.get(&coordinator).map(|it| &it.member.name);

@@ -144,7 +144,7 @@ impl Calling {
 
     async fn run(self, session: Session) -> Finished {
         let node = self.node.clone();
-        node.coordinator.finish(self.start(&session)).await
+        node.coordinator.await_finished(self.start(&session)).await
     }
 
     fn start(self, session: &Session) -> Started {
@@ -153,7 +153,7 @@ impl Calling {
         }
         let coordinator = self.node.coordinator.clone();
         let place = match self.keys().first() {
-            None if self.quorum.report || !coordinator.view().load().is_alone() => {
+            None if self.quorum.report || !coordinator.view().load().is_sole_member() => {
                 match self.first_key(session) {
                     Ok(place) => place,
                     Err(reply) => return Started::Done(reply.into()),
@@ -173,7 +173,7 @@ impl Calling {
         };
         let session = session.clone();
         Started::Later(Box::pin(async move {
-            let mut finished = coordinator.finish(started).await;
+            let mut finished = coordinator.await_finished(started).await;
             if finished.needs_wider_scope() {
                 let task = self.task(&session, &place);
                 finished =

@@ -20,7 +20,7 @@ use crate::node::{CurrentNode, Node, ReplacementRefusal};
 use crate::replica::Intake;
 use crate::replication::repair::large_values::ValueScope;
 use crate::resp::Reply;
-use crate::storage::{Change, DamagedPart, FileCheck, Space};
+use crate::storage::{Change, DamagedPart, Space, StoreFileVerifier};
 
 /// The key in [`Space::Node`] that stores the start of the scrub interval, so that restarts do not postpone a scrub.
 const SINCE_KEY: &[u8] = b"scrubbed";
@@ -177,7 +177,7 @@ impl Scrubs {
         let mut unconfirmed = damage.parts();
         unconfirmed.retain(|part, _| !matches!(part, DamagedPart::Value(_)));
         let dir = self.settings.config().dir.clone();
-        let mut check = blocking(env, move || FileCheck::of(&dir))
+        let mut check = blocking(env, move || StoreFileVerifier::start(&dir))
             .await
             .ok_or(Fault::Stopped)?;
         loop {
@@ -191,7 +191,7 @@ impl Scrubs {
                 Some(Err(bad)) if bad.is_damaged() => {
                     let part = DamagedPart::File(bad.path.clone());
                     unconfirmed.remove(&part);
-                    damage.note(part, bad.to_string());
+                    damage.record_failed_read(part, bad.to_string());
                 }
                 Some(Err(bad)) => return Err(Fault::Store(bad.to_string())),
                 None => break,
@@ -275,7 +275,7 @@ async fn flush_wal(node: &Node) {
 
 fn interval_start(node: &Node) -> u64 {
     let past = node
-        .stored_number(SINCE_KEY)
+        .read_metadata_u64(SINCE_KEY)
         .filter(|ms| *ms <= node.coordinator.env().now_ms());
     past.unwrap_or_else(|| restart_interval(node))
 }

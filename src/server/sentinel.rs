@@ -51,7 +51,7 @@ impl Sentinel {
         let own = config.sentinel_port.filter(|_| session.is_sentinel);
         let offset = own.map(|own| i32::from(own) - i32::from(config.client_port()));
         let nodes = view.nodes.values().filter_map(|standing| {
-            let member = standing.member.for_client(session.tls)?;
+            let member = standing.member.with_client_port(session.tls)?;
             let shifted = |offset| u16::try_from(i32::from(standing.member.port) + offset).ok();
             Some(SentinelNode {
                 id: format!("{:016x}{:024}", member.id.0, 0),
@@ -84,12 +84,12 @@ impl Sentinel {
     pub(super) fn master(&self, view: &ClusterView, tls: bool) -> Option<Member> {
         let live = view.nodes.values().filter(|standing| standing.live);
         let (member, _) = live
-            .filter_map(|standing| Some((standing.member.for_client(tls)?, standing.health)))
+            .filter_map(|standing| Some((standing.member.with_client_port(tls)?, standing.health)))
             .max_by_key(|(member, health)| {
                 (
-                    view.is_fit(member.id),
+                    view.can_coordinate(member.id),
                     health.votes,
-                    Reverse(Demotion::rank(view.demotion(member.id))),
+                    Reverse(Demotion::owner_sort_key(view.demotion(member.id))),
                     view.usual_coordinated_count(member.id),
                     // Break ties by lowest name. When one node coordinates all partitions, its successor is chosen in the same
                     // order.

@@ -18,7 +18,7 @@ use super::spreading::{ask_peers, live_peers};
 use super::users::Accounts;
 use crate::base::id::NodeId;
 use crate::commands::core::host::{Pause, PauseScope};
-use crate::coordinator::pubsub::publish::Audience;
+use crate::coordinator::pubsub::publish::LocalSubscribers;
 use crate::node::CurrentNode;
 use crate::peer::{Response, ServerRequest};
 use crate::replication::Started;
@@ -87,7 +87,7 @@ impl SharedState {
             sleep(COMPARE_EVERY).await;
             self.pubsub
                 .subscribers()
-                .prune(&self.current.get().coordinator.view().load());
+                .prune_lost_peers(&self.current.get().coordinator.view().load());
             tokio::join!(
                 self.cluster_settings.exchange_settings(Vec::new()),
                 self.send_subscribers()
@@ -98,7 +98,9 @@ impl SharedState {
     /// Delays a reply until the live peers have received the command's change.
     pub(super) fn after_sharing(self: &Arc<Self>, change: SharedChange, reply: Reply) -> Started {
         let (this, node) = (self.clone(), self.current.get());
-        if node.coordinator.view().load().is_alone() && !matches!(change, SharedChange::Settings) {
+        if node.coordinator.view().load().is_sole_member()
+            && !matches!(change, SharedChange::Settings)
+        {
             return Started::Done(reply.into());
         }
         Started::Later(node.coordinator.spawn_detached(async move {
@@ -130,7 +132,7 @@ impl SharedState {
                     .answer_settings(records, digest);
             }
             ServerRequest::Subscribers { update } => {
-                let follows_on = self.pubsub.subscribers().receive(from, update);
+                let follows_on = self.pubsub.subscribers().apply_update(from, update);
                 return ready(Response::Number(follows_on.into())).boxed();
             }
             ServerRequest::SendSubscribers => {
@@ -162,7 +164,11 @@ impl SharedState {
     async fn send_subscribers_to(&self, peer: NodeId) {
         let env = self.current.get().coordinator.env().clone();
         let time_limit = self.current.get().options().peer_timeout;
-        let _ = timeout(time_limit, self.pubsub.subscribers().send(&*env, peer)).await;
+        let _ = timeout(
+            time_limit,
+            self.pubsub.subscribers().send_updates(&*env, peer),
+        )
+        .await;
     }
 
     async fn send_pause(&self) {

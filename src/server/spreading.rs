@@ -34,7 +34,7 @@ pub(super) fn sync_store(
     let env = node.coordinator.env().clone();
     let committer = node.replica().committer().clone();
     async move {
-        match committer.wait(committer.last()).await {
+        match committer.wait(committer.last_submitted()).await {
             Ok(()) => blocking(&*env, move || committer.sync()).await,
             Err(error) => Some(Err(error)),
         }

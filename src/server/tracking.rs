@@ -89,7 +89,8 @@ impl Server {
     /// Removes a client that has turned tracking off.
     pub(super) fn stop_tracking(&self, session: &mut Session) {
         session.quorum.writer = None;
-        self.tracking.hold_back(session.id, HoldBack::Nothing);
+        self.tracking
+            .delay_invalidations(session.id, HoldBack::Nothing);
         self.tracking.disable(session.id);
     }
 
@@ -111,7 +112,7 @@ impl Server {
         Started::Later(Box::pin(async move {
             tracking.await_first_polls().await;
             if is_new {
-                table.discard_held(id);
+                table.discard_invalidations(id);
             }
             reply.into()
         }))
@@ -144,7 +145,7 @@ impl Server {
         let Some(tracking) = session.tracking.as_ref().filter(|_| uses_keys) else {
             return;
         };
-        table.hold_back(id, HoldBack::Everything);
+        table.delay_invalidations(id, HoldBack::Everything);
         if flags.has(Flags::READONLY) {
             if !is_script && tracking.remembers() {
                 table.track_keys(id, call.keys());

@@ -243,7 +243,7 @@ impl Accounts {
         Started::Later(self.current.get().coordinator.spawn_detached(async move {
             this.spread_users()
                 .await
-                .map_or_else(Finished::unknown, |()| reply.into())
+                .map_or_else(Finished::unknown_outcome, |()| reply.into())
         }))
     }
 

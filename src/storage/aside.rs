@@ -66,7 +66,7 @@ pub(crate) fn is_replacement_requested(dir: &Path) -> bool {
 }
 
 /// Moves the store's files to `damaged/`. The caller holds the directory lock.
-pub(super) fn move_store(dir: &Path) -> io::Result<()> {
+pub(super) fn move_damaged_store(dir: &Path) -> io::Result<()> {
     let (order, aside) = (dir.join(REPLACEMENT_REQUEST), dir.join(DAMAGED_DIR));
     for name in STORE_FILES {
         ignore_not_found(fs::rename(dir.join(name), order.join(name)))?;
@@ -74,22 +74,22 @@ pub(super) fn move_store(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(&aside)?;
     sync_dir(&order)?;
     sync_dir(dir)?;
-    let number = store_numbers(dir)?.into_iter().max().unwrap_or(0);
-    fs::rename(&order, path_of(dir, number.saturating_add(1)))?;
+    let number = damaged_store_numbers(dir)?.into_iter().max().unwrap_or(0);
+    fs::rename(&order, damaged_store_path(dir, number.saturating_add(1)))?;
     metrics::STORES_REPLACED.increment();
     sync_dir(&aside)?;
     sync_dir(dir)
 }
 
 /// Returns whether `damaged/` holds a store.
-pub fn exists(dir: &Path) -> io::Result<bool> {
-    Ok(!store_numbers(dir)?.is_empty())
+pub fn has_damaged_store(dir: &Path) -> io::Result<bool> {
+    Ok(!damaged_store_numbers(dir)?.is_empty())
 }
 
-/// Frees disk space by deleting the data of the stores in `damaged/`. [`exists`] still returns true afterwards.
-pub fn free_disk_space(dir: &Path) -> io::Result<()> {
-    for number in store_numbers(dir)? {
-        let paths = STORE_FILES.map(|name| path_of(dir, number).join(name));
+/// Frees disk space by deleting the data of the stores in `damaged/`. [`has_damaged_store`] still returns true afterwards.
+pub fn truncate_damaged_stores(dir: &Path) -> io::Result<()> {
+    for number in damaged_store_numbers(dir)? {
+        let paths = STORE_FILES.map(|name| damaged_store_path(dir, number).join(name));
         let mut folders = paths.iter().filter(|path| path.is_dir());
         folders.try_for_each(fs::remove_dir_all)?;
     }
@@ -97,16 +97,16 @@ pub fn free_disk_space(dir: &Path) -> io::Result<()> {
 }
 
 /// Deletes the stores in `damaged/`.
-pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    for number in store_numbers(dir)? {
-        fs::remove_dir_all(path_of(dir, number))?;
+pub(crate) fn remove_damaged_stores(dir: &Path) -> io::Result<()> {
+    for number in damaged_store_numbers(dir)? {
+        fs::remove_dir_all(damaged_store_path(dir, number))?;
     }
     // Ignore a failure to remove `damaged/` itself: it may contain unrelated files, which are kept.
     let _ = fs::remove_dir(dir.join(DAMAGED_DIR));
     Ok(())
 }
 
-fn store_numbers(dir: &Path) -> io::Result<Vec<u64>> {
+fn damaged_store_numbers(dir: &Path) -> io::Result<Vec<u64>> {
     let (aside, mut numbers) = (dir.join(DAMAGED_DIR), Vec::new());
     if aside.try_exists()? && !aside.is_file() {
         for entry in fs::read_dir(aside)? {
@@ -118,6 +118,6 @@ fn store_numbers(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-fn path_of(dir: &Path, number: u64) -> PathBuf {
+fn damaged_store_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(DAMAGED_DIR).join(format!("{PREFIX}{number}"))
 }

@@ -135,7 +135,10 @@ impl Blobs for BlobFiles {
             return Ok(Bytes::new());
         }
         let what = |why: &str| format!("{}: {why}", self.path(id).display());
-        let damaged = |why: &str| self.damage.note(DamagedPart::Value(id), what(why));
+        let damaged = |why: &str| {
+            self.damage
+                .record_failed_read(DamagedPart::Value(id), what(why))
+        };
         let mut raw = self.read_blocks(id, &range).map_err(|error| {
             if is_data_loss(&error) {
                 damaged(&error.to_string())

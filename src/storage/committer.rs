@@ -10,7 +10,7 @@
 //! ticket. The next batch accumulates meanwhile, so batches grow with load. Submissions commit in order and are never split, so a
 //! caller's ordering (such as rows before the cursor that covers them) holds on disk.
 //!
-//! The group commit leader is the thread in [`Committer::run`] or, with [`Committer::enable_commit_by_waiters`], the first waiting caller
+//! The group commit leader is the thread in [`Committer::run_commit_loop`] or, with [`Committer::enable_commit_by_waiters`], the first waiting caller
 //! that finds no commit in progress, which avoids two thread switches. That caller first yields so that runnable tasks can submit
 //! too, then commits the queue, and repeats for submissions that arrived meanwhile. The thread still commits slow batches (those
 //! that sync, wait for the store or exceed 1 MiB) and submissions that no caller waits for within `COMMIT_DELAY`.
@@ -20,7 +20,7 @@
 //! A failed write is never retried. The outcome of its batch is unknown, and all later commits fail until the store is reopened
 //! with a new committer. The committer does not interpret the changes.
 //!
-//! This module reads no clock and spawns no threads. The caller runs [`Committer::run`] and [`Committer::run_sync`] on its own
+//! This module reads no clock and spawns no threads. The caller runs [`Committer::run_commit_loop`] and [`Committer::run_sync_loop`] on its own
 //! threads. The simulator calls [`Committer::commit_pending`] and [`Committer::sync`] from tasks instead, and does not let
 //! waiters lead.
 //!
@@ -41,7 +41,7 @@ use super::{Batch, Change, Durability, StagedBatch, Store, StoreError, notes};
 use crate::base::invariant::{self, enforce};
 use crate::base::timeouts::storage::{COMMIT_DELAY, SYNC_INTERVAL};
 
-/// The queue size above which [`Committer::over_limit`] is true: about two seconds of writes on a degraded 30 MB/s disk.
+/// The queue size above which [`Committer::is_queue_over_limit`] is true: about two seconds of writes on a degraded 30 MB/s disk.
 const DEFAULT_LIMIT_BYTES: usize = 64 * 1024 * 1024;
 
 /// The number of polls without new writes after which the commit thread stops polling and sleeps until notified.
@@ -142,7 +142,7 @@ struct DequeuedBatch {
 impl Committer {
     /// Creates a committer, which continues the log of clock updates in `store`.
     pub fn new(store: Arc<dyn Store>, policy: SyncPolicy) -> Result<Self, StoreError> {
-        let (first_batch, next_batch) = notes::batch_bounds(&*store)?;
+        let (first_batch, next_batch) = notes::batch_number_range(&*store)?;
         Ok(Committer(Arc::new(Inner {
             store,
             queue: Mutex::new(Queue {
@@ -252,7 +252,7 @@ impl Committer {
     }
 
     /// Returns the ticket of the last submission.
-    pub fn last(&self) -> Ticket {
+    pub fn last_submitted(&self) -> Ticket {
         Ticket(self.0.last.load(Ordering::SeqCst))
     }
 
@@ -303,7 +303,7 @@ impl Committer {
 
     /// Commits batches until [`stop`](Self::stop), then drains the queue and syncs. Returns early after a failure. Needs a
     /// dedicated thread, since the store may block.
-    pub fn run(&self) {
+    pub fn run_commit_loop(&self) {
         while self.0.sleep_until_pending() {
             self.commit_pending();
             if self.failure().is_some() {
@@ -318,7 +318,7 @@ impl Committer {
 
     /// Once a second, checks the store's health and, under [`SyncPolicy::EverySec`], syncs it. Returns after [`stop`](Self::stop)
     /// or a failure. Needs its own thread, so that commits continue during a sync.
-    pub fn run_sync(&self) {
+    pub fn run_sync_loop(&self) {
         while self.0.sleep_an_interval() && self.failure().is_none() {
             if self.policy() == SyncPolicy::EverySec {
                 let _ = self.sync();
@@ -364,18 +364,18 @@ impl Committer {
     }
 
     /// Returns whether the queue is so large that callers should refuse new writes. The committer does not enforce this limit.
-    pub(crate) fn over_limit(&self) -> bool {
+    pub(crate) fn is_queue_over_limit(&self) -> bool {
         self.bytes_pending() > self.0.limit_bytes.load(Ordering::Relaxed)
     }
 
     /// Sets the queue size above which callers should refuse new writes.
-    pub(crate) fn set_limit(&self, bytes: usize) {
+    pub(crate) fn set_queue_limit(&self, bytes: usize) {
         self.0.limit_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Sets the queue size above which callers should refuse new writes, capped at the default.
-    pub(crate) fn set_capped_limit(&self, bytes: usize) {
-        self.set_limit(bytes.min(DEFAULT_LIMIT_BYTES));
+    pub(crate) fn set_capped_queue_limit(&self, bytes: usize) {
+        self.set_queue_limit(bytes.min(DEFAULT_LIMIT_BYTES));
     }
 
     pub fn policy(&self) -> SyncPolicy {
@@ -391,7 +391,7 @@ impl Committer {
     }
 
     /// Lets a caller that waits for a commit write the pending batch on its own thread, as group commit leader. A dedicated
-    /// thread must still call [`run`](Self::run).
+    /// thread must still call [`run_commit_loop`](Self::run_commit_loop).
     pub fn enable_commit_by_waiters(&self) {
         self.0.leads.store(true, Ordering::Relaxed);
     }
@@ -678,7 +678,7 @@ impl Queue {
 
     fn extend(&mut self, changes: impl IntoIterator<Item = Change>) -> Result<(), StoreError> {
         for change in changes {
-            change.check()?;
+            change.validate()?;
             self.bytes = self.bytes.saturating_add(change.size_bytes());
             self.changes.push(change);
         }
@@ -689,7 +689,8 @@ impl Queue {
         let capacity = self.changes.len();
         if !self.notes.is_empty() {
             let notes: Bytes = self.notes.split().freeze();
-            self.changes.push(notes::row(self.next_batch, notes));
+            self.changes
+                .push(notes::clock_log_row(self.next_batch, notes));
             self.next_batch = self.next_batch.saturating_add(1);
         }
         let changes = std::mem::replace(&mut self.changes, Vec::with_capacity(capacity));

@@ -38,7 +38,7 @@ pub struct Damage {
 
 impl Damage {
     /// Records a failed read of `part`, and returns the error for the reader.
-    pub fn note(&self, part: DamagedPart, what: String) -> StoreError {
+    pub fn record_failed_read(&self, part: DamagedPart, what: String) -> StoreError {
         self.failed_reads.fetch_add(1, Ordering::Relaxed);
         let error = StoreError::Damaged(what.as_str().into());
         let is_located = part != DamagedPart::SomeTable;

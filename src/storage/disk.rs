@@ -45,8 +45,8 @@ use super::staged::{self, Stage, StagedFile};
 use super::tables::Tables;
 use super::wal::{self, RecoveredWal, SealedSegment, Wal, Writer};
 use super::{
-    Batch, Blobs, Change, Damage, Durability, FileCheck, KeyspaceSnapshot, MAX_ROW_KEY_BYTES,
-    RESERVED_KEY, RangeResult, RowIterator, Space, StagedBatch, Store, StoreError, StoreUsage,
+    Batch, Blobs, Change, Damage, Durability, KeyspaceSnapshot, MAX_ROW_KEY_BYTES, RESERVED_KEY,
+    RangeResult, RowIterator, Space, StagedBatch, Store, StoreError, StoreFileVerifier, StoreUsage,
     StoredPage, Visitor, aside,
 };
 use crate::base::timeouts::storage::{
@@ -93,8 +93,8 @@ impl DiskStore {
         let mut store = DiskStore::open_without_threads(path, options, boot_id())?;
         store.spawn("redynamo-carry", Shared::flush_loop)?;
         store.spawn("redynamo-merge", Shared::merge_loop)?;
-        store.spawn("redynamo-sort", Shared::sort_loop)?;
-        if aside::exists(path).map_err(OpenError::io(path))? {
+        store.spawn("redynamo-sort", Shared::memtable_insert_loop)?;
+        if aside::has_damaged_store(path).map_err(OpenError::io(path))? {
             store.begin_refill()?;
         }
         Ok(store)
@@ -125,7 +125,7 @@ impl DiskStore {
     ) -> Result<Self, OpenError> {
         let mut dir = DataDir::open(path)?;
         let tables = Tables::open(&dir, &options)?;
-        let blobs = BlobFiles::open(dir.make_blobs()?, dir.damage().clone())
+        let blobs = BlobFiles::open(dir.ensure_blobs_dir()?, dir.damage().clone())
             .map_err(OpenError::io(path))?;
         let (wal, recovered) = open_wal(&mut dir, &tables, boot)?;
         let fingerprint = dir.fingerprint()?;
@@ -212,7 +212,7 @@ impl Store for DiskStore {
 
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         self.shared
-            .merged_rows_back(space, from, to)
+            .merged_rows_descending(space, from, to)
             .take(limit)
             .collect()
     }
@@ -229,7 +229,7 @@ impl Store for DiskStore {
         } else {
             Self::iter_range
         };
-        StoredPage::take(scroll(self, space, range.start, range.end), limit)
+        StoredPage::from_rows(scroll(self, space, range.start, range.end), limit)
     }
 
     fn iter_range(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
@@ -237,7 +237,7 @@ impl Store for DiskStore {
     }
 
     fn iter_range_back(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
-        Box::new(self.shared.merged_rows_back(space, from, to))
+        Box::new(self.shared.merged_rows_descending(space, from, to))
     }
 
     fn snapshot_keyspace(&self, space: Space) -> Result<Arc<dyn KeyspaceSnapshot>, StoreError> {
@@ -247,13 +247,13 @@ impl Store for DiskStore {
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
-        batch.iter().try_for_each(Change::check)?;
+        batch.iter().try_for_each(Change::validate)?;
         self.shared.append(&batch)?;
         self.make_durable(durability)
     }
 
     fn stage(&self, batch: Batch) -> Result<StagedBatch, StoreError> {
-        batch.iter().try_for_each(Change::check)?;
+        batch.iter().try_for_each(Change::validate)?;
         self.shared.check_not_failed()?;
         let file = StagedFile::write(self.shared.wal.dir(), batch).map_err(|error| {
             StoreError::NoSpace(
@@ -273,7 +273,7 @@ impl Store for DiskStore {
         match staged.0 {
             Stage::Plain(first) => self.write([first, batch].concat(), durability),
             Stage::File(file) => {
-                batch.iter().try_for_each(Change::check)?;
+                batch.iter().try_for_each(Change::validate)?;
                 self.shared.append_staged(*file, batch)?;
                 self.make_durable(durability)
             }
@@ -289,7 +289,7 @@ impl Store for DiskStore {
     }
 
     fn await_flushes(&self, timeout: Duration) {
-        self.shared.await_backlog(0, timeout);
+        self.shared.await_flush_backlog(0, timeout);
     }
 
     fn begin_flush(&self) {
@@ -297,17 +297,16 @@ impl Store for DiskStore {
         let has_space = self.shared.rows.read().sealed.len() < self.shared.options.segments_waiting;
         if has_space && !writer.is_empty() {
             // The error can be ignored: the store records it and returns it from the next write.
-            let _ = self.shared.seal(&mut writer);
+            let _ = self.shared.seal_segment(&mut writer);
         }
     }
 
     fn can_write_without_stall(&self) -> bool {
         // Do not block on the WAL lock. If another thread holds it, assume that a write need not wait for a flush, although that
         // thread may itself be waiting for one.
-        self.shared
-            .wal
-            .try_writer()
-            .is_none_or(|writer| !self.shared.is_full(&writer) || self.shared.can_rotate(&writer))
+        self.shared.wal.try_writer().is_none_or(|writer| {
+            !self.shared.is_segment_full(&writer) || self.shared.can_rotate(&writer)
+        })
     }
 
     fn sync(&self) -> Result<(), StoreError> {
@@ -381,8 +380,8 @@ impl Shared {
     fn append(&self, batch: &[Change]) -> Result<(), StoreError> {
         self.check_not_failed()?;
         let mut writer = self.wal.writer();
-        if self.is_full(&writer) {
-            self.seal(&mut writer)?;
+        if self.is_segment_full(&writer) {
+            self.seal_segment(&mut writer)?;
         }
         self.queue_for_memtable(self.append_to_wal(&mut writer, batch)?);
         Ok(())
@@ -393,13 +392,13 @@ impl Shared {
         self.check_not_failed()?;
         let mut writer = self.wal.writer();
         if !writer.is_empty() {
-            self.seal(&mut writer)?;
+            self.seal_segment(&mut writer)?;
         }
         batch.insert(0, file.wal_reference());
         let (rows, mut written) = (self.append_to_wal(&mut writer, &batch)?, Vec::new());
         segment::read_rows(&rows, |space, row| written.push((space, row)))
             .map_err(|e| self.fail(format!("cannot read the journal's rows: {e}")))?;
-        self.wal.count_staged(&mut writer, file.bytes);
+        self.wal.add_staged_bytes(&mut writer, file.bytes);
         file.memtable.put_all(written.into_iter().skip(1));
         let mut layers = self.current_memtables_mut();
         (layers.active, layers.staged) = (file.memtable, Some(file.number));
@@ -417,11 +416,11 @@ impl Shared {
     /// other writers do not stall. Gives up after `STAGED_FLUSH_WAIT`.
     fn await_flushes_for_staged(&self) {
         let most = self.options.segments_waiting.saturating_sub(2);
-        self.await_backlog(most, STAGED_FLUSH_WAIT);
+        self.await_flush_backlog(most, STAGED_FLUSH_WAIT);
     }
 
     /// Blocks until at most `most` WAL segments remain to be flushed, the store fails, or `timeout` elapses.
-    fn await_backlog(&self, most: usize, timeout: Duration) {
+    fn await_flush_backlog(&self, most: usize, timeout: Duration) {
         let must_wait = || self.rows.read().sealed.len() > most && self.check_not_failed().is_ok();
         if must_wait() {
             let mut writer = self.wal.writer();
@@ -430,7 +429,7 @@ impl Shared {
         }
     }
 
-    fn is_full(&self, writer: &Writer) -> bool {
+    fn is_segment_full(&self, writer: &Writer) -> bool {
         writer.len() >= self.segment_bytes.load(Ordering::Relaxed)
     }
 
@@ -439,7 +438,7 @@ impl Shared {
     }
 
     /// Hands the current WAL segment to the flush thread and starts a new one. Blocks while too many segments await flushing.
-    fn seal(&self, writer: &mut MutexGuard<'_, Writer>) -> Result<(), StoreError> {
+    fn seal_segment(&self, writer: &mut MutexGuard<'_, Writer>) -> Result<(), StoreError> {
         while self.rows.read().sealed.len() >= self.options.segments_waiting {
             self.check_not_failed()?;
             self.flushed.wait(writer);
@@ -472,11 +471,11 @@ impl Shared {
         from: &[u8],
         to: &[u8],
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
-        let (layers, tables) = self.layers_and_tables(space, from, to);
+        let (layers, tables) = self.memtable_and_table_rows(space, from, to);
         MergeIterator::new(layers, tables)
     }
 
-    fn layers_and_tables(
+    fn memtable_and_table_rows(
         &self,
         space: Space,
         from: &[u8],
@@ -497,20 +496,20 @@ impl Shared {
     }
 
     /// Returns the rows in `[from, to)` in descending order, from a consistent snapshot of the memtables and tables.
-    fn merged_rows_back(
+    fn merged_rows_descending(
         &self,
         space: Space,
         from: &[u8],
         to: &[u8],
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
-        let (layers, tables) = self.layers_and_tables(space, from, to);
+        let (layers, tables) = self.memtable_and_table_rows(space, from, to);
         let layers = layers.into_iter().map(Rows::into_descending).collect();
         MergeIterator::new(layers, tables.rev())
     }
 
     /// Runs the flush thread, which prepares a spare WAL segment and flushes the oldest sealed one to the tables.
     fn flush_loop(&self) {
-        while let Some(oldest) = self.await_work() {
+        while let Some(oldest) = self.await_flush_work() {
             let done = catch_unwind(AssertUnwindSafe(|| self.flush_one(oldest.as_deref())))
                 .unwrap_or_else(|_| Err("flushing rows to tables panicked".into()));
             if let Err(reason) = done {
@@ -522,7 +521,7 @@ impl Shared {
 
     /// Waits for work. Returns a segment to flush, `Some(None)` if only a spare segment is needed, or `None` if the store is
     /// closing.
-    fn await_work(&self) -> Option<Option<Arc<SealedSegment>>> {
+    fn await_flush_work(&self) -> Option<Option<Arc<SealedSegment>>> {
         let mut stopping = self.stopping.lock();
         loop {
             if *stopping {
@@ -611,7 +610,7 @@ impl Shared {
         let mut writer = self.wal.writer();
         if removes_much && self.can_rotate(&writer) {
             // The error can be ignored: the store records it and returns it from the next write.
-            let _ = self.seal(&mut writer);
+            let _ = self.seal_segment(&mut writer);
         }
     }
 
@@ -627,7 +626,7 @@ impl Shared {
         let mut writer = self.wal.writer();
         if removed >= EARLY_FLUSH_TOMBSTONES.max(count / 2) && self.can_rotate(&writer) {
             // The error can be ignored: the store records it and returns it from the next write.
-            let _ = self.seal(&mut writer);
+            let _ = self.seal_segment(&mut writer);
         }
     }
 
@@ -676,7 +675,7 @@ impl Shared {
 fn to_open_error(dir: &Path) -> impl FnOnce(StoreError) -> OpenError + '_ {
     move |error| match error {
         StoreError::Damaged(what) => {
-            OpenError::damaged(dir, FileCheck::append_damaged_file(dir, what))
+            OpenError::damaged(dir, StoreFileVerifier::message_with_damaged_file(dir, what))
         }
         other => OpenError::io(dir)(io::Error::other(other)),
     }
@@ -690,7 +689,7 @@ fn open_wal(
 ) -> Result<(Wal, RecoveredWal), OpenError> {
     let place = dir.wal_dir();
     let recovered = if dir.is_fresh() {
-        dir.make_wal()?;
+        dir.recreate_wal_dir()?;
         RecoveredWal::none()
     } else {
         let marker = tables.flush_position().map_err(to_open_error(dir.path()))?;
@@ -702,14 +701,16 @@ fn open_wal(
     if let Some(notice) = &recovered.notice {
         tracing::warn!("{}: {notice}", dir.path().display());
     }
-    let begun = Wal::begin(&place, boot, &recovered).map_err(OpenError::io(&place))?;
-    dir.finish()?;
+    let begun = Wal::open(&place, boot, &recovered).map_err(OpenError::io(&place))?;
+    dir.install_format_file()?;
     if recovered.flushed {
         tables
             .rewrite_manifests()
             .map_err(|e| OpenError::io(dir.path())(io::Error::other(e)))?;
     }
-    recovered.clean_up().map_err(OpenError::io(&place))?;
+    recovered
+        .remove_obsolete_files()
+        .map_err(OpenError::io(&place))?;
     Ok((begun, recovered))
 }
 

@@ -34,7 +34,7 @@ impl Display for BadFile {
 }
 
 impl BadFile {
-    pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> BadFile + '_ {
+    pub(super) fn error_mapper(path: &Path) -> impl FnOnce(io::Error) -> BadFile + '_ {
         |source| BadFile {
             path: path.to_owned(),
             source,
@@ -58,27 +58,27 @@ impl BadFile {
 
 /// An iterator that verifies the files that a store had when the check started. Each item is a count of bytes read, or a bad
 /// file.
-pub struct FileCheck {
+pub struct StoreFileVerifier {
     bad: Vec<BadFile>,
     tables: Vec<ListedTable>,
     /// The open file and running checksum of the last entry in `tables`.
     reading: Option<(File, Box<Xxh3>)>,
 }
 
-impl FileCheck {
+impl StoreFileVerifier {
     /// Checks the metadata files in `dir` and lists its tables. Blocks on I/O, as does each iteration.
-    pub fn of(dir: &Path) -> FileCheck {
+    pub fn start(dir: &Path) -> StoreFileVerifier {
         let rows = dir.join(format::ROWS);
         let (mut bad, mut tables) = (format::bad_files(dir), Vec::new());
         bad.extend(manifest::check_version(&rows).err());
-        let trees = manifest::trees(&rows).map_err(|error| bad.push(error));
+        let trees = manifest::list_tree_dirs(&rows).map_err(|error| bad.push(error));
         for tree in trees.unwrap_or_default() {
             match manifest::listed_tables(&tree) {
                 Ok(listed) => tables.extend(listed),
                 Err(error) => bad.push(error),
             }
         }
-        FileCheck {
+        StoreFileVerifier {
             bad,
             tables,
             reading: None,
@@ -86,8 +86,8 @@ impl FileCheck {
     }
 
     /// Appends the first damaged file in `dir` to an error message that lacks a file name.
-    pub(crate) fn append_damaged_file(dir: &Path, what: impl Display) -> String {
-        let mut bad = FileCheck::of(dir).filter_map(Result::err);
+    pub(crate) fn message_with_damaged_file(dir: &Path, what: impl Display) -> String {
+        let mut bad = StoreFileVerifier::start(dir).filter_map(Result::err);
         let first = bad.find(BadFile::is_damaged);
         first.map_or_else(|| what.to_string(), |bad| format!("{what} ({bad})"))
     }
@@ -110,7 +110,7 @@ impl FileCheck {
     }
 }
 
-impl Iterator for FileCheck {
+impl Iterator for StoreFileVerifier {
     type Item = Result<usize, BadFile>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -125,7 +125,9 @@ impl Iterator for FileCheck {
                 Ok(bytes)
             }
             Err(error) => match manifest::listed_tables(&table.tree) {
-                Ok(listed) if listed.contains(&table) => Err(BadFile::at(&table.path())(error)),
+                Ok(listed) if listed.contains(&table) => {
+                    Err(BadFile::error_mapper(&table.path())(error))
+                }
                 // Ignore the read error if the manifest no longer lists the table: a concurrent compaction has replaced it.
                 listed => listed.map(|_| 0),
             },
@@ -140,5 +142,5 @@ pub(super) fn check_small_file(
 ) -> Result<(), BadFile> {
     fs::read(path)
         .and_then(|raw| is_intact(raw).then_some(()).ok_or_else(checksum_error))
-        .map_err(BadFile::at(path))
+        .map_err(BadFile::error_mapper(path))
 }

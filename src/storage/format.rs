@@ -169,7 +169,7 @@ impl Drop for DataDir {
 
 impl DataDir {
     /// Opens the data directory at `path`, or starts to create it. If it [`is_fresh`](Self::is_fresh), call
-    /// [`finish`](Self::finish) after creating its contents.
+    /// [`install_format_file`](Self::install_format_file) after creating its contents.
     pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
         fs::create_dir_all(path).map_err(OpenError::io(path))?;
         if !aside::is_replacement_requested(path) {
@@ -177,7 +177,7 @@ impl DataDir {
         }
         let lock = take_lock(path)?;
         if aside::is_replacement_requested(path) {
-            aside::move_store(path).map_err(OpenError::io(path))?;
+            aside::move_damaged_store(path).map_err(OpenError::io(path))?;
         }
         // Check again under the lock: another process may have created the directory meanwhile.
         let fresh = !exists(&path.join(FORMAT))?;
@@ -221,7 +221,7 @@ impl DataDir {
     }
 
     /// Creates an empty WAL directory, replacing any existing one.
-    pub(crate) fn make_wal(&self) -> Result<(), OpenError> {
+    pub(crate) fn recreate_wal_dir(&self) -> Result<(), OpenError> {
         let wal = self.wal_dir();
         remove_dir(&wal)?;
         fs::create_dir(&wal).map_err(OpenError::io(&wal))?;
@@ -234,7 +234,7 @@ impl DataDir {
     }
 
     /// Creates the blob directory if necessary and returns its path. Copy tools may omit an empty directory.
-    pub(crate) fn make_blobs(&self) -> Result<PathBuf, OpenError> {
+    pub(crate) fn ensure_blobs_dir(&self) -> Result<PathBuf, OpenError> {
         let blobs = self.path.join(BLOBS);
         if !exists(&blobs)? {
             fs::create_dir(&blobs).map_err(OpenError::io(&blobs))?;
@@ -248,7 +248,7 @@ impl DataDir {
     }
 
     /// Completes the creation or upgrade of the directory by installing its `FORMAT` file.
-    pub(crate) fn finish(&mut self) -> Result<(), OpenError> {
+    pub(crate) fn install_format_file(&mut self) -> Result<(), OpenError> {
         if !self.fresh && self.version == FORMAT_VERSION {
             return Ok(());
         }
@@ -529,7 +529,7 @@ mod tests {
 
     fn made(path: &Path) -> DataDir {
         let mut dir = DataDir::open(path).unwrap();
-        dir.finish().unwrap();
+        dir.install_format_file().unwrap();
         dir
     }
 
@@ -539,7 +539,7 @@ mod tests {
         let path = tmp.path().join("a/b");
         let mut dir = DataDir::open(&path).unwrap();
         assert!(dir.is_fresh());
-        dir.finish().unwrap();
+        dir.install_format_file().unwrap();
         drop(dir);
         assert!(!DataDir::open(&path).unwrap().is_fresh());
     }
@@ -550,7 +550,7 @@ mod tests {
         let dir = DataDir::open(tmp.path()).unwrap();
         fs::create_dir(dir.tables_dir()).unwrap();
         fs::write(dir.tables_dir().join("half"), "x").unwrap();
-        dir.make_wal().unwrap();
+        dir.recreate_wal_dir().unwrap();
         drop(dir);
         let again = DataDir::open(tmp.path()).unwrap();
         assert!(again.is_fresh());
@@ -562,7 +562,7 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = made(tmp.path());
         dir.set_mark(b"used").unwrap();
-        dir.make_wal().unwrap();
+        dir.recreate_wal_dir().unwrap();
         fs::create_dir(tmp.path().join(BACKUPS)).unwrap();
         drop(dir);
         mark_for_recreation(tmp.path()).unwrap();
@@ -669,7 +669,7 @@ mod tests {
         let mut dir = DataDir::open(tmp.path()).unwrap();
         assert!(!dir.is_fresh());
         assert_eq!(check_format(tmp.path()).unwrap(), 2);
-        dir.finish().unwrap();
+        dir.install_format_file().unwrap();
         assert_eq!(check_format(tmp.path()).unwrap(), FORMAT_VERSION);
     }
 

@@ -101,13 +101,13 @@ impl MemoryStore {
     }
 
     /// Makes writes succeed again.
-    pub fn heal(&self) {
+    pub fn stop_failing_writes(&self) {
         self.faults.write().writes_fail = None;
     }
 
     /// Simulates a checksum mismatch: reads of this row fail until it is rewritten.
     #[cfg(test)]
-    fn rot(&self, space: Space, key: &[u8]) {
+    fn corrupt_row(&self, space: Space, key: &[u8]) {
         self.faults
             .write()
             .rotten
@@ -116,7 +116,7 @@ impl MemoryStore {
 
     /// Makes reads of the `MARK` file fail until it is rewritten.
     #[cfg(test)]
-    fn rot_mark(&self) {
+    fn corrupt_mark_file(&self) {
         self.faults.write().mark_rotten = true;
     }
 
@@ -202,7 +202,7 @@ impl MemoryStore {
         Ok(())
     }
 
-    fn copy<'a>(
+    fn collect_rows<'a>(
         &self,
         space: Space,
         rows: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
@@ -237,7 +237,7 @@ impl Store for MemoryStore {
     }
 
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        self.copy(
+        self.collect_rows(
             space,
             rows_between(&self.rows.read(), space, from, to).take(limit),
         )
@@ -245,14 +245,14 @@ impl Store for MemoryStore {
 
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         let rows = self.rows.read();
-        self.copy(
+        self.collect_rows(
             space,
             rows_between(&rows, space, from, to).rev().take(limit),
         )
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
-        batch.iter().try_for_each(Change::check)?;
+        batch.iter().try_for_each(Change::validate)?;
         self.check_writable()?;
         self.clear_corruption(&batch);
         let mut disk = self.disk.lock();
@@ -448,7 +448,7 @@ mod tests {
         assert_eq!(store.set_mark(b"m"), failed);
         assert_eq!(store.run_maintenance(), failed);
         assert_eq!(keys(&store, Space::Data), ["a"]);
-        store.heal();
+        store.stop_failing_writes();
         store.write(put("b", "2"), Durability::Buffered).unwrap();
         assert_eq!(keys(&store, Space::Data), ["a", "b"]);
     }
@@ -457,7 +457,7 @@ mod tests {
     fn reading_a_corrupt_row_fails_until_it_is_rewritten() {
         let store = MemoryStore::new();
         store.write(put("a", "1"), Durability::Synced).unwrap();
-        store.rot(Space::Data, b"a");
+        store.corrupt_row(Space::Data, b"a");
         assert!(matches!(
             store.get(Space::Data, b"a"),
             Err(StoreError::Damaged(_))
@@ -494,7 +494,7 @@ mod tests {
         let before = store.fingerprint();
         store.write(put("a", "1"), Durability::Synced).unwrap();
         store.set_mark(b"1").unwrap();
-        store.rot_mark();
+        store.corrupt_mark_file();
         store.fail_writes("broken");
         store.wipe();
         assert_eq!(

@@ -155,7 +155,7 @@ impl Memtable {
     }
 
     /// Returns a snapshot of one keyspace.
-    pub(crate) fn copy_of(&self, space: Space) -> Memtable {
+    pub(crate) fn snapshot_keyspace(&self, space: Space) -> Memtable {
         let mut copy = Memtable::default();
         copy.spaces[space as usize] = self.spaces[space as usize].clone();
         copy
@@ -175,7 +175,8 @@ impl Index {
     fn put(&mut self, row: Row) {
         let at = self.groups.seek(row.key());
         let Some(group) = self.groups.child_mut(at) else {
-            self.groups.insert(0, Group::of(Leaf::of(row)));
+            self.groups
+                .insert(0, Group::with_child(Leaf::with_row(row)));
             self.rows = 1;
             return;
         };

@@ -14,7 +14,7 @@
 //! | corruption | detected by checksum on read; in the WAL, on open | the same |
 //!
 //! This module does not interpret rows (cells, clocks, Redis types) or decide when they may be deleted. Only the on-disk store
-//! spawns threads; callers supply those for [`Committer::run`] and [`Committer::run_sync`]. Only waiting for a commit is async. A
+//! spawns threads; callers supply those for [`Committer::run`] and [`Committer::run_sync_loop`]. Only waiting for a commit is async. A
 //! network thread may do point reads, and buffered writes while the store [`is ready`](Store::can_write_without_stall), but no other operations.
 
 pub mod aside;
@@ -53,7 +53,7 @@ pub use committer::{Committer, SyncPolicy};
 pub(crate) use damage::{DAMAGE_HELP, Damage, DamagedPart};
 pub use disk::DiskStore;
 pub use disk_options::DiskOptions;
-pub use file_check::FileCheck;
+pub use file_check::StoreFileVerifier;
 pub use format::Fingerprint;
 pub use format::{FORMAT_VERSION, OpenError};
 pub use memory::MemoryStore;
@@ -140,7 +140,7 @@ impl Change {
     }
 
     /// Validates the key and the value's size. Stores call this before writing any part of a batch.
-    pub fn check(&self) -> Result<(), StoreError> {
+    pub fn validate(&self) -> Result<(), StoreError> {
         check_key(&self.key)?;
         match &self.value {
             Some(value) if u32::try_from(value.len()).is_err() => {
@@ -262,7 +262,7 @@ pub trait Store: Send + Sync + 'static {
             Self::range
         };
         let rows = read(self, space, range.start, range.end, limit)?;
-        StoredPage::take(rows.into_iter().map(Ok), limit)
+        StoredPage::from_rows(rows.into_iter().map(Ok), limit)
     }
 
     /// Iterates over a snapshot of `[from, to)`. The iterator pins its data on disk until it is dropped.
@@ -281,7 +281,7 @@ pub trait Store: Send + Sync + 'static {
         }
     }
 
-    /// Writes a batch atomically. Nothing is written if any change fails [`Change::check`].
+    /// Writes a batch atomically. Nothing is written if any change fails [`Change::validate`].
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError>;
 
     /// Takes a snapshot of a keyspace for random access. The snapshot pins its data on disk until it is dropped.
@@ -292,7 +292,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// Does the slow part of writing a large batch on the caller's thread, without blocking other writers.
     fn stage(&self, batch: Batch) -> Result<StagedBatch, StoreError> {
-        batch.iter().try_for_each(Change::check)?;
+        batch.iter().try_for_each(Change::validate)?;
         Ok(StagedBatch(staged::Stage::Plain(batch)))
     }
 
@@ -390,7 +390,7 @@ pub struct StoredPage {
 }
 
 impl StoredPage {
-    fn take(
+    fn from_rows(
         rows: impl Iterator<Item = Result<(Bytes, Bytes), StoreError>>,
         limit: usize,
     ) -> Result<StoredPage, StoreError> {

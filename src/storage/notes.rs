@@ -1,4 +1,4 @@
-//! The clock log: one row in [`Space::Clocks`] for each batch that has notes. A note is an update to a region's clock.
+//! The clock log: one row in [`Space::TimeReading`] for each batch that has notes. A note is an update to a region's clock.
 //!
 //! Logging a batch's clock updates takes one insert instead of one per region. The replica periodically checkpoints complete
 //! clocks and deletes the log rows that they cover. At startup it loads the clocks and replays the remaining log.
@@ -32,7 +32,7 @@ pub fn replay_notes(store: &dyn Store, mut each: impl FnMut(u64, Bytes)) -> Resu
 }
 
 /// Returns the numbers of the oldest batch in the log and of the next batch to be written.
-pub(super) fn batch_bounds(store: &dyn Store) -> Result<(u64, u64), StoreError> {
+pub(super) fn batch_number_range(store: &dyn Store) -> Result<(u64, u64), StoreError> {
     let first = match store.get(Space::Clocks, &[PREFIX])? {
         Some(raw) => decode_u64(&raw).ok_or_else(|| {
             StoreError::Damaged("the start position of the metadata log is invalid".into())
@@ -48,7 +48,7 @@ pub(super) fn batch_bounds(store: &dyn Store) -> Result<(u64, u64), StoreError> 
 }
 
 /// Builds the log row for a batch's clock updates.
-pub(super) fn row(batch: u64, notes: Bytes) -> Change {
+pub(super) fn clock_log_row(batch: u64, notes: Bytes) -> Change {
     Change::put(Space::Clocks, key_of(batch).to_vec(), notes)
 }
 

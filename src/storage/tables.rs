@@ -34,7 +34,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 
-use self::block_size::{TREES, block_bytes, detach};
+use self::block_size::{TREES, block_bytes, detach_from_block};
 use self::moving::TreeSplits;
 use self::stale::StaleEstimate;
 use super::capacity::DiskCapacity;
@@ -44,7 +44,8 @@ use super::format::{DataDir, OpenError};
 use super::memtable::{Memtable, Row};
 use super::wal::FlushPosition;
 use super::{
-    Damage, DamagedPart, FileCheck, MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, StoreUsage,
+    Damage, DamagedPart, MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, StoreFileVerifier,
+    StoreUsage,
 };
 use crate::base::codec::Reader;
 
@@ -129,7 +130,7 @@ impl TablesSnapshot {
             .chain(behind.into_iter().flatten());
         let pair = |(tree, row): (usize, ::fjall::Guard)| {
             row.into_inner()
-                .map(|(key, value)| (detach(tree, key), detach(tree, value)))
+                .map(|(key, value)| (detach_from_block(tree, key), detach_from_block(tree, value)))
         };
         let damage = self.damage.clone();
         rows.map(move |row| pair(row).map_err(|error| read_error(&damage, &error)))
@@ -145,7 +146,7 @@ impl FrozenTables {
         let tree = self.moment.cuts.tree_of(self.space, key);
         let value = self.moment.snapshot.get(&self.trees[tree], key);
         let value = value.map_err(|error| read_error(&self.moment.damage, &error))?;
-        Ok(value.map(|value| detach(tree, value)))
+        Ok(value.map(|value| detach_from_block(tree, value)))
     }
 
     /// Returns the rows of `[from, to)` in key order.
@@ -175,7 +176,7 @@ impl Tables {
             // Sync the manifests again, since opening the database may have left one unsynced: if compacting its metadata tree
             // fails, fjall logs the error without returning it, and the new manifest may already be in use.
             manifest::verify_and_repair(dir)?;
-            policies::update(&dir.tables_dir()).map_err(|e| open_error(dir.path(), e))?;
+            policies::upgrade_policies(&dir.tables_dir()).map_err(|e| open_error(dir.path(), e))?;
             open_database(dir, options)
         })
     }
@@ -185,7 +186,7 @@ impl Tables {
         let tree = cuts.tree_of(space, key);
         self.tree(space, tree)
             .get(key)
-            .map(|value| value.map(|value| detach(tree, value)))
+            .map(|value| value.map(|value| detach_from_block(tree, value)))
             .map_err(|error| read_error(&self.damage, &error))
     }
 
@@ -217,7 +218,7 @@ impl Tables {
         } else {
             Arc::default()
         };
-        skipping::SkipTimer::new(rows, micros)
+        skipping::SlowScanTimer::new(rows, micros)
     }
 
     /// Takes a snapshot of one keyspace.
@@ -294,12 +295,12 @@ impl Tables {
             merge_bytes: self
                 .all_trees()
                 .map(|tree| {
-                    self.space_to_merge(tree, capacity)
+                    self.disk_bytes_for_merge(tree, capacity)
                         .max(moving::copy_overhead_bytes(tree))
                 })
                 .max()
                 .unwrap_or_default(),
-            is_congested: self.is_congested(),
+            is_congested: self.is_level_0_congested(),
             compactions_running: steps(&self.steps.running),
             compactions_done: steps(&self.steps.done),
             compaction_micros: steps(&self.steps.micros),
@@ -379,7 +380,7 @@ fn ingest(
     if rows.peek().is_none() && reserved.is_none() {
         return Ok(());
     }
-    manifest::check_runs(tree)?;
+    manifest::check_run_limit(tree)?;
     let mut ingestion = tree.start_ingestion()?;
     for (at, row) in rows.enumerate() {
         if row.key() > &RESERVED_KEY[..]
@@ -506,7 +507,10 @@ fn catch_open_panic<T>(
     catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|_| {
         Err(OpenError::damaged(
             dir.path(),
-            FileCheck::append_damaged_file(dir.path(), "the database cannot be opened"),
+            StoreFileVerifier::message_with_damaged_file(
+                dir.path(),
+                "the database cannot be opened",
+            ),
         ))
     })
 }
@@ -518,7 +522,7 @@ fn open_error(path: &Path, error: Error) -> OpenError {
         Error::Locked => OpenError::InUse(path.to_owned()),
         _ if is_corruption(&error) => OpenError::damaged(
             path,
-            FileCheck::append_damaged_file(path, describe_error(&error)),
+            StoreFileVerifier::message_with_damaged_file(path, describe_error(&error)),
         ),
         Error::Io(source) => OpenError::io(path)(source),
         other => OpenError::io(path)(io::Error::other(describe_error(&other))),
@@ -566,7 +570,7 @@ fn describe_error(error: &Error) -> String {
 fn read_error(damage: &Damage, error: &Error) -> StoreError {
     let what = format!("a table in rows/keyspaces: {}", describe_error(error));
     if is_corruption(error) || io_cause(error).is_some_and(is_data_loss) {
-        damage.note(DamagedPart::SomeTable, what)
+        damage.record_failed_read(DamagedPart::SomeTable, what)
     } else {
         StoreError::Unreachable(what.into())
     }

@@ -37,7 +37,7 @@ impl HashTree {
     }
 
     /// Adds a row's hash, or removes it if present. `leaf` is taken modulo [`LEAVES`].
-    pub fn toggle(&mut self, leaf: usize, hash: u128) {
+    pub fn xor_into_leaf(&mut self, leaf: usize, hash: u128) {
         let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;
         let leaf = leaf % LEAVES_PER_BRANCH;
         let levels = self.0.get_or_insert_default();
@@ -47,10 +47,10 @@ impl HashTree {
     }
 
     /// XORs another tree into this one.
-    pub(crate) fn toggle_all(&mut self, other: &HashTree) {
+    pub(crate) fn xor_with(&mut self, other: &HashTree) {
         let leaves = other.0.iter().flat_map(|it| it.leaves.as_flattened());
         for (leaf, hash) in leaves.enumerate() {
-            self.toggle(leaf, *hash);
+            self.xor_into_leaf(leaf, *hash);
         }
     }
 
@@ -102,7 +102,7 @@ mod tests {
     fn tree<'a>(rows: impl IntoIterator<Item = &'a Row>) -> HashTree {
         let mut tree = HashTree::new();
         rows.into_iter()
-            .for_each(|(leaf, hash)| tree.toggle(*leaf, *hash));
+            .for_each(|(leaf, hash)| tree.xor_into_leaf(*leaf, *hash));
         tree
     }
 

@@ -98,7 +98,7 @@ pub(super) struct SealedSegment {
 
 impl Wal {
     /// Opens the WAL in `dir` for writing, with a new segment after those that [`recover`] found.
-    pub(crate) fn begin(dir: &Path, boot: u128, found: &RecoveredWal) -> io::Result<Wal> {
+    pub(crate) fn open(dir: &Path, boot: u128, found: &RecoveredWal) -> io::Result<Wal> {
         let first = Segment::create(dir, found.next_number, boot)?;
         let writer = Writer {
             segment: first,
@@ -180,13 +180,13 @@ impl Wal {
 
     /// Creates the next segment in advance, unless a spare one exists.
     pub(crate) fn ensure_spare_segment(&self) -> io::Result<()> {
-        self.reserve_spare()
+        self.reserve_spare_number()
             .map_or(Ok(()), |number| self.create_spare(number))
     }
 
     /// Allocates a number for the next WAL segment, so that its file can be created in advance. Returns `None` if such a spare
     /// segment already exists.
-    fn reserve_spare(&self) -> Option<u64> {
+    fn reserve_spare_number(&self) -> Option<u64> {
         let mut writer = self.writer.lock();
         writer.spare.is_none().then(|| writer.next_segment_number())
     }
@@ -248,7 +248,7 @@ impl Wal {
     }
 
     /// Counts the `bytes` of a large batch's separate file towards the size of the active segment.
-    pub(crate) fn count_staged(&self, writer: &mut Writer, bytes: u64) {
+    pub(crate) fn add_staged_bytes(&self, writer: &mut Writer, bytes: u64) {
         writer.len = writer.len.saturating_add(bytes);
         self.len.store(writer.len, Ordering::Relaxed);
     }
@@ -281,7 +281,7 @@ impl Writer {
 
     /// Redirects writes to `file`, to simulate a failing disk in tests.
     #[cfg(test)]
-    pub(crate) fn break_with(&mut self, file: File) {
+    pub(crate) fn redirect_writes_to(&mut self, file: File) {
         self.segment.file = Arc::new(file);
     }
 
@@ -337,7 +337,7 @@ impl RecoveredWal {
     }
 
     /// Deletes the obsolete files, such as flushed and empty segments.
-    pub(crate) fn clean_up(&self) -> io::Result<()> {
+    pub(crate) fn remove_obsolete_files(&self) -> io::Result<()> {
         self.obsolete.iter().try_for_each(fs::remove_file)
     }
 }
@@ -559,7 +559,7 @@ fn damage_error(dir: &Path, what: impl Into<String>) -> OpenError {
 }
 
 fn read_error<'a>(dir: &'a Path, path: &'a Path) -> impl FnOnce(io::Error) -> OpenError + 'a {
-    move |error| BadFile::at(path)(error).into_open_error(dir.parent().unwrap_or(dir))
+    move |error| BadFile::error_mapper(path)(error).into_open_error(dir.parent().unwrap_or(dir))
 }
 
 fn segment_files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {

@@ -93,7 +93,7 @@ fn serve_and_fail(flags: &str) {
     };
     let settings = Arc::new(sources.load().unwrap());
     log::start(&settings.config()).unwrap();
-    thread::spawn(move || runtime::run(settings, redynamo::cli::import::load_at_start));
+    thread::spawn(move || runtime::run_node(settings, redynamo::cli::import::load_at_start));
     let mut orders = stdin().lines();
     if orders.next().is_none() {
         return;

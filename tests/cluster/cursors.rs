@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use redynamo::model::name::name_of;
+use redynamo::model::name::with_hash_prefix;
 use redynamo::ring::slot::Token;
 
 use super::process::{Cluster, Node, SPREAD};
@@ -107,7 +107,8 @@ fn cursors_fit_in_31_bits_and_names_that_share_one_are_returned_once() {
     fill_keys(&mut wires[0], &keys);
     assert!(is_short(Scan::new("SCAN").finish(&mut wires, 1, &keys)));
 
-    let hash = |name: &[u8]| u32::from_be_bytes(*name_of(name).first_chunk().unwrap()).into();
+    let hash =
+        |name: &[u8]| u32::from_be_bytes(*with_hash_prefix(name).first_chunk().unwrap()).into();
     let names = [long_names(40), colliding("m", hash)].concat();
     fill_collections(&mut wires[0], &names);
     for command in OF_COLLECTIONS {

@@ -168,7 +168,7 @@ impl Program {
         let HandshakeStep::Challenge { nonce, proof } = line.hear_step() else {
             panic!("a challenge")
         };
-        assert!(secret().accepts(&proof, Prover::Acceptor, &hello, &nonce));
+        assert!(secret().is_valid_proof(&proof, Prover::Acceptor, &hello, &nonce));
         line.step(&HandshakeStep::Proof(secret().proof(
             Prover::Dialler,
             &hello,
@@ -190,7 +190,7 @@ fn welcome(listener: &TcpListener, membership: &Membership) -> Line {
         let HandshakeStep::Proof(proof) = line.hear_step() else {
             panic!("a proof")
         };
-        assert!(secret().accepts(&proof, Prover::Dialler, &hello.body, &[9; 16]));
+        assert!(secret().is_valid_proof(&proof, Prover::Dialler, &hello.body, &[9; 16]));
         line.step(&HandshakeStep::Welcome {
             sender: (membership.members[&OTHER].features >= FEATURES_OF_0_3_0).then_some(OTHER),
             membership: membership.clone(),

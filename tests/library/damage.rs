@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use futures_util::FutureExt;
 use redynamo::resp::{Long, Reply, ReplyShape};
 use redynamo::storage::{
-    Change, DiskOptions, DiskStore, Durability, FileCheck, OpenError, Space, Store, StoreError,
-    aside,
+    Change, DiskOptions, DiskStore, Durability, OpenError, Space, Store, StoreError,
+    StoreFileVerifier, aside,
 };
 
 fn open(dir: &Path) -> Result<DiskStore, OpenError> {
@@ -47,7 +47,7 @@ fn files(path: PathBuf) -> Vec<PathBuf> {
 fn a_bit_flip_in_a_table_or_manifest_is_detected_and_never_alters_a_row() {
     let dir = overwritten();
     let dir = dir.path();
-    assert!(FileCheck::of(dir).all(|step| step.is_ok()));
+    assert!(StoreFileVerifier::start(dir).all(|step| step.is_ok()));
     let paths = files(dir.join("rows/keyspaces/1"));
     assert_eq!(paths.len(), 4, "{paths:?}");
     for path in paths {
@@ -56,7 +56,7 @@ fn a_bit_flip_in_a_table_or_manifest_is_detected_and_never_alters_a_row() {
             let mut bad = good.clone();
             bad[at] ^= 0x40;
             fs::write(&path, bad).unwrap();
-            let found = FileCheck::of(dir).find_map(Result::err);
+            let found = StoreFileVerifier::start(dir).find_map(Result::err);
             assert!(
                 found.is_some_and(|bad| bad.is_damaged()),
                 "{path:?}, byte {at}"
@@ -91,8 +91,10 @@ fn quarantining_a_damaged_store_resumes_after_any_interruption() {
         let kept = open(&dir.join("damaged/store-1")).unwrap();
         assert_eq!(kept.get(Space::Data, b"key"), Ok(Some("new".into())));
         drop(kept);
-        aside::free_disk_space(dir).unwrap();
-        assert!(aside::exists(dir).unwrap() && !dir.join("damaged/store-1/rows").exists());
+        aside::truncate_damaged_stores(dir).unwrap();
+        assert!(
+            aside::has_damaged_store(dir).unwrap() && !dir.join("damaged/store-1/rows").exists()
+        );
     }
 }
 

@@ -122,7 +122,7 @@ fn commit_until_killed(dir: &Path, policy: &str) {
     let committer = Committer::new(Arc::new(store), policy).unwrap();
     let thread = thread::spawn({
         let committer = committer.clone();
-        move || committer.run()
+        move || committer.run_commit_loop()
     });
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

@@ -296,8 +296,8 @@ impl Client {
                 }
             });
         self.coordinator.tracking().await_first_polls().await;
-        self.table.discard_held(self.id);
-        self.table.hold_back(self.id, HoldBack::Nothing);
+        self.table.discard_invalidations(self.id);
+        self.table.delay_invalidations(self.id, HoldBack::Nothing);
         let world = &self.run.world;
         while Instant::now() < self.run.end && world.below(200) > 0 {
             let key = KEYS[world.below(KEYS.len() as u64) as usize];
@@ -322,7 +322,7 @@ impl Client {
         let Client { run, table, id, .. } = self;
         let (name, remembers) = (Bytes::from(key), self.options.mode == TrackingMode::Reads);
         if run.bug != Some(Bug::NotHeldBack) {
-            table.hold_back(*id, HoldBack::Everything);
+            table.delay_invalidations(*id, HoldBack::Everything);
         }
         let reply = if remembers && run.world.below(4) == 0 {
             self.read_by_script(key).await
@@ -337,7 +337,7 @@ impl Client {
         if !reply.is_error() {
             self.cache.lock().insert(name, reply);
         }
-        table.hold_back(*id, HoldBack::Nothing);
+        table.delay_invalidations(*id, HoldBack::Nothing);
     }
 
     async fn read_by_script(&self, key: &'static str) -> Reply {
@@ -356,14 +356,15 @@ impl Client {
         let started = self.coordinator.start_step(task, ClientMode::Standalone);
         let result = self
             .coordinator
-            .finish(started)
+            .await_finished(started)
             .await
             .fetch_whole_reply()
             .await
             .reply;
         self.await_connection().await;
         if self.run.bug == Some(Bug::ScriptUnchecked) {
-            self.table.hold_back(self.id, HoldBack::Everything);
+            self.table
+                .delay_invalidations(self.id, HoldBack::Everything);
         }
         read_keys::track_and_strip_keys(result, &self.table, self.id)
     }

@@ -144,7 +144,7 @@ fn a_non_owner_coordinator_reads_from_the_sole_owner_even_if_w_exceeds_n() {
                     .0
                     .coordinator
                     .terms()
-                    .others_to_read(
+                    .peers_needed_for_takeover(
                         Region {
                             db: Db(0),
                             partition,

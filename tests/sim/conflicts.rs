@@ -165,7 +165,7 @@ fn a_contested_script_runs_again_unless_it_counted_or_built_on_a_value() {
             );
             let coordinator = cluster.node(0).coordinator.clone();
             let started = coordinator.start_step(task, ClientMode::Standalone);
-            let reply = coordinator.finish(started).await.reply;
+            let reply = coordinator.await_finished(started).await.reply;
             assert!(!reply.is_error(), "{source}: {reply:?}");
             assert_siblings(&cluster, values).await;
             cluster.world.end();

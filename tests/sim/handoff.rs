@@ -208,7 +208,7 @@ fn a_manually_requested_sync_runs_immediately() {
         let age = |partition| {
             let pairs = own
                 .sync_schedule
-                .sync_pairs()
+                .sync_ages()
                 .into_iter()
                 .filter(|pair| pair.partition == partition);
             pairs.map(|pair| pair.age).max().unwrap()
@@ -224,7 +224,7 @@ fn a_manually_requested_sync_runs_immediately() {
         sleep(Duration::from_secs(5)).await;
         assert!(
             own.sync_schedule
-                .sync_pairs()
+                .sync_ages()
                 .iter()
                 .all(|pair| pair.age <= Duration::from_secs(5))
         );

@@ -705,7 +705,7 @@ fn a_lease_holder_delays_reads_of_an_acknowledged_write_that_it_has_not_applied(
         };
         let before = holder.replica().clock(region);
         assert_eq!(rig.say(1, "SET {a}2 new").await, Reply::ok());
-        while !holder.coordinator.leases().has_enough(region) {
+        while !holder.coordinator.leases().has_lease_quorum(region) {
             assert_eq!(rig.say(0, "GET a").await, Reply::bulk("old"));
             sleep(MOMENT / 100).await;
         }

@@ -203,7 +203,12 @@ fn every_node_estimates_the_remaining_transfer_time_of_a_new_owner() {
                     .get(&world.id(3))
                     .copied()
                     .unwrap_or_default();
-                told.extend(node(&world, at).layout.time_left(gains).map(|_| at));
+                told.extend(
+                    node(&world, at)
+                        .layout
+                        .transfer_time_left(gains)
+                        .map(|_| at),
+                );
             }
             sleep(Duration::from_millis(1)).await;
         }

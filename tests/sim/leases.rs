@@ -29,7 +29,11 @@ async fn leased(config: SimConfig, plant: Option<Plant>, ms: u64) -> Cluster {
 }
 
 fn holds(cluster: &Cluster) -> bool {
-    cluster.node(0).coordinator.leases().has_enough(REGION)
+    cluster
+        .node(0)
+        .coordinator
+        .leases()
+        .has_lease_quorum(REGION)
 }
 
 async fn holds_after_reads(cluster: &Cluster, ms: u64) -> bool {
@@ -74,7 +78,7 @@ fn a_read_under_leases_contacts_no_peer_and_is_reported_as_leased() {
             ..SLOPPY
         };
         assert!(!reported(&cluster, all).await.contains(&says_leased));
-        cluster.node(0).coordinator.leases().set_on(false);
+        cluster.node(0).coordinator.leases().set_enabled(false);
         assert!(!reported(&cluster, SLOPPY).await.contains(&says_leased));
         cluster.world.end();
     });
@@ -155,7 +159,7 @@ fn a_coordinator_syncs_from_a_restarted_owner_before_asking_it_for_a_read_lease(
             cluster.node(0).coordinator.leases().clone(),
             cluster.node(1),
         );
-        let is_asked = || !leases.request(owner.me).terms.is_empty();
+        let is_asked = || !leases.build_request(owner.me).terms.is_empty();
         assert!(is_asked());
         let life = || cluster.node(0).membership().members[&owner.me].incarnation;
         cluster.kill(1);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::base::id::{NodeId, Partition, Term};
-use redynamo::cluster::{Member, MemberState, Verdict};
+use redynamo::cluster::{Member, MemberState, PeerLiveness};
 use redynamo::node::{AdmitOutcome, LayoutRequest, Node};
 use redynamo::peer::{PeerRefusal, Request, Response, TermRequest};
 use simulator::World;
@@ -20,7 +20,7 @@ fn node(world: &World, at: usize) -> Arc<Node> {
     world.node(at).unwrap().0
 }
 
-fn verdict(world: &World, by: usize, about: usize) -> Verdict {
+fn verdict(world: &World, by: usize, about: usize) -> PeerLiveness {
     let opinions = node(world, by).liveness.peer_diagnoses();
     opinions
         .into_iter()
@@ -130,24 +130,24 @@ fn the_failure_detector_distinguishes_a_broken_link_from_a_dead_node() {
         sleep(Duration::from_secs(10)).await;
         assert_eq!(
             (verdict(&world, 0, 1), verdict(&world, 1, 0)),
-            (Verdict::Cut, Verdict::Cut)
+            (PeerLiveness::Cut, PeerLiveness::Cut)
         );
         assert_eq!(
             (verdict(&world, 0, 2), verdict(&world, 3, 1)),
-            (Verdict::Dead, Verdict::Live)
+            (PeerLiveness::Dead, PeerLiveness::Live)
         );
         [3, 4].iter().for_each(|at| world.crash(*at, Crash::Kill));
         sleep(Duration::from_secs(20)).await;
         assert_eq!(
             verdict(&world, 0, 2),
-            Verdict::Away,
+            PeerLiveness::Away,
             "nobody is left who could be asked"
         );
         assert!(node(&world, 0).members.has_lost_all_peers());
         world.calm();
         sleep(Duration::from_secs(5)).await;
         assert!(
-            (1..5).all(|about| verdict(&world, 0, about) == Verdict::Live)
+            (1..5).all(|about| verdict(&world, 0, about) == PeerLiveness::Live)
                 && !node(&world, 0).members.has_lost_all_peers()
         );
         world.end();

@@ -112,7 +112,7 @@ async fn count_and_publish(world: &World, at: usize, keys: &[String], text: Stri
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
         let started = coordinator.start_step(task, ClientMode::Standalone);
-        let _ = tell.send(coordinator.finish(started).await.reply);
+        let _ = tell.send(coordinator.await_finished(started).await.reply);
     }));
     match told.await.ok()? {
         Reply::Array(replies) => match replies[0] {

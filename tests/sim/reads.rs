@@ -47,8 +47,13 @@ fn a_quorum_read_does_not_resurrect_an_overwritten_value() {
                 }
             };
             // The first writer's clock was ahead, so as a sibling its value would be the one shown.
-            let first = write(77, "first", Stamp::at(2_000), &[]);
-            let second = write(78, "second", Stamp::at(1_000), &[Dot::new(ActorId(77), 1)]);
+            let first = write(77, "first", Stamp::first_in_ms(2_000), &[]);
+            let second = write(
+                78,
+                "second",
+                Stamp::first_in_ms(1_000),
+                &[Dot::new(ActorId(77), 1)],
+            );
             for (place, delta) in [(1, &first), (2, &first), (2, &second)] {
                 cluster
                     .node(place)

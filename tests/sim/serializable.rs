@@ -448,7 +448,7 @@ impl Run {
         if !self.has_leases {
             // Disable leases on every connect, since a restart enables them again.
             for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
-                node.coordinator.leases().set_on(false);
+                node.coordinator.leases().set_enabled(false);
             }
         }
         let serving = world.node(at).filter(|_| world.serves(at));
@@ -538,7 +538,7 @@ async fn serve(
         Request::Command(Command { db, words }) => {
             let args = bytes(words);
             let task = Task::new(resolve(&args).unwrap(), args, Db(db), quorum);
-            return coordinator.finish(coordinator.start(task)).await;
+            return coordinator.await_finished(coordinator.start(task)).await;
         }
         Request::Watch { db, key } => {
             match coordinator
@@ -579,7 +579,7 @@ async fn serve(
         Keys::Anywhere => coordinator.start_step(task, ClientMode::Standalone),
         Keys::OneSlot => coordinator.start(task),
     };
-    coordinator.finish(started).await
+    coordinator.await_finished(started).await
 }
 
 fn value_of(reply: Reply) -> Value {

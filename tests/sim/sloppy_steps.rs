@@ -84,7 +84,7 @@ pub async fn exec_with_reply(
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
         let started = coordinator.start_step(task, ClientMode::Standalone);
-        let finished = coordinator.finish(started).await;
+        let finished = coordinator.await_finished(started).await;
         let _ = tell.send((finished.outcome, finished.reply));
     }));
     told.await.ok()

@@ -10,7 +10,7 @@ use redynamo::commands::core::spec::ClusterCall;
 use redynamo::commands::resolve;
 use redynamo::node::Node;
 use redynamo::peer::{Action, Request, StepRequest};
-use redynamo::replication::shared::throttle::Work;
+use redynamo::replication::shared::throttle::WorkPriority;
 use redynamo::replication::{ConnectionWrites, Task};
 use redynamo::resp::{Arguments, Reply};
 use simulator::SimConfig;
@@ -114,7 +114,7 @@ fn miss_writes(config: &SimConfig) {
             behind
                 .coordinator
                 .syncs()
-                .sync_with(node.me, &[Partition(0)], Work::CatchUp)
+                .sync_with(node.me, &[Partition(0)], WorkPriority::CatchUp)
                 .await;
             assert_eq!(
                 counts(&node, &writes).await,

@@ -178,7 +178,7 @@ fn a_script_and_a_client_both_succeed_in_writing_a_key_that_the_script_did_not_d
                 sleep(Duration::from_millis(round % 5)).await;
                 send(world, 1, &format!("SET {busy} client")).await
             };
-            let (ran, written) = join(coordinator.finish(running), writing).await;
+            let (ran, written) = join(coordinator.await_finished(running), writing).await;
             assert_eq!((ran.reply, written), (Reply::ok(), Reply::ok()));
         }
         world.end();
@@ -301,7 +301,7 @@ fn an_expired_key_does_not_reappear_on_a_node_whose_clock_is_behind() {
                 .0
                 .coordinator
                 .leases()
-                .set_on(has_leases);
+                .set_enabled(has_leases);
             let tag = coordinated_by(&world, 0).next().unwrap();
             let other = coordinated_by(&world, nodes - 3).nth(1).unwrap();
             let fill = |way: usize, words: &str| {
@@ -351,14 +351,14 @@ fn a_coordinator_whose_disk_fails_during_a_write_loses_its_read_leases() {
                 send(world, 0, "GET k").await;
                 sleep(Duration::from_millis(20)).await;
             }
-            assert!(node.coordinator.leases().has_enough(region));
+            assert!(node.coordinator.leases().has_lease_quorum(region));
             let failing = async {
                 sleep(Duration::from_millis(after_ms)).await;
                 world.break_disk(0);
                 while !node.replica().committer().has_failed() {
                     sleep(Duration::from_millis(1)).await;
                 }
-                assert!(!node.coordinator.leases().has_enough(region));
+                assert!(!node.coordinator.leases().has_lease_quorum(region));
             };
             let counting = async {
                 for _ in 0..10 {
@@ -430,7 +430,7 @@ fn commands_stay_atomic_while_a_cluster_shrinks_to_one_node() {
                         }
                     }
                     rounds_alone +=
-                        usize::from(node.coordinator.view().load().is_sole_everywhere());
+                        usize::from(node.coordinator.view().load().is_sole_member_and_owner());
                 }
                 counts
             };

@@ -12,7 +12,7 @@ pub(crate) const USUAL_LOCK_HOLD: Duration = Duration::from_millis(20);
 /// The timeout for taking a lock out of order, which could deadlock. It is long enough for a simple command to release the lock.
 pub(crate) const OUT_OF_ORDER_LOCK_WAIT: Duration = Duration::from_micros(100);
 
-/// How often `Committer::run_sync` syncs under `SyncPolicy::EverySec`.
+/// How often `Committer::run_sync_loop` syncs under `SyncPolicy::EverySec`.
 pub(crate) const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the commit thread leaves a queued write for the waiting caller's thread to commit, before committing it itself.

@@ -310,7 +310,7 @@ fn bitop(call: &Call, draft: &mut Draft) -> Answer {
         let text = draft.string(key)?.unwrap_or_default();
         texts.push(draft.open_text(&text)?);
     }
-    let mut out = Text::open(Arc::new(Combined { operation, texts }));
+    let mut out = Text::from_source(Arc::new(Combined { operation, texts }));
     let (key, len) = (call.arg(2), out.len());
     if len < draft.source().text_sizes().blob {
         out = load_unbudgeted(&out)?.into();

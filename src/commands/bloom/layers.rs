@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::num::parse_u64;
 use crate::memory::HEADROOM;
-use crate::model::{Element, Fault, Visible};
+use crate::model::{Element, Fault, VisibleRow};
 use crate::rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
 use crate::rdb::write::EncodedValue;
 
@@ -118,7 +118,7 @@ pub(super) fn header_of(layers: &[Layer]) -> Option<BloomHeader> {
 pub(super) fn read_block(row: &Element, now: u64, first: usize, bits: &mut [u8]) -> Option<()> {
     let number = u32::from_be_bytes(*row.name.last_chunk()?) as usize;
     let bits = bits.get_mut(number.checked_sub(first)? * BLOCK_BYTES..)?;
-    for (_, value) in Visible::of(row.cell.versions(), now)?.values() {
+    for (_, value) in VisibleRow::from_versions(row.cell.versions(), now)?.values() {
         for (byte, more) in bits.iter_mut().zip(value.data.inline_bytes()) {
             *byte |= more;
         }

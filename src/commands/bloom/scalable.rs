@@ -12,7 +12,7 @@ use crate::base::murmur::murmur64;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::CommandError;
 use crate::memory::{Growth, HEADROOM};
-use crate::model::key_reader::Span;
+use crate::model::key_reader::ElementRange;
 use crate::model::{CollectionInfo, Draft, Fault, KeyReader, Ttl};
 use crate::rdb::bloom::{BloomHeader, BloomLayer};
 
@@ -67,7 +67,7 @@ impl<'a, L: KeyReader> Filter<'a, L> {
             Vec::new(),
         );
         if let Some(held) = held {
-            let span = Span::new(b"", Some(BLOCKS));
+            let span = ElementRange::new(b"", Some(BLOCKS));
             reader.for_each_in_span(key, held, span, |row| read_layer(&mut layers, &row, now))?;
         }
         Ok(Filter {
@@ -110,11 +110,15 @@ impl<'a, L: KeyReader> Filter<'a, L> {
             layer.block_name(first),
             layer.block_name(end.div_ceil(BLOCK_BYTES)),
         );
-        self.reader
-            .for_each_in_span(self.key, held, Span::new(&from, Some(&to)), |row| {
+        self.reader.for_each_in_span(
+            self.key,
+            held,
+            ElementRange::new(&from, Some(&to)),
+            |row| {
                 read_block(&row, now, first, &mut bits);
                 Ok::<(), Fault>(())
-            })?;
+            },
+        )?;
         Ok(Some(Bytes::from(bits).slice(start % BLOCK_BYTES..)))
     }
 

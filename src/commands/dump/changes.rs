@@ -13,8 +13,8 @@ use crate::base::num::format_f64;
 use crate::commands::patch::{CommandSink, Patch};
 use crate::commands::stream::stream_changes;
 use crate::model::dirty::{DirtyKey, FormerRows};
-use crate::model::name::member_of;
-use crate::model::{CollectionInfo, Fault, KeyReader, View, Visible, long_member};
+use crate::model::name::strip_hash_prefix;
+use crate::model::{CollectionInfo, Fault, KeyReader, View, VisibleRow, long_member};
 use crate::rdb::write::RdbVersion;
 use crate::resp::encode_command;
 
@@ -107,10 +107,10 @@ impl Changes {
             let cell = view.row(row)?;
             // Only its former cell names a long member that was removed.
             let named = if cell.is_empty() { before } else { &cell };
-            let member = member_of(&long_member::element_of(row, named.clone()).name);
-            match (held.kind, Visible::of(cell.versions(), now)) {
+            let member = strip_hash_prefix(&long_member::row_to_element(row, named.clone()).name);
+            match (held.kind, VisibleRow::from_versions(cell.versions(), now)) {
                 (Kind::Hash, Some(field)) => {
-                    self.command(&[b"HSET", key, &member, field.text().inline_bytes()]);
+                    self.command(&[b"HSET", key, &member, field.resolved_value().inline_bytes()]);
                     self.expire_field(key, &member, expiry_of(&field, now));
                 }
                 (Kind::Hash, None) => self.command(&[b"HDEL", key, &member]),
@@ -152,9 +152,9 @@ impl Changes {
         {
             let now = view.now();
             view.for_each_element(key, held, |field| {
-                let expiry = Visible::of(field.cell.versions(), now)
+                let expiry = VisibleRow::from_versions(field.cell.versions(), now)
                     .and_then(|field| expiry_of(&field, now));
-                self.expire_field(key, &member_of(&field.name), expiry);
+                self.expire_field(key, &strip_hash_prefix(&field.name), expiry);
                 Ok::<(), Fault>(())
             })?;
         }

@@ -13,8 +13,10 @@ use crate::commands::json::JsonRows;
 use crate::commands::stream::StreamEncoder;
 use crate::model::ReadText;
 use crate::model::key_reader::{PAGE_ROWS, unexpired_cell};
-use crate::model::name::member_of;
-use crate::model::{CollectionInfo, Element, Fault, KeyReader, RowKey, View, Visible, long_member};
+use crate::model::name::strip_hash_prefix;
+use crate::model::{
+    CollectionInfo, Element, Fault, KeyReader, RowKey, View, VisibleRow, long_member,
+};
 use crate::rdb::write::{CollectionWriter, EncodedValue, RdbVersion};
 
 /// A key encoded for export to Redis.
@@ -97,12 +99,12 @@ impl KeyEncoder {
         let collection = self
             .collection
             .get_or_insert_with(|| Collection::new(kind, self.version));
-        collection.add(tag, long_member::element_of(row, cell), self.now)
+        collection.add(tag, long_member::row_to_element(row, cell), self.now)
     }
 
     /// Returns the key's value in RDB encoding, with its expiry time, or `None` if the key does not exist.
     pub(crate) fn finish(self) -> Option<Encoded> {
-        let text = Visible::of(self.head.versions(), self.now);
+        let text = VisibleRow::from_versions(self.head.versions(), self.now);
         let had_siblings = self.had_siblings || (text.is_some() && self.collection.is_some());
         let ((value, dropped_expiries), deadline) = match self.collection {
             Some(collection) => (
@@ -111,7 +113,10 @@ impl KeyEncoder {
             ),
             None => text.map(|text| {
                 (
-                    (EncodedValue::string(text.text().inline_bytes().clone()), 0),
+                    (
+                        EncodedValue::string(text.resolved_value().inline_bytes().clone()),
+                        0,
+                    ),
                     text.deadline(),
                 )
             })?,
@@ -156,20 +161,20 @@ impl Collection {
 
     fn write_waiting(&mut self, now: u64) {
         for element in self.waiting.drain(..) {
-            let Some(visible) = Visible::of(element.cell.versions(), now) else {
+            let Some(visible) = VisibleRow::from_versions(element.cell.versions(), now) else {
                 continue;
             };
             match self.kind {
-                Kind::List => self.writer.element(visible.text().inline_bytes()),
+                Kind::List => self.writer.element(visible.resolved_value().inline_bytes()),
                 Kind::Zset => self
                     .writer
-                    .scored(&member_of(&element.name), visible.score()),
+                    .scored(&strip_hash_prefix(&element.name), visible.score()),
                 Kind::Hash => self.writer.field(
-                    &member_of(&element.name),
-                    visible.text().inline_bytes(),
+                    &strip_hash_prefix(&element.name),
+                    visible.resolved_value().inline_bytes(),
                     expiry_of(&visible, now),
                 ),
-                _ => self.writer.element(&member_of(&element.name)),
+                _ => self.writer.element(&strip_hash_prefix(&element.name)),
             }
         }
     }
@@ -195,18 +200,18 @@ impl Collection {
 }
 
 /// When a hash field expires.
-pub(super) fn expiry_of(field: &Visible, now: u64) -> Option<u64> {
+pub(super) fn expiry_of(field: &VisibleRow, now: u64) -> Option<u64> {
     field.deadline().ms().filter(|ms| *ms >= now)
 }
 
 fn has_siblings(cell: &Cell, now: u64) -> bool {
-    let differ = |visible: Visible| {
+    let differ = |visible: VisibleRow| {
         let mut values = visible.values().map(|(_, value)| &value.data);
         values
             .next()
             .is_some_and(|first| values.any(|other| other != first))
     };
-    cell.versions().len() > 1 && Visible::of(cell.versions(), now).is_some_and(differ)
+    cell.versions().len() > 1 && VisibleRow::from_versions(cell.versions(), now).is_some_and(differ)
 }
 
 /// Reads `key` and encodes it as an RDB value. Returns `None` if the key does not exist.

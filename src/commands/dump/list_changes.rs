@@ -7,7 +7,7 @@ use crate::base::kind::Kind;
 use crate::commands::patch::{CommandSink, Patch};
 use crate::model::dirty::FormerRows;
 use crate::model::key_reader::PAGE_ROWS;
-use crate::model::{CollectionInfo, Fault, KeyReader, RowKey, Span, View, Visible};
+use crate::model::{CollectionInfo, ElementRange, Fault, KeyReader, RowKey, View, VisibleRow};
 
 /// A list position and its current element.
 type Placed = (Bytes, Bytes);
@@ -27,7 +27,7 @@ pub(super) fn list_changes(
         let element = view
             .element(key, held, &position)?
             .map(|element| element.text(view.now()));
-        match (Visible::of(before.versions(), 0), element) {
+        match (VisibleRow::from_versions(before.versions(), 0), element) {
             (None, Some(element)) => added.push((position, element)),
             (Some(_), Some(element)) => rewritten.push((position, element)),
             (Some(_), None) => removed.push(position),
@@ -101,12 +101,12 @@ fn kept_ends(
         let mut resume: Option<Bytes> = None;
         loop {
             let (page, next) = if backwards {
-                view.page_back(key, held, Span::new(b"", resume.as_deref()), limit)?
+                view.page_back(key, held, ElementRange::new(b"", resume.as_deref()), limit)?
             } else {
                 view.page(
                     key,
                     held,
-                    Span::new(resume.as_deref().unwrap_or_default(), None),
+                    ElementRange::new(resume.as_deref().unwrap_or_default(), None),
                     limit,
                 )?
             };

@@ -13,7 +13,7 @@ use crate::commands::json::restore_document;
 use crate::commands::list::{End, push};
 use crate::commands::stream::restore_stream;
 use crate::memory::HEADROOM;
-use crate::model::name::name_of;
+use crate::model::name::with_hash_prefix;
 use crate::model::score::to_value;
 use crate::model::{Draft, Ttl};
 use crate::rdb::write::{LATEST_FIELD_EXPIRY, STREAM_WITHOUT_COUNTERS};
@@ -122,7 +122,7 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
             draft.expire(key, expires_ms.into())?;
         }
     }
-    draft.restore_usage(key, options.idle_seconds, options.frequency);
+    draft.restore_access_stats(key, options.idle_seconds, options.frequency);
     Ok(Reply::ok())
 }
 
@@ -195,7 +195,13 @@ fn restore_collection(
             ),
             _ => return Err(BAD_FORMAT.into()),
         };
-        let is_new = draft.put_element(key, kind, &name_of(&name), value, Ttl::Set(deadline))?;
+        let is_new = draft.put_element(
+            key,
+            kind,
+            &with_hash_prefix(&name),
+            value,
+            Ttl::Set(deadline),
+        )?;
         if !is_new {
             return Err(BAD_FORMAT.into());
         }

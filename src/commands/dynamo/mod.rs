@@ -19,7 +19,7 @@ use super::core::notify::Events;
 use super::core::session::{MAX_ZONES, Quorum, Session};
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use super::core::when::When;
-use super::elements::name_of;
+use super::elements::with_hash_prefix;
 use super::help::help;
 use super::list::at_index;
 use super::stream::{Id, fields};
@@ -32,8 +32,8 @@ use crate::causality::counter::share_of;
 use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Dot, Value, Version};
 use crate::model::ReadText;
-use crate::model::score::{of_value, to_value};
-use crate::model::{Draft, Fault, KeyReader, RowKey, View, Visible};
+use crate::model::score::{from_value, to_value};
+use crate::model::{Draft, Fault, KeyReader, RowKey, View, VisibleRow};
 use crate::resp::Reply;
 
 pub(super) const SINCE: &str = "0.1.0";
@@ -150,10 +150,10 @@ fn get(call: &Call, view: &mut View) -> Answer {
 
 /// Builds the reply fields of `DYNAMO.GET` from a row's versions.
 fn shown(context: String, cell: &Cell, now: u64, kind: Kind) -> [(&'static str, Reply); 4] {
-    let visible = Visible::of(cell.versions(), now);
+    let visible = VisibleRow::from_versions(cell.versions(), now);
     let (value, siblings, runs) = match visible {
         Some(visible) => (
-            value_of(kind, visible.text().inline_bytes().clone()),
+            value_of(kind, visible.resolved_value().inline_bytes().clone()),
             siblings(&visible, kind),
             runs(cell),
         ),
@@ -172,7 +172,7 @@ fn value_of(kind: Kind, data: Bytes) -> Reply {
     match kind {
         Kind::Stream => Reply::Array(fields(&data)),
         // Scores are stored as binary doubles.
-        Kind::Zset => Reply::Bulk(text_of(of_value(&data))),
+        Kind::Zset => Reply::Bulk(text_of(from_value(&data))),
         _ => Reply::Bulk(data),
     }
 }
@@ -192,9 +192,9 @@ impl Of {
     /// Parses an optional `FIELD field`, `MEMBER member`, `ENTRY id` or `INDEX index`.
     fn parse(rest: &mut Cursor) -> Result<Option<Of>, CommandError> {
         let (kind, name) = if rest.take("FIELD") {
-            (Kind::Hash, name_of(rest.expect()?))
+            (Kind::Hash, with_hash_prefix(rest.expect()?))
         } else if rest.take("MEMBER") {
-            (Kind::Set, name_of(rest.expect()?))
+            (Kind::Set, with_hash_prefix(rest.expect()?))
         } else if rest.take("ENTRY") {
             (
                 Kind::Stream,
@@ -252,7 +252,7 @@ impl Of {
 }
 
 /// Lists the live values, starting with the one that `GET` returns.
-fn siblings(visible: &Visible, kind: Kind) -> Reply {
+fn siblings(visible: &VisibleRow, kind: Kind) -> Reply {
     let mut values: Vec<_> = visible.values().collect();
     values.sort_by_key(|(version, _)| std::cmp::Reverse((version.stamp, version.dot)));
     Reply::array(
@@ -262,7 +262,7 @@ fn siblings(visible: &Visible, kind: Kind) -> Reply {
     )
 }
 
-fn sibling(visible: &Visible, version: &Version, value: &Value, kind: Kind) -> Reply {
+fn sibling(visible: &VisibleRow, version: &Version, value: &Value, kind: Kind) -> Reply {
     let expires = visible.deadline_of(version, value).ms().map_or(-1, signed);
     let data = [("value", value_of(kind, value.data.inline_bytes().clone()))];
     let ends = [("expires", Reply::Int(expires))];
@@ -344,14 +344,14 @@ fn put_element(
     let context = open(draft, &of.row(draft, key), text)?;
     draft.prepare_write(key, of.kind)?;
     let ended = matches!(value.1, Deadline::At(at) if at <= draft.now());
-    draft.resolve_element(
+    draft.resolve_element_siblings(
         key,
         of.kind,
         &of.name,
         &context,
         Some(value).filter(|_| !ended),
     )?;
-    let left = Visible::of(of.cell(draft, key)?.versions(), draft.now())
+    let left = VisibleRow::from_versions(of.cell(draft, key)?.versions(), draft.now())
         .map_or(0, |visible| visible.values().count());
     if left > MAX_SIBLINGS {
         return Err(too_many());
@@ -383,15 +383,17 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
         let kind = Kind::named(rest.expect()?).ok_or("ERR unknown data type for KIND")?;
         rest.finish()?;
         let context = open(draft, key, call.arg(at + 1))?;
-        return Ok(Reply::Int(draft.remove_kind(key, kind, &context)?.into()));
+        return Ok(Reply::Int(
+            draft.remove_versions_of_kind(key, kind, &context)?.into(),
+        ));
     }
     if let Some(of) = Of::parse(&mut rest)? {
         let of = of.settled(draft, key)?;
         let context = open(draft, &of.row(draft, key), call.arg(at + 1))?;
-        draft.resolve_element(key, of.kind, &of.name, &context, None)?;
+        draft.resolve_element_siblings(key, of.kind, &of.name, &context, None)?;
         let (cell, now) = (of.cell(draft, key)?, draft.now());
-        let left =
-            Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
+        let left = VisibleRow::from_versions(cell.versions(), now)
+            .map_or(0, |visible| visible.values().count().max(1));
         return Ok(int_reply(left));
     }
     let context = open(draft, key, call.arg(at + 1))?;
@@ -402,8 +404,8 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
     }
     let (cell, now) = (draft.cell(key)?, draft.now());
     // A counter that was only ever incremented has no base value, but counts as one value.
-    let left =
-        Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
+    let left = VisibleRow::from_versions(cell.versions(), now)
+        .map_or(0, |visible| visible.values().count().max(1));
     Ok(int_reply(left))
 }
 

@@ -19,15 +19,15 @@ use crate::base::rng::Rng;
 use crate::base::scan_order::parse_cursor;
 use crate::causality::expiry::Deadline;
 use crate::memory::HEADROOM;
-use crate::model::key_reader::{CollectionInfo, PAGE_ROWS, Span};
-pub use crate::model::name::name_of;
-use crate::model::name::{self, ORDER, hash_of};
+use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
+pub use crate::model::name::with_hash_prefix;
+use crate::model::name::{self, ORDER, hash_prefix};
 use crate::model::{Draft, Element, Fault, KeyReader, ReadText, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 /// Returns an element's member or field name.
 pub fn member_of(element: &Element) -> Bytes {
-    name::member_of(&element.name)
+    name::strip_hash_prefix(&element.name)
 }
 
 /// The maximum number of elements in a buffered reply. Longer replies are streamed, which bounds memory use and does not keep the
@@ -78,16 +78,16 @@ pub(crate) fn scrolled<const N: usize>(
     shape: ReplyShape,
     show: fn(&Element, u64) -> [Reply; N],
 ) -> Answer {
-    let (now, span) = (view.now(), Span { from, to: None });
-    let items =
-        view.scroll(key, held, held.kind.tag(), span)?
-            .flat_map(move |element| match element {
-                Ok(element) => show(&element, now),
-                Err(fault) => {
-                    let error = CommandError::from(fault).into_reply();
-                    std::array::from_fn(|_| error.clone())
-                }
-            });
+    let (now, span) = (view.now(), ElementRange { from, to: None });
+    let items = view
+        .iter_elements(key, held, held.kind.tag(), span)?
+        .flat_map(move |element| match element {
+            Ok(element) => show(&element, now),
+            Err(fault) => {
+                let error = CommandError::from(fault).into_reply();
+                std::array::from_fn(|_| error.clone())
+            }
+        });
     Ok(Reply::Long(Long::new(
         shape,
         count.saturating_mul(N as u64),
@@ -193,7 +193,7 @@ fn follow(
         from.filter(|_| found.len() < enough && (pages < MAX_PAGES || found.is_empty()))
     {
         pages += 1;
-        let (page, next) = reader.page(key, held, Span::new(&first, None), enough)?;
+        let (page, next) = reader.page(key, held, ElementRange::new(&first, None), enough)?;
         found.extend(page);
         from = next;
     }
@@ -271,10 +271,10 @@ pub(crate) fn scan(
         let limit = usize::try_from(count.saturating_sub(examined))
             .unwrap_or(PAGE_ROWS)
             .clamp(1, PAGE_ROWS);
-        let (elements, next) = reader.page(key, held, Span::new(&first, None), limit)?;
+        let (elements, next) = reader.page(key, held, ElementRange::new(&first, None), limit)?;
         from = next;
         for element in elements {
-            let hash = hash_of(&element.name);
+            let hash = hash_prefix(&element.name);
             if examined >= count && ORDER.may_split(last, hash) {
                 return Ok(page(ORDER.cursor_at(hash, are_short), found));
             }
@@ -394,7 +394,7 @@ pub(super) fn remove_named(call: &Call, draft: &mut Draft, kind: Kind) -> Answer
     let (key, mut removed) = (call.arg(1), 0);
     if draft.open_collection(key, kind)?.is_some() {
         for member in call.cursor(2).rest() {
-            removed += i64::from(draft.remove_element(key, kind, &name_of(member))?);
+            removed += i64::from(draft.remove_element(key, kind, &with_hash_prefix(member))?);
         }
     }
     Ok(Reply::Int(removed))
@@ -457,7 +457,7 @@ mod tests {
     fn member_row_name_round_trips_and_gives_a_non_negative_scan_cursor() {
         for member in [&b""[..], b"a", b"\0\xff", &[b'x'; 300]] {
             let element = Element {
-                name: name_of(member),
+                name: with_hash_prefix(member),
                 cell: Default::default(),
             };
             assert_eq!(member_of(&element), member);

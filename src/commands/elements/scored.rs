@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::member_of;
 use crate::model::score::{SCORE_BYTES, from_sort_key, to_sort_key};
-use crate::model::{Element, Visible};
+use crate::model::{Element, VisibleRow};
 use crate::resp::Reply;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -53,7 +53,7 @@ impl Scored {
 }
 
 pub fn score_of(element: &Element, now: u64) -> f64 {
-    Visible::of(element.cell.versions(), now).map_or(0.0, |visible| visible.score())
+    VisibleRow::from_versions(element.cell.versions(), now).map_or(0.0, |visible| visible.score())
 }
 
 /// Returns the name of a member's index row. `place` is the order-preserving encoding of its score.

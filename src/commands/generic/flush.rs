@@ -26,7 +26,7 @@ fn flush(call: &Call, draft: &mut Draft, dbs: impl IntoIterator<Item = Db>) -> A
             return Ok(());
         }
         let now = draft.now();
-        let keys = list_up_to(draft, KeyFilter::of(db, None), usize::MAX, now)?;
+        let keys = list_up_to(draft, KeyFilter::by_kind(db, None), usize::MAX, now)?;
         draft.in_database(db, |draft| {
             for_each_fetching(keys, |key| Ok(draft.remove(&key).map(drop)?))
         })

@@ -47,7 +47,7 @@ pub(super) fn scan(call: &Call, view: &mut View) -> Answer {
         kind => {
             let from = Token::ORDER.position_of(cursor, are_short);
             let count = usize::try_from(count).unwrap_or(usize::MAX);
-            let filter = KeyFilter::of(db, kind.flatten());
+            let filter = KeyFilter::by_kind(db, kind.flatten());
             list_from(view.source(), filter, (from, count), now)?
         }
     };
@@ -60,7 +60,7 @@ pub(super) fn scan(call: &Call, view: &mut View) -> Answer {
 }
 
 pub(super) fn random_key(_: &Call, view: &mut View) -> Answer {
-    let (filter, now) = (KeyFilter::of(view.db(), None), view.now());
+    let (filter, now) = (KeyFilter::by_kind(view.db(), None), view.now());
     let source = view.source();
     let from = source.next_random() & Token::MAX.raw();
     let (mut keys, _) = list_from(source, filter.clone(), (from, CANDIDATES), now)?;
@@ -112,7 +112,7 @@ pub(crate) fn keys_in_slot(
     most: usize,
 ) -> Result<Vec<Bytes>, CommandError> {
     let (filter, now, last) = (
-        KeyFilter::of(view.db(), None),
+        KeyFilter::by_kind(view.db(), None),
         view.now(),
         Token::last_of(slot).raw(),
     );

@@ -8,7 +8,7 @@ use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::Answer;
 use crate::commands::elements::piece;
 use crate::commands::list;
-use crate::model::key_reader::written_ms;
+use crate::model::key_reader::last_write_ms;
 use crate::model::{KeyReader, View};
 use crate::resp::Reply;
 
@@ -81,7 +81,7 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
                     between policies at runtime LRU and LFU data will take some time to adjust."
             .into());
     }
-    let mut used = usage.last_access_ms(written_ms(&cell).unwrap_or(now));
+    let mut used = usage.last_access_ms(last_write_ms(&cell).unwrap_or(now));
     if !usage.backdated {
         used = used.max(usage.unknown_until_ms);
     }

@@ -12,7 +12,7 @@ use crate::commands::core::errors::{Answer, CommandError, SYNTAX, WRONG_TYPE};
 use crate::commands::elements::member_of;
 use crate::commands::list;
 use crate::commands::zset::RankWindow;
-use crate::model::name::name_of;
+use crate::model::name::with_hash_prefix;
 use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
@@ -315,7 +315,7 @@ fn look_up(view: &mut View, pattern: &Pattern, element: &[u8]) -> Result<Option<
     match (holds.kind(), holds.collection(Kind::Hash), field) {
         (Some(Kind::Text), _, None) => view.string_bytes(&key),
         (Some(Kind::Hash), Some(held), Some(field)) => {
-            let found = view.element(&key, held, &name_of(&field))?;
+            let found = view.element(&key, held, &with_hash_prefix(&field))?;
             Ok(found.map(|found| found.text(now)))
         }
         _ => Ok(None),

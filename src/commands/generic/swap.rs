@@ -20,7 +20,7 @@ use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::ClusterCall;
 use crate::model::key_list::KeyFilter;
 use crate::model::key_reader::ExportedElement;
-use crate::model::{Draft, Fault, Image, KeyContents, KeyReader};
+use crate::model::{Draft, Fault, KeyContents, KeyReader, VisibleValues};
 use crate::resp::Reply;
 
 const NO_SWAP: &str = "ERR SWAPDB is not allowed in cluster mode";
@@ -60,7 +60,7 @@ pub(super) fn swapdb(call: &Call, draft: &mut Draft) -> Answer {
     }
     let mut keys = BTreeSet::new();
     for db in dbs {
-        let (filter, now) = (KeyFilter::of(db, None), draft.now());
+        let (filter, now) = (KeyFilter::by_kind(db, None), draft.now());
         keys.extend(list_up_to(draft, filter, MAX_SWAPPED_ROWS + 1, now)?);
         if keys.len() > MAX_SWAPPED_ROWS {
             return Err(too_large());
@@ -93,7 +93,11 @@ pub struct SwapVolume {
 }
 
 impl SwapVolume {
-    fn add(&mut self, name_bytes: usize, image: Option<&Image>) -> Result<(), CommandError> {
+    fn add(
+        &mut self,
+        name_bytes: usize,
+        image: Option<&VisibleValues>,
+    ) -> Result<(), CommandError> {
         let values = image
             .into_iter()
             .flat_map(|it| it.siblings.iter().chain([&it.winner]));
@@ -109,7 +113,7 @@ impl SwapVolume {
 /// The complete contents of a removed key.
 pub struct TakenKey {
     holds: KeyContents,
-    image: Option<Image>,
+    image: Option<VisibleValues>,
     elements: Vec<ExportedElement>,
 }
 
@@ -120,7 +124,11 @@ impl TakenKey {
         key: &[u8],
         moved: &mut SwapVolume,
     ) -> Result<TakenKey, CommandError> {
-        let (holds, image, mut elements) = (draft.contents(key)?, draft.image(key)?, Vec::new());
+        let (holds, image, mut elements) = (
+            draft.contents(key)?,
+            draft.string_siblings(key)?,
+            Vec::new(),
+        );
         if holds.kind().is_some() {
             moved.add(key.len(), image.as_ref())?;
         }
@@ -148,7 +156,7 @@ impl TakenKey {
         // Remove any leftover rows of an expired key.
         draft.prepare_write(key, Kind::Text)?;
         if let Some(image) = &self.image {
-            draft.put_image(key, image)?;
+            draft.put_string_siblings(key, image)?;
         }
         draft.set_copy_deadline(key, self.holds.text, self.holds.ends)?;
         draft.editor().put_exported_elements(key, self.elements)

@@ -14,10 +14,10 @@ use crate::commands::core::errors::{Answer, CommandError, invalid_expire, quoted
 use crate::commands::core::notify::{Events, FieldEvents};
 use crate::commands::core::spec::{Flags, ReadFn, Spec, WriteFn};
 use crate::commands::core::when::When;
-use crate::commands::elements::name_of;
+use crate::commands::elements::with_hash_prefix;
 use crate::commands::string::kept;
 use crate::model::key_reader::CollectionInfo;
-use crate::model::{Draft, Fault, KeyReader, KeyTransition, Ttl, View, Visible};
+use crate::model::{Draft, Fault, KeyReader, KeyTransition, Ttl, View, VisibleRow};
 use crate::resp::Reply;
 
 /// Hash commands introduced after Redis 7.2.
@@ -204,9 +204,9 @@ fn end_of(
 ) -> Result<Option<Deadline>, Fault> {
     let Some(held) = held else { return Ok(None) };
     let now = reader.now();
-    let element = reader.element(key, held, &name_of(field))?;
+    let element = reader.element(key, held, &with_hash_prefix(field))?;
     Ok(element.and_then(|element| {
-        Visible::of(element.cell.versions(), now).map(|visible| visible.deadline())
+        VisibleRow::from_versions(element.cell.versions(), now).map(|visible| visible.deadline())
     }))
 }
 
@@ -237,9 +237,9 @@ fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
 /// Sets a hash field's expiry time, or deletes the field if the time has passed. Returns whether it was deleted.
 fn end_at(draft: &mut Draft, key: &[u8], field: &[u8], end: Deadline) -> Result<bool, Fault> {
     if end <= Deadline::At(draft.now()) {
-        return draft.remove_element(key, Kind::Hash, &name_of(field));
+        return draft.remove_element(key, Kind::Hash, &with_hash_prefix(field));
     }
-    draft.expire_element(key, Kind::Hash, &name_of(field), end)?;
+    draft.expire_element(key, Kind::Hash, &with_hash_prefix(field), end)?;
     Ok(false)
 }
 
@@ -278,7 +278,7 @@ fn getdel(call: &Call, draft: &mut Draft) -> Answer {
     for field in fields {
         let value = text(draft, key, held, field)?;
         if value.is_some() {
-            draft.remove_element(key, Kind::Hash, &name_of(field))?;
+            draft.remove_element(key, Kind::Hash, &with_hash_prefix(field))?;
         }
         values.push(Reply::bulk_or_nil(value));
     }
@@ -380,9 +380,15 @@ fn setex(call: &Call, draft: &mut Draft) -> Answer {
                 // The expiry time is already past. As in Redis, write the field and then delete it, so that keyspace events are
                 // sent even if the field did not exist.
                 super::set(draft, key, &pair[0], &Bytes::new())?;
-                draft.remove_element(key, Kind::Hash, &name_of(&pair[0]))?
+                draft.remove_element(key, Kind::Hash, &with_hash_prefix(&pair[0]))?
             }
-            _ => draft.put_element(key, Kind::Hash, &name_of(&pair[0]), kept(&pair[1]), ttl)?,
+            _ => draft.put_element(
+                key,
+                Kind::Hash,
+                &with_hash_prefix(&pair[0]),
+                kept(&pair[1]),
+                ttl,
+            )?,
         };
     }
     Ok(Reply::Int(1))

@@ -13,7 +13,8 @@ use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, wrong_arity};
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
 use super::elements::{
-    all, cardinality, member_of, name_of, put_persistent, random_members, remove_named, scan,
+    all, cardinality, member_of, put_persistent, random_members, remove_named, scan,
+    with_hash_prefix,
 };
 use super::string::kept;
 use crate::base::kind::Kind;
@@ -178,7 +179,13 @@ fn set_all(call: &Call, draft: &mut Draft) -> Result<i64, CommandError> {
 
 /// Sets a field and clears its TTL. Returns whether the field is new.
 fn set(draft: &mut Draft, key: &[u8], field: &[u8], value: &Bytes) -> Result<bool, Fault> {
-    put_persistent(draft, key, Kind::Hash, &name_of(field), kept(value))
+    put_persistent(
+        draft,
+        key,
+        Kind::Hash,
+        &with_hash_prefix(field),
+        kept(value),
+    )
 }
 
 fn hsetnx(call: &Call, draft: &mut Draft) -> Answer {
@@ -194,7 +201,7 @@ fn hsetnx(call: &Call, draft: &mut Draft) -> Answer {
 fn hincrby(call: &Call, draft: &mut Draft) -> Answer {
     let (key, by) = (call.arg(1), call.int(3)?);
     draft.prepare_write(key, Kind::Hash)?;
-    match draft.increment_element(key, Kind::Hash, &name_of(call.arg(2)), by) {
+    match draft.increment_element(key, Kind::Hash, &with_hash_prefix(call.arg(2)), by) {
         Err(IncrError::NotAnInteger) => Err("ERR hash value is not an integer".into()),
         sum => Ok(Reply::Int(sum?)),
     }
@@ -213,7 +220,7 @@ fn hincrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     }
     let sum = add_decimal(&current, by).map_err(|error| CommandError::from(error.to_string()))?;
     let sum = Bytes::from(sum);
-    draft.replace_element_winner(key, Kind::Hash, &name_of(field), sum.clone())?;
+    draft.replace_element_winner(key, Kind::Hash, &with_hash_prefix(field), sum.clone())?;
     Ok(Reply::Bulk(sum))
 }
 
@@ -227,7 +234,7 @@ fn text(
     let Some(held) = held else { return Ok(None) };
     let now = reader.now();
     Ok(reader
-        .element(key, held, &name_of(field))?
+        .element(key, held, &with_hash_prefix(field))?
         .map(|element| element.text(now)))
 }
 

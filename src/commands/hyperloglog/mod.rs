@@ -16,7 +16,7 @@ use super::core::spec::{Flags, Group, Handler, Keys, Spec, WriteFn};
 use crate::causality::Cell;
 use crate::commands::core::call::int_reply;
 use crate::model::ReadText;
-use crate::model::{Draft, Ttl, View, Visible};
+use crate::model::{Draft, Ttl, View, VisibleRow};
 use crate::resp::Reply;
 
 pub const TABLE: &[Spec] = &[
@@ -83,10 +83,10 @@ impl From<Invalid> for CommandError {
 /// Returns the merged registers of a key's siblings, or `None` for a missing key. The sibling that `GET` returns must be a
 /// HyperLogLog; other invalid siblings are ignored.
 fn noted(cell: &Cell, now: u64) -> Result<Option<Registers>, CommandError> {
-    let Some(visible) = Visible::of(cell.versions(), now) else {
+    let Some(visible) = VisibleRow::from_versions(cell.versions(), now) else {
         return Ok(None);
     };
-    let mut registers = Registers::decode(visible.text().inline_bytes())?;
+    let mut registers = Registers::decode(visible.resolved_value().inline_bytes())?;
     for (_, value) in visible.values() {
         if let Ok(other) = Registers::decode(value.data.inline_bytes()) {
             registers.merge(&other);

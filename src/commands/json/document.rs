@@ -9,7 +9,7 @@ use crate::base::kind::Kind;
 use crate::base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
 use crate::commands::core::errors::CommandError;
 use crate::memory::{Growth, HEADROOM};
-use crate::model::key_reader::{MAX_ROWS_SCANNED_FROM_END, Span};
+use crate::model::key_reader::{ElementRange, MAX_ROWS_SCANNED_FROM_END};
 use crate::model::{CollectionInfo, Element, Fault, KeyReader};
 
 pub(super) type Result<T> = std::result::Result<T, CommandError>;
@@ -47,8 +47,8 @@ fn child_of(parent: &Node, (address, record): (Address, Record)) -> Node {
     })
 }
 
-fn span(range: &Range<Address>) -> Span<'_> {
-    Span::new(&range.start.0, Some(&range.end.0))
+fn span(range: &Range<Address>) -> ElementRange<'_> {
+    ElementRange::new(&range.start.0, Some(&range.end.0))
 }
 
 /// A work budget for one command. Even a short path can be expensive, because each `..` or `[0,0]` multiplies the matches.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::End;
 use crate::commands::elements::break_if;
-use crate::model::key_reader::{CollectionInfo, PAGE_ROWS, Span};
+use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 use crate::model::{Element, Fault, KeyReader};
 
 /// The size of a list scan's first batch. It is small, because most commands need only a few elements at one end.
@@ -35,10 +35,13 @@ fn walk_in_pages(
     loop {
         let place = at.as_deref();
         let (elements, next) = match from {
-            End::Left => {
-                reader.page(key, held, Span::new(place.unwrap_or_default(), None), limit)?
-            }
-            End::Right => reader.page_back(key, held, Span::new(b"", place), limit)?,
+            End::Left => reader.page(
+                key,
+                held,
+                ElementRange::new(place.unwrap_or_default(), None),
+                limit,
+            )?,
+            End::Right => reader.page_back(key, held, ElementRange::new(b"", place), limit)?,
         };
         if elements.into_iter().try_for_each(&mut each).is_break() || next.is_none() {
             return Ok(());
@@ -96,7 +99,7 @@ pub(crate) fn slice(
         && let left @ 1.. = len.saturating_sub(taken.len() as u64)
     {
         let limit = usize::try_from(left).unwrap_or(PAGE_ROWS).min(PAGE_ROWS);
-        let (page, next) = reader.page(key, held, Span::new(&place, None), limit)?;
+        let (page, next) = reader.page(key, held, ElementRange::new(&place, None), limit)?;
         taken.extend(page);
         from = next;
     }

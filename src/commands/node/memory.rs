@@ -226,10 +226,10 @@ mod tests {
         let payload = Payload::Value(Value::plain(Bytes::copy_from_slice(value.as_bytes())));
         let version = Version {
             dot: Dot::new(ActorId(1), 1),
-            stamp: Stamp::at(5),
+            stamp: Stamp::first_in_ms(5),
             payload,
         };
-        let mut row_source = OneKey(Arc::new(Cell::of([version])));
+        let mut row_source = OneKey(Arc::new(Cell::from_versions([version])));
         let sealer = Sealer {
             cluster: ClusterId(1),
             key: ContextKey::derive(b"secret"),
@@ -247,7 +247,7 @@ mod tests {
                 Db(0),
                 Moment {
                     now: 9,
-                    stamp: Stamp::at(9),
+                    stamp: Stamp::first_in_ms(9),
                 },
             ),
         )

@@ -154,7 +154,7 @@ impl DraftHost<'_, '_, '_> {
     fn covers(&self, call: &Call) -> bool {
         let covers = |key: &Bytes| self.draft.scope().covers(key);
         let names_its_keys = || !call.reads_undeclared_keys() && call.keys().next().is_some();
-        self.draft.scope().covers_all() || names_its_keys() && call.keys().all(covers)
+        self.draft.scope().covers_all_keys() || names_its_keys() && call.keys().all(covers)
     }
 
     /// Runs a command that a script calls and that accesses no keys, such as `PUBLISH` or `TIME`. Returns `None` if it is

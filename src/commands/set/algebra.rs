@@ -9,7 +9,7 @@ pub(crate) use crate::commands::core::across::Operation;
 use crate::commands::core::call::{Call, above_zero};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{member_of, piece, put_persistent};
-use crate::model::key_reader::{CollectionInfo, PAGE_ROWS, Span};
+use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 use crate::model::{Draft, Element, Fault, KeyReader, View};
 use crate::resp::Reply;
 
@@ -135,7 +135,8 @@ fn among(
     };
     let mut from = Some(Bytes::new());
     while let Some(at) = from {
-        let (elements, next) = reader.page(first, *held, Span::new(&at, None), PAGE_ROWS)?;
+        let (elements, next) =
+            reader.page(first, *held, ElementRange::new(&at, None), PAGE_ROWS)?;
         from = next;
         for element in elements {
             if found.len() as u64 >= most {

@@ -16,8 +16,8 @@ use super::core::handling::Mark;
 use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::elements::{
-    Draw, all, cardinality, draw, member_of, name_of, positive, put_persistent, random_members,
-    remove_named, scan,
+    Draw, all, cardinality, draw, member_of, positive, put_persistent, random_members,
+    remove_named, scan, with_hash_prefix,
 };
 use crate::base::kind::Kind;
 use crate::model::key_reader::CollectionInfo;
@@ -195,7 +195,13 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
 
 /// Adds a member and returns whether it is new. An existing member is rewritten, so that it survives a concurrent removal.
 pub(crate) fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, Fault> {
-    put_persistent(draft, key, Kind::Set, &name_of(member), Bytes::new())
+    put_persistent(
+        draft,
+        key,
+        Kind::Set,
+        &with_hash_prefix(member),
+        Bytes::new(),
+    )
 }
 
 fn sadd(call: &Call, draft: &mut Draft) -> Answer {
@@ -214,11 +220,14 @@ fn smove(call: &Call, draft: &mut Draft) -> Answer {
         return Ok(Reply::Int(0));
     };
     draft.open_collection(destination, Kind::Set)?;
-    if draft.element(source, held, &name_of(member))?.is_none() {
+    if draft
+        .element(source, held, &with_hash_prefix(member))?
+        .is_none()
+    {
         return Ok(Reply::Int(0));
     }
     if source != destination {
-        draft.remove_element(source, Kind::Set, &name_of(member))?;
+        draft.remove_element(source, Kind::Set, &with_hash_prefix(member))?;
         draft.prepare_write(destination, Kind::Set)?;
         add(draft, destination, member)?;
     }
@@ -266,7 +275,9 @@ fn has(view: &mut View, key: &[u8], held: Option<CollectionInfo>, member: &[u8])
         return Ok(Reply::Int(0));
     };
     Ok(Reply::Int(
-        view.element(key, held, &name_of(member))?.is_some().into(),
+        view.element(key, held, &with_hash_prefix(member))?
+            .is_some()
+            .into(),
     ))
 }
 

@@ -9,7 +9,7 @@ use super::opened::{Opened, field_texts};
 use crate::base::kind::Tag;
 use crate::commands::patch::{CommandSink, Patch};
 use crate::model::dirty::FormerRows;
-use crate::model::{Element, Fault, KeyReader, RowKey, View, Visible};
+use crate::model::{Element, Fault, KeyReader, RowKey, View, VisibleRow};
 
 struct Patcher<'a, 'v> {
     view: &'a mut View<'v>,
@@ -50,7 +50,7 @@ pub(in crate::commands) fn stream_changes(
         out,
     };
     for (row, cell) in former {
-        let was_there = Visible::of(cell.versions(), 0).is_some();
+        let was_there = VisibleRow::from_versions(cell.versions(), 0).is_some();
         let name = RowKey::element_of(row);
         let patch = if *row < log_row {
             patcher.entry(Id::of_name(&name), was_there, before.last)?

@@ -17,8 +17,8 @@ use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ActorId;
 use crate::base::kind::{Kind, Tag};
 use crate::base::type_settings::IdempotencyWindow;
-use crate::model::key_reader::{CollectionInfo, PAGE_ROWS, Span};
-use crate::model::{Draft, Element, Fault, KeyReader, View, Visible};
+use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
+use crate::model::{Draft, Element, Fault, KeyReader, View, VisibleRow};
 use crate::resp::Reply;
 
 /// A handle to an existing stream.
@@ -273,7 +273,7 @@ impl<'k> Opened<'k> {
         let limit =
             usize::try_from(expected).map_or(PAGE_ROWS, |expected| expected.clamp(1, PAGE_ROWS));
         loop {
-            let span = Span::new(&from, to.as_deref());
+            let span = ElementRange::new(&from, to.as_deref());
             if to.as_deref().is_some_and(|to| *from >= *to) {
                 return Ok(());
             }
@@ -304,11 +304,13 @@ impl<'k> Opened<'k> {
         way: Way,
     ) -> Result<Entries, Fault> {
         let (from, to) = (from.max(self.log.first).name(), until.next().map(Id::name));
-        let span = Span::new(&from, to.as_ref().map(|to| &to[..]));
+        let span = ElementRange::new(&from, to.as_ref().map(|to| &to[..]));
         Ok(match way {
-            Way::Up => Box::new(view.scroll(self.key, self.held, Kind::Stream.tag(), span)?),
+            Way::Up => {
+                Box::new(view.iter_elements(self.key, self.held, Kind::Stream.tag(), span)?)
+            }
             Way::Down => {
-                Box::new(view.scroll_back(self.key, self.held, Kind::Stream.tag(), span)?)
+                Box::new(view.iter_elements_rev(self.key, self.held, Kind::Stream.tag(), span)?)
             }
         })
     }
@@ -346,7 +348,7 @@ impl<'k> Opened<'k> {
                 self.key,
                 self.held,
                 tag,
-                Span::new(&first, Some(&to)),
+                ElementRange::new(&first, Some(&to)),
                 PAGE_ROWS,
             )?;
             for row in &page {
@@ -376,7 +378,7 @@ pub(super) fn sides_of<T>(
     now: u64,
     read: impl Fn(&mut Reader) -> Decoded<T>,
 ) -> Result<Sides<T>, Fault> {
-    let Some(visible) = Visible::of(row.cell.versions(), now) else {
+    let Some(visible) = VisibleRow::from_versions(row.cell.versions(), now) else {
         return Ok(Sides::new());
     };
     let sides = visible.values().map(|(version, value)| {
@@ -427,10 +429,10 @@ pub(crate) fn shown_by(
     now: u64,
     by: impl Fn(ActorId) -> bool,
 ) -> impl Iterator<Item = Reply> {
-    let visible = Visible::of(entry.cell.versions(), now);
+    let visible = VisibleRow::from_versions(entry.cell.versions(), now);
     let values = visible
         .iter()
-        .flat_map(Visible::values)
+        .flat_map(VisibleRow::values)
         .filter(|(version, _)| by(version.dot.actor));
     let entries: SmallVec<[Reply; 1]> = values
         .map(|(_, value)| {

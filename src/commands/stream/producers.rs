@@ -25,7 +25,7 @@ use crate::base::kind::Tag;
 use crate::base::type_settings::IdempotencyWindow;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, NO_SUCH_KEY, SYNTAX};
-use crate::model::{Draft, Element, Fault, KeyReader, Span};
+use crate::model::{Draft, Element, ElementRange, Fault, KeyReader};
 use crate::resp::Reply;
 
 /// How many existing producers have their expired messages removed for each new idempotent producer. More than one, so that
@@ -185,7 +185,7 @@ impl<'s> Producers<'s> {
     /// Removes the expired deduplication records of up to `SWEPT` producers, continuing where the previous call stopped.
     fn sweep(&mut self, draft: &mut Draft) -> Result<(), Fault> {
         let from = queue_row(&self.totals.sweep_from);
-        let span = Span::new(&from, Some(&[QUEUE_ROW + 1]));
+        let span = ElementRange::new(&from, Some(&[QUEUE_ROW + 1]));
         let (rows, next) = draft.tagged_page(
             self.stream.key,
             self.stream.held,

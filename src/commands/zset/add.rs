@@ -6,7 +6,7 @@ use crate::base::kind::Kind;
 use crate::base::num::parse_f64;
 use crate::commands::core::call::{Call, Cursor, is_one_of};
 use crate::commands::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
-use crate::commands::elements::name_of;
+use crate::commands::elements::with_hash_prefix;
 use crate::model::Draft;
 use crate::resp::Reply;
 
@@ -119,7 +119,7 @@ pub(crate) fn add(
     let mut changed = 0;
     for (score, member) in scored {
         // Rewrite even an unchanged score, so that the member survives a concurrent removal.
-        let before = draft.update_score(key, &name_of(member), |now| {
+        let before = draft.update_score(key, &with_hash_prefix(member), |now| {
             asked.allow(now, *score).then_some(*score)
         })?;
         match before {
@@ -153,7 +153,10 @@ pub(crate) fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn raise(draft: &mut Draft, key: &[u8], member: &[u8], by: f64, asked: Conditions) -> Answer {
-    let (held, name) = (draft.prepare_write(key, Kind::Zset)?, name_of(member));
+    let (held, name) = (
+        draft.prepare_write(key, Kind::Zset)?,
+        with_hash_prefix(member),
+    );
     let now = super::members::score(draft, key, held, member)?;
     let sum = now.map_or(by, |now| now + by);
     // Redis checks for NaN after `NX`, but before `GT` and `LT`.

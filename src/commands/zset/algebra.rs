@@ -7,11 +7,11 @@ use bytes::Bytes;
 use super::members::{Scored, replace, score_of, shown};
 use crate::base::kind::Kind;
 use crate::base::num::parse_f64;
-use crate::causality::score::add;
+use crate::causality::score::add_scores;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::set::Operation;
-use crate::model::key_reader::{CollectionInfo, PAGE_ROWS, Span};
+use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 use crate::model::{Draft, Element, Fault, KeyReader, View, name};
 use crate::resp::Reply;
 
@@ -28,7 +28,7 @@ enum Aggregate {
 impl Aggregate {
     fn of(self, score: f64, more: f64) -> f64 {
         match self {
-            Aggregate::Sum | Aggregate::Count => add(score, more),
+            Aggregate::Sum | Aggregate::Count => add_scores(score, more),
             // Plain comparisons, as in Redis: NaN is neither less nor greater.
             Aggregate::Min if more < score => more,
             Aggregate::Max if more > score => more,
@@ -202,7 +202,7 @@ impl<'a> Asked<'a> {
         Ok(scores
             .into_iter()
             .map(|(name, score)| Scored {
-                member: name::member_of(&name),
+                member: name::strip_hash_prefix(&name),
                 score,
             })
             .collect())
@@ -219,7 +219,7 @@ impl<'a> Asked<'a> {
         let mut from = Some(Bytes::new());
         // Read page by page, so that `LIMIT` can stop the scan early.
         while let Some(at) = from {
-            let span = Span::new(&at, None);
+            let span = ElementRange::new(&at, None);
             let (elements, next) = reader.page(first.key, held, span, PAGE_ROWS)?;
             from = next;
             'members: for element in elements {
@@ -231,7 +231,7 @@ impl<'a> Asked<'a> {
                     score = self.aggregate.of(score, more);
                 }
                 found.push(Scored {
-                    member: name::member_of(&element.name),
+                    member: name::strip_hash_prefix(&element.name),
                     score,
                 });
                 if found.len() as u64 == self.limit {
@@ -258,7 +258,7 @@ impl<'a> Asked<'a> {
                 }
             }
             found.push(Scored {
-                member: name::member_of(&name),
+                member: name::strip_hash_prefix(&name),
                 score,
             });
         }

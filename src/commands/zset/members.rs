@@ -8,8 +8,10 @@ use crate::commands::core::errors::{Answer, CommandError};
 pub(crate) use crate::commands::elements::scored::Scored;
 pub use crate::commands::elements::scored::place_at;
 pub use crate::commands::elements::scored::score_of;
-use crate::commands::elements::{READ_AT_ONCE, name_of};
-use crate::model::key_reader::{CollectionInfo, MAX_ROWS_SCANNED_FROM_END, PAGE_ROWS, Span};
+use crate::commands::elements::{READ_AT_ONCE, with_hash_prefix};
+use crate::model::key_reader::{
+    CollectionInfo, ElementRange, MAX_ROWS_SCANNED_FROM_END, PAGE_ROWS,
+};
 use crate::model::score::to_value;
 use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
@@ -24,7 +26,7 @@ pub fn score(
     let Some(held) = held else { return Ok(None) };
     let now = reader.now();
     Ok(reader
-        .element(key, held, &name_of(member))?
+        .element(key, held, &with_hash_prefix(member))?
         .map(|element| score_of(&element, now)))
 }
 
@@ -74,7 +76,7 @@ impl RankWindow {
             let limit = usize::try_from(wanted)
                 .unwrap_or(PAGE_ROWS)
                 .clamp(1, PAGE_ROWS);
-            let span = Span::new(&self.from, self.to.as_deref());
+            let span = ElementRange::new(&self.from, self.to.as_deref());
             let (page, next) = if self.back {
                 reader.tagged_page_back(key, held, Tag::ZSET_INDEX, span, limit)?
             } else {
@@ -161,11 +163,11 @@ impl RankWindow {
 
     /// Returns a snapshot iterator over the members' index rows.
     fn scroll(&self, view: &mut View, key: &[u8], held: CollectionInfo) -> Result<Elements, Fault> {
-        let span = Span::new(&self.from, self.to.as_deref());
+        let span = ElementRange::new(&self.from, self.to.as_deref());
         let rows: Elements = if self.back {
-            Box::new(view.scroll_back(key, held, Tag::ZSET_INDEX, span)?)
+            Box::new(view.iter_elements_rev(key, held, Tag::ZSET_INDEX, span)?)
         } else {
-            Box::new(view.scroll(key, held, Tag::ZSET_INDEX, span)?)
+            Box::new(view.iter_elements(key, held, Tag::ZSET_INDEX, span)?)
         };
         let skip = self.skip as usize;
         let take = usize::try_from(self.take).unwrap_or(usize::MAX);
@@ -221,7 +223,13 @@ pub(crate) fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Resu
     }
     for Scored { member, score } in members {
         let ttl = Ttl::Set(Deadline::Never);
-        draft.put_element(key, Kind::Zset, &name_of(member), to_value(*score), ttl)?;
+        draft.put_element(
+            key,
+            Kind::Zset,
+            &with_hash_prefix(member),
+            to_value(*score),
+            ttl,
+        )?;
     }
     Ok(Reply::Int(members.len() as i64))
 }

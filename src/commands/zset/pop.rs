@@ -6,7 +6,7 @@ use super::members::{RankWindow, Scored, shown};
 use crate::base::kind::Kind;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
-use crate::commands::elements::{name_of, parse_mpop, positive, random_members};
+use crate::commands::elements::{parse_mpop, positive, random_members, with_hash_prefix};
 use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
@@ -38,7 +38,7 @@ pub(crate) fn pop(
     };
     let popped = RankWindow::end(max, count).read(draft, key, held)?;
     for Scored { member, .. } in &popped {
-        draft.remove_element(key, Kind::Zset, &name_of(member))?;
+        draft.remove_element(key, Kind::Zset, &with_hash_prefix(member))?;
     }
     Ok(Some(popped))
 }

@@ -7,8 +7,8 @@ use crate::base::kind::{Kind, Tag};
 use crate::base::num::parse_loose_f64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::elements::{READ_AT_ONCE, name_of};
-use crate::model::key_reader::{CollectionInfo, Span};
+use crate::commands::elements::{READ_AT_ONCE, with_hash_prefix};
+use crate::model::key_reader::{CollectionInfo, ElementRange};
 use crate::model::score::to_sort_key;
 use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
@@ -174,7 +174,7 @@ impl Range {
         match self.places(reader, key, held)? {
             Some((from, to)) if from >= to => Ok(0),
             Some((from, to)) => {
-                let span = Span::new(&from, Some(&to));
+                let span = ElementRange::new(&from, Some(&to));
                 reader.count_in(key, held, Tag::ZSET_INDEX, span)
             }
             None => Ok(self.listed(reader, key, held, false)?.len() as u64),
@@ -381,7 +381,7 @@ pub(super) fn remove(call: &Call, draft: &mut Draft, by: By) -> Answer {
     };
     let going = range.read(draft, key, held, false, (0, -1))?;
     for Scored { member, .. } in &going {
-        draft.remove_element(key, Kind::Zset, &name_of(member))?;
+        draft.remove_element(key, Kind::Zset, &with_hash_prefix(member))?;
     }
     Ok(Reply::Int(going.len() as i64))
 }

@@ -27,7 +27,7 @@ pub(crate) type WaitQueueKey = (Db, Bytes, Option<Kind>);
 pub(crate) const ALL_KEYS_INDEX: u64 = u64::MAX;
 
 #[derive(Default)]
-pub(crate) struct Queues {
+pub(crate) struct WaitQueues {
     state: Mutex<State>,
     /// Whether any client is blocked. Usually none is, and a write then costs only one atomic load here.
     any: AtomicBool,
@@ -77,10 +77,14 @@ enum WakeState {
     Owed(u64),
 }
 
-impl Queues {
+impl WaitQueues {
     /// Queues a client for its keys, keeping its position if it has one. The receiver yields the index of the key to retry, or
     /// closes if the client is removed from the queue.
-    pub(crate) fn enter(&self, who: WaiterId, awaited: AwaitedKeys) -> oneshot::Receiver<u64> {
+    pub(crate) fn enqueue_waiter(
+        &self,
+        who: WaiterId,
+        awaited: AwaitedKeys,
+    ) -> oneshot::Receiver<u64> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         if let Some(waiter) = state.waiters.get(&who) {
@@ -124,7 +128,7 @@ impl Queues {
     }
 
     /// Takes a client out of all queues.
-    pub(crate) fn leave(&self, who: WaiterId) {
+    pub(crate) fn remove_waiter(&self, who: WaiterId) {
         let mut state = self.state.lock();
         let Some(waiter) = state.waiters.remove(&who) else {
             return;
@@ -328,10 +332,10 @@ mod tests {
 
     #[test]
     fn blocked_clients_are_queued_in_arrival_order() {
-        let queues = Queues::default();
-        let mut first = queues.enter((NODE, 7), awaited(&["a", "b"], false));
-        let _second = queues.enter((NODE, 3), awaited(&["b"], false));
-        let _third = queues.enter(
+        let queues = WaitQueues::default();
+        let mut first = queues.enqueue_waiter((NODE, 7), awaited(&["a", "b"], false));
+        let _second = queues.enqueue_waiter((NODE, 3), awaited(&["b"], false));
+        let _third = queues.enqueue_waiter(
             (NODE, 4),
             AwaitedKeys {
                 kind: None,
@@ -339,7 +343,7 @@ mod tests {
             },
         );
         assert_eq!(queues.key_counts(), (2, 1));
-        queues.leave((NODE, 4));
+        queues.remove_waiter((NODE, 4));
         let next = queues
             .next_waiter(&wanted("b"), 0, &BTreeSet::new())
             .unwrap();
@@ -353,30 +357,30 @@ mod tests {
                 .id(),
             (NODE, 3)
         );
-        queues.leave((NODE, 7));
+        queues.remove_waiter((NODE, 7));
         assert!(
             queues
                 .next_waiter(&wanted("a"), 0, &BTreeSet::new())
                 .is_none()
                 && queues.queues_of_key(Db(0), &"a".into()).is_empty()
         );
-        queues.leave((NODE, 3));
+        queues.remove_waiter((NODE, 3));
         assert!(!queues.has_waiters() && queues.all_with_fingerprints().is_empty());
     }
 
     #[test]
     fn a_wake_up_during_a_retry_is_not_lost() {
-        let queues = Queues::default();
-        let mut turn = queues.enter((NODE, 1), awaited(&["a"], false));
+        let queues = WaitQueues::default();
+        let mut turn = queues.enqueue_waiter((NODE, 1), awaited(&["a"], false));
         let waiter = queues
             .next_waiter(&wanted("a"), 0, &BTreeSet::new())
             .unwrap();
         waiter.wake_for_key(&"a".into());
         waiter.wake_for_key(&"a".into());
         assert_eq!(turn.try_recv(), Ok(0));
-        let mut turn = queues.enter((NODE, 1), awaited(&["a"], true));
+        let mut turn = queues.enqueue_waiter((NODE, 1), awaited(&["a"], true));
         assert_eq!(turn.try_recv(), Ok(0), "the second turn");
-        let mut turn = queues.enter((NODE, 1), awaited(&["a"], true));
+        let mut turn = queues.enqueue_waiter((NODE, 1), awaited(&["a"], true));
         assert!(turn.try_recv().is_err(), "and no third");
         assert_eq!(
             queues
@@ -390,14 +394,16 @@ mod tests {
 
     #[test]
     fn a_blocked_client_that_re_registers_is_woken_at_once_if_its_queue_entry_is_gone() {
-        let queues = Queues::default();
+        let queues = WaitQueues::default();
         assert_eq!(
-            queues.enter((NODE, 1), awaited(&["a"], true)).try_recv(),
+            queues
+                .enqueue_waiter((NODE, 1), awaited(&["a"], true))
+                .try_recv(),
             Ok(ALL_KEYS_INDEX)
         );
         assert!(
             queues
-                .enter((NODE, 1), awaited(&["a"], true))
+                .enqueue_waiter((NODE, 1), awaited(&["a"], true))
                 .try_recv()
                 .is_err()
         );

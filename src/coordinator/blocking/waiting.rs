@@ -31,7 +31,7 @@ use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::queues::{ALL_KEYS_INDEX, Queues, WaitQueueKey, WaiterId};
+use super::queues::{ALL_KEYS_INDEX, WaitQueueKey, WaitQueues, WaiterId};
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::timeouts::replication::{BLOCKED_TURN, REQUEUE_BACKOFF};
 use crate::causality::Cell;
@@ -53,7 +53,7 @@ use crate::resp::Reply;
 pub(crate) struct Waiters {
     core: Arc<CoordinatorCore>,
     /// In its own `Arc`, so that blocked clients can hold the queues without keeping the replica open.
-    queues: Arc<Queues>,
+    queues: Arc<WaitQueues>,
 }
 
 impl Waiters {
@@ -75,7 +75,7 @@ impl Waiters {
     /// Starts a task that wakes the clients blocked on the `wanted` keys. The returned future resolves when they have retried
     /// their commands, or after `BLOCKED_TURN`. If another task is already waking a key's clients, the key is skipped unless
     /// `patient` is set.
-    fn serve(
+    fn wake_queues(
         self: &Arc<Self>,
         wanted: Vec<WaitQueueKey>,
         patient: bool,
@@ -84,14 +84,14 @@ impl Waiters {
         let this = self.clone();
         self.core.env().spawn(Box::pin(async move {
             for wanted in wanted {
-                this.serve_queue(&wanted, patient).await;
+                this.wake_queue(&wanted, patient).await;
             }
             drop(done);
         }));
         async move { drop(timeout(BLOCKED_TURN, served).await) }
     }
 
-    async fn serve_queue(&self, wanted: &WaitQueueKey, patient: bool) {
+    async fn wake_queue(&self, wanted: &WaitQueueKey, patient: bool) {
         let Some(serving) = self.queues.mark_changed(wanted) else {
             return;
         };
@@ -133,7 +133,7 @@ impl Waiters {
             behind = waiter.position();
             waiter.wake_for_key(key);
             if timeout(BLOCKED_TURN, waiter.await_retry()).await.is_err() {
-                self.queues.leave(waiter.id());
+                self.queues.remove_waiter(waiter.id());
             }
             in_vain.extend(waiter.unmet_condition_hash());
         }
@@ -163,7 +163,7 @@ impl Waiters {
             .waiters()
             .into_iter()
             .filter(|(node, _)| !view.is_live(*node));
-        lost.for_each(|who| self.queues.leave(who));
+        lost.for_each(|who| self.queues.remove_waiter(who));
         let changed = self
             .queues
             .all_with_fingerprints()
@@ -171,7 +171,7 @@ impl Waiters {
             .filter(|(wanted, seen)| *seen != Some(self.fingerprint_of(wanted)));
         let changed: Vec<WaitQueueKey> = changed.map(|(wanted, _)| wanted).collect();
         if !changed.is_empty() {
-            self.serve(changed, true).await;
+            self.wake_queues(changed, true).await;
         }
     }
 
@@ -236,7 +236,7 @@ impl Waiters {
     }
 
     /// Returns the queues of the keys that this node coordinates.
-    pub(crate) fn queues(&self) -> &Queues {
+    pub(crate) fn queues(&self) -> &WaitQueues {
         &self.queues
     }
 }
@@ -254,7 +254,7 @@ struct WaitRegistration {
     node: NodeId,
     me: NodeId,
     /// This node's queues of blocked clients; `None` if the client is queued at another node.
-    here: Option<Arc<Queues>>,
+    here: Option<Arc<WaitQueues>>,
     env: Arc<dyn Env>,
     awaited: AwaitedKeys,
     /// The index of each key in the command's arguments.
@@ -273,7 +273,7 @@ impl WaitRegistration {
     fn register_wake_up(&mut self) {
         self.turn = match &self.here {
             Some(queues) => queues
-                .enter(self.waiter_id(), self.awaited.clone())
+                .enqueue_waiter(self.waiter_id(), self.awaited.clone())
                 .map(Result::ok)
                 .boxed(),
             None => {
@@ -295,7 +295,7 @@ impl WaitRegistration {
 impl Drop for WaitRegistration {
     fn drop(&mut self) {
         match &self.here {
-            Some(queues) => queues.leave(self.waiter_id()),
+            Some(queues) => queues.remove_waiter(self.waiter_id()),
             None => drop(self.env.call(
                 self.node,
                 &Request::Command(CommandRequest::Leave(self.awaited.waiter)),
@@ -369,7 +369,7 @@ pub fn task_for_retry(task: Task, reply: Reply) -> Task {
 /// Blocks a command such as `BLPOP` until it finds data or `ended` resolves. `ended` is not polled while data may be on its way
 /// to the client, because cancelling then could lose a popped element. `current` returns this node's `Coordinator`, which may be
 /// replaced during the wait.
-pub async fn wait<E>(
+pub async fn run_blocking_command<E>(
     current: impl Fn() -> Arc<Coordinator>,
     task: Task,
     ended: impl Future<Output = E>,
@@ -427,7 +427,7 @@ pub async fn wait<E>(
 /// Waits until the blocked client is woken. Returns `None` if it loses its queue position or a key changes coordinator.
 async fn next_wake_up(
     current: &impl Fn() -> Arc<Coordinator>,
-    queues: &Queues,
+    queues: &WaitQueues,
     places: &mut WaitRegistrations,
 ) -> Option<(usize, Option<usize>)> {
     loop {
@@ -479,9 +479,11 @@ impl BlockedClients for Waiters {
         }
         let this = self.clone();
         Started::Later(match started {
-            Started::Done(finished) => Box::pin(self.serve(wanted, !waits).map(|()| finished)),
+            Started::Done(finished) => {
+                Box::pin(self.wake_queues(wanted, !waits).map(|()| finished))
+            }
             Started::Committed(finished, ticket) => {
-                let served = self.serve(wanted, !waits);
+                let served = self.wake_queues(wanted, !waits);
                 Box::pin(async move {
                     served.await;
                     this.core.await_commit(finished, ticket).await
@@ -489,7 +491,7 @@ impl BlockedClients for Waiters {
             }
             Started::Later(later) => Box::pin(async move {
                 let finished = later.await;
-                this.serve(wanted, !waits).await;
+                this.wake_queues(wanted, !waits).await;
                 finished
             }),
         })

@@ -43,7 +43,7 @@ impl ReplicaCopy {
     }
 
     /// Returns the serial number of the latest copy that this node has begun.
-    pub(crate) fn latest_serial(coordinator: &Coordinator) -> u64 {
+    pub(crate) fn latest_copy_number(coordinator: &Coordinator) -> u64 {
         coordinator.feeds.copies_begun()
     }
 

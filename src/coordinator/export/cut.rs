@@ -36,7 +36,7 @@ const PAUSES_FOR_OWNERS: usize = 3;
 
 /// What a cut is taken for.
 #[derive(Clone, Copy)]
-pub(super) enum Purpose<'a> {
+pub(super) enum CutPurpose<'a> {
     Export(ScanScope, &'a Follower),
     Backup,
 }
@@ -56,23 +56,23 @@ pub(crate) struct ClusterCut {
 
 type PartitionsByNode = BTreeMap<NodeId, Vec<Partition>>;
 
-impl Purpose<'_> {
+impl CutPurpose<'_> {
     fn scope(self) -> ScanScope {
         match self {
-            Purpose::Export(scope, _) => scope,
-            Purpose::Backup => ScanScope::Everywhere,
+            CutPurpose::Export(scope, _) => scope,
+            CutPurpose::Backup => ScanScope::Everywhere,
         }
     }
 
     fn open_request(self, partitions: Vec<Partition>) -> FeedStep {
         match self {
-            Purpose::Export(_, wants) => FeedStep::Open(FeedPlan {
+            CutPurpose::Export(_, wants) => FeedStep::Open(FeedPlan {
                 partitions,
                 version: wants.version,
                 snapshot: !wants.without_keys,
                 changes: !wants.snapshot_only,
             }),
-            Purpose::Backup => FeedStep::OpenBackup(partitions),
+            CutPurpose::Backup => FeedStep::OpenBackup(partitions),
         }
     }
 }
@@ -83,12 +83,12 @@ impl ClusterCut {
         coordinator: &Arc<Coordinator>,
         is_wanted: impl Fn() -> bool,
     ) -> Result<ClusterCut, ExportError> {
-        ClusterCut::take(coordinator, Purpose::Backup, is_wanted).await
+        ClusterCut::take(coordinator, CutPurpose::Backup, is_wanted).await
     }
 
     pub(super) async fn take(
         coordinator: &Arc<Coordinator>,
-        purpose: Purpose<'_>,
+        purpose: CutPurpose<'_>,
         is_wanted: impl Fn() -> bool,
     ) -> Result<ClusterCut, ExportError> {
         let mut tried = 0;
@@ -113,12 +113,12 @@ impl ClusterCut {
 
     async fn try_take(
         coordinator: &Arc<Coordinator>,
-        purpose: Purpose<'_>,
+        purpose: CutPurpose<'_>,
     ) -> Result<ClusterCut, ExportError> {
         let shares = partitions_by_coordinator(coordinator, purpose.scope())?;
         let nodes: Vec<NodeId> = {
             let view = coordinator.view().load();
-            let is_backup = matches!(purpose, Purpose::Backup);
+            let is_backup = matches!(purpose, CutPurpose::Backup);
             let takes_part =
                 |it: &NodeId| shares.contains_key(it) || is_backup && view.counts_in_quorum(*it);
             view.nodes.keys().copied().filter(takes_part).collect()
@@ -138,8 +138,8 @@ impl ClusterCut {
             held.push(cut.ask(*node, FeedStep::Hold).await?);
         }
         match purpose {
-            Purpose::Export(..) => cut.ask_all(FeedStep::Cut).await?,
-            Purpose::Backup => cut.copy_replicas(&shares, held).await?,
+            CutPurpose::Export(..) => cut.ask_all(FeedStep::Cut).await?,
+            CutPurpose::Backup => cut.copy_replicas(&shares, held).await?,
         }
         try_join_all(shares.keys().map(|node| cut.ask(*node, FeedStep::Release))).await?;
         if partitions_by_coordinator(coordinator, purpose.scope())? != shares {
@@ -207,7 +207,7 @@ impl ClusterCut {
     }
 
     pub(super) async fn ask(&self, node: NodeId, step: FeedStep) -> Result<Reply, ExportError> {
-        ask_feed(&self.coordinator, node, self.number, step).await
+        request_feed_step(&self.coordinator, node, self.number, step).await
     }
 }
 
@@ -216,8 +216,9 @@ impl Drop for ClusterCut {
         for node in self.asked.drain(..) {
             let coordinator = self.coordinator.clone();
             let number = self.number;
-            let close =
-                async move { drop(ask_feed(&coordinator, node, number, FeedStep::Close).await) };
+            let close = async move {
+                drop(request_feed_step(&coordinator, node, number, FeedStep::Close).await)
+            };
             self.coordinator.env().spawn(Box::pin(close));
         }
     }
@@ -252,7 +253,7 @@ fn partitions_by_coordinator(
     Ok(shares)
 }
 
-async fn ask_feed(
+async fn request_feed_step(
     coordinator: &Arc<Coordinator>,
     node: NodeId,
     number: u64,
@@ -262,7 +263,10 @@ async fn ask_feed(
         return run_feed_step(coordinator, number, step).await;
     }
     let reader = PartReader::new(coordinator.env(), node, timeouts::node::FEED_STEP);
-    match reader.next(FetchRequest::Feed { number, step }).await {
+    match reader
+        .fetch_chunk(FetchRequest::Feed { number, step })
+        .await
+    {
         Ok(Response::Reply { reply, .. }) => Ok(reply),
         Err(PartError::Refused(why)) => {
             Err(ExportError::Refused(member_name(coordinator, node), why))

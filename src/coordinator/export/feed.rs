@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::copies::{self, ReplicaCopy};
 use super::hold::{CommandPause, check_owners, regions_of};
-use super::records::{Records, decode_row};
+use super::records::{RdbEncoder, decode_row};
 use super::{CHUNK_BYTES, ExportError};
 use crate::base::id::{Partition, Region};
 use crate::base::timeouts;
@@ -22,7 +22,7 @@ use crate::env::blocking;
 use crate::model::{Fault, View};
 use crate::peer::{FeedPlan, FeedStep};
 use crate::rdb::write::RdbVersion;
-use crate::replica::{RegionPin, Tap};
+use crate::replica::{ChangeTracker, RegionPin};
 use crate::replication::CoordinatorCore;
 use crate::replication::shared::fetch::SourceTable;
 use crate::replication::step::sloppy;
@@ -75,7 +75,7 @@ struct Feed {
     regions: Vec<Region>,
     hold: Mutex<Option<CommandPause>>,
     /// The data that remains to be exported. Lock it only on threads that may block.
-    output: Mutex<Output>,
+    output: Mutex<FeedOutput>,
     copy: Mutex<Option<ReplicaCopy>>,
     /// Keeps handoff from dropping a region before it is copied for a backup. The node that received the region may have copied
     /// its own regions just before, in which case neither copy would contain it.
@@ -83,11 +83,11 @@ struct Feed {
 }
 
 #[derive(Default)]
-struct Output {
+struct FeedOutput {
     /// A preliminary pass that computes the snapshot's length and RDB version, which must be sent before its data.
-    to_measure: Option<Records>,
-    to_send: Option<Records>,
-    tap: Option<Arc<Tap>>,
+    to_measure: Option<RdbEncoder>,
+    to_send: Option<RdbEncoder>,
+    tap: Option<Arc<ChangeTracker>>,
     /// The changed regions that remain to be sent in the export's current pass.
     round: Vec<Region>,
     unsent: BytesMut,
@@ -118,9 +118,9 @@ pub(crate) async fn run_feed_step(
             hold.ok_or(ExportError::Slow)?.release(coordinator).await?;
         }
         FeedStep::Measure => {
-            return run_blocking(coordinator, feed?, |feed, _| feed.measure()).await;
+            return run_blocking(coordinator, feed?, |feed, _| feed.measure_next_chunk()).await;
         }
-        FeedStep::Read => return run_blocking(coordinator, feed?, Feed::read).await,
+        FeedStep::Read => return run_blocking(coordinator, feed?, Feed::next_chunk).await,
         FeedStep::Keep => {
             let feed = open.touch(number).ok_or(ExportError::Lost)?;
             // End the export if the store has failed, since an open snapshot prevents reopening the store.
@@ -180,7 +180,7 @@ async fn pause_writes(
     let hold = CommandPause::begin(coordinator, &feed.regions).await?;
     *feed.hold.lock() = Some(hold);
     // Even if the cut stalls, resume before the nodes that forwarded writes time out. A single node has none to consider.
-    if !coordinator.view().load().is_alone() {
+    if !coordinator.view().load().is_sole_member() {
         let feed = Arc::downgrade(feed);
         let longest = timeouts::node::cut_write_hold(coordinator.timeout());
         coordinator.env().spawn(Box::pin(async move {
@@ -256,7 +256,7 @@ impl Feed {
         for region in self.regions.iter().filter(|_| plan.snapshot) {
             if let Some([one, other]) = replica
                 .reader()
-                .copy_region_twice(*region, tap.as_deref())?
+                .region_snapshot_pair(*region, tap.as_deref())?
             {
                 first.push(one);
                 second.push(other);
@@ -266,23 +266,23 @@ impl Feed {
         // acknowledged writes.
         check_owners(coordinator, &self.regions)?;
         let now = coordinator.env().now_ms();
-        let records = |copies| Some(Records::new(copies, now, plan.version));
-        *self.output.lock() = Output {
+        let records = |copies| Some(RdbEncoder::new(copies, now, plan.version));
+        *self.output.lock() = FeedOutput {
             to_measure: records(first),
             to_send: records(second),
             tap,
-            ..Output::default()
+            ..FeedOutput::default()
         };
         Ok(Reply::ok())
     }
 
-    fn measure(&self) -> Result<Reply, ExportError> {
+    fn measure_next_chunk(&self) -> Result<Reply, ExportError> {
         let mut output = self.output.lock();
         let (_, ended) = output
             .to_measure
             .as_mut()
             .ok_or(ExportError::Lost)?
-            .read()?;
+            .next_chunk()?;
         Ok(output
             .to_measure
             .take_if(|_| ended)
@@ -290,10 +290,10 @@ impl Feed {
     }
 
     /// Returns the export's next chunk, and whether it ends the snapshot or the current batch of changes.
-    fn read(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
+    fn next_chunk(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
         let mut output = self.output.lock();
         let (bytes, ended) = match &mut output.to_send {
-            Some(records) => records.read()?,
+            Some(records) => records.next_chunk()?,
             None => output.read_changes(coordinator, self.plan()?.version)?,
         };
         if ended {
@@ -303,7 +303,7 @@ impl Feed {
     }
 }
 
-impl Output {
+impl FeedOutput {
     fn read_changes(
         &mut self,
         coordinator: &CoordinatorCore,
@@ -317,10 +317,9 @@ impl Output {
             && let Some(&region) = self.round.last()
         {
             let now = coordinator.env().now_ms();
-            match coordinator
-                .replica()
-                .view(region, now, |view| changes_of(view, tap, region, version))
-            {
+            match coordinator.replica().view(region, now, |view| {
+                take_region_changes(view, tap, region, version)
+            }) {
                 // A script has locked the region. Leave the region in the list, so that its changes are read for the export's
                 // next chunk.
                 Err(ExportError::Fault(Fault::Busy(_))) => break,
@@ -340,9 +339,9 @@ impl Output {
     }
 }
 
-fn changes_of(
+fn take_region_changes(
     view: &mut View,
-    tap: &Tap,
+    tap: &ChangeTracker,
     region: Region,
     version: Option<RdbVersion>,
 ) -> Result<Changes, ExportError> {

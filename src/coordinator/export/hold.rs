@@ -14,7 +14,7 @@ use crate::coordinator::Coordinator;
 use crate::replication::CoordinatorCore;
 use crate::replication::repair::sync::CatchUpError;
 use crate::replication::shared::gate::WritePauseGuard;
-use crate::replication::shared::quorum::owners_to_meet_write_quorums;
+use crate::replication::shared::quorum::min_overlapping_owners;
 pub(crate) use crate::replication::step::locks::{Guard, KeyIds, Mode};
 use crate::replication::step::{entry, takeover};
 
@@ -86,7 +86,7 @@ pub(super) fn has_enough_owners(
     let owners = view.ring.owners_of(region);
     let needed = match owners.len() {
         // Every step is stored on both of two owners.
-        2 => owners_to_meet_write_quorums(2, core.quorums().configured_w(region.db).into()),
+        2 => min_overlapping_owners(2, core.quorums().configured_w(region.db).into()),
         count => count / 2 + 1,
     };
     owners

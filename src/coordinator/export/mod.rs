@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 pub(crate) use self::copies::ReplicaCopy;
 pub(crate) use self::cut::ClusterCut;
-use self::cut::Purpose;
+use self::cut::CutPurpose;
 pub(super) use self::feed::Feeds;
 pub(crate) use self::feed::run_feed_step;
 pub use self::summary::ExportSummary;
@@ -103,12 +103,12 @@ impl Export {
         scope: ScanScope,
         wants: &Follower,
     ) -> Result<Export, ExportError> {
-        let cut = ClusterCut::take(coordinator, Purpose::Export(scope, wants), || true).await?;
+        let cut = ClusterCut::take(coordinator, CutPurpose::Export(scope, wants), || true).await?;
         Ok(Export { cut })
     }
 
     /// Measures the snapshots of all nodes concurrently, and returns the totals.
-    pub(crate) async fn measure(&self) -> Result<ExportSummary, ExportError> {
+    pub(crate) async fn measure_snapshots(&self) -> Result<ExportSummary, ExportError> {
         let parts = self.cut.nodes.iter().map(|node| async {
             loop {
                 match self.cut.ask(*node, FeedStep::Measure).await? {

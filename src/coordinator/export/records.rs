@@ -13,7 +13,7 @@ use crate::rdb::write::{RdbVersion, put_database};
 use crate::replica::CopiedRows;
 
 /// A deterministic RDB encoder: the same rows, time and version yield the same bytes.
-pub(super) struct Records {
+pub(super) struct RdbEncoder {
     rows: Peekable<CopiedRows>,
     now: u64,
     version: Option<RdbVersion>,
@@ -24,10 +24,14 @@ pub(super) struct Records {
     pub(crate) summary: ExportSummary,
 }
 
-impl Records {
-    pub(crate) fn new(copies: Vec<CopiedRows>, now: u64, version: Option<RdbVersion>) -> Records {
+impl RdbEncoder {
+    pub(crate) fn new(
+        copies: Vec<CopiedRows>,
+        now: u64,
+        version: Option<RdbVersion>,
+    ) -> RdbEncoder {
         let rows: CopiedRows = Box::new(copies.into_iter().flatten());
-        Records {
+        RdbEncoder {
             rows: rows.peekable(),
             now,
             version,
@@ -38,7 +42,7 @@ impl Records {
     }
 
     /// Returns the next chunk of RDB data, and whether it is the last.
-    pub(crate) fn read(&mut self) -> Result<(Bytes, bool), Fault> {
+    pub(crate) fn next_chunk(&mut self) -> Result<(Bytes, bool), Fault> {
         let mut out = Vec::new();
         let mut more = true;
         while more && out.len() < CHUNK_BYTES {

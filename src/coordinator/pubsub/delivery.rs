@@ -84,17 +84,19 @@ impl Outboxes {
     /// Awaits the answers of a peer and resends batches, until all are confirmed or the outbox is gone.
     async fn resend_until_confirmed(self: Arc<Self>, peer: NodeId, series: u64) {
         let env = &**self.core.env();
-        while let Some((number, call)) = self.with_outbox(peer, series, Outbox::next_call).flatten()
+        while let Some((number, call)) = self
+            .with_outbox(peer, series, Outbox::pop_pending_call)
+            .flatten()
         {
             match call.await {
                 Ok(Response::Number(next)) if next > number => {
                     self.with_outbox(peer, series, |it| it.note_confirmed(env, next));
                 }
                 _ => {
-                    self.with_outbox(peer, series, Outbox::interrupt);
+                    self.with_outbox(peer, series, Outbox::abandon_calls);
                     sleep(RESEND_MESSAGES).await;
                     self.drop_stale_outboxes();
-                    self.with_outbox(peer, series, |it| it.send_from(env, 0..1));
+                    self.with_outbox(peer, series, |it| it.send_batches(env, 0..1));
                 }
             }
         }
@@ -142,12 +144,12 @@ impl Outbox {
         self.bytes += BATCH_OVERHEAD_BYTES + batch.len();
         self.kept.push_back(batch);
         if !self.is_interrupted {
-            self.send_from(env, self.kept.len() - 1..self.kept.len());
+            self.send_batches(env, self.kept.len() - 1..self.kept.len());
         }
     }
 
     /// Sends the batches at these indexes of `kept`.
-    fn send_from(&mut self, env: &dyn Env, indexes: std::ops::Range<usize>) {
+    fn send_batches(&mut self, env: &dyn Env, indexes: std::ops::Range<usize>) {
         for (at, batch) in indexes.filter_map(|at| Some((at, self.kept.get(at)?))) {
             let number = self.position.oldest + at as u64;
             let position = BatchPosition {
@@ -177,7 +179,9 @@ impl Outbox {
         }
     }
 
-    fn next_call(&mut self) -> Option<(u64, BoxFuture<'static, Result<Response, CallError>>)> {
+    fn pop_pending_call(
+        &mut self,
+    ) -> Option<(u64, BoxFuture<'static, Result<Response, CallError>>)> {
         self.has_task = !self.calls.is_empty();
         self.is_interrupted &= self.has_task;
         self.calls.pop_front()
@@ -188,11 +192,11 @@ impl Outbox {
         self.position.confirmed = self.position.confirmed.max(next);
         while self.position.oldest < next && self.pop() {}
         if std::mem::take(&mut self.is_interrupted) {
-            self.send_from(env, 0..self.kept.len());
+            self.send_batches(env, 0..self.kept.len());
         }
     }
 
-    fn interrupt(&mut self) {
+    fn abandon_calls(&mut self) {
         self.is_interrupted = true;
         self.calls.clear();
     }

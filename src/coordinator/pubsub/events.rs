@@ -15,7 +15,7 @@ use crate::replication::shared::hooks::Subscribers;
 
 impl Publisher {
     /// Appends an event's message for each channel that is enabled.
-    pub(super) fn add_messages_of(&self, event: Event, messages: &mut Vec<News>) {
+    pub(super) fn append_event_messages(&self, event: Event, messages: &mut Vec<News>) {
         let classes = self.classes();
         if !classes.has(event.class) {
             return;
@@ -24,7 +24,7 @@ impl Publisher {
         let mut send = |kind: &str, of: &[u8], message| {
             messages.push(News {
                 shard: false,
-                channel: channel(kind, db, of),
+                channel: event_channel_name(kind, db, of),
                 message,
             });
         };
@@ -75,12 +75,12 @@ impl Publisher {
         );
     }
 
-    pub(crate) fn set_classes(&self, classes: Classes) {
+    pub(crate) fn set_event_classes(&self, classes: Classes) {
         self.classes.store(classes.0, Ordering::Relaxed);
     }
 }
 
-fn channel(kind: &str, db: Db, of: &[u8]) -> Bytes {
+fn event_channel_name(kind: &str, db: Db, of: &[u8]) -> Bytes {
     let mut name = BytesMut::with_capacity(kind.len() + of.len() + 10);
     name.put_slice(format!("__{kind}@{}__:", db.0).as_bytes());
     name.put_slice(of);

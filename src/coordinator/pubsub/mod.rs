@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use self::delivery::{Outboxes, ReceivedBatches};
 use self::of_steps::StepsWithMessages;
-use self::publish::Audience;
+use self::publish::LocalSubscribers;
 use crate::base::id::NodeId;
 use crate::memory::Budget;
 use crate::replication::CoordinatorCore;
@@ -24,7 +24,7 @@ use crate::replication::CoordinatorCore;
 pub struct Publisher {
     core: Arc<CoordinatorCore>,
     /// This node's subscribers.
-    audience: OnceLock<Arc<dyn Audience>>,
+    audience: OnceLock<Arc<dyn LocalSubscribers>>,
     /// The classes of keyspace events that are published.
     classes: AtomicU32,
     /// The bytes of `MONITOR` lines that peers have not yet acknowledged.

@@ -40,7 +40,7 @@ struct RecentIds {
 
 impl StepsWithMessages {
     /// Notes the arrival of a step's messages, and returns whether it is the first.
-    pub(super) fn note_arrival(&mut self, from: Option<NodeId>, id: u64) -> bool {
+    pub(super) fn record_if_new(&mut self, from: Option<NodeId>, id: u64) -> bool {
         let is_new = self.delivered.values().all(|it| !it.set.contains(&id));
         let recent = self.delivered.entry(from).or_default();
         if recent.set.insert(id) {
@@ -69,7 +69,7 @@ impl StepMessages for Publisher {
         }
         for noted in noted {
             for event in noted.events.drain(..) {
-                self.add_messages_of(event, &mut batch.news);
+                self.append_event_messages(event, &mut batch.news);
             }
             batch.news.append(&mut noted.news);
         }

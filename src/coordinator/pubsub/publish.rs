@@ -30,7 +30,7 @@ use crate::resp::Reply;
 const EVENTS_PER_BATCH: usize = 64;
 
 /// The subscribers of this node.
-pub trait Audience: Send + Sync {
+pub trait LocalSubscribers: Send + Sync {
     /// Delivers a message, and returns the number of receivers.
     fn deliver(&self, news: &News) -> usize;
 
@@ -55,7 +55,7 @@ pub trait Audience: Send + Sync {
 
 impl Publisher {
     /// Registers this node's subscribers. Later calls have no effect, since a node belongs to one server.
-    pub fn set_audience(&self, audience: Arc<dyn Audience>) {
+    pub fn set_audience(&self, audience: Arc<dyn LocalSubscribers>) {
         let _ = self.audience.set(audience);
     }
 
@@ -89,7 +89,7 @@ impl Publisher {
 
     fn deliver_batch(&self, from: NodeId, batch: &MessageBatch) -> usize {
         let from = (!batch.is_repeat).then_some(from);
-        let is_new = |id| self.steps.lock().note_arrival(from, id);
+        let is_new = |id| self.steps.lock().record_if_new(from, id);
         if !batch.step.is_none_or(is_new) {
             return 0;
         }
@@ -99,7 +99,7 @@ impl Publisher {
     /// Returns how many subscribers of other nodes a message would reach.
     pub(crate) fn receivers_elsewhere(&self, news: &News) -> usize {
         let view = self.core.view().load();
-        let audience = self.audience.get().filter(|_| !view.is_alone());
+        let audience = self.audience.get().filter(|_| !view.is_sole_member());
         audience.map_or(0, |it| it.subscribers().receivers(&view, news))
     }
 
@@ -173,7 +173,7 @@ impl Subscribers for Publisher {
     fn notify(&self, noted: Vec<Event>) {
         let mut batch = MessageBatch::default();
         for event in noted {
-            self.add_messages_of(event, &mut batch.news);
+            self.append_event_messages(event, &mut batch.news);
             if batch.news.len() >= EVENTS_PER_BATCH {
                 self.publish_batch(&std::mem::take(&mut batch));
             }

@@ -55,11 +55,11 @@ struct PeerCounts {
 pub fn topic(kind: Subscription, name: &Bytes) -> Topic {
     match kind {
         Subscription::Pattern => Topic::Pattern { glob: name.clone() },
-        kind => channel(kind == Subscription::Shard, name),
+        kind => channel_topic(kind == Subscription::Shard, name),
     }
 }
 
-fn channel(is_shard: bool, name: &[u8]) -> Topic {
+fn channel_topic(is_shard: bool, name: &[u8]) -> Topic {
     Topic::Channel {
         hash: xxh3_64_with_seed(name, is_shard.into()),
     }
@@ -95,7 +95,7 @@ impl SubscriberCounts {
     }
 
     /// Sends all pending count changes to a peer. Returns early if it is unreachable.
-    pub(crate) async fn send(&self, env: &dyn Env, peer: NodeId) {
+    pub(crate) async fn send_updates(&self, env: &dyn Env, peer: NodeId) {
         loop {
             let (series, is_last, call) = {
                 // Send under the lock, so that updates are queued in sequence order.
@@ -114,7 +114,7 @@ impl SubscriberCounts {
     }
 
     /// Applies a peer's update; false if an earlier one is missing.
-    pub fn receive(&self, from: NodeId, update: CountUpdate) -> bool {
+    pub fn apply_update(&self, from: NodeId, update: CountUpdate) -> bool {
         let mut peers = self.peers.write();
         let known = peers.entry(from).or_default();
         if update.number == 0 {
@@ -137,7 +137,7 @@ impl SubscriberCounts {
     }
 
     /// Drops the state of peers that are down or have left. Call regularly.
-    pub(crate) fn prune(&self, view: &ClusterView) {
+    pub(crate) fn prune_lost_peers(&self, view: &ClusterView) {
         self.own.lock().series.retain(|peer, _| view.is_live(*peer));
         let mut peers = self.peers.write();
         peers.retain(|peer, _| view.nodes.contains_key(peer));
@@ -161,7 +161,7 @@ impl SubscriberCounts {
         is_shard: bool,
         name: &[u8],
     ) -> usize {
-        let (peers, topic) = (self.peers.read(), channel(is_shard, name));
+        let (peers, topic) = (self.peers.read(), channel_topic(is_shard, name));
         let live = peers.iter().filter(|(peer, _)| view.is_live(**peer));
         live.filter_map(|(_, it)| it.counts.get(&topic))
             .fold(0, |sum, count| count.saturating_add(sum))
@@ -186,7 +186,7 @@ impl SubscriberCounts {
 
 impl PeerCounts {
     fn receivers(&self, news: &News) -> usize {
-        let named = channel(news.shard, &news.channel);
+        let named = channel_topic(news.shard, &news.channel);
         let fits = |topic: &Topic| {
             !news.shard
                 && matches!(topic, Topic::Pattern { glob } if glob::matches(glob, &news.channel))

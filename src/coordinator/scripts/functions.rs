@@ -41,7 +41,7 @@ pub struct Library {
 
 impl Library {
     /// Returns the approximate memory size.
-    fn bytes(&self) -> usize {
+    fn approx_bytes(&self) -> usize {
         let of = |function: &Function| {
             let description = function.description.as_ref().map_or(0, Bytes::len);
             size_of::<Function>() + function.name.len() + description
@@ -92,7 +92,7 @@ impl Libraries {
     }
 
     /// Returns how many libraries and functions there are.
-    pub(crate) fn size(&self) -> (u64, u64) {
+    pub(crate) fn library_and_function_counts(&self) -> (u64, u64) {
         let (known, _) = self.cached();
         let functions: usize = known.values().map(|library| library.functions.len()).sum();
         (known.len() as u64, functions as u64)
@@ -143,11 +143,11 @@ impl Overseer for LoadTimeout {
     }
 }
 
-fn command(args: &[&[u8]]) -> Arguments {
+fn copy_arguments(args: &[&[u8]]) -> Arguments {
     arguments(args.iter().map(|arg| Bytes::copy_from_slice(arg)))
 }
 
-fn load(code: &Bytes) -> Result<Library, CommandError> {
+fn compile_library(code: &Bytes) -> Result<Library, CommandError> {
     let (name, program) = read_library(code)?;
     let functions = lua::load(
         &program,
@@ -163,8 +163,8 @@ fn load(code: &Bytes) -> Result<Library, CommandError> {
 /// Checks that a library fits within `maxmemory`, and that no other library uses its function names.
 fn check_size_and_names(known: &LibrariesByName, library: &Library) -> Result<(), Reply> {
     let others = known.values().filter(|other| other.name != library.name);
-    let bytes: usize = others.clone().map(|other| other.bytes()).sum();
-    HEADROOM.check_kept(bytes + library.bytes())?;
+    let bytes: usize = others.clone().map(|other| other.approx_bytes()).sum();
+    HEADROOM.check_kept(bytes + library.approx_bytes())?;
     match conflicting_function(known, library) {
         Some(taken) => {
             let name = String::from_utf8_lossy(&taken.name);
@@ -254,7 +254,7 @@ impl Libraries {
                 .cloned();
             // Skip a stored library that fails to load on this node. Do not delete it, since it loaded on the node that stored
             // it.
-            if let Some(library) = same.or_else(|| load(&code).ok().map(Arc::new)) {
+            if let Some(library) = same.or_else(|| compile_library(&code).ok().map(Arc::new)) {
                 known.insert(library.name.clone(), library);
             }
         }
@@ -318,13 +318,17 @@ impl Libraries {
                 self.change_libraries(
                     coordinator,
                     watched,
-                    &[command(&[b"HDEL", LIBRARIES_KEY, &name])],
+                    &[copy_arguments(&[b"HDEL", LIBRARIES_KEY, &name])],
                 )
                 .await
             }
             AboutFunctions::Flush => {
-                self.change_libraries(coordinator, watched, &[command(&[b"DEL", LIBRARIES_KEY])])
-                    .await
+                self.change_libraries(
+                    coordinator,
+                    watched,
+                    &[copy_arguments(&[b"DEL", LIBRARIES_KEY])],
+                )
+                .await
             }
             AboutFunctions::List { pattern, with_code } => {
                 Ok(list(&known, pattern.as_ref(), with_code))
@@ -342,7 +346,7 @@ impl Libraries {
                 .await
             }
         };
-        done.map_or_else(|failed| failed, Finished::reply)
+        done.map_or_else(|failed| failed, Finished::from_reply)
     }
 
     /// Restores the function libraries of a backup. Unless `replace` is set, skips a library if its name, or the name of one of
@@ -357,7 +361,7 @@ impl Libraries {
         let known = self.read_libraries(coordinator).await?;
         let (mut restored, mut wanted) = (RestoredNames::default(), Vec::new());
         for code in codes {
-            let library = load(code)?;
+            let library = compile_library(code)?;
             let present = known.get(&library.name);
             if present.is_some_and(|present| present.program.text == *code) {
                 continue;
@@ -395,12 +399,12 @@ impl Libraries {
         if let Some(there) = known.get(&name).filter(|_| !replace) {
             return Err(already_exists_error(there).into());
         }
-        let library = load(code)?;
+        let library = compile_library(code)?;
         check_size_and_names(known, &library)?;
         self.change_libraries(
             coordinator,
             watched,
-            &[command(&[b"HSET", LIBRARIES_KEY, &name, code])],
+            &[copy_arguments(&[b"HSET", LIBRARIES_KEY, &name, code])],
         )
         .await?;
         Ok(Reply::Bulk(name))
@@ -420,7 +424,7 @@ impl Libraries {
             commands.iter().map(|args| (Db::OWN, args)),
         );
         let done = Box::pin(coordinator.run(change)).await;
-        coordinator.script_catalog().forget_scripts(false).await;
+        coordinator.script_catalog().invalidate_caches(false).await;
         match done.reply {
             Reply::Array(replies) => replies
                 .into_iter()
@@ -470,11 +474,14 @@ impl Libraries {
         policy: Policy,
     ) -> Result<Reply, Finished> {
         let codes = read_dump(payload)?;
-        let libraries: Vec<Library> = codes.iter().map(load).collect::<Result<_, _>>()?;
+        let libraries: Vec<Library> = codes
+            .iter()
+            .map(compile_library)
+            .collect::<Result<_, _>>()?;
         let mut changes = Vec::new();
         if policy == Policy::Flush {
             known.clear();
-            changes.push(command(&[b"DEL", LIBRARIES_KEY]));
+            changes.push(copy_arguments(&[b"DEL", LIBRARIES_KEY]));
         }
         for library in &libraries {
             if policy == Policy::Append && known.contains_key(&library.name) {
@@ -485,7 +492,7 @@ impl Libraries {
         }
         for library in libraries {
             check_size_and_names(&known, &library)?;
-            changes.push(command(&[
+            changes.push(copy_arguments(&[
                 b"HSET",
                 LIBRARIES_KEY,
                 &library.name,
@@ -564,7 +571,7 @@ mod tests {
         let codes = [code("a", 0), code("b", 100), code("c", 20_000)];
         let known: LibrariesByName = codes
             .iter()
-            .map(|code| load(code).unwrap())
+            .map(|code| compile_library(code).unwrap())
             .map(|one| (one.name.clone(), one.into()))
             .collect();
         let dumped = dump(&known);

@@ -58,7 +58,7 @@ impl ScriptRunner for LuaRunner {
         let is_function = call.arg(2).len() > 1;
         let run = self.core.running_scripts().begin(
             self.core.env(),
-            script_call::name_of(call),
+            script_call::function_name_or_sha(call),
             call.args
                 .get(script_call::KEY_COUNT_INDEX..)
                 .unwrap_or_default(),
@@ -70,7 +70,7 @@ impl ScriptRunner for LuaRunner {
             if let Some(line) = self.publisher.script_monitor_line(draft.db(), call) {
                 monitored.push(line);
             }
-            if draft.scope().covers_all() {
+            if draft.scope().covers_all_keys() {
                 self.core.record_key_access(draft.db(), call, draft.now());
             }
         };
@@ -94,7 +94,7 @@ impl ScriptRunner for LuaRunner {
             && let Some((session, command)) = Session::of_caller(caller, access.all_users())
         {
             let deny = |denial: &Denial| access.deny(&session, &command, denial, CallSite::Script);
-            return script::perform(
+            return script::run_eval(
                 call,
                 draft,
                 Around {
@@ -106,6 +106,6 @@ impl ScriptRunner for LuaRunner {
                 },
             );
         }
-        script::perform(call, draft, around)
+        script::run_eval(call, draft, around)
     }
 }

@@ -107,7 +107,7 @@ impl Scripts {
     }
 
     /// Returns the number of cached scripts and their size in bytes.
-    pub(crate) fn size(&self) -> (u64, u64) {
+    pub(crate) fn cached_count_and_bytes(&self) -> (u64, u64) {
         let known = self.known.lock();
         (known.len() as u64, known.weight())
     }
@@ -186,7 +186,7 @@ pub(in crate::coordinator) fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8],
 
 /// Runs the script or function of an internal `.EVAL` command, collecting its writes in `draft`. Argument 2 is `r` (read-only),
 /// `w` or [`o`](ignore_data_limit), followed by the function name, if any.
-pub(in crate::coordinator) fn perform(
+pub(in crate::coordinator) fn run_eval(
     call: &Call,
     draft: &mut Draft,
     mut around: Around,
@@ -409,12 +409,12 @@ impl ScriptCatalog<'_> {
                 }
             }
         }
-        self.forget_scripts(true).await;
+        self.invalidate_caches(true).await;
         Reply::ok().into()
     }
 
     /// Invalidates the script cache on all nodes, or the function cache if `scripts` is false.
-    pub(super) async fn forget_scripts(self, scripts: bool) {
+    pub(super) async fn invalidate_caches(self, scripts: bool) {
         let notice = if scripts {
             Notice::ForgetScripts
         } else {
@@ -472,7 +472,7 @@ fn is_not_busy_error(finished: &Finished) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replication::shared::script_call::keys;
+    use crate::replication::shared::script_call::key_positions;
 
     #[test]
     fn keys_are_extracted_from_an_internal_script_call_unless_its_key_count_is_invalid() {
@@ -488,7 +488,7 @@ mod tests {
             &"a".into(),
             (&keys_of_it, &args),
         );
-        let named: Vec<&[u8]> = keys(&task.args)
+        let named: Vec<&[u8]> = key_positions(&task.args)
             .into_iter()
             .map(|at| &task.args[at][..])
             .collect();
@@ -496,7 +496,7 @@ mod tests {
         for count in ["x", "-1", "4", "9223372036854775807"] {
             let mut args = task.args.clone();
             args[KEY_COUNT_INDEX] = count.into();
-            assert!(keys(&args).is_empty(), "{count}");
+            assert!(key_positions(&args).is_empty(), "{count}");
         }
     }
 }

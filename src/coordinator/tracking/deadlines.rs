@@ -27,7 +27,7 @@ const MIN_CLOCK_JUMP_MS: u64 = 100;
 
 /// A reading of the wall clock and the monotonic clock.
 #[derive(Clone, Copy)]
-pub(super) struct Clocks {
+pub(super) struct TimeReading {
     now_ms: u64,
     uptime_ms: u64,
 }
@@ -68,8 +68,8 @@ impl SiblingDeadlines {
 }
 
 impl Tracking {
-    pub(super) fn clocks(&self) -> Clocks {
-        Clocks {
+    pub(super) fn read_clocks(&self) -> TimeReading {
+        TimeReading {
             now_ms: self.env.now_ms(),
             uptime_ms: self.env.uptime_ms(),
         }
@@ -93,7 +93,7 @@ impl Tracking {
 
     /// When client tracking starts, records the expiry times of existing siblings, so that clients' cached copies of a key are
     /// invalidated when one of its siblings expires. Only the few regions that have siblings are scanned.
-    pub(super) async fn scan_sibling_deadlines(self: &Arc<Self>, since: Clocks) {
+    pub(super) async fn scan_sibling_deadlines(self: &Arc<Self>, since: TimeReading) {
         for region in self.replica.regions().collect::<Vec<_>>() {
             let this = self.clone();
             let find = move || {
@@ -111,11 +111,11 @@ impl Tracking {
     }
 
     /// Invalidates keys in client caches as they expire. Never returns.
-    pub(super) async fn watch_deadlines(self: &Arc<Self>, mut last: Clocks) {
+    pub(super) async fn watch_deadlines(self: &Arc<Self>, mut last: TimeReading) {
         let mut reported_until = last.now_ms;
         loop {
             sleep(TRACKING_PAUSE).await;
-            let (this, clocks) = (self.clone(), self.clocks());
+            let (this, clocks) = (self.clone(), self.read_clocks());
             let elapsed = clocks.uptime_ms.saturating_sub(last.uptime_ms);
             let is_set_back = clocks.now_ms + MIN_CLOCK_JUMP_MS < last.now_ms + elapsed;
             let is_alone = self.state.lock().routing.peers.is_empty();

@@ -12,7 +12,7 @@ use crate::peer::{ChangedKeys, KeyLogPage};
 /// The approximate size limit of one poll response.
 const PAGE_BYTES: usize = 256 << 10;
 
-pub(super) struct KeyLog {
+pub(super) struct ChangedKeyLog {
     changes: VecDeque<ChangedKeys>,
     bytes: usize,
     /// The position of the oldest change.
@@ -20,10 +20,10 @@ pub(super) struct KeyLog {
     pub(crate) last_read: Instant,
 }
 
-impl KeyLog {
+impl ChangedKeyLog {
     /// Creates a log with a random first position, so that a position from an earlier log is detected as a gap.
-    pub(crate) fn new(random: u64) -> KeyLog {
-        KeyLog {
+    pub(crate) fn new(random: u64) -> ChangedKeyLog {
+        ChangedKeyLog {
             changes: VecDeque::new(),
             bytes: 0,
             first: random >> 1,
@@ -51,7 +51,7 @@ impl KeyLog {
 
     /// Returns a page of changed keys, starting at log position `from`. Its `changes` is `None` if the log does not contain that
     /// position.
-    pub(crate) fn page(&mut self, from: Option<u64>, routing: u64) -> KeyLogPage {
+    pub(crate) fn read_page(&mut self, from: Option<u64>, routing: u64) -> KeyLogPage {
         self.last_read = Instant::now();
         let Some(from) = from.filter(|from| (self.first..=self.end()).contains(from)) else {
             return KeyLogPage {

@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use self::deadlines::SiblingDeadlines;
-use self::key_log::KeyLog;
+use self::key_log::ChangedKeyLog;
 pub use self::queue::Invalidation;
 pub(crate) use self::queue::InvalidationQueue;
 pub use self::readers::{HoldBack, TrackingTable};
@@ -41,7 +41,7 @@ use crate::model::RowKey;
 use crate::model::key_reader::may_have_expired_data;
 use crate::peer::ChangedKeys;
 use crate::replica::{ObservedRow, Replica, RowObserver};
-use crate::replication::shared::effects::Attribution;
+use crate::replication::shared::effects::WriterScope;
 use crate::replication::shared::hooks::ClientCaches;
 
 /// Invalidation for client-side caching (`CLIENT TRACKING`). Tells peers which keys this node has changed as coordinator, and
@@ -62,7 +62,7 @@ struct State {
     /// This node's clients that have tracking enabled, and the keys that they have read.
     table: Arc<TrackingTable>,
     /// The log of changed keys. Present only while peers are polling this node.
-    log: Option<KeyLog>,
+    log: Option<ChangedKeyLog>,
     /// The peers that are polled, and whether their first poll has ended.
     polled: BTreeMap<NodeId, bool>,
     siblings: SiblingDeadlines,
@@ -89,7 +89,7 @@ impl Tracking {
         timeout: Duration,
     ) -> Arc<Tracking> {
         let state = State {
-            routing: Routing::of(view),
+            routing: Routing::from_view(view),
             table: Arc::default(),
             log: None,
             polled: BTreeMap::new(),
@@ -123,7 +123,7 @@ impl Tracking {
     /// Updates the peers to poll and the partitions whose changes this node reports. Call after publishing the new view.
     pub(super) fn set_view(&self, view: &ClusterView) {
         let mut state = self.state.lock();
-        let former = std::mem::replace(&mut state.routing, Routing::of(view));
+        let former = std::mem::replace(&mut state.routing, Routing::from_view(view));
         if former.digest != state.routing.digest {
             self.report_all_keys_changed(&mut state);
         }
@@ -167,13 +167,15 @@ impl Tracking {
         if is_needed && !std::mem::replace(&mut state.is_active, true) {
             let observer: Weak<Tracking> = Arc::downgrade(self);
             self.replica.set_observer(Some(observer));
-            self.env.spawn(Box::pin(self.clone().run(self.clocks())));
+            self.env.spawn(Box::pin(
+                self.clone().run_background_work(self.read_clocks()),
+            ));
         }
         is_needed
     }
 
     /// Runs tracking's background work until no client or peer needs it.
-    async fn run(self: Arc<Self>, began: deadlines::Clocks) {
+    async fn run_background_work(self: Arc<Self>, began: deadlines::TimeReading) {
         let upkeep = async {
             while self.run_maintenance() {
                 sleep(TRACKING_PAUSE).await;
@@ -213,7 +215,7 @@ impl Tracking {
 
 impl RowObserver for Tracking {
     fn before_rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>) {
-        let (mut keys, mut writer) = (Vec::<Bytes>::new(), Attribution::current());
+        let (mut keys, mut writer) = (Vec::<Bytes>::new(), WriterScope::current_writer());
         for (row, before, after) in rows {
             let Ok(RowKey { key, .. }) = RowKey::decode(row.clone()) else {
                 continue;
@@ -249,6 +251,6 @@ impl ClientCaches for Tracking {
     }
 
     fn note_unknown_write(&self, writer: WriterId) {
-        self.table().note_unknown_write(writer);
+        self.table().note_unknown_outcome(writer);
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::time::{sleep, timeout};
 
-use super::key_log::KeyLog;
+use super::key_log::ChangedKeyLog;
 use super::{State, Tracking};
 use crate::base::id::NodeId;
 use crate::base::timeouts::replication::{FIRST_POLLS, LONG_POLL, TRACKING_PAUSE};
@@ -55,8 +55,8 @@ impl Tracking {
         let routing = state.routing.digest;
         let log = state
             .log
-            .get_or_insert_with(|| KeyLog::new(self.env.random()));
-        let page = log.page(from, routing);
+            .get_or_insert_with(|| ChangedKeyLog::new(self.env.random()));
+        let page = log.read_page(from, routing);
         if !state.is_active {
             self.start_background_work(&mut state);
         }
@@ -67,12 +67,13 @@ impl Tracking {
         for &peer in &state.routing.peers {
             if let Entry::Vacant(new) = state.polled.entry(peer) {
                 new.insert(false);
-                self.env.spawn(Box::pin(self.clone().poll(peer)));
+                self.env
+                    .spawn(Box::pin(self.clone().poll_changed_keys(peer)));
             }
         }
     }
 
-    async fn poll(self: Arc<Self>, peer: NodeId) {
+    async fn poll_changed_keys(self: Arc<Self>, peer: NodeId) {
         let mut from = None;
         loop {
             let call = self

@@ -41,7 +41,7 @@ pub struct TrackingTable(Mutex<Table>);
 
 #[derive(Default)]
 struct Table {
-    clients: BTreeMap<u64, Reader>,
+    clients: BTreeMap<u64, TrackingClient>,
     /// Ordered by key hash, so that evicting entries in order picks random keys.
     keys: BTreeMap<u64, Entry>,
     prefixes: BTreeMap<Bytes, BTreeSet<u64>>,
@@ -65,7 +65,7 @@ struct Entry {
     clients: SmallVec<[u64; 2]>,
 }
 
-struct Reader {
+struct TrackingClient {
     options: Arc<TrackingOptions>,
     deliver: Box<dyn Fn(Invalidation) + Send>,
     hold_back: HoldBack,
@@ -75,7 +75,7 @@ struct Reader {
     began_at: u64,
 }
 
-impl Reader {
+impl TrackingClient {
     /// Sends or queues an invalidation. Returns false instead if the client made the write itself and uses `NOLOOP`.
     fn send(&mut self, invalidation: Invalidation, writer: Option<WriterId>) -> bool {
         let is_own = writer == Some(self.options.writer());
@@ -94,7 +94,7 @@ impl Reader {
 }
 
 impl TrackingTable {
-    /// Enables `CLIENT TRACKING` for a client, or changes its options. Its invalidations are delayed until [`Self::hold_back`]
+    /// Enables `CLIENT TRACKING` for a client, or changes its options. Its invalidations are delayed until [`Self::delay_invalidations`]
     /// releases them. `deliver` is called with locks held, so it must only queue the invalidation.
     pub fn enable(
         &self,
@@ -111,7 +111,7 @@ impl TrackingTable {
                 .or_default()
                 .insert(client);
         }
-        let reader = Reader {
+        let reader = TrackingClient {
             options,
             deliver: Box::new(deliver),
             hold_back: HoldBack::Everything,
@@ -141,7 +141,7 @@ impl TrackingTable {
 
     /// Discards a client's queued invalidations. Call it only when the client has just enabled tracking, and so has cached
     /// nothing that they could invalidate.
-    pub fn discard_held(&self, client: u64) {
+    pub fn discard_invalidations(&self, client: u64) {
         if let Some(reader) = self.0.lock().clients.get_mut(&client) {
             reader.held.take();
         }
@@ -149,7 +149,7 @@ impl TrackingTable {
 
     /// Sets which of a client's invalidations are delayed, so that they do not overtake its replies. Call it before the client's
     /// command starts, and again with [`HoldBack::Nothing`] once the replies are queued for sending.
-    pub fn hold_back(&self, client: u64, hold_back: HoldBack) {
+    pub fn delay_invalidations(&self, client: u64, hold_back: HoldBack) {
         let Table { clients, time, .. } = &mut *self.0.lock();
         if let Some(reader) = clients.get_mut(&client) {
             (reader.hold_back, reader.began_at) = (hold_back, *time);
@@ -225,7 +225,7 @@ impl TrackingTable {
 
     /// Invalidates the whole cache of a client whose write has an unknown outcome, and gives the client a new writer id. If the
     /// write takes effect later, `NOLOOP` then does not suppress its invalidation.
-    pub(in crate::coordinator) fn note_unknown_write(&self, writer: WriterId) {
+    pub(in crate::coordinator) fn note_unknown_outcome(&self, writer: WriterId) {
         let mut table = self.0.lock();
         if let Some(reader) = table
             .clients
@@ -275,7 +275,7 @@ impl TrackingTable {
 }
 
 impl Table {
-    fn remove_client(&mut self, client: u64) -> Option<Reader> {
+    fn remove_client(&mut self, client: u64) -> Option<TrackingClient> {
         let reader = self.clients.remove(&client)?;
         for prefix in &reader.options.prefixes {
             if let Some(clients) = self.prefixes.get_mut(prefix)

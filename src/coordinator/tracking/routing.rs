@@ -18,7 +18,7 @@ pub(super) struct Routing {
 }
 
 impl Routing {
-    pub(crate) fn of(view: &ClusterView) -> Routing {
+    pub(crate) fn from_view(view: &ClusterView) -> Routing {
         let partitions = view.ring.partitions();
         let coordinators: Vec<_> = partitions.iter().map(|at| view.coordinator(at)).collect();
         let live = || view.nodes.keys().copied().filter(|it| view.is_live(*it));

@@ -78,7 +78,7 @@ impl Draft<'_> {
         self.editor().change_element(key, kind.tag(), name, |edit| {
             let new = edit.visible().is_none();
             match ttl {
-                Ttl::Set(deadline) if is_ordered && !new => edit.set_in_place(data, deadline),
+                Ttl::Set(deadline) if is_ordered && !new => edit.set_keeping_order(data, deadline),
                 _ => edit.set(data.into(), ttl),
             }
             new
@@ -101,7 +101,7 @@ impl Draft<'_> {
     /// Removes an element, and returns whether it existed. Removing the last element also removes the key and its expiry.
     pub fn remove_element(&mut self, key: &[u8], kind: Kind, name: &[u8]) -> Result<bool, Fault> {
         let head_at = self.editor().locate_head(key)?;
-        let row = long_member::row_of(&self.rows.row_at(head_at).key, kind.tag(), name);
+        let row = long_member::element_row_key(&self.rows.row_at(head_at).key, kind.tag(), name);
         if !self.editor().load_if_exists(&row)? {
             return Ok(false);
         }
@@ -211,12 +211,12 @@ impl Draft<'_> {
 
     /// Copies the visible content of `key` to `new` in `db`, overwriting the destination.
     pub fn copy(&mut self, key: &[u8], (db, new): (Db, &[u8])) -> Result<(), Fault> {
-        let (holds, image) = (self.contents(key)?, self.image(key)?);
+        let (holds, image) = (self.contents(key)?, self.string_siblings(key)?);
         self.in_database(db, |draft| {
             draft.editor().delete_collections(new)?;
             draft.editor().clear_head_row(new)?;
             if let Some(image) = &image {
-                draft.put_image(new, image)?;
+                draft.put_string_siblings(new, image)?;
             }
             draft.set_copy_deadline(new, holds.text, holds.ends)
         })?;
@@ -257,7 +257,7 @@ impl Draft<'_> {
     }
 
     /// Removes the element's versions in `context`, or replaces them with `put`. Other versions remain as siblings.
-    pub(crate) fn resolve_element(
+    pub(crate) fn resolve_element_siblings(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -265,7 +265,7 @@ impl Draft<'_> {
         context: &Context,
         put: Option<(Bytes, Deadline)>,
     ) -> Result<(), Fault> {
-        self.check_issued(key, context)?;
+        self.check_dots_issued(key, context)?;
         self.editor()
             .change_element(key, kind.tag(), name, |edit| match put {
                 Some((data, deadline)) => edit.put_with_context(data, deadline, context),
@@ -388,8 +388,8 @@ impl Draft<'_> {
                     .cloned()
                     .collect::<Cell>();
                 let name = RowKey::element_of(&row);
-                if Visible::of(cell.versions(), 0).is_some()
-                    && Visible::of(left.versions(), now).is_none()
+                if VisibleRow::from_versions(cell.versions(), 0).is_some()
+                    && VisibleRow::from_versions(left.versions(), now).is_none()
                 {
                     self.editor()
                         .change_element(key, held.kind.tag(), &name, |edit| {
@@ -414,13 +414,13 @@ impl Draft<'_> {
 
     /// Removes the versions of type `kind` that `context` covers, leaving other types under `key`. Returns whether data of that
     /// type remains.
-    pub(crate) fn remove_kind(
+    pub(crate) fn remove_versions_of_kind(
         &mut self,
         key: &[u8],
         kind: Kind,
         context: &Context,
     ) -> Result<bool, Fault> {
-        self.check_issued(key, context)?;
+        self.check_dots_issued(key, context)?;
         if kind == Kind::Text {
             // Keep the expiry versions, because they may also apply to the key's collections.
             let mut named = context.clone();
@@ -438,7 +438,8 @@ impl Draft<'_> {
             return Ok(self.contents(key)?.text);
         }
         if let Some(clear) = &context.clear {
-            self.editor().clear_rows(key, Some(kind), clear)?;
+            self.editor()
+                .remove_versions_in_clock(key, Some(kind), clear)?;
             self.clear_deadline_if_empty(key, kind)?;
         }
         Ok(self.contents(key)?.collection(kind).is_some())

@@ -94,7 +94,7 @@ pub(super) struct KeyChanges {
 
 impl KeyChanges {
     /// Updates this sorted overlay with the rows that the draft has loaded or changed since the last call.
-    pub(crate) fn update(&mut self, head: &Bytes, rows: &[Row]) {
+    pub(crate) fn refresh_stale_rows(&mut self, head: &Bytes, rows: &[Row]) {
         // If many rows have changed, discard the cached rank corrections (`moves`): rebuilding them at the next rank query is
         // cheaper than updating them row by row.
         if self.stale.len() > LINEAR_SEARCH_MAX_ROWS + self.rows.len() / 8 {
@@ -226,7 +226,7 @@ impl KeyChanges {
     }
 
     /// Lazily merges the draft's `own` rows into an iterator over stored rows.
-    pub(crate) fn merge_into_scroll(
+    pub(crate) fn merge_into_iter(
         &self,
         stored: CellScroll,
         own: Vec<(Bytes, Arc<Cell>)>,

@@ -23,7 +23,7 @@ impl Draft<'_> {
         self.has_read = true;
         let (mut rows, next) = if !self.rows.elements_unchanged(from) {
             let (range, limit) = (RowRange::new(from, to, descends), limit.max(1));
-            let is_cleared = self.rows.is_cleared(from);
+            let is_cleared = self.rows.is_range_deleted(from);
             let changes = self.rows.changes_of(from);
             let stored = if is_cleared {
                 RowPage::default()
@@ -41,10 +41,10 @@ impl Draft<'_> {
     }
 
     /// Returns an iterator over a snapshot of `range`. Stored rows are read lazily.
-    pub(super) fn scroll_range(&mut self, range: &RowRange) -> Result<CellScroll, Fault> {
+    pub(super) fn iter_range(&mut self, range: &RowRange) -> Result<CellScroll, Fault> {
         self.has_read = true;
         let RowRange { from, to, descends } = range;
-        let stored: CellScroll = if self.rows.is_cleared(from) {
+        let stored: CellScroll = if self.rows.is_range_deleted(from) {
             Box::new(std::iter::empty())
         } else if *descends {
             self.row_source.scroll_back(from, to)?
@@ -59,7 +59,7 @@ impl Draft<'_> {
         Ok(self
             .rows
             .changes_of(from)
-            .merge_into_scroll(stored, own, *descends))
+            .merge_into_iter(stored, own, *descends))
     }
 
     /// Runs `read` on a read-only view that includes the draft's changes.
@@ -124,7 +124,7 @@ impl KeyReader for Draft<'_> {
         if self.rows.elements_unchanged(row) {
             return self.row_source.rank(row);
         }
-        if self.rows.is_cleared(row) {
+        if self.rows.is_range_deleted(row) {
             return Ok(self.rows.changes_of(row).rank_changes(row).added.rank(row));
         }
         let changes = self.rows.changes_of(row);
@@ -136,7 +136,7 @@ impl KeyReader for Draft<'_> {
         if self.rows.elements_unchanged(kin) {
             return self.row_source.at_rank(kin, rank);
         }
-        if self.rows.is_cleared(kin) {
+        if self.rows.is_range_deleted(kin) {
             return Ok(self
                 .rows
                 .changes_of(kin)
@@ -201,19 +201,19 @@ impl RowSource for Draft<'_> {
     }
 
     fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.scroll_range(&RowRange::new(from, to, false))
+        self.iter_range(&RowRange::new(from, to, false))
     }
 
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.scroll_range(&RowRange::new(from, to, true))
+        self.iter_range(&RowRange::new(from, to, true))
     }
 
     fn list_keys(&mut self, request: &PageRequest, now: u64) -> Result<Option<KeyPage>, Fault> {
-        self.list_with_changes(request, now)
+        self.list_keys_with_changes(request, now)
     }
 
     fn count_keys(&mut self, db: Db) -> Result<Option<u64>, Fault> {
-        self.count_with_changes(db)
+        self.count_keys_with_changes(db)
     }
 
     fn shared_features(&self) -> SharedFeatures {

@@ -59,13 +59,14 @@ impl DraftScope {
     }
 
     /// Returns whether the draft can access every key of its database.
-    pub(crate) fn covers_all(&self) -> bool {
+    pub(crate) fn covers_all_keys(&self) -> bool {
         self.any_region.is_some()
     }
 
     /// Returns whether the draft can access `key`.
     pub fn covers(&self, key: &[u8]) -> bool {
-        self.covers_all() || self.context.partitions.of_key(key) == self.context.region.partition
+        self.covers_all_keys()
+            || self.context.partitions.of_key(key) == self.context.region.partition
     }
 
     /// Returns how many databases the draft may select besides its own; `None` if it is confined to one region.
@@ -99,7 +100,7 @@ impl DraftScope {
 impl Draft<'_> {
     /// Allows a new draft to access any key in its own database or in databases `0..databases`. The row source must implement
     /// [`RowSource::lock_region`].
-    pub(crate) fn in_any_region(mut self, databases: u16) -> Self {
+    pub(crate) fn allow_any_region(mut self, databases: u16) -> Self {
         let contexts = BTreeMap::new();
         self.scope.any_region = Some(MultiRegionState {
             contexts,
@@ -145,7 +146,7 @@ impl Draft<'_> {
 
     /// Returns the regions locked for this draft, in locking order.
     pub fn regions(&self) -> &[Region] {
-        if self.scope.covers_all() {
+        if self.scope.covers_all_keys() {
             self.row_source.accessed_regions()
         } else {
             std::slice::from_ref(&self.scope.context.region)
@@ -153,7 +154,7 @@ impl Draft<'_> {
     }
 
     /// Returns the changed rows and the last dot counter of each region that the draft has changed.
-    pub(crate) fn finish_regions(mut self) -> BTreeMap<Region, RegionChanges> {
+    pub(crate) fn into_changes_by_region(mut self) -> BTreeMap<Region, RegionChanges> {
         let mut regions = BTreeMap::<Region, RegionChanges>::new();
         for row in self.rows.drain() {
             let context = self.scope.context_for(&row.key);

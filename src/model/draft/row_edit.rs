@@ -3,8 +3,8 @@
 use super::*;
 
 impl Edit<'_> {
-    pub(super) fn visible(&self) -> Option<Visible<'_>> {
-        Visible::of(self.row.cell.versions(), self.context.moment.now)
+    pub(super) fn visible(&self) -> Option<VisibleRow<'_>> {
+        VisibleRow::from_versions(self.row.cell.versions(), self.context.moment.now)
     }
 
     pub(super) fn set(&mut self, data: Text, ttl: Ttl) {
@@ -17,7 +17,7 @@ impl Edit<'_> {
         } else {
             deadline
         };
-        let seen = self.supersede_and_cancel(|version| {
+        let seen = self.supersede_and_cancel_sums(|version| {
             !(keeps_expiry && matches!(version.payload, Payload::Expiry(_)))
         });
         self.write_expiring(
@@ -32,14 +32,14 @@ impl Edit<'_> {
     }
 
     /// Overwrites an existing element, preserving its position in insertion order.
-    pub(super) fn set_in_place(&mut self, data: Bytes, deadline: Deadline) {
+    pub(super) fn set_keeping_order(&mut self, data: Bytes, deadline: Deadline) {
         let next = Dot::new(self.context.actor, self.context.counter + 1);
         let generation = order::order_preserving_dot(&self.row.cell, next);
         let value = Value {
             data: data.into(),
             deadline: deadline.ms(),
             generation,
-            seen: self.supersede_and_cancel(|_| true),
+            seen: self.supersede_and_cancel_sums(|_| true),
         };
         self.write_expiring(deadline, Payload::Value(value));
     }
@@ -50,7 +50,7 @@ impl Edit<'_> {
         };
         let ((deadline, generation, _), until) =
             (self.inherited_ttl(), self.deadline().min(self.key_ends));
-        let seen = self.supersede_and_cancel(|version| match version.payload {
+        let seen = self.supersede_and_cancel_sums(|version| match version.payload {
             Payload::Value(_) => version.dot == winner,
             Payload::Expiry(_) | Payload::RangeTombstone(_) => false,
             Payload::Share(_) | Payload::CounterTombstone(_) => true,
@@ -58,7 +58,9 @@ impl Edit<'_> {
         // Give the new value a later stamp than the value that it replaces, even if that stamp is ahead of this node's clock.
         // Otherwise `GET` could show another sibling.
         stamp = stamp.next().max(self.context.moment.stamp);
-        stamp = until.ms().map_or(stamp, |ms| stamp.min(Stamp::last_in(ms)));
+        stamp = until
+            .ms()
+            .map_or(stamp, |ms| stamp.min(Stamp::last_in_ms(ms)));
         self.write_at(
             stamp,
             Payload::Value(Value {
@@ -73,7 +75,7 @@ impl Edit<'_> {
     pub(super) fn increment(&mut self, by: i64) -> Result<i64, IncrError> {
         let Some(visible) = self.visible() else {
             self.delete_content();
-            self.write(Payload::Share(CounterShare::of(None, by.into())));
+            self.write(Payload::Share(CounterShare::new(None, by.into())));
             return Ok(by);
         };
         let current = visible.integer().ok_or(IncrError::NotAnInteger)?;
@@ -94,7 +96,7 @@ impl Edit<'_> {
             .into_iter()
             .flat_map(|visible| visible.values().collect::<SmallVec<[_; 2]>>());
         let mut generations: Vec<Dot> = values
-            .map(|(version, value)| expiry::generation(version, value))
+            .map(|(version, value)| expiry::ttl_generation(version, value))
             .collect();
         if collections.is_some() && !generations.is_empty() {
             generations.push(expiry::WHOLE_KEY);
@@ -122,13 +124,15 @@ impl Edit<'_> {
             deadline: deadline.ms(),
             generations,
         };
-        let stamp = self.stamp_capped_at(deadline).max(Stamp::at(latest));
+        let stamp = self
+            .stamp_capped_at(deadline)
+            .max(Stamp::first_in_ms(latest));
         self.write_at(stamp, Payload::Expiry(expiry));
     }
 
     /// Replaces the row's content with the values in `image`.
-    pub(super) fn put_image(&mut self, image: &Image) {
-        let seen = self.supersede_and_cancel(|_| true);
+    pub(super) fn put_visible_values(&mut self, image: &VisibleValues) {
+        let seen = self.supersede_and_cancel_sums(|_| true);
         // Write the winning value last, because the higher dot wins among equal timestamps.
         for (data, deadline) in image.siblings.iter().chain([&image.winner]) {
             let value = Value {
@@ -172,7 +176,9 @@ impl Edit<'_> {
     /// clock, and a version stamped after its deadline would never expire.
     fn stamp_capped_at(&self, deadline: Deadline) -> Stamp {
         let (stamp, end) = (self.context.moment.stamp, deadline.min(self.key_ends));
-        let capped = end.ms().map_or(stamp, |ms| stamp.min(Stamp::at(ms)));
+        let capped = end
+            .ms()
+            .map_or(stamp, |ms| stamp.min(Stamp::first_in_ms(ms)));
         capped.max(self.earliest)
     }
 
@@ -198,7 +204,7 @@ impl Edit<'_> {
 
     /// Supersedes the versions that match `replaced`, which must include all values, increments and counter tombstones. Returns
     /// the per-actor counter sums that the new version cancels.
-    fn supersede_and_cancel(&mut self, replaced: impl Fn(&Version) -> bool) -> CancelledSums {
+    fn supersede_and_cancel_sums(&mut self, replaced: impl Fn(&Version) -> bool) -> CancelledSums {
         let seen = cancelled_by_replacing(self.row.cell.versions().iter());
         self.row.supersede(replaced);
         self.retain_needed_sums(seen)
@@ -224,7 +230,7 @@ impl Edit<'_> {
     /// Deletes the row's content. If other actors have incremented it, leaves a counter tombstone, which records the deleted sums
     /// so that they can be subtracted from shares incremented concurrently.
     pub(super) fn delete_content(&mut self) {
-        let seen = self.supersede_and_cancel(|_| true);
+        let seen = self.supersede_and_cancel_sums(|_| true);
         self.leave_counter_tombstone(seen);
     }
 
@@ -263,7 +269,7 @@ impl Edit<'_> {
         match visible.winner() {
             Some((version, value)) => (
                 value.deadline.into(),
-                Some(expiry::generation(version, value)),
+                Some(expiry::ttl_generation(version, value)),
                 true,
             ),
             // This counter consists only of increments, so there is no stored value whose expiry the new value could inherit by
@@ -281,10 +287,10 @@ impl Edit<'_> {
     /// Adds `by` to this actor's share of the counter, starting a new share if necessary.
     fn add_to_share(&mut self, by: i64) {
         let until = expiry::latest_deadline(self.row.cell.versions());
-        let (first, sum) = self.take_share().unzip();
+        let (first, sum) = self.supersede_own_share().unzip();
         self.write_expiring(
             until,
-            Payload::Share(CounterShare::of(
+            Payload::Share(CounterShare::new(
                 first,
                 sum.unwrap_or(0).saturating_add(by.into()),
             )),
@@ -292,7 +298,7 @@ impl Edit<'_> {
     }
 
     /// Supersedes this actor's running sum in the counter, if any, and returns its id and value for the next increment.
-    pub(super) fn take_share(&mut self) -> Option<(Dot, i128)> {
+    pub(super) fn supersede_own_share(&mut self) -> Option<(Dot, i128)> {
         let DraftContext { actor, forgot, .. } = *self.context;
         let shares = self
             .row

@@ -53,7 +53,7 @@ impl Edit<'_> {
             self.delete_content();
         }
         let until = expiry::latest_deadline(self.row.cell.versions());
-        let (first, own) = self.take_share().unzip();
+        let (first, own) = self.supersede_own_share().unzip();
         let own = own.map_or(by, |own| f64::from_bits(own as u64) + by);
         let reached = ScoreReached {
             score: normalize_zero(sum).to_bits(),

@@ -21,7 +21,8 @@ impl Draft<'_> {
             return Err(Fault::WrongKind);
         }
         let row = self.row(key)?;
-        Ok(Visible::of(row.cell.versions(), now).map(|visible| visible.text()))
+        Ok(VisibleRow::from_versions(row.cell.versions(), now)
+            .map(|visible| visible.resolved_value()))
     }
 
     /// Like [`Draft::string`], but loads all bytes.
@@ -49,7 +50,7 @@ impl Draft<'_> {
             }
             Text::Whole(text.into())
         } else {
-            let mut edited = self.begin_edit(key, &old)?;
+            let mut edited = self.begin_partial_edit(key, &old)?;
             for (offset, bytes) in writes {
                 edited.write(*offset, bytes.clone());
             }
@@ -59,13 +60,14 @@ impl Draft<'_> {
     }
 
     /// Starts or continues a partial edit of `old`, the current string at `key`.
-    fn begin_edit(&mut self, key: &[u8], old: &Text) -> Result<EditedText, Fault> {
+    fn begin_partial_edit(&mut self, key: &[u8], old: &Text) -> Result<EditedText, Fault> {
         if let Some(LargeText::Edited(edited)) = old.large() {
             return Ok(edited.clone());
         }
         let now = self.now();
         let row = self.row(key)?;
-        let winner = Visible::of(row.cell.versions(), now).and_then(|visible| visible.winner());
+        let winner = VisibleRow::from_versions(row.cell.versions(), now)
+            .and_then(|visible| visible.winner());
         // Replicate the edit as a patch only if `old` is a committed version, which other replicas also store. An uncommitted
         // value or a counter's computed total must be written in full.
         let stored = winner
@@ -82,7 +84,7 @@ impl Draft<'_> {
 
 /// Converts a cell's partially edited values to patches for the commit.
 #[inline]
-pub(super) fn with_patches(mut cell: Arc<Cell>) -> Arc<Cell> {
+pub(super) fn edits_to_patches(mut cell: Arc<Cell>) -> Arc<Cell> {
     if cell.has_large_value() {
         for text in Arc::make_mut(&mut cell).texts_mut() {
             if let Some(LargeText::Edited(edited)) = text.large() {

@@ -136,10 +136,10 @@ impl WorkingSet {
     pub(super) fn changes_of(&mut self, row: &[u8]) -> &mut KeyChanges {
         let head = RowKey::head_of(row).unwrap_or_default();
         let is_new = !self.key_changes.contains_key(&head);
-        let all = is_new.then(|| self.positions_of(&head));
+        let all = is_new.then(|| self.key_row_positions(&head));
         let changes = self.key_changes.entry(head.clone()).or_default();
         changes.stale.extend(all.into_iter().flatten());
-        changes.update(&head, &self.rows);
+        changes.refresh_stale_rows(&head, &self.rows);
         changes
     }
 
@@ -159,7 +159,7 @@ impl WorkingSet {
     }
 
     /// Returns the indexes of a key's rows in the draft, except the head row.
-    fn positions_of(&self, head: &Bytes) -> Vec<usize> {
+    fn key_row_positions(&self, head: &Bytes) -> Vec<usize> {
         let is_meant = |at: &usize| {
             let row = &self.rows[*at].key;
             row != head && RowKey::belongs_to_key(row, head)
@@ -174,9 +174,9 @@ impl WorkingSet {
     }
 
     /// Returns the indexes of a key's rows in the draft, except the head row. Empty rows may be omitted.
-    fn live_positions_of(&mut self, head: &Bytes) -> Vec<usize> {
+    fn live_key_row_positions(&mut self, head: &Bytes) -> Vec<usize> {
         if self.places.is_empty() {
-            return self.positions_of(head);
+            return self.key_row_positions(head);
         }
         let live: Vec<Bytes> = self.changes_of(head).row_keys().cloned().collect();
         live.iter()
@@ -218,7 +218,7 @@ impl WorkingSet {
 
     /// Returns whether the draft has deleted this row's collection or database with a range tombstone.
     #[inline]
-    pub(super) fn is_cleared(&self, row: &[u8]) -> bool {
+    pub(super) fn is_range_deleted(&self, row: &[u8]) -> bool {
         self.has_cleared && self.collections_of(row).is_some_and(|it| it.cleared)
             || self.is_flushed(row)
     }
@@ -297,7 +297,7 @@ impl RowEditor<'_> {
     /// Reads a row that is not in the draft yet.
     pub(super) fn load(&mut self, key: &Bytes) -> Result<Arc<Cell>, Fault> {
         // The rows that the draft has deleted with a range tombstone read as empty. A head row is still read, which locks its key.
-        let is_cleared = self.set.is_cleared(key);
+        let is_cleared = self.set.is_range_deleted(key);
         if is_cleared && !RowKey::is_head(key) {
             return Ok(Arc::default());
         }
@@ -306,8 +306,8 @@ impl RowEditor<'_> {
         Ok(if is_cleared { Arc::default() } else { cell })
     }
 
-    pub(super) fn context_of(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
-        if !self.scope.covers_all() {
+    pub(super) fn draft_context_for(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
+        if !self.scope.covers_all_keys() {
             return Ok(*self.scope.context());
         }
         let head = self.set.head_row(self.scope.context().region.db, key);

@@ -27,7 +27,7 @@ const MAX_CONCURRENT_OFFERS: usize = 8;
 
 impl Backups {
     /// Merges a backup file into this replica, appends its users to `users`, and returns the restored regions.
-    pub(super) async fn read_backup(
+    pub(super) async fn merge_backup_file(
         self: &Arc<Self>,
         site: &BackupSite,
         file: &str,
@@ -51,12 +51,12 @@ impl Backups {
                     theirs = Some(partitions);
                 }
                 Frame::Region(region, known) => {
-                    self.close_restored(open.take()).await?;
+                    self.finish_region_restore(open.take()).await?;
                     // The merge reads from the store, so rows from earlier files must be committed first.
                     let committer = self.core.replica().committer();
-                    committer.wait(committer.last()).await?;
+                    committer.wait(committer.last_submitted()).await?;
                     let theirs = theirs.ok_or(BackupError::NoOrigin)?;
-                    let restored = self.open_restored(theirs, region, known)?;
+                    let restored = self.begin_region_restore(theirs, region, known)?;
                     regions.extend(restored.regions.keys().copied());
                     open = Some(restored);
                 }
@@ -69,13 +69,13 @@ impl Backups {
                 }
             }
         }
-        self.close_restored(open).await?;
+        self.finish_region_restore(open).await?;
         Ok(regions)
     }
 
     /// Opens the local regions for one region of the backup: several if this cluster has more
     /// partitions.
-    fn open_restored(
+    fn begin_region_restore(
         &self,
         theirs: Partitions,
         region: Region,
@@ -163,7 +163,10 @@ impl Backups {
     }
 
     /// Finishes a region by merging the backup's clock, after all its rows are restored.
-    async fn close_restored(&self, restored: Option<RegionRestore>) -> Result<(), BackupError> {
+    async fn finish_region_restore(
+        &self,
+        restored: Option<RegionRestore>,
+    ) -> Result<(), BackupError> {
         let Some(mut restored) = restored else {
             return Ok(());
         };
@@ -208,7 +211,7 @@ impl Backups {
         self.backup.lock().stage = BackupStage::Spreading;
         while !self.core.is_stopping() {
             let pulls = regions.clone().into_iter().map(|region| async move {
-                (!self.handoff.offer_to_owners(region).await).then_some(region)
+                (!self.handoff.ask_owners_to_pull(region).await).then_some(region)
             });
             let left: Vec<_> = stream::iter(pulls)
                 .buffer_unordered(MAX_CONCURRENT_OFFERS)

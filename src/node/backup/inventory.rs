@@ -70,28 +70,31 @@ impl BackupInventory {
 
     /// Returns whether the files that were found, and those that `others` may have, hold the whole cut of `manifest`. True if it
     /// has no cut.
-    fn holds_cut(&self, manifest: &Manifest, others: &[NodeId]) -> bool {
+    fn covers_whole_cut(&self, manifest: &Manifest, others: &[NodeId]) -> bool {
         let has = |node| self.has_file_of_cut(manifest, node) || others.contains(&node);
-        manifest.cut.as_ref().is_none_or(|cut| cut.is_held_by(has))
+        manifest
+            .cut
+            .as_ref()
+            .is_none_or(|cut| cut.is_covered_by(has))
     }
 
     /// Returns the newest manifest whose cut may be whole, so that the file of a node that was cut off does not spoil the backup
     /// of the others. It never goes back beyond a reuse of the name, since the operator then expects the later data.
     fn choose_manifest(&self) -> Option<&Manifest> {
         let manifests = self.entry.manifests.iter();
-        let fit = manifests.filter(|it| it.name_reused || self.holds_cut(it, &self.away));
+        let fit = manifests.filter(|it| it.name_reused || self.covers_whole_cut(it, &self.away));
         fit.max_by_key(|it| it.began_ms).or(self.entry.newest())
     }
 }
 
 impl Backups {
     /// Looks for a backup in the shared location, or else in the data directories of all members.
-    pub(super) async fn inventory(
+    pub(super) async fn collect_inventory(
         &self,
         site: &BackupSite,
     ) -> Result<BackupInventory, BackupError> {
         let mut found = BackupInventory {
-            entry: self.catalog(site).await?,
+            entry: self.local_catalog(site).await?,
             ..BackupInventory::default()
         };
         let mut catalogs = vec![(self.core.me, found.entry.clone())];
@@ -112,7 +115,10 @@ impl Backups {
         found.leading = found.choose_manifest().cloned();
         found.coverage = self.coverage(&found, site.shared);
         // A file of another moment would add parts of steps to a whole cut, so it is restored only for lack of one.
-        let whole = found.leading.as_ref().filter(|it| found.holds_cut(it, &[]));
+        let whole = found
+            .leading
+            .as_ref()
+            .filter(|it| found.covers_whole_cut(it, &[]));
         let moment = whole.and_then(Manifest::cut_id);
         for (node, entry) in catalogs {
             let is_wanted = |(_, file): &(u32, String)| {
@@ -125,7 +131,10 @@ impl Backups {
     }
 
     /// Lists the backup files that this node can read directly.
-    pub(super) async fn catalog(&self, site: &BackupSite) -> Result<CatalogEntry, BackupError> {
+    pub(super) async fn local_catalog(
+        &self,
+        site: &BackupSite,
+    ) -> Result<CatalogEntry, BackupError> {
         if site.shared {
             return self.with_location(site, CatalogEntry::read).await;
         }
@@ -141,7 +150,7 @@ impl Backups {
             coverage.complete = shared.then_some(false);
             return coverage;
         };
-        let is_whole = found.holds_cut(newest, &[]);
+        let is_whole = found.covers_whole_cut(newest, &[]);
         for owner in &newest.owners {
             // In a node's own data directory, a backup file counts as complete even without a manifest, because it gets its final
             // name only after verification.
@@ -167,7 +176,8 @@ impl Backups {
         coverage.missing.sort();
         coverage.unreachable.sort();
         let tolerates = |nodes: usize| (nodes as u64) < newest.write_quorum;
-        let at_best = tolerates(coverage.missing.len()) && found.holds_cut(newest, &found.away);
+        let at_best =
+            tolerates(coverage.missing.len()) && found.covers_whole_cut(newest, &found.away);
         let at_worst = tolerates(coverage.missing.len() + coverage.unreachable.len()) && is_whole;
         coverage.complete = (at_best == at_worst).then_some(at_best);
         coverage
@@ -192,7 +202,7 @@ impl Backups {
 
     async fn catalog_of_peer(&self, peer: NodeId, name: &str) -> Option<CatalogEntry> {
         match self
-            .ask(peer, FetchRequest::BackupCatalog(name.to_owned()))
+            .fetch_from_peer(peer, FetchRequest::BackupCatalog(name.to_owned()))
             .await?
         {
             Response::BackupCatalog(entry) => Some(*entry),
@@ -200,12 +210,16 @@ impl Backups {
         }
     }
 
-    pub(super) async fn ask(&self, peer: NodeId, request: FetchRequest) -> Option<Response> {
+    pub(super) async fn fetch_from_peer(
+        &self,
+        peer: NodeId,
+        request: FetchRequest,
+    ) -> Option<Response> {
         if !self.core.view().is_live(peer) {
             return None;
         }
         let reader = PartReader::new(&self.core.env, peer, timeouts::node::BACKUP_PART);
-        reader.next(request).await.ok()
+        reader.fetch_chunk(request).await.ok()
     }
 }
 

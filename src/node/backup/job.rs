@@ -70,13 +70,13 @@ impl Backups {
         }
         job.occasion = Some(occasion);
         job.next = Some(NextBackupAction::Cut);
-        job.outdated = ReplicaCopy::latest_serial(&self.core.coordinator);
+        job.outdated = ReplicaCopy::latest_copy_number(&self.core.coordinator);
         self.backup.lock().stage = BackupStage::Snapshotting;
         Ok(())
     }
 
     /// Starts writing the snapshot that this node took for `cut`, in which `nodes` take part.
-    pub(crate) fn write_cut(
+    pub(crate) fn queue_cut_snapshot(
         self: &Arc<Self>,
         name: &str,
         cut: BackupCut,
@@ -92,7 +92,7 @@ impl Backups {
     }
 
     /// Returns whether this node is still working on its file of the backup `name`.
-    pub(crate) fn is_writing(&self, name: &str) -> bool {
+    pub(crate) fn is_writing_own_file(&self, name: &str) -> bool {
         let job = self.job.lock();
         self.is_backing_up(name) && (job.next.is_some() || !job.awaits_peers)
     }
@@ -122,7 +122,7 @@ impl Backups {
 
     /// Starts the task of a backup, unless a backup or restore is running. The task begins once `job` is unlocked.
     fn start_job(self: &Arc<Self>, job: &mut Job, name: &str) -> Result<(), BackupError> {
-        self.note_begun(name, BackupStage::Writing)?;
+        self.try_mark_running(name, BackupStage::Writing)?;
         *job = Job::default();
         let (this, name) = (self.clone(), name.to_owned());
         self.core.spawn(async move {
@@ -142,7 +142,7 @@ impl Backups {
         let mut job = self.job.lock();
         job.awaits_peers = false;
         match job.next {
-            None => self.note_ended(done),
+            None => self.mark_finished(done),
             Some(NextBackupAction::Cut) => {}
             Some(NextBackupAction::Write(_)) => {
                 let mut status = self.backup.lock();
@@ -180,13 +180,15 @@ impl Backups {
         };
         // A peer that refuses or does not answer shows later, as a missing file.
         let peers = taken.nodes.iter().filter(|node| **node != self.core.me);
-        let asked: Vec<_> = peers.map(|peer| self.ask(*peer, request.clone())).collect();
+        let asked: Vec<_> = peers
+            .map(|peer| self.fetch_from_peer(*peer, request.clone()))
+            .collect();
         join_all(asked).await;
         let cut = BackupCut {
             number: taken.number,
             holders: taken.holders.clone(),
         };
-        self.write_cut(name, cut, taken.nodes.clone())
+        self.queue_cut_snapshot(name, cut, taken.nodes.clone())
     }
 
     async fn take_local_snapshot(
@@ -219,7 +221,7 @@ impl Backups {
         for peer in nodes.into_iter().filter(|node| *node != self.core.me) {
             let request = FetchRequest::IsWritingBackup(name.to_owned());
             while self.check_not_aborted().is_ok()
-                && let Some(Response::Number(1)) = self.ask(peer, request.clone()).await
+                && let Some(Response::Number(1)) = self.fetch_from_peer(peer, request.clone()).await
             {
                 sleep(PEER_POLL_INTERVAL).await;
             }

@@ -17,13 +17,13 @@ pub(crate) struct Listing {
 }
 
 impl Backups {
-    /// The outcome of the latest [`Backups::list_backups`].
+    /// The outcome of the latest [`Backups::begin_listing`].
     pub(crate) fn backup_listing(&self) -> Listing {
         self.listing.lock().clone()
     }
 
     /// Starts listing the backups, unless a listing is in progress.
-    pub(crate) fn list_backups(self: &Arc<Self>, config: BackupConfig) {
+    pub(crate) fn begin_listing(self: &Arc<Self>, config: BackupConfig) {
         if std::mem::replace(&mut self.listing.lock().running, true) {
             return;
         }
@@ -50,7 +50,7 @@ impl Backups {
         names.sort();
         let mut all = Vec::new();
         for name in names {
-            all.push(self.inventory(&root.with_name(&name)).await?);
+            all.push(self.collect_inventory(&root.with_name(&name)).await?);
         }
         all.retain(|found| !found.entry.files.is_empty());
         Ok(all)

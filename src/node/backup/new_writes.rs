@@ -324,7 +324,7 @@ impl Backups {
         };
         let mut why = CallError::NotSent;
         for _ in 0..FRAME_READ_ATTEMPTS {
-            why = match reader.next(request.clone()).await {
+            why = match reader.fetch_chunk(request.clone()).await {
                 Ok(Response::Backup(read)) => return Ok(read),
                 Ok(_) => return Err(BackupError::PeerMisanswered(node)),
                 Err(PartError::Refused(why)) => return Err(BackupError::PeerRefused(node, why)),
@@ -355,7 +355,7 @@ impl MergedFiles {
     /// Returns all rows of the next key in the backup, or no rows after the last key.
     async fn next_key(&mut self, backups: &Backups, name: &str) -> Result<LeafRows, BackupError> {
         let mut rows: LeafRows = self.ahead.take().into_iter().collect();
-        while let Some((row, cell)) = self.next(backups, name).await? {
+        while let Some((row, cell)) = self.next_row(backups, name).await? {
             if rows
                 .first()
                 .is_some_and(|(first, _)| RowKey::head_of(first) != RowKey::head_of(&row))
@@ -369,7 +369,7 @@ impl MergedFiles {
     }
 
     /// Returns the next row, merged from all files.
-    async fn next(
+    async fn next_row(
         &mut self,
         backups: &Backups,
         name: &str,
@@ -391,11 +391,15 @@ impl MergedFiles {
                     .for_each(|file| file.advance_to_region(region));
                 continue;
             };
-            let cells: Vec<Cell> = self.files.iter_mut().map(|file| file.take(&row)).collect();
+            let cells: Vec<Cell> = self
+                .files
+                .iter_mut()
+                .map(|file| file.take_cell(&row))
+                .collect();
             let copies: Vec<_> = std::iter::zip(&cells, &self.files)
                 .filter_map(|(cell, file)| Some((cell, file.known.as_ref()?.known_dots())))
                 .collect();
-            let mut cell = Cell::of_copies(&copies);
+            let mut cell = Cell::merge_copies(&copies);
             if self.hiding.retain_visible(&row, &mut cell) {
                 return Ok(Some((row, cell)));
             }
@@ -456,7 +460,7 @@ impl FileCursor {
     }
 
     /// Removes and returns this file's versions of `row`, which may be none.
-    fn take(&mut self, row: &Bytes) -> Cell {
+    fn take_cell(&mut self, row: &Bytes) -> Cell {
         let is_there = self.rows.front().is_some_and(|(next, _)| next == row);
         let taken = is_there.then(|| self.rows.pop_front()).flatten();
         taken.map(|(_, cell)| cell).unwrap_or_default()

@@ -39,18 +39,18 @@ impl Backups {
             let mut readers = files
                 .iter()
                 .filter_map(|file| BackupReader::open(file).ok());
-            if let Some(why) = readers.find_map(|reader| self.would_stay_deleted(reader)) {
+            if let Some(why) = readers.find_map(|reader| self.refusal_for_deleted_keys(reader)) {
                 // Record the restore as started and failed before replying, so that the client can start another one as soon as
                 // it sees the error.
-                self.note_begun(&name, BackupStage::Reading)?;
-                self.note_ended(Err(why(name.clone())));
+                self.try_mark_running(&name, BackupStage::Reading)?;
+                self.mark_finished(Err(why(name.clone())));
                 return Err(why(name));
             }
         }
-        self.note_begun(&name, BackupStage::Reading)?;
+        self.try_mark_running(&name, BackupStage::Reading)?;
         let this = self.clone();
         self.core.spawn(async move {
-            this.note_ended(this.restore(restore, &config).await);
+            this.mark_finished(this.restore(restore, &config).await);
         });
         Ok(())
     }
@@ -61,7 +61,7 @@ impl Backups {
         config: &BackupConfig,
     ) -> Result<(), BackupError> {
         let site = self.open_site(&restore.name, config, 0).await?;
-        let found = self.inventory(&site).await?;
+        let found = self.collect_inventory(&site).await?;
         let Some(first) = found.entry.files.first() else {
             return Err(if site.shared {
                 BackupError::NotInLocation {
@@ -79,7 +79,7 @@ impl Backups {
             let this = self.clone();
             let refusal = self.with_location(&site, move |_, name| {
                 Ok(this
-                    .would_stay_deleted(reader)
+                    .refusal_for_deleted_keys(reader)
                     .map(|why| why(name.to_owned())))
             });
             refusal.await?.map_or(Ok(()), Err)?;
@@ -126,7 +126,7 @@ impl Backups {
         let (mut regions, mut users) = (BTreeSet::new(), Vec::new());
         for file in files {
             self.wait_for_handoff().await;
-            regions.extend(self.read_backup(&site, &file, &mut users).await?);
+            regions.extend(self.merge_backup_file(&site, &file, &mut users).await?);
         }
         self.hand_off_restored(regions).await;
         self.restore_users(&users, false).await
@@ -224,7 +224,10 @@ impl Backups {
     /// Checks whether a restore would skip the backup's keys as already deleted. This is assumed if the backup was taken from
     /// this cluster, or if most rows in its first batch were deleted here. If so, returns an error constructor that takes the
     /// backup's name. Returns `None` otherwise, or if the file cannot be read.
-    fn would_stay_deleted(&self, mut reader: BackupReader) -> Option<fn(String) -> BackupError> {
+    fn refusal_for_deleted_keys(
+        &self,
+        mut reader: BackupReader,
+    ) -> Option<fn(String) -> BackupError> {
         loop {
             match Frame::read(&mut reader).ok()?? {
                 Frame::Origin { cluster, .. } if cluster == self.members.membership().cluster => {
@@ -233,7 +236,7 @@ impl Backups {
                 Frame::Rows(rows) => {
                     let gone = rows
                         .iter()
-                        .filter(|(row, cell)| self.has_removed(row, cell))
+                        .filter(|(row, cell)| self.was_deleted_here(row, cell))
                         .count();
                     if gone * 2 <= rows.len() {
                         return None;
@@ -245,7 +248,7 @@ impl Backups {
         }
     }
 
-    fn has_removed(&self, row: &Bytes, cell: &Cell) -> bool {
+    fn was_deleted_here(&self, row: &Bytes, cell: &Cell) -> bool {
         let Some((token, db)) = RowKey::token_of(row).zip(row.first()) else {
             return false;
         };
@@ -258,7 +261,7 @@ impl Backups {
                 .core
                 .replica()
                 .reader()
-                .has_removed(region, row, cell)
+                .is_deleted_since_backup(region, row, cell)
                 .unwrap_or(false)
     }
 }

@@ -22,7 +22,7 @@ impl Backups {
             if name == site.name {
                 continue;
             }
-            let manifests = self.catalog(&site.with_name(&name)).await?.manifests;
+            let manifests = self.local_catalog(&site.with_name(&name)).await?.manifests;
             if manifests.is_empty() {
                 continue;
             }
@@ -56,10 +56,10 @@ impl Backups {
         for (age, name) in names.into_iter().enumerate() {
             let site = site.with_name(&name);
             if complete >= keep {
-                self.remove(&site).await?;
+                self.remove_backup(&site).await?;
                 continue;
             }
-            let coverage = self.inventory(&site).await?.coverage;
+            let coverage = self.collect_inventory(&site).await?.coverage;
             complete += usize::from(coverage.complete == Some(true));
             // Never treat the newest backup as incomplete, since other nodes may still be writing it.
             if age == 0 || coverage.complete != Some(false) {
@@ -75,7 +75,7 @@ impl Backups {
             incomplete += 1;
             // Limit incomplete backups too, so that they cannot fill the data disk.
             if !site.shared && incomplete > keep {
-                self.remove(&site).await?;
+                self.remove_backup(&site).await?;
             }
         }
         Ok(())
@@ -89,7 +89,7 @@ impl Backups {
         .await
     }
 
-    async fn remove(&self, site: &BackupSite) -> Result<(), BackupError> {
+    async fn remove_backup(&self, site: &BackupSite) -> Result<(), BackupError> {
         self.with_location(site, |location, name| {
             let files = location.files(name)?;
             files

@@ -104,7 +104,7 @@ impl Backups {
         file: &str,
         written: Option<FileSummary>,
     ) -> Result<(), BackupError> {
-        let source = match self.summarize(site, file).await {
+        let source = match self.read_file_summary(site, file).await {
             Ok(found) if written.is_none_or(|written| written == found) => return Ok(()),
             Ok(_) => corruption_error("the file read back differs from the data written"),
             Err(BackupError::Io { source, .. }) if source.kind() == ErrorKind::InvalidData => {
@@ -118,7 +118,11 @@ impl Backups {
         })
     }
 
-    async fn summarize(&self, site: &BackupSite, file: &str) -> Result<FileSummary, BackupError> {
+    async fn read_file_summary(
+        &self,
+        site: &BackupSite,
+        file: &str,
+    ) -> Result<FileSummary, BackupError> {
         let mut reader = self.open_file(site, file).await?;
         loop {
             let before = reader.position().at;

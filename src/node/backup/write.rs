@@ -28,7 +28,7 @@ impl Backups {
         let began_ms = self.core.env.now_ms();
         let shared = site.shared;
         let cluster = self.members.membership().cluster;
-        let earlier = self.catalog(site).await?;
+        let earlier = self.local_catalog(site).await?;
         if shared
             && earlier
                 .manifests
@@ -43,7 +43,7 @@ impl Backups {
         } else {
             format!("{me}.unverified")
         };
-        let mut manifest = self.manifest(file.clone(), began_ms);
+        let mut manifest = self.build_manifest(file.clone(), began_ms);
         (manifest.cut, manifest.settings) = (order.cut, settings);
         if catalog::is_scheduled(cluster, &site.name) {
             manifest.keep = Some(self.retention_count(site, &config).await?);
@@ -109,7 +109,7 @@ impl Backups {
         site: &BackupSite,
         manifest: Manifest,
     ) -> Result<(), BackupError> {
-        let coverage = self.inventory(site).await?.coverage;
+        let coverage = self.collect_inventory(site).await?.coverage;
         // A missing backup file may just mean that its node is still writing it. So report the backup as incomplete only if at
         // least W owners were unreachable, enough to hold all copies of an acknowledged write, or if no cut could be taken.
         let incomplete = coverage.complete == Some(false)
@@ -117,7 +117,7 @@ impl Backups {
                 || manifest
                     .cut
                     .as_ref()
-                    .is_some_and(|it| !it.is_held_by(|_| true)));
+                    .is_some_and(|it| !it.is_covered_by(|_| true)));
         if incomplete {
             tracing::warn!(
                 "The backup {} is incomplete: {}",
@@ -125,21 +125,21 @@ impl Backups {
                 coverage.describe_missing()
             );
         }
-        self.backup_record().lock().incomplete = incomplete;
+        self.last_backup_mutex().lock().incomplete = incomplete;
         self.backup.lock().coverage = coverage;
         let expired = match manifest.keep {
             Some(keep) => self.remove_expired(site, keep).await,
             None => Ok(()),
         };
         self.with_location(site, move |location, name| {
-            manifest.remove_superseded(location, name)
+            manifest.remove_old_data_files(location, name)
         })
         .await
         .and(expired)
     }
 
     /// The manifest of a file that is about to be written.
-    fn manifest(&self, file: String, began_ms: u64) -> Manifest {
+    fn build_manifest(&self, file: String, began_ms: u64) -> Manifest {
         let members = self.members.membership();
         let view = self.core.coordinator.view().load_full();
         let owners: BTreeSet<_> = view

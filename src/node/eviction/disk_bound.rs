@@ -46,7 +46,7 @@ impl DiskMeasurement {
 
     /// Estimates the data size at which the disk would have `free` bytes left, from the ratio of the current size `data` to the
     /// size of the files. Overwritten rows that await compaction can only lower the estimate.
-    fn data_size_leaving_free(&self, data: u64, free: u64) -> u64 {
+    fn max_data_for_free_space(&self, data: u64, free: u64) -> u64 {
         let files = self.free.saturating_add(self.stored).saturating_sub(free);
         (data as f64 * files as f64 / self.stored.max(1) as f64) as u64
     }
@@ -54,7 +54,7 @@ impl DiskMeasurement {
 
 /// The limit on the data size that a nearly full disk imposes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct DiskBound {
+pub(super) struct DiskDataLimit {
     pub(crate) bytes: u64,
     /// The target amount of free disk space.
     free: u64,
@@ -63,22 +63,22 @@ pub(super) struct DiskBound {
     has_flushed: bool,
 }
 
-impl DiskBound {
+impl DiskDataLimit {
     /// Computes the data size above which keys are evicted to keep the disk from filling, given the `former` limit and a new
     /// measurement. Returns `None` if no limit is needed.
-    pub(crate) fn next(
-        former: Option<DiskBound>,
+    pub(crate) fn recompute(
+        former: Option<DiskDataLimit>,
         disk: &DiskMeasurement,
         data: u64,
         now_ms: u64,
-    ) -> Option<DiskBound> {
+    ) -> Option<DiskDataLimit> {
         let usable = disk.usable_bytes();
         let is_short = disk.bytes_above_reserve() < usable / 16;
         let kept = former.filter(|it| usable > 0 && data > 0 && disk.free / 2 < it.free);
         if let Some(mut bound) = kept {
             bound.bytes = bound
                 .bytes
-                .max(disk.data_size_leaving_free(data, bound.free));
+                .max(disk.max_data_for_free_space(data, bound.free));
             if !is_short || disk.is_compacting || data > bound.bytes {
                 bound.idle_since_ms = now_ms;
             }
@@ -91,8 +91,8 @@ impl DiskBound {
         let free = disk
             .reserve
             .saturating_add(disk.reserve.clamp(usable / 5, usable / 2));
-        (is_short && data > 0).then(|| DiskBound {
-            bytes: disk.data_size_leaving_free(data, free),
+        (is_short && data > 0).then(|| DiskDataLimit {
+            bytes: disk.max_data_for_free_space(data, free),
             free,
             idle_since_ms: now_ms,
             has_flushed: false,
@@ -123,8 +123,8 @@ mod tests {
 
     #[test]
     fn eviction_for_disk_space_waits_for_compaction_before_lowering_its_target_again() {
-        let cut = DiskBound::next(None, &disk(960), 1920, 0);
-        let after = |disk, now| DiskBound::next(cut, &disk, 1600, now).map(|it| it.bytes);
+        let cut = DiskDataLimit::recompute(None, &disk(960), 1920, 0);
+        let after = |disk, now| DiskDataLimit::recompute(cut, &disk, 1600, now).map(|it| it.bytes);
         assert_eq!(after(disk(960), GRACE_MS - 1), Some(1600));
         assert_eq!(
             after(
@@ -144,13 +144,13 @@ mod tests {
 
     #[test]
     fn disk_usage_triggers_no_eviction_if_space_suffices_or_the_reserve_is_unattainable() {
-        assert!(DiskBound::next(None, &disk(900), 900, 0).is_none());
+        assert!(DiskDataLimit::recompute(None, &disk(900), 900, 0).is_none());
         let hopeless = DiskMeasurement {
             reserve: 2000,
             ..disk(900)
         };
         assert!(
-            DiskBound::next(None, &hopeless, 900, 0).is_none()
+            DiskDataLimit::recompute(None, &hopeless, 900, 0).is_none()
                 && hopeless.writable_bytes().is_none()
         );
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use self::disk_bound::DiskBound;
+use self::disk_bound::DiskDataLimit;
 pub(crate) use self::disk_bound::DiskMeasurement;
 use super::shared::NodeCore;
 use crate::base::eviction::EvictionRules;
@@ -42,7 +42,7 @@ struct EvictorState {
     stats_bytes: u64,
     /// The latest disk measurement. `None` until the node has started and received the cluster's settings.
     disk: Option<DiskMeasurement>,
-    disk_bound: Option<DiskBound>,
+    disk_bound: Option<DiskDataLimit>,
     is_running: bool,
     is_exhausted: bool,
 }
@@ -67,7 +67,7 @@ impl Evictor {
             self.reports.lock().clear();
             state.is_exhausted = false;
             state.disk_bound = state.disk_bound.filter(|_| rules.policy.is_some());
-            self.restart(&mut state);
+            self.reset_credit_and_start(&mut state);
         }
     }
 
@@ -80,21 +80,21 @@ impl Evictor {
     pub(crate) fn note_disk(self: &Arc<Self>, disk: DiskMeasurement) {
         let mut state = self.state.lock();
         if state.disk.replace(disk).is_none() {
-            self.restart(&mut state);
+            self.reset_credit_and_start(&mut state);
         }
     }
 
-    fn restart(self: &Arc<Self>, state: &mut EvictorState) {
+    fn reset_credit_and_start(self: &Arc<Self>, state: &mut EvictorState) {
         let is_on = state.rules.is_on() && state.disk.is_some();
         self.core.coordinator.credit().reset(is_on);
         if is_on && !std::mem::replace(&mut state.is_running, true) {
-            self.core.spawn(turns::run(self.clone()));
+            self.core.spawn(turns::run_eviction_loop(self.clone()));
         }
     }
 
     /// Returns this node's data size and limits.
     pub fn fill_report(&self) -> FillReport {
-        self.report(&self.measure(), self.core.me)
+        self.build_fill_report(&self.owned_region_sizes(), self.core.me)
     }
 
     /// Returns this node's data size and limits for a peer. An urgent request also wakes the eviction loop.
@@ -106,11 +106,11 @@ impl Evictor {
                 .eviction_wake_up()
                 .notify_one();
         }
-        self.report(&self.measure(), peer)
+        self.build_fill_report(&self.owned_region_sizes(), peer)
     }
 
     /// Returns the sizes of the owned regions of client databases. Data held as a stand-in is excluded, since handoff removes it.
-    fn measure(&self) -> Vec<(Region, RegionSize)> {
+    fn owned_region_sizes(&self) -> Vec<(Region, RegionSize)> {
         let (replica, view) = (self.core.replica(), self.core.view());
         let owned = replica
             .regions()
@@ -119,7 +119,7 @@ impl Evictor {
         // region instead of waiting again.
         let (mut measured, mut waits) = (Vec::new(), true);
         for region in owned {
-            let size = replica.reclaimer().size(region, waits);
+            let size = replica.reclaimer().region_size(region, waits);
             waits &= size.is_some();
             measured.push((region, size));
         }
@@ -132,7 +132,7 @@ impl Evictor {
         known.collect()
     }
 
-    fn report(&self, sizes: &[(Region, RegionSize)], to: NodeId) -> FillReport {
+    fn build_fill_report(&self, sizes: &[(Region, RegionSize)], to: NodeId) -> FillReport {
         let (view, state) = (self.core.view(), self.state.lock());
         let theirs = sizes
             .iter()

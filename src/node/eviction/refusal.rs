@@ -25,7 +25,7 @@ impl Evictor {
         let (sizes, ()) = join(self.fetch_data_sizes(), turns::refresh_peer_reports(self)).await;
         let Some(sizes) = sizes else { return true };
         let mut reports = self.reports.lock().clone();
-        reports.insert(self.core.me, self.report(&[], self.core.me));
+        reports.insert(self.core.me, self.build_fill_report(&[], self.core.me));
         let is_full = sizes.iter().any(|(node, size)| {
             let most = reports.get(node).and_then(|report| report.max_data);
             most.is_some_and(|most| *size > most)
@@ -38,7 +38,7 @@ impl Evictor {
 
     /// Returns, for each owner, the bytes of its data that this node coordinates.
     pub(in crate::node) fn coordinated_bytes_by_owner(&self) -> Vec<(NodeId, u64)> {
-        let (sizes, view) = (self.measure(), self.core.view());
+        let (sizes, view) = (self.owned_region_sizes(), self.core.view());
         let mut owned = BTreeMap::new();
         for (region, size) in sizes {
             if view.coordinator(region.partition) == Some(view.me) {

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::disk_bound::DiskBound;
+use super::disk_bound::DiskDataLimit;
 use super::{Evictor, bytes_of};
 use crate::base::eviction::EvictionRules;
 use crate::base::id::{NodeId, Region};
@@ -45,7 +45,7 @@ struct NodeFill {
 }
 
 /// Runs the eviction loop until the node stops or the settings disable it.
-pub(super) async fn run(evictor: Arc<Evictor>) {
+pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
     let (env, coordinator) = (&*evictor.core.env, &evictor.core.coordinator);
     let mut turns = EvictionLoop {
         evictor: evictor.clone(),
@@ -53,9 +53,11 @@ pub(super) async fn run(evictor: Arc<Evictor>) {
         before: BTreeMap::new(),
     };
     let mut failures = 0u32;
-    while let Some(rules) = next_rules(&evictor) {
+    while let Some(rules) = current_rules_or_stop(&evictor) {
         refresh_peer_reports(&evictor).await;
-        let Some((victims, same)) = blocking(env, move || (turns.plan(&rules), turns)).await else {
+        let Some((victims, same)) =
+            blocking(env, move || (turns.plan_evictions(&rules), turns)).await
+        else {
             return;
         };
         turns = same;
@@ -79,7 +81,7 @@ pub(super) async fn run(evictor: Arc<Evictor>) {
     }
 }
 
-fn next_rules(evictor: &Evictor) -> Option<EvictionRules> {
+fn current_rules_or_stop(evictor: &Evictor) -> Option<EvictionRules> {
     let mut state = evictor.state.lock();
     state.is_running = state.rules.is_on() && !evictor.core.is_stopping();
     if !state.is_running {
@@ -93,7 +95,7 @@ pub(super) async fn refresh_peer_reports(evictor: &Arc<Evictor>) {
     let (env, coordinator) = (&evictor.core.env, &evictor.core.coordinator);
     let view = coordinator.view().load_full();
     let request = Request::Cluster(ClusterRequest::Fill {
-        is_urgent: coordinator.credit().take_demand(),
+        is_urgent: coordinator.credit().take_credit_request(),
     });
     evictor.reports.lock().retain(|node, _| view.is_live(*node));
     let mut answers = Vec::new();
@@ -116,12 +118,12 @@ pub(super) async fn refresh_peer_reports(evictor: &Arc<Evictor>) {
 
 impl EvictionLoop {
     /// Measures the data, sets how much clients may write, and chooses the keys to evict. May block.
-    fn plan(&mut self, rules: &EvictionRules) -> Vec<Victim> {
+    fn plan_evictions(&mut self, rules: &EvictionRules) -> Vec<Victim> {
         let core = self.evictor.core.clone();
         let (view, now) = (core.coordinator.view().load_full(), core.env.now_ms());
-        let mut sizes = self.evictor.measure();
+        let mut sizes = self.evictor.owned_region_sizes();
         self.update_disk_bound(bytes_of(&sizes));
-        let own = self.evictor.report(&sizes, view.me);
+        let own = self.evictor.build_fill_report(&sizes, view.me);
         sizes.retain(|(region, _)| view.coordinator(region.partition) == Some(view.me));
         let mut fills = self.node_fill_levels(&view, own, &sizes);
         let coordinators: BTreeSet<NodeId> = view
@@ -154,7 +156,7 @@ impl EvictionLoop {
     fn update_disk_bound(&self, data: u64) {
         let (mut state, now) = (self.evictor.state.lock(), self.evictor.core.env.uptime_ms());
         let (former, disk) = (state.disk_bound, state.rules.policy.and(state.disk));
-        state.disk_bound = disk.and_then(|disk| DiskBound::next(former, &disk, data, now));
+        state.disk_bound = disk.and_then(|disk| DiskDataLimit::recompute(former, &disk, data, now));
         if let (None, Some(bound)) = (former, state.disk_bound) {
             tracing::warn!(
                 "The disk is nearly full: keys are evicted above {} bytes of data",

@@ -19,8 +19,8 @@ use crate::metrics;
 use crate::node::Node;
 use crate::peer::response::refuse;
 use crate::peer::{
-    Acknowledgement, ChangeBatch, DeltaRequest, Exception, PeerRefusal, PendingResponse, Request,
-    Response,
+    AckException, Acknowledgement, ChangeBatch, DeltaRequest, PeerRefusal, PendingResponse,
+    Request, Response,
 };
 use crate::replication::routing::inbound_deltas;
 use crate::storage::Ticket;
@@ -33,7 +33,7 @@ type IndexedChange<'a> = (u32, &'a Request);
 
 #[derive(Default)]
 struct BatchOutcome {
-    exceptions: Vec<(u32, Exception)>,
+    exceptions: Vec<(u32, AckException)>,
     /// The commit that must complete before the batch is acknowledged to its sender.
     ticket: Ticket,
 }
@@ -131,10 +131,10 @@ fn apply_under_one_lock(
         let exception = match applied.and_then(|applied| choose_response(node, change, applied)) {
             Ok(applied) if applied.can_acknowledge_on_commit() => {
                 outcome.ticket = applied.ticket.max(outcome.ticket);
-                Exception::of(&applied.response)
+                AckException::from_response(&applied.response)
             }
             Ok(applied) => Some(defer_response(node, acknowledge(node, from, applied))),
-            Err(_) => Some(Exception::Refused),
+            Err(_) => Some(AckException::Refused),
         };
         outcome.exceptions.extend(exception.map(|it| (*number, it)));
     }
@@ -147,7 +147,7 @@ pub(super) fn may_apply_at_once(node: &Node, change: &Request) -> bool {
     let (region, coordinator) = (delta.region, &node.coordinator);
 
     node.replica().is_valid_region(region)
-        && inbound_deltas::is_small_and_unblocked(coordinator.transfers(), delta)
+        && inbound_deltas::can_apply_immediately(coordinator.transfers(), delta)
         && coordinator
             .scripts()
             .running()
@@ -155,7 +155,7 @@ pub(super) fn may_apply_at_once(node: &Node, change: &Request) -> bool {
             .is_none()
 }
 
-fn defer_response(node: &Node, answer: PendingResponse) -> Exception {
+fn defer_response(node: &Node, answer: PendingResponse) -> AckException {
     let (number, answer) = (node.env.random(), answer.shared());
     let (all, kept) = (node.delayed.clone(), node.options.peer_timeout);
     all.0.lock().insert(number, answer.clone());
@@ -164,12 +164,12 @@ fn defer_response(node: &Node, answer: PendingResponse) -> Exception {
         sleep(kept).await;
         all.0.lock().remove(&number);
     }));
-    Exception::Delayed(number)
+    AckException::Delayed(number)
 }
 
 /// Returns the result of the delayed change `number`. A change that has to wait is not acknowledged with the rest of its batch,
 /// so its sender requests the result separately.
-pub(super) fn answer_delayed(node: &Node, number: u64) -> PendingResponse {
+pub(super) fn deferred_response(node: &Node, number: u64) -> PendingResponse {
     match node.delayed.0.lock().get(&number) {
         Some(answer) => answer.clone().boxed(),
         None => refuse(PeerRefusal::AnswerForgotten),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::{Assessment, Digest};
+use crate::cluster::{Assessment, MembershipDigest};
 use crate::node::Node;
 use crate::peer::response::respond_now;
 use crate::peer::{ClusterRequest, GrantedLeases, PendingResponse, Response};
@@ -53,7 +53,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
             node: about,
             incarnation,
         } => respond_now(Response::LastContact(
-            node.gossip.last_contact_ms(about, incarnation),
+            node.gossip.ms_since_last_reply(about, incarnation),
         )),
         ClusterRequest::Fill { is_urgent } => respond_now(Response::Fill(
             node.evictor.fill_report_for_peer(from, is_urgent),
@@ -61,7 +61,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
         ClusterRequest::Coordinated => respond_now(Response::Coordinated(
             node.evictor.coordinated_bytes_by_owner(),
         )),
-        ClusterRequest::Describe => respond_now(node.description().into()),
+        ClusterRequest::Describe => respond_now(node.status_report().into()),
     }
 }
 
@@ -85,7 +85,7 @@ pub(super) fn pong(
 fn grant_read_leases(
     node: &Node,
     holder: NodeId,
-    theirs: &Digest,
+    theirs: &MembershipDigest,
     terms: &[(Partition, Term)],
 ) -> Option<GrantedLeases> {
     let gives = !terms.is_empty() && node.health().votes && *theirs == node.members.digest();

@@ -37,11 +37,11 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
                 Some(spec) => {
                     let task = Task {
                         hops: hops.max(1),
-                        step: StepState::of(step),
+                        step: StepState::from_options(step),
                         until_ms,
                         ..Task::new(spec, args.into_iter().collect(), db, quorum)
                     };
-                    execute(node, from, task)
+                    execute_forwarded(node, from, task)
                 }
                 None => refuse(PeerRefusal::UnknownCommand),
             };
@@ -56,19 +56,19 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
             from,
             count,
             of,
-        } => scan(node, vec![region], from, count, of),
+        } => answer_scan(node, vec![region], from, count, of),
         CommandRequest::ScanRegions {
             regions,
             from,
             count,
             of,
-        } => scan(node, regions, from, count, of),
+        } => answer_scan(node, regions, from, count, of),
         CommandRequest::Tally(regions) => {
             let coordinator = node.coordinator.clone();
             async move {
                 coordinator
                     .scanner()
-                    .tally_here(&regions)
+                    .local_key_counts(&regions)
                     .await
                     .map_or_else(failure_response, Response::Tally)
             }
@@ -87,12 +87,15 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
                 .coordinator
                 .waiters()
                 .queues()
-                .enter((from, awaited.waiter), awaited);
+                .enqueue_waiter((from, awaited.waiter), awaited);
             let lost = || Response::Refused(PeerRefusal::PlaceLost);
             async move { turn.await.map_or_else(|_| lost(), Response::Number) }.boxed()
         }
         CommandRequest::Leave(waiter) => {
-            node.coordinator.waiters().queues().leave((from, waiter));
+            node.coordinator
+                .waiters()
+                .queues()
+                .remove_waiter((from, waiter));
             respond_now(Response::Done)
         }
     }
@@ -114,7 +117,7 @@ fn find_command(node: &Node, db: Db, args: &[Bytes]) -> Option<&'static Spec> {
 }
 
 /// Runs a forwarded command as its coordinator.
-fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
+fn execute_forwarded(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
     let coordinator = node.coordinator.clone();
     if task.quorum.trace {
         let trace = Trace::begin();
@@ -127,11 +130,13 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
         .boxed();
     }
     match coordinator.start(task) {
-        Started::Done(finished) => respond_now(respond(&coordinator, from, finished)),
+        Started::Done(finished) => {
+            respond_now(build_command_response(&coordinator, from, finished))
+        }
         Started::Committed(finished, ticket) => async move {
             coordinator
                 .long_replies()
-                .answer(from, coordinator.await_commit(finished, ticket).await)
+                .build_response(from, coordinator.await_commit(finished, ticket).await)
         }
         .boxed(),
         Started::Later(later) => {
@@ -139,7 +144,7 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
             async move {
                 let finished = later.await;
                 coordinator.record_latency(began.elapsed(), &finished.reply);
-                respond(&coordinator, from, finished)
+                build_command_response(&coordinator, from, finished)
             }
             .boxed()
         }
@@ -148,17 +153,21 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
 
 /// Builds the response to a forwarded command. If this node lacks replicas and cannot even call the sender, its own links are at
 /// fault. It is about to be replaced as coordinator, so it lets the sender try again.
-fn respond(coordinator: &Coordinator, from: NodeId, mut finished: Finished) -> Response {
+fn build_command_response(
+    coordinator: &Coordinator,
+    from: NodeId,
+    mut finished: Finished,
+) -> Response {
     if finished.lacked_replicas() {
         let view = coordinator.view().load();
         if view.all_support_demotions() && view.is_member(from) && !view.is_live(from) {
             finished = CommandError::from(Obstacle::TooLate).into();
         }
     }
-    coordinator.long_replies().answer(from, finished)
+    coordinator.long_replies().build_response(from, finished)
 }
 
-fn scan(
+fn answer_scan(
     node: &Arc<Node>,
     regions: Vec<Region>,
     from: u64,
@@ -175,7 +184,7 @@ fn scan(
     async move {
         match coordinator
             .scanner()
-            .page_here(&regions, from, count, of)
+            .local_page(&regions, from, count, of)
             .await
         {
             Ok((keys, next)) => Response::Keys { keys, next },

@@ -18,10 +18,10 @@ use crate::storage::Ticket;
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> PendingResponse {
     match request {
         DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. } => {
-            inbound_deltas::receive(node, from, Request::Delta(request))
+            inbound_deltas::receive_delta(node, from, Request::Delta(request))
         }
         DeltaRequest::Changes(batch) => batches::receive_batch(node, from, &batch),
-        DeltaRequest::Delayed(number) => batches::answer_delayed(node, number),
+        DeltaRequest::Delayed(number) => batches::deferred_response(node, number),
         DeltaRequest::Has {
             region,
             dot,
@@ -83,7 +83,7 @@ pub(super) fn apply_delta(
         }) => node
             .replica()
             .apply_with_hint(*owner, delta, now_ms, *conditional),
-        _ => Err(no_delta_fault()),
+        _ => Err(undecodable_delta_fault()),
     };
     choose_response(node, request, applied?)
 }
@@ -95,7 +95,10 @@ pub(super) fn choose_response(
     request: &Request,
     applied: Applied,
 ) -> Result<UnacknowledgedDelta, Fault> {
-    let (replica, delta) = (node.replica(), request.delta().ok_or_else(no_delta_fault)?);
+    let (replica, delta) = (
+        node.replica(),
+        request.delta().ok_or_else(undecodable_delta_fault)?,
+    );
     let term = match request {
         Request::Delta(DeltaRequest::Apply { term, .. }) => *term,
         _ => None,
@@ -167,6 +170,6 @@ pub(super) fn acknowledge(
     .boxed()
 }
 
-fn no_delta_fault() -> Fault {
+fn undecodable_delta_fault() -> Fault {
     Fault::Store("a replicated change cannot be decoded".into())
 }

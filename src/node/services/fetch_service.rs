@@ -49,12 +49,12 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> P
             holders,
         } => {
             let cut = BackupCut { number, holders };
-            let begun = node.backups.write_cut(&name, cut, nodes);
+            let begun = node.backups.queue_cut_snapshot(&name, cut, nodes);
             respond_now(begun.map_or_else(failure_response, |()| Response::Done))
         }
-        FetchRequest::IsWritingBackup(name) => {
-            respond_now(Response::Number(node.backups.is_writing(&name).into()))
-        }
+        FetchRequest::IsWritingBackup(name) => respond_now(Response::Number(
+            node.backups.is_writing_own_file(&name).into(),
+        )),
         FetchRequest::Backup {
             name,
             number,

@@ -36,7 +36,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> Pe
         let send = move |response: StepResponse| {
             transfers.prepare_response(from, response.region(), Response::Step(Box::new(response)))
         };
-        return acceptor::answer(node.coordinator.steps(), from, request)
+        return acceptor::handle_request(node.coordinator.steps(), from, request)
             .map(send)
             .boxed();
     };
@@ -101,10 +101,10 @@ async fn resolve_intent(node: Arc<Node>, intent: Arc<Intent>) {
         return;
     }
     let Some(committed) = verdict::outcome(steps, &intent.fenced_step_parts()).await else {
-        return sloppy::release_if_stuck(steps, &intent);
+        return sloppy::unlock_keys_if_stuck(steps, &intent);
     };
     if committed {
-        steps.publish_for_former_coordinator(&intent);
+        steps.republish_if_deposed(&intent);
     }
     let partition = intent.id.region.partition;
     let source = node.coordinator.view().load().coordinator(partition);
@@ -119,7 +119,7 @@ async fn finish_intent(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, com
     let coordinator = &node.coordinator;
     let applying = async {
         match acceptor::deltas_of(coordinator.steps(), &intent).await {
-            Ok(deltas) => apply(&node, source, deltas).await,
+            Ok(deltas) => apply_intent_deltas(&node, source, deltas).await,
             Err(_) => false,
         }
     };
@@ -151,7 +151,7 @@ async fn finish_intent(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, com
 }
 
 /// Applies the deltas of a committed intent, and returns whether all succeeded.
-async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
+async fn apply_intent_deltas(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
     let (now_ms, mut later) = (node.env.now_ms(), Vec::new());
     deltas
         .chunks(16)

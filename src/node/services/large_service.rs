@@ -17,7 +17,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: LargeRequest) -> P
             let known = regions
                 .into_iter()
                 .filter(|it| node.replica().is_valid_region(*it));
-            node.coordinator.progress().note_remote(known);
+            node.coordinator.progress().note_remote_progress(known);
             respond_now(Response::Done)
         }
     }

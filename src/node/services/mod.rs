@@ -6,7 +6,7 @@
 //!                         large work        holds the rows, or the sender was removed
 //! ```
 //!
-//! A request takes effect before [`Node::answer`] returns, in the order of arrival. The returned future only waits for the
+//! A request takes effect before [`Node::answer_peer_request`] returns, in the order of arrival. The returned future only waits for the
 //! disk or for other nodes. The exception is [large work](crate::replication::shared::large).
 
 pub(super) mod batches;
@@ -44,7 +44,7 @@ use crate::storage::Ticket;
 impl Node {
     /// Handles a request of the peer `from`.
     pub fn answer(self: &Arc<Self>, from: NodeId, request: Request) -> PendingResponse {
-        inbound::answer(self, from, request)
+        inbound::answer_peer_request(self, from, request)
     }
 
     /// Whether handling a request may be slow, so that later requests such as pings must not wait for it. This covers all

@@ -20,7 +20,7 @@ use crate::storage::Ticket;
 const MAX_ANSWER_BYTES: usize = 64 << 10;
 
 /// Compares one row for a peer's quorum read, and responds with the differences.
-pub(super) fn answer_row(
+pub(super) fn answer_quorum_read(
     node: &Arc<Node>,
     from: NodeId,
     region: Region,

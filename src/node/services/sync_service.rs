@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{PeerRefusal, PendingResponse, Response, SyncRequest};
 use crate::replica::{DescribedRange, described_row_count};
-use crate::replication::shared::throttle::{Work, read_cost_bytes};
+use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> PendingResponse {
     match request {
@@ -23,20 +23,22 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
         {
             refuse(PeerRefusal::NoSuchRegion(region))
         }
-        SyncRequest::Row { region, row, dots } => rows::answer_row(node, from, region, &row, &dots),
+        SyncRequest::Row { region, row, dots } => {
+            rows::answer_quorum_read(node, from, region, &row, &dots)
+        }
         SyncRequest::Rows(questions) => rows::answer_rows(node, &questions),
         SyncRequest::Roots(partitions) => {
             let all = partitions.iter().flat_map(|p| {
                 node.replica()
                     .anti_entropy()
-                    .digests(node.options.databases, *p)
+                    .region_digests(node.options.databases, *p)
             });
             respond_now(Response::Roots {
                 regions: all.collect(),
                 votes: node.health().votes,
             })
         }
-        SyncRequest::Snapshot(region) => snapshot(node, region),
+        SyncRequest::Snapshot(region) => answer_snapshot(node, region),
         SyncRequest::Leaves { region, branches } => {
             let leaves = branches.iter().flat_map(|branch| {
                 node.replica()
@@ -49,7 +51,12 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
             region,
             key_ranges,
             catch_up,
-        } => compare(node, (from, region), key_ranges, Work::of(catch_up)),
+        } => answer_compare_ranges(
+            node,
+            (from, region),
+            key_ranges,
+            WorkPriority::from_catch_up_flag(catch_up),
+        ),
         SyncRequest::Held {
             region,
             leaves,
@@ -67,11 +74,15 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
         SyncRequest::Incarnation(region) => respond_now(Response::Number(
             node.replica().anti_entropy().incarnation(region),
         )),
-        SyncRequest::Pull(region) => node.handoff.clone().pull(from, region).boxed(),
+        SyncRequest::Pull(region) => node
+            .handoff
+            .clone()
+            .pull_offered_region(from, region)
+            .boxed(),
     }
 }
 
-fn snapshot(node: &Node, region: Region) -> PendingResponse {
+fn answer_snapshot(node: &Node, region: Region) -> PendingResponse {
     let committer = node.replica().committer().clone();
     match node.replica().anti_entropy().snapshot(region) {
         Ok((snapshot, ticket)) => async move {
@@ -89,19 +100,23 @@ fn snapshot(node: &Node, region: Region) -> PendingResponse {
 
 /// Compares local key ranges with those in a peer's anti-entropy request. The work counts against this node's background
 /// throttle.
-fn compare(
+fn answer_compare_ranges(
     node: &Arc<Node>,
     (from, region): (NodeId, Region),
     key_ranges: Vec<DescribedRange>,
-    work: Work,
+    work: WorkPriority,
 ) -> PendingResponse {
     let node = node.clone();
     async move {
         let replica = node.replica().clone();
         let read = read_cost_bytes(described_row_count(&key_ranges));
-        let permit = node.coordinator.throttle().permit(work).await;
+        let permit = node.coordinator.throttle().acquire_permit(work).await;
         let page = node.coordinator.throttle().page_bytes(work);
-        let compare = move || replica.anti_entropy().compare(region, &key_ranges, page);
+        let compare = move || {
+            replica
+                .anti_entropy()
+                .compare_ranges(region, &key_ranges, page)
+        };
         let found = blocking(&*node.env, compare).await;
         match found {
             Some(Ok(found)) => {

@@ -1,7 +1,7 @@
 //! Requests about the members of the cluster and their state.
 
 use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::{Assessment, Digest, Health, Membership, PingReport};
+use crate::cluster::{Assessment, Health, Membership, MembershipDigest, PingReport};
 use crate::peer::codec::{Trailing, messages};
 
 messages! {
@@ -10,7 +10,7 @@ messages! {
         /// A heartbeat that carries the sender's membership digest and health.
         1 => Ping {
             /// Digest of the membership.
-            digest: Digest,
+            digest: MembershipDigest,
             health: Health,
             /// Whether the sender considers the receiver live.
             sees_you: bool,

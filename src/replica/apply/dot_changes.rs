@@ -13,7 +13,7 @@ use crate::replica::region::RegionState;
 
 /// Asserts that new versions enter the rows together with their dots entering the clock. A version whose dot is missing from the
 /// clock could never be deleted. A dot in the clock without its version reads as a deletion, which would spread to all replicas.
-pub(super) fn check_updates(
+pub(super) fn assert_dots_match_rows(
     state: &RegionState,
     region: Region,
     updates: &[RowUpdate],
@@ -120,7 +120,7 @@ pub(super) fn apply_row_change(
         if !known.tombstone_covers(version.dot) {
             after
                 .get_or_insert_with(|| before.clone())
-                .insert(version.detached());
+                .insert(version.copy_out_of_buffer());
         }
         gained.push(version.dot);
     }

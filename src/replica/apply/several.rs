@@ -35,7 +35,7 @@ impl ApplyPath<'_> {
                 former.push((at, state.clear.clone()));
                 let clear = state.clock.clone();
                 self.extend_range_tombstone(state, *region, &clear)?;
-                state.reset_derived();
+                state.reset_derived_state();
                 records.push(Change::put(
                     Space::Clocks,
                     record_key(*region),
@@ -93,7 +93,7 @@ impl ApplyPath<'_> {
                 .all(|(state, ..)| state.reserved_keys().is_none())
         {
             let records = regions.iter_mut();
-            self.commit_large(
+            self.commit_staged_batch(
                 records.map(|(state, region, gained, ready, _)| {
                     (
                         &mut **state,

@@ -12,7 +12,7 @@ use crate::causality::Cell;
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::row_cache::NewHead;
 use crate::replica::checkpoint::has_blob;
-use crate::replica::checkpoint::region_notes::{begin_derived_note, note_dots};
+use crate::replica::checkpoint::region_notes::{begin_derived_note, put_dots_note};
 use crate::replica::hints::NewHint;
 use crate::replica::long_work::ROW_BYTES;
 use crate::replica::pages::{PageChanges, may_be_paged};
@@ -59,12 +59,12 @@ impl ApplyPath<'_> {
             .effort
             .charge_rows(bytes / ROW_BYTES, self.long_work)?;
         self.pages.store_cell(pages, (row, stored), cell)?;
-        RowKey::token_of(row).map_or(Ok(()), |token| self.note_pages(state, row, token, cell))
+        RowKey::token_of(row).map_or(Ok(()), |token| self.log_page_usage(state, row, token, cell))
     }
 
     /// Records in the clock log that the region has values in pages, or that a Merkle leaf has blobs, so that startup need not
     /// scan for them. The note is written before the row that holds the value, and does no harm if a crash loses that row.
-    fn note_pages(
+    fn log_page_usage(
         &self,
         state: &mut RegionState,
         row: &[u8],
@@ -112,7 +112,7 @@ impl ApplyPath<'_> {
     ) -> Result<(), Fault> {
         let mut pages = PageChanges::default();
         self.store_large_values(state, &mut pages, (&row, None), &mut cell)?;
-        let row = store_change(row, &cell);
+        let row = encode_row_change(row, &cell);
         let changes = pages.changes().chain([row.clone()]);
         let ticket = self.intake.submit(changes, note)?;
         state.last = ticket;
@@ -199,7 +199,7 @@ impl ApplyPath<'_> {
         let (rows, count) = ready.take_changes();
         let changes = rows.chain(pages.changes());
         let ticket = if count < COMMIT_BEFORE_CACHING_MIN_ROWS && pages.is_empty() {
-            self.hints.submit(changes, &notes, hint)?
+            self.hints.submit_with_hint(changes, &notes, hint)?
         } else {
             let changes: Vec<Change> = changes.collect();
             let bytes: usize = changes.iter().map(Change::size_bytes).sum();
@@ -208,9 +208,9 @@ impl ApplyPath<'_> {
             let may_stage = hint.is_none() && state.reserved_keys().is_none();
             if may_stage && (changes.len() >= STAGED_MIN_ROWS || bytes >= STAGED_MIN_BYTES) {
                 state.effort.charge_rows(usize::MAX, self.long_work)?;
-                self.commit_large([(state, region, gained, &notes[derived_at..])], changes)?
+                self.commit_staged_batch([(state, region, gained, &notes[derived_at..])], changes)?
             } else {
-                self.hints.submit(changes, &notes, hint)?
+                self.hints.submit_with_hint(changes, &notes, hint)?
             }
         };
         if count >= COMMIT_BEFORE_CACHING_MIN_ROWS {
@@ -222,7 +222,7 @@ impl ApplyPath<'_> {
 
     /// Commits a large change as a staged (separately written) batch. The batch contains each region's full clock, because an
     /// incremental clock record would list every dot and cannot be staged.
-    pub(super) fn commit_large<'s>(
+    pub(super) fn commit_staged_batch<'s>(
         &self,
         regions: impl IntoIterator<Item = (&'s mut RegionState, Region, &'s GainedDots, &'s [u8])>,
         mut changes: Vec<Change>,
@@ -241,7 +241,7 @@ impl ApplyPath<'_> {
             changes.push(Change::put(Space::Clocks, record_key(region), record));
             // This batch stores the whole clock, but still needs an entry in the clock log, so log one dot. A reopened store
             // detects lost batches by counting those entries, and would otherwise not notice the loss of this one.
-            note_dots(region, gained.get(..1).unwrap_or_default(), &mut notes);
+            put_dots_note(region, gained.get(..1).unwrap_or_default(), &mut notes);
             notes.extend_from_slice(derived);
         }
         self.committer
@@ -275,7 +275,7 @@ impl ApplyPath<'_> {
     }
 }
 
-pub(super) fn store_change(key: Bytes, cell: &Cell) -> Change {
+pub(super) fn encode_row_change(key: Bytes, cell: &Cell) -> Change {
     Change {
         space: Space::Data,
         key,
@@ -297,5 +297,5 @@ pub(super) fn stored_form(cell: &Cell) -> Option<Bytes> {
         .iter()
         .map(|version| version.payload.data_len() + 64)
         .sum();
-    (!cell.is_blank()).then(|| carve(expect, |out| cell.put_stored(out)))
+    (!cell.has_nothing_to_store()).then(|| carve(expect, |out| cell.put_stored(out)))
 }

@@ -91,7 +91,7 @@ impl ApplyPath<'_> {
                 Some(summary) => summary,
                 None => {
                     let mut heads = self.reader.rows(state);
-                    others.extend(reindex::updates_for_key(
+                    others.extend(reindex::index_updates_for_key(
                         &mut heads,
                         &row,
                         clear.as_ref(),
@@ -124,9 +124,9 @@ impl ApplyPath<'_> {
                 }
                 if may_hide {
                     let stored = self.reader.rows(state).read_including_hidden(&other)?;
-                    growth.count_element(&other, &stored, &after);
+                    growth.count_element_change(&other, &stored, &after);
                 } else {
-                    growth.count_element(&other, &before, &after);
+                    growth.count_element_change(&other, &before, &after);
                 }
                 let shown = without_hidden(after.clone(), clear.as_ref());
                 let index = (

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use arc_swap::ArcSwapOption;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::usage_table::{INITIAL_COUNT, UsageTable, decay_in};
+use super::usage_table::{INITIAL_COUNT, UsageTable, lfu_decay_steps};
 use crate::base::eviction::{EvictionOrder, EvictionRules};
 use crate::base::id::Db;
 use crate::model::view::KeyUsage;
@@ -69,7 +69,7 @@ impl AccessStats {
     pub(crate) fn age_and_grow(&self, now_ms: u64, decay_minutes: u64, keys: u64, most_bytes: u64) {
         let current = self.all.load_full();
         if let Some(all) = &current {
-            all.advance(now_ms, decay_minutes);
+            all.age_entries(now_ms, decay_minutes);
             if let Some(grown) = all.grown_copy(keys, most_bytes) {
                 self.all.compare_and_swap(&current, Some(Arc::new(grown)));
             }
@@ -108,7 +108,7 @@ impl AccessStats {
     }
 
     /// Sets a key's access frequency under an LFU policy, and otherwise its last access time.
-    pub(crate) fn restore(&self, db: Db, key: &[u8], now_ms: u64, usage: KeyUsage) {
+    pub(crate) fn set_usage(&self, db: Db, key: &[u8], now_ms: u64, usage: KeyUsage) {
         let (hash, all) = (hash(db, key), self.all.load());
         match (
             all.as_ref().filter(|all| all.counts),
@@ -148,10 +148,10 @@ impl AccessStats {
                 // A key last used before the LFU policy was set has no frequency counter. Estimate one as if the key had been
                 // used once, at that time.
                 let once = |last: u64| {
-                    INITIAL_COUNT.saturating_sub(decay_in(now_ms.saturating_sub(last), 1))
+                    INITIAL_COUNT.saturating_sub(lfu_decay_steps(now_ms.saturating_sub(last), 1))
                 };
                 usage.frequency = Some(
-                    all.counter_or_period(hash)
+                    all.lfu_count_or_lru_period(hash)
                         .or(usage.last_ms.map(once))
                         .unwrap_or(0),
                 );
@@ -161,7 +161,7 @@ impl AccessStats {
                 // known to the second, never report a later time.
                 let latest = usage.last_ms.map_or(now_ms, |second| second + 999);
                 let period = all
-                    .counter_or_period(hash)
+                    .lfu_count_or_lru_period(hash)
                     .map(|period| all.period_start_ms(period).min(latest));
                 usage.last_ms = usage.last_ms.max(period);
             }

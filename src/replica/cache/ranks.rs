@@ -34,8 +34,8 @@ const MAX_CACHED_COLLECTIONS: usize = 64;
 
 /// Row counts per chunk of each collection in a region, which speed up rank queries. Keyed by the collection's row key prefix.
 #[derive(Debug, Default)]
-pub(crate) struct Ranks {
-    known: BTreeMap<Bytes, Chunks>,
+pub(crate) struct RankIndex {
+    known: BTreeMap<Bytes, ChunkCounts>,
     asked: u64,
     in_turns: bool,
     /// Whether the last rank query paused before it had counted all rows of its collection. Rows are counted in batches, so that
@@ -43,7 +43,7 @@ pub(crate) struct Ranks {
     stopped: bool,
 }
 
-impl Ranks {
+impl RankIndex {
     pub(crate) fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
@@ -65,7 +65,7 @@ impl Ranks {
             return Ok(0);
         };
         let (mut rank, chunk) = self
-            .chunks(row_source, first, &end)?
+            .get_or_count_chunks(row_source, first, &end)?
             .chunk_start_of_row(row);
         scan_elements(row_source, &chunk, row, |_| {
             rank += 1;
@@ -75,7 +75,7 @@ impl Ranks {
     }
 
     /// Returns the row at `rank` in the collection or index whose rows have the prefix `kin`.
-    pub(crate) fn at_rank(
+    pub(crate) fn row_at_rank(
         &mut self,
         row_source: &mut impl RowSource,
         kin: &Bytes,
@@ -84,7 +84,10 @@ impl Ranks {
         let Some((first, end)) = RowKey::collection_bounds(kin) else {
             return Ok(None);
         };
-        let Some((chunk, left)) = self.chunks(row_source, first, &end)?.chunk_at_rank(rank) else {
+        let Some((chunk, left)) = self
+            .get_or_count_chunks(row_source, first, &end)?
+            .chunk_at_rank(rank)
+        else {
             return Ok(None);
         };
         nth_row(row_source, &chunk, &end, left)
@@ -92,12 +95,12 @@ impl Ranks {
 
     /// Returns how many rows each chunk of `[first, end)` has, for lookups by rank. The rows are counted on first use;
     /// [`Fault::Uncounted`] means that the count is unfinished and continues on the next call.
-    fn chunks(
+    fn get_or_count_chunks(
         &mut self,
         row_source: &mut impl RowSource,
         first: Bytes,
         end: &Bytes,
-    ) -> Result<&Chunks, Fault> {
+    ) -> Result<&ChunkCounts, Fault> {
         self.asked += 1;
         if !self.known.contains_key(&first) {
             self.retain_most_recent(MAX_CACHED_COLLECTIONS - 1);
@@ -105,9 +108,9 @@ impl Ranks {
             let first = Bytes::copy_from_slice(&first);
             self.known.insert(
                 first.clone(),
-                Chunks {
+                ChunkCounts {
                     rest: Some(first),
-                    ..Chunks::default()
+                    ..ChunkCounts::default()
                 },
             );
         }
@@ -131,15 +134,15 @@ impl Ranks {
     }
 
     /// Removes and returns the rank counts of the collections at `keys`.
-    pub(crate) fn split_off(&mut self, keys: &KeySet) -> Ranks {
+    pub(crate) fn split_off(&mut self, keys: &KeySet) -> RankIndex {
         let all = std::mem::take(&mut self.known).into_iter();
         let (known, others) = all.partition(|(first, _)| keys.has_row(first));
         self.known = others;
-        Ranks { known, ..*self }
+        RankIndex { known, ..*self }
     }
 
     /// Merges back `part`, the rank counts that a long command kept for its reserved keys while it ran without the region's lock.
-    pub(crate) fn merge_back(&mut self, part: &mut Ranks) {
+    pub(crate) fn merge_back(&mut self, part: &mut RankIndex) {
         self.known.append(&mut part.known);
         self.asked = self.asked.max(part.asked);
         self.retain_most_recent(MAX_CACHED_COLLECTIONS);
@@ -221,8 +224,8 @@ pub(crate) fn rank_updates(
 /// The row counts used to find ranks in one collection or index. Consecutive rows are counted in chunks, and chunks in groups. No
 /// group is empty.
 #[derive(Debug, Default)]
-struct Chunks {
-    groups: Vec<Group>,
+struct ChunkCounts {
+    groups: Vec<ChunkGroup>,
     /// The row at which counting resumes; `None` once all rows are counted.
     rest: Option<Bytes>,
     asked: u64,
@@ -230,7 +233,7 @@ struct Chunks {
 
 /// Consecutive chunks of rows, with a total count that lets a rank lookup skip them together.
 #[derive(Debug, Default)]
-struct Group {
+struct ChunkGroup {
     rows: u64,
     chunks: Vec<Chunk>,
 }
@@ -243,10 +246,10 @@ struct Chunk {
     rows: u32,
 }
 
-impl Group {
+impl ChunkGroup {
     /// Packs consecutive chunks into groups of up to `GROUP / 2` chunks, and computes each group's row count.
-    fn pack_chunks(chunks: &[Chunk]) -> impl Iterator<Item = Group> {
-        chunks.chunks(MAX_GROUP_CHUNKS / 2).map(|some| Group {
+    fn pack_chunks(chunks: &[Chunk]) -> impl Iterator<Item = ChunkGroup> {
+        chunks.chunks(MAX_GROUP_CHUNKS / 2).map(|some| ChunkGroup {
             rows: some.iter().map(|chunk| u64::from(chunk.rows)).sum(),
             chunks: some.to_vec(),
         })
@@ -265,7 +268,7 @@ impl Group {
     }
 }
 
-impl Chunks {
+impl ChunkCounts {
     /// Counts up to `most` more rows. `end` is the collection's upper bound.
     fn count_more_rows(
         &mut self,
@@ -277,7 +280,7 @@ impl Chunks {
             return Ok(());
         };
         let (chunks, rest) = build_chunks(row_source, rest, end, most)?;
-        self.groups.extend(Group::pack_chunks(&chunks));
+        self.groups.extend(ChunkGroup::pack_chunks(&chunks));
         self.rest = rest;
         Ok(())
     }
@@ -403,8 +406,8 @@ impl Chunks {
         let (pieces, _) = build_chunks(row_source, first, &next, u64::MAX)?;
         group.chunks.splice(chunk..=chunk, pieces);
         if group.chunks.len() > MAX_GROUP_CHUNKS {
-            let upper: Vec<Group> =
-                Group::pack_chunks(&group.chunks.split_off(MAX_GROUP_CHUNKS / 2)).collect();
+            let upper: Vec<ChunkGroup> =
+                ChunkGroup::pack_chunks(&group.chunks.split_off(MAX_GROUP_CHUNKS / 2)).collect();
             group.rows -= upper.iter().map(|group| group.rows).sum::<u64>();
             self.groups.splice(at + 1..at + 1, upper);
         }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use self::ranges::Scan;
 use super::ranks::MAX_SCANNED_ROWS;
-use super::row_cache::{RowCache, read_stored, unpack, without_hidden};
+use super::row_cache::{RowCache, decode_into_scratch, read_stored, without_hidden};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
@@ -22,7 +22,7 @@ use crate::model::compact::CompactLimits;
 use crate::model::key_reader::RowPage;
 use crate::model::view::{CellScroll, KeyUsage, SharedFeatures};
 use crate::model::{Fault, ReadText, RowKey, RowSource, TextSizes, TouchedRow, rank, summarize};
-use crate::replica::long_work::{LongWork, ROW_BYTES};
+use crate::replica::long_work::{LongWorkRegistry, ROW_BYTES};
 use crate::replica::pages::Pages;
 use crate::replica::region::{RegionState, row_hash};
 use crate::storage::Store;
@@ -33,14 +33,14 @@ pub(crate) struct RegionRows<'a> {
     store: &'a dyn Store,
     pages: &'a Pages,
     state: &'a RegionState,
-    long_work: &'a Arc<LongWork>,
+    long_work: &'a Arc<LongWorkRegistry>,
 }
 
 impl<'a> RegionRows<'a> {
     pub(crate) fn new(
         (cache, store, pages): (&'a RowCache, &'a dyn Store, &'a Pages),
         state: &'a RegionState,
-        long_work: &'a Arc<LongWork>,
+        long_work: &'a Arc<LongWorkRegistry>,
     ) -> Self {
         RegionRows {
             cache,
@@ -60,7 +60,7 @@ impl<'a> RegionRows<'a> {
         if RowKey::is_head(row) {
             Ok(head)
         } else if head.needs_collection_cleanup() || self.state.clear.is_some() {
-            unpack(&self.read_uncached(row)?)
+            decode_into_scratch(&self.read_uncached(row)?)
         } else {
             self.element(row)
         }
@@ -73,7 +73,7 @@ impl<'a> RegionRows<'a> {
         };
         let shown = |head: &Cell, stored: &[u8]| {
             Ok(without_hidden(
-                unpack(stored)?,
+                decode_into_scratch(stored)?,
                 head.hidden_dots().as_deref(),
             ))
         };
@@ -136,12 +136,12 @@ impl RowSource for RegionRows<'_> {
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let page = self.page(Scan::new(from, to, false), limit);
+        let page = self.scan_visible_rows(Scan::new(from, to, false), limit);
         self.charge_page(page)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let page = self.page(Scan::new(from, to, true), limit);
+        let page = self.scan_visible_rows(Scan::new(from, to, true), limit);
         self.charge_page(page)
     }
 
@@ -151,7 +151,7 @@ impl RowSource for RegionRows<'_> {
         last: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
         self.charge_rows(1)?;
-        self.end_row_from_cache(kin, last)
+        self.cached_first_or_last_row(kin, last)
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
@@ -166,18 +166,18 @@ impl RowSource for RegionRows<'_> {
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         let state = self.state;
         if self.uses_rank_counts(kin)? {
-            state.ranks.borrow_mut().at_rank(self, kin, rank)
+            state.ranks.borrow_mut().row_at_rank(self, kin, rank)
         } else {
             rank::row_at_rank_by_scan(self, kin, rank)
         }
     }
 
     fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.scroll_range(Scan::new(from, to, false))
+        self.iter_range_snapshot(Scan::new(from, to, false))
     }
 
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.scroll_range(Scan::new(from, to, true))
+        self.iter_range_snapshot(Scan::new(from, to, true))
     }
 
     fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
@@ -186,7 +186,7 @@ impl RowSource for RegionRows<'_> {
     }
 
     fn open_pages(&mut self, paged: &PagedText) -> Result<Text, Fault> {
-        self.pages.open(paged)
+        self.pages.snapshot_value(paged)
     }
 
     fn text_sizes(&self) -> TextSizes {
@@ -210,7 +210,7 @@ impl RowSource for RegionRows<'_> {
     }
 
     fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
-        self.cache.access_stats().restore(db, key, now, usage);
+        self.cache.access_stats().set_usage(db, key, now, usage);
     }
 
     fn shared_features(&self) -> SharedFeatures {
@@ -237,7 +237,8 @@ impl RegionRows<'_> {
         let part = tag
             .kind()
             .and_then(|kind| head.summary()?.kind_summary(kind));
-        Ok(part.is_some_and(|part| part.count > MAX_SCANNED_ROWS) && !self.cache.has_failed())
+        Ok(part.is_some_and(|part| part.count > MAX_SCANNED_ROWS)
+            && !self.cache.has_commit_failed())
     }
 
     /// Returns whether a key's summary was computed before the region's current range tombstone, and so may count deleted rows.
@@ -284,10 +285,10 @@ impl RegionRows<'_> {
                 all.join(clear);
                 all
             });
-        let mut summary = summarize::begin_recount(before, after);
+        let mut summary = summarize::summary_for_recount(before, after);
         let mut count = |row: &[u8], cell: &Arc<Cell>| {
             let left = without_hidden(cell.clone(), Some(&fresh));
-            summarize::count_row(&mut summary, row, &left, |row, cell| {
+            summarize::add_row_to_summary(&mut summary, row, &left, |row, cell| {
                 row_hash(self.cache.seed(), row, cell)
             });
         };

@@ -112,7 +112,7 @@ const MIN_SHARD_BYTES: u64 = 256 << 10;
 
 impl RowCache {
     /// Creates a cache of about `bytes` bytes. It initially treats uncached keys as absent, so the caller must load all stored
-    /// keys with [`RowCache::warm`] before the first read.
+    /// keys with [`RowCache::preload_head`] before the first read.
     pub(crate) fn new(bytes: u64, committer: Committer, seed: u64) -> Self {
         let count = ((bytes / MIN_SHARD_BYTES) as usize).clamp(1, MAX_SHARDS);
         let count = count.next_power_of_two();
@@ -176,7 +176,7 @@ impl RowCache {
 
     /// Preloads a stored head row into the cache at startup. Does nothing once the row's cache shard has filled up and evicted a
     /// key.
-    pub(in crate::replica) fn warm(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
+    pub(in crate::replica) fn preload_head(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
         if !self.shard(hash).rows.read().has_evicted() {
             self.put_head(
@@ -207,7 +207,7 @@ impl RowCache {
                 .any(|it| it.large().is_none() && it.approx_bytes() <= MAX_PACKED_HEAD_BYTES)
         {
             // Copy the cell: it may point into a scratch buffer, and would keep that whole buffer alive.
-            cell = decode_shared(Bytes::copy_from_slice(stored)).unwrap_or(cell);
+            cell = decode_zero_copy(Bytes::copy_from_slice(stored)).unwrap_or(cell);
         }
         let mut former = CachedKey::default();
         let put = |key: &mut CachedKey| match key {
@@ -229,7 +229,7 @@ impl RowCache {
         }
         // Record a deletion only if a write emptied the row. Ticket 0 means that a read merely found the key absent.
         if stored.is_empty() && ticket > Ticket(0) {
-            self.note_removed(hash, ticket);
+            self.record_deleted_key(hash, ticket);
         }
         self.evict_to_capacity();
     }
@@ -237,14 +237,16 @@ impl RowCache {
     /// Caches an encoded row other than a head row. An empty `stored` means that the row is absent.
     pub(in crate::replica) fn put_element(&self, row: &[u8], stored: &[u8]) {
         if let Some(kin) = RowKey::collection_prefix(row) {
-            self.change_rows(kin, |rows| rows.put(&row[kin.len() - 1..], stored));
+            self.modify_elements(kin, |rows| rows.put(&row[kin.len() - 1..], stored));
         }
     }
 
     /// Changes the cached rows of a key, if it is cached.
-    pub(super) fn change_rows(&self, kin: &[u8], change: impl FnOnce(&mut CachedRows)) {
+    pub(super) fn modify_elements(&self, kin: &[u8], change: impl FnOnce(&mut CachedRows)) {
         let hash = self.hash(kin);
-        self.modify_shard(self.shard(hash), |table| table.change_rows(hash, change));
+        self.modify_shard(self.shard(hash), |table| {
+            table.modify_elements(hash, change)
+        });
         self.evict_to_capacity();
     }
 
@@ -257,7 +259,7 @@ impl RowCache {
     ) -> Option<T> {
         let hash = self.hash(kin);
         match self.shard(hash).rows.read().get(hash)? {
-            CachedKey::Decoded(key) if !self.has_failed() => read(&key.0, &key.1),
+            CachedKey::Decoded(key) if !self.has_commit_failed() => read(&key.0, &key.1),
             _ => None,
         }
     }
@@ -275,7 +277,7 @@ impl RowCache {
 
     /// Records a deleted key, and drops the entries of older deletions that are committed. Otherwise deleted keys would
     /// eventually fill the cache.
-    fn note_removed(&self, hash: u128, ticket: Ticket) {
+    fn record_deleted_key(&self, hash: u128, ticket: Ticket) {
         let shard = self.shard(hash);
         let mut removed = shard.removed.lock();
         removed.push_back((hash, ticket));
@@ -286,7 +288,7 @@ impl RowCache {
             removed.pop_front();
             // Check the entry again: the key may since have been written and deleted once more.
             self.modify_shard(shard, |table| {
-                table.remove_absent(hash, self.uncommitted_tickets())
+                table.remove_if_deleted(hash, self.uncommitted_tickets())
             });
         }
         if removed.capacity() > 8 * removed.len().max(MAX_DELETED_PER_SHARD) {
@@ -299,7 +301,7 @@ impl RowCache {
     fn uncommitted_tickets(&self) -> UncommittedTickets {
         UncommittedTickets {
             committed: self.committer.committed(),
-            last: self.committer.last(),
+            last: self.committer.last_submitted(),
         }
     }
 
@@ -330,7 +332,7 @@ impl RowCache {
                 }
             });
             if in_vain > 3 * round {
-                hand.stuck_at = Some(committed).filter(|it| *it < self.committer.last());
+                hand.stuck_at = Some(committed).filter(|it| *it < self.committer.last_submitted());
                 return;
             }
         }
@@ -427,13 +429,13 @@ impl RowCache {
     }
 
     /// Returns whether a commit has failed. After that, reads must not return uncommitted rows.
-    pub(super) fn has_failed(&self) -> bool {
+    pub(super) fn has_commit_failed(&self) -> bool {
         self.committer.has_failed()
     }
 
     /// Returns the ticket of the latest write that reads may see.
     pub(super) fn latest_readable_ticket(&self) -> Ticket {
-        if self.has_failed() {
+        if self.has_commit_failed() {
             self.committer.committed()
         } else {
             Ticket(u64::MAX)
@@ -447,10 +449,13 @@ impl RowCache {
         let hash = self.hash(kin);
         let table = self.shard(hash).rows.read();
         let cell = match table.get(hash) {
-            Some(_) if self.has_failed() && !table.is_stored(hash, self.uncommitted_tickets()) => {
+            Some(_)
+                if self.has_commit_failed()
+                    && !table.is_committed(hash, self.uncommitted_tickets()) =>
+            {
                 None
             }
-            Some(CachedKey::Packed(stored)) => Some(unpack(stored)?),
+            Some(CachedKey::Packed(stored)) => Some(decode_into_scratch(stored)?),
             Some(CachedKey::Decoded(key)) => Some(key.0.clone()),
             None => (!table.has_evicted() && !self.is_cold()).then(Arc::default),
         };
@@ -465,8 +470,8 @@ impl RowCache {
     fn load_head(&self, store: &dyn Store, kin: &[u8], hash: u128) -> Result<Arc<Cell>, Fault> {
         self.count_miss();
         let stored = read_stored(store, &RowKey::head_of(kin).unwrap_or_default())?;
-        let cell = decode_shared(Bytes::copy_from_slice(&stored))?;
-        if !self.has_failed() {
+        let cell = decode_zero_copy(Bytes::copy_from_slice(&stored))?;
+        if !self.has_commit_failed() {
             self.put_head(
                 NewHead {
                     hash,
@@ -499,19 +504,19 @@ pub(super) fn read_stored(store: &dyn Store, row: &[u8]) -> Result<Bytes, Fault>
 
 /// Decodes a cached cell for use within one command. Empty input yields a blank cell.
 #[inline]
-pub(super) fn unpack(stored: &[u8]) -> Result<Arc<Cell>, Fault> {
-    match Cell::read_plain(stored, scratch::copy) {
+pub(super) fn decode_into_scratch(stored: &[u8]) -> Result<Arc<Cell>, Fault> {
+    match Cell::read_single_value(stored, scratch::copy) {
         Some(cell) => Ok(Arc::new(cell)),
-        None => decode_shared(scratch::copy(stored)),
+        None => decode_zero_copy(scratch::copy(stored)),
     }
 }
 
 /// Decodes a stored cell without copying it. Empty input yields a blank cell.
-pub(super) fn decode_shared(stored: Bytes) -> Result<Arc<Cell>, Fault> {
+pub(super) fn decode_zero_copy(stored: Bytes) -> Result<Arc<Cell>, Fault> {
     if stored.is_empty() {
         return Ok(Arc::default());
     }
-    let plain = Cell::read_plain(&stored, |value| stored.slice_ref(value));
+    let plain = Cell::read_single_value(&stored, |value| stored.slice_ref(value));
     plain.map_or_else(|| read_cell(stored), Ok).map(Arc::new)
 }
 
@@ -553,7 +558,7 @@ mod tests {
 
     fn cell(counter: u64) -> Arc<Cell> {
         let payload = Payload::Value(Value::plain("v".into()));
-        Arc::new(Cell::of([Version {
+        Arc::new(Cell::from_versions([Version {
             dot: Dot::new(ActorId(1), counter),
             stamp: Stamp::default(),
             payload,
@@ -566,7 +571,7 @@ mod tests {
 
     fn put(cache: &RowCache, key: u64, cell: Arc<Cell>, ticket: Ticket) {
         let mut stored = Vec::new();
-        if !cell.is_blank() {
+        if !cell.has_nothing_to_store() {
             cell.put_stored(&mut stored);
         }
         cache.put_head(

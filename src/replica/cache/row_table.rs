@@ -90,7 +90,7 @@ impl TableSlot {
 
     /// Returns whether the entry is committed. Only the low bits of its ticket are kept, so a very old entry may briefly appear
     /// uncommitted.
-    fn is_stored(&self, UncommittedTickets { committed, last }: UncommittedTickets) -> bool {
+    fn is_committed(&self, UncommittedTickets { committed, last }: UncommittedTickets) -> bool {
         let ahead = self
             .mark
             .load(Ordering::Relaxed)
@@ -148,8 +148,8 @@ impl RowTable {
     }
 
     /// Returns whether the cached head row is committed.
-    pub(crate) fn is_stored(&self, hash: u128, uncommitted: UncommittedTickets) -> bool {
-        self.places[self.find(hash)].is_stored(uncommitted)
+    pub(crate) fn is_committed(&self, hash: u128, uncommitted: UncommittedTickets) -> bool {
+        self.places[self.find(hash)].is_committed(uncommitted)
     }
 
     /// Modifies a key's entry, first inserting an empty one if necessary. The entry cannot be evicted until `ticket` is
@@ -177,11 +177,11 @@ impl RowTable {
     }
 
     /// Changes the rows of a key's collections, if the key is cached.
-    pub(crate) fn change_rows(&mut self, hash: u128, change: impl FnOnce(&mut CachedRows)) {
-        self.change_rows_at(self.find(hash), change);
+    pub(crate) fn modify_elements(&mut self, hash: u128, change: impl FnOnce(&mut CachedRows)) {
+        self.modify_elements_at(self.find(hash), change);
     }
 
-    fn change_rows_at<T>(
+    fn modify_elements_at<T>(
         &mut self,
         at: usize,
         change: impl FnOnce(&mut CachedRows) -> T,
@@ -197,10 +197,11 @@ impl RowTable {
     }
 
     /// Removes the entry of a deleted key, if the deletion is committed.
-    pub(crate) fn remove_absent(&mut self, hash: u128, uncommitted: UncommittedTickets) {
+    pub(crate) fn remove_if_deleted(&mut self, hash: u128, uncommitted: UncommittedTickets) {
         let at = self.find(hash);
         let place = &self.places[at];
-        if place.has_flag(OCCUPIED_BIT) && place.key.is_absent() && place.is_stored(uncommitted) {
+        if place.has_flag(OCCUPIED_BIT) && place.key.is_absent() && place.is_committed(uncommitted)
+        {
             self.remove(at);
         }
     }
@@ -210,7 +211,7 @@ impl RowTable {
     pub(crate) fn evict_next(&mut self, uncommitted: UncommittedTickets) -> bool {
         let at = self.hand % self.places.len();
         let step = |rows: &mut CachedRows| (!rows.is_single_block()).then(|| rows.evict_next());
-        let has_more_pieces = self.change_rows_at(at, step).flatten();
+        let has_more_pieces = self.modify_elements_at(at, step).flatten();
         if has_more_pieces == Some(true) {
             return false;
         }
@@ -219,7 +220,7 @@ impl RowTable {
             *place.mark.get_mut() &= !USED_BIT;
         } else if place.has_flag(OCCUPIED_BIT)
             && has_more_pieces.is_none()
-            && place.is_stored(uncommitted)
+            && place.is_committed(uncommitted)
         {
             self.has_lost |= !place.key.is_absent();
             self.remove(at);
@@ -329,7 +330,7 @@ mod tests {
                 let hash = u128::from(rng.below(8)) << 64 | u128::from(!(rng.below(40) << 56));
                 match rng.below(if turn < 900 { 10 } else { 5 }) {
                     0 => queue.committed = queue.last,
-                    1..=3 => table.remove_absent(hash, queue),
+                    1..=3 => table.remove_if_deleted(hash, queue),
                     kind => {
                         let row: Box<[u8]> =
                             vec![turn as u8; if kind > 4 { turn % 300 } else { 0 }].into();

@@ -87,7 +87,7 @@ impl UsageTable {
             // If the client then creates the key, the write raises the counter to the initial count. The failed read thus gives
             // the key no advantage over other new keys.
             let first = INITIAL_COUNT - u8::from(!writes);
-            self.counter_or_period(hash).map_or(first, |count| {
+            self.lfu_count_or_lru_period(hash).map_or(first, |count| {
                 let odds = u64::from(count.saturating_sub(INITIAL_COUNT)) * log_factor + 1;
                 let seed = hash.wrapping_add(self.draws.mine().fetch_add(1, Relaxed));
                 count.saturating_add(u8::from(Rng::new(seed).below(odds) == 0))
@@ -126,7 +126,7 @@ impl UsageTable {
     }
 
     /// Returns a key's LFU counter or LRU period.
-    pub(crate) fn counter_or_period(&self, hash: u64) -> Option<u8> {
+    pub(crate) fn lfu_count_or_lru_period(&self, hash: u64) -> Option<u8> {
         self.entry(hash).map(|entry| entry.load(Relaxed) as u8)
     }
 
@@ -136,13 +136,13 @@ impl UsageTable {
     }
 
     /// Advances time: decays the LFU counters, or starts a new LRU period. May scan the whole table.
-    pub(crate) fn advance(&self, now_ms: u64, decay_minutes: u64) {
+    pub(crate) fn age_entries(&self, now_ms: u64, decay_minutes: u64) {
         let start = &self.starts[usize::from(self.current.load(Relaxed))];
         let elapsed = now_ms.abs_diff(start.load(Relaxed));
         if self.counts {
-            let decay = decay_in(elapsed, decay_minutes);
+            let decay = lfu_decay_steps(elapsed, decay_minutes);
             if decay > 0 {
-                self.change_states(|count| count.saturating_sub(decay));
+                self.update_all_entries(|count| count.saturating_sub(decay));
             }
             if decay > 0 || decay_minutes == 0 {
                 start.store(now_ms, Relaxed);
@@ -182,10 +182,10 @@ impl UsageTable {
                 *target = periods[at - 1];
             }
         }
-        self.change_states(|period| merged[usize::from(period)]);
+        self.update_all_entries(|period| merged[usize::from(period)]);
     }
 
-    fn change_states(&self, change: impl Fn(u8) -> u8) {
+    fn update_all_entries(&self, change: impl Fn(u8) -> u8) {
         for entry in self.buckets.iter().flatten() {
             let old = entry.load(Relaxed);
             let [tag, state] = old.to_be_bytes();
@@ -209,7 +209,7 @@ impl UsageTable {
 }
 
 /// Returns how much an LFU counter decays in `ms` milliseconds.
-pub(crate) fn decay_in(ms: u64, decay_minutes: u64) -> u8 {
+pub(crate) fn lfu_decay_steps(ms: u64, decay_minutes: u64) -> u8 {
     let steps = (ms / MINUTE_MS).checked_div(decay_minutes).unwrap_or(0);
     steps.try_into().unwrap_or(u8::MAX)
 }
@@ -231,14 +231,14 @@ mod tests {
     fn lru_idle_times_stay_within_20_percent_as_the_table_ages_and_grows() {
         let table = UsageTable::new(false, 0);
         for second in 0..3_000 {
-            table.advance(second * 1000, 1);
+            table.age_entries(second * 1000, 1);
             table.record_access(hash(second), true, 10);
         }
         assert!(table.grown_copy(1_000_000, 128 << 10).is_none());
         let table = table.grown_copy(100_000, u64::MAX).unwrap();
         let is_wrong = |second: &u64| {
             let shown =
-                table.period_start_ms(table.counter_or_period(hash(*second)).unwrap()) / 1000;
+                table.period_start_ms(table.lfu_count_or_lru_period(hash(*second)).unwrap()) / 1000;
             shown.abs_diff(*second) > (3_000 - second) / 5
         };
         assert!((0..3_000).filter(is_wrong).count() < 10);
@@ -249,10 +249,10 @@ mod tests {
         let table = UsageTable::new(true, 0);
         (0..10_000).for_each(|_| table.record_access(hash(0), true, 10));
         (1..200_000).for_each(|key| table.record_access(hash(key), true, 10));
-        let count = table.counter_or_period(hash(0)).unwrap();
+        let count = table.lfu_count_or_lru_period(hash(0)).unwrap();
         assert!((35..65).contains(&count), "{count}");
-        table.advance(10 * MINUTE_MS, 2);
-        table.advance(90 * MINUTE_MS, 0);
-        assert_eq!(table.counter_or_period(hash(0)), Some(count - 5));
+        table.age_entries(10 * MINUTE_MS, 2);
+        table.age_entries(90 * MINUTE_MS, 0);
+        assert_eq!(table.lfu_count_or_lru_period(hash(0)), Some(count - 5));
     }
 }

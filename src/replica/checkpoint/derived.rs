@@ -12,7 +12,7 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
 use crate::causality::{Cell, Stamp};
 use crate::replica::data_size::DataSize;
 use crate::replica::expiry_index::{ExpiryIndex, ExpirySum, head_deadline};
-use crate::replica::region::{RegionState, count_changes, leaf_of};
+use crate::replica::region::{RegionState, key_count_changes, leaf_of};
 use crate::ring::partition::Partitions;
 use crate::storage::tree::{BRANCHES, HashTree, LEAVES};
 
@@ -27,16 +27,16 @@ const PAGES: u8 = 6;
 const BLOB_LEAF: u8 = 7;
 
 /// Encodes a region's Merkle hashes, counts and deadlines, or changes to them, into a buffer.
-pub(crate) struct EntryWriter<'a>(pub(crate) &'a mut Vec<u8>);
+pub(crate) struct DerivedStateWriter<'a>(pub(crate) &'a mut Vec<u8>);
 
-impl EntryWriter<'_> {
+impl DerivedStateWriter<'_> {
     /// Encodes a region's whole Merkle tree, counts, size and deadlines.
     pub(crate) fn put_region(&mut self, state: &RegionState, partitions: Partitions) {
         let hashes = (0..BRANCHES).flat_map(|branch| state.tree.leaves(branch));
         hashes
             .enumerate()
             .for_each(|(leaf, hash)| self.put_leaf_hash(leaf, hash));
-        self.put_numbers(COUNTS, state.key_counts().counts().map(u64::cast_signed));
+        self.put_counts_if_nonzero(COUNTS, state.key_counts().to_array().map(u64::cast_signed));
         self.put_size(&state.size);
         let sum = state.expiry_index.sum();
         self.put_deadline_sum(sum.keys.cast_signed(), sum.ms.cast_signed());
@@ -59,8 +59,8 @@ impl EntryWriter<'_> {
     #[inline]
     pub(crate) fn put_head_change(&mut self, leaf: usize, hash: u128, before: &Cell, after: &Cell) {
         self.put_leaf_hash(leaf, hash);
-        let (counts, may_expire) = count_changes(before, after);
-        self.put_numbers(COUNTS, counts);
+        let (counts, may_expire) = key_count_changes(before, after);
+        self.put_counts_if_nonzero(COUNTS, counts);
         if may_expire
             && let (old, new) = (head_deadline(before), head_deadline(after))
             && old != new
@@ -74,7 +74,7 @@ impl EntryWriter<'_> {
 
     #[inline]
     pub(crate) fn put_size(&mut self, change: &DataSize) {
-        self.put_numbers(SIZE, change.sums());
+        self.put_counts_if_nonzero(SIZE, change.to_array());
     }
 
     /// Records that the region has paged values, and that rows in these Merkle leaves refer to blobs.
@@ -106,7 +106,7 @@ impl EntryWriter<'_> {
     }
 
     #[inline]
-    fn put_numbers(&mut self, entry: u8, numbers: [i64; 4]) {
+    fn put_counts_if_nonzero(&mut self, entry: u8, numbers: [i64; 4]) {
         if numbers != [0; 4] {
             self.0.push(entry);
             numbers.into_iter().for_each(|it| put_signed(self.0, it));
@@ -140,12 +140,12 @@ pub(crate) struct DerivedState {
 
 impl DerivedState {
     /// Decodes and adds a checkpoint or a logged change. Sums wrap, because the changes are read before their checkpoint.
-    pub(crate) fn add(&mut self, reader: &mut Reader) -> Decoded<()> {
+    pub(crate) fn replay_entries(&mut self, reader: &mut Reader) -> Decoded<()> {
         loop {
             match reader.u8()? {
-                LEAF_HASH => self.tree.toggle(read_leaf(reader)?, reader.u128()?),
-                COUNTS => add_numbers(&mut self.counts, reader)?,
-                SIZE => add_numbers(&mut self.size, reader)?,
+                LEAF_HASH => self.tree.xor_into_leaf(read_leaf(reader)?, reader.u128()?),
+                COUNTS => read_and_add_counts(&mut self.counts, reader)?,
+                SIZE => read_and_add_counts(&mut self.size, reader)?,
                 DEADLINE_SUM => {
                     let sum = &mut self.deadline_sum;
                     sum.keys = sum.keys.wrapping_add_signed(reader.signed()?);
@@ -167,11 +167,15 @@ impl DerivedState {
     }
 
     /// Moves the recovered Merkle tree, counts and deadlines into a newly opened region. Returns the latest stamp.
-    pub(crate) fn restore(self, state: &mut RegionState, checkpoint: CheckpointState) -> Stamp {
+    pub(crate) fn restore_into(
+        self,
+        state: &mut RegionState,
+        checkpoint: CheckpointState,
+    ) -> Stamp {
         state.tree = self.tree;
-        state.add_counts(self.counts);
-        state.size = DataSize::of_sums(self.size);
-        state.expiry_index = ExpiryIndex::of_checkpoint(self.deadline_sum, self.earliest);
+        state.add_to_key_counts(self.counts);
+        state.size = DataSize::from_array(self.size);
+        state.expiry_index = ExpiryIndex::from_checkpoint(self.deadline_sum, self.earliest);
         (state.has_pages, state.blob_leaves) = (self.has_pages, self.blob_leaves);
         state.checkpoint = checkpoint;
         self.latest
@@ -185,7 +189,7 @@ fn read_leaf(reader: &mut Reader) -> Decoded<usize> {
         .ok_or(DecodeError::Invalid("leaf number"))
 }
 
-fn add_numbers(sums: &mut [i64; 4], reader: &mut Reader) -> Decoded<()> {
+fn read_and_add_counts(sums: &mut [i64; 4], reader: &mut Reader) -> Decoded<()> {
     for sum in sums {
         *sum = sum.wrapping_add(reader.signed()?);
     }

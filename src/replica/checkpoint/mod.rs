@@ -23,7 +23,7 @@ use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use self::derived::{DerivedState, EntryWriter};
+use self::derived::{DerivedState, DerivedStateWriter};
 use super::cache::row_cache::decode;
 use super::expiry_index::head_deadline;
 use super::read::row_bounds;
@@ -82,7 +82,11 @@ impl Checkpoints<'_> {
     /// Returns whether replaying the changes since the last checkpoint would slow startup: by default, after a million writes.
     pub(crate) fn is_due(&self) -> bool {
         let written_at = self.replica.checkpoint_progress.written_at.load(Relaxed);
-        self.replica.committer.last().0.saturating_sub(written_at)
+        self.replica
+            .committer
+            .last_submitted()
+            .0
+            .saturating_sub(written_at)
             > self.min_region_rows().saturating_pow(2)
     }
 
@@ -133,11 +137,11 @@ impl Checkpoints<'_> {
         };
         if needs_checkpoint {
             let mut record = Vec::new();
-            record.put_u64(self.fingerprint());
-            let mut entries = EntryWriter(&mut record);
+            record.put_u64(self.merkle_config_hash());
+            let mut entries = DerivedStateWriter(&mut record);
             entries.put_region(state, replica.partitions);
             entries.finish(replica.stamps.latest());
-            let change = Change::put(Space::Clocks, key_of(region), record);
+            let change = Change::put(Space::Clocks, checkpoint_key(region), record);
             replica
                 .intake
                 .submit([change], &region_notes::checkpointed_note(region))?;
@@ -152,7 +156,7 @@ impl Checkpoints<'_> {
     }
 
     /// Identifies the hash seed and partition count that a Merkle tree depends on.
-    fn fingerprint(&self) -> u64 {
+    fn merkle_config_hash(&self) -> u64 {
         xxh3_64_with_seed(
             &self.replica.partitions.count().to_be_bytes(),
             self.replica.hash_seed,
@@ -167,7 +171,7 @@ impl Checkpoints<'_> {
         let replica = self.replica;
         let mut restored = Vec::new();
         for region in replica.regions.all() {
-            let Some(record) = replica.store.get(Space::Clocks, &key_of(region))? else {
+            let Some(record) = replica.store.get(Space::Clocks, &checkpoint_key(region))? else {
                 continue;
             };
             let damaged = |error: DecodeError| {
@@ -176,7 +180,7 @@ impl Checkpoints<'_> {
                 ))
             };
             let mut reader = Reader::new(record);
-            if reader.u64().map_err(damaged)? != self.fingerprint() {
+            if reader.u64().map_err(damaged)? != self.merkle_config_hash() {
                 replica
                     .committer
                     .submit([checkpoint_deletion(region)], &[])?;
@@ -186,12 +190,12 @@ impl Checkpoints<'_> {
                 Some(derived) => (derived, CheckpointState::Behind),
                 None => (DerivedState::default(), CheckpointState::Current),
             };
-            derived.add(&mut reader).map_err(damaged)?;
+            derived.replay_entries(&mut reader).map_err(damaged)?;
             let mut state = replica.regions.lock(region);
             replica
                 .stamps
-                .resume_after(derived.restore(&mut state, checkpoint));
-            self.count_blobs(&mut state, region)?;
+                .resume_after(derived.restore_into(&mut state, checkpoint));
+            self.count_blob_references(&mut state, region)?;
             let bounds = row_bounds(replica.partitions, region);
             replica
                 .checkpoint_progress
@@ -206,7 +210,11 @@ impl Checkpoints<'_> {
     }
 
     /// Counts the blob references of a region restored from a checkpoint, because startup deletes unreferenced blobs.
-    fn count_blobs(&self, state: &mut RegionState, region: Region) -> Result<(), ReplicaOpenError> {
+    fn count_blob_references(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+    ) -> Result<(), ReplicaOpenError> {
         for leaf in std::mem::take(&mut state.blob_leaves) {
             let (first, end) = tokens_of_leaf(self.replica.partitions, region.partition, leaf);
             for row in self.rows([first, end].map(|token| RowKey::token_bound(region.db, token))) {
@@ -222,7 +230,7 @@ impl Checkpoints<'_> {
 
     /// Loads the next keys of a region that was opened from its checkpoint into the row cache, the expiry index and the list of
     /// range tombstones. Returns false when all regions are done. Blocks.
-    pub(crate) fn warm_up(&self) -> Result<bool, Fault> {
+    pub(crate) fn warm_next_keys(&self) -> Result<bool, Fault> {
         let mut cold = self.replica.checkpoint_progress.cold.lock();
         let Some((region, from)) = cold.last_mut() else {
             self.replica.row_cache.set_cold(false);
@@ -273,13 +281,15 @@ impl Checkpoints<'_> {
         let mut deadlines = BTreeMap::new();
         for [row, raw] in heads {
             let cell = Arc::new(decode(&raw)?);
-            replica.row_cache.warm(&row, &cell, &raw);
+            replica.row_cache.preload_head(&row, &cell, &raw);
             state.update_cleanup_list(&row, &cell);
             if let Some(entry) = head_deadline(&cell).zip(RowKey::token_of(&row)) {
                 *deadlines.entry(entry).or_default() += 1;
             }
         }
-        state.expiry_index.load(deadlines, next.is_none());
+        state
+            .expiry_index
+            .load_exact_deadlines(deadlines, next.is_none());
         Ok(next)
     }
 
@@ -295,7 +305,7 @@ impl Checkpoints<'_> {
         let totals = |it: &RegionState| {
             (
                 it.tree.root(),
-                it.key_counts().counts(),
+                it.key_counts().to_array(),
                 it.size,
                 it.expiry_index.sum(),
             )
@@ -312,8 +322,8 @@ impl Checkpoints<'_> {
             );
             let (scanned, _) = self.derive_region_state(rows())?;
             replica.intake.submit([checkpoint_deletion(region)], &[])?;
-            state.reset_derived();
-            state.add_counts(scanned.key_counts().counts().map(u64::cast_signed));
+            state.reset_derived_state();
+            state.add_to_key_counts(scanned.key_counts().to_array().map(u64::cast_signed));
             (state.tree, state.size, state.expiry_index) =
                 (scanned.tree, scanned.size, scanned.expiry_index);
             state.checkpoint = CheckpointState::Absent;
@@ -329,7 +339,9 @@ impl Checkpoints<'_> {
             self.replica
                 .apply_path()
                 .add_head_to_derived_state(&mut state, &row, &cell);
-            state.size.count_element(&row, &Cell::default(), &cell);
+            state
+                .size
+                .count_element_change(&row, &Cell::default(), &cell);
             bytes += row.len() + raw.len();
         }
         Ok((state, bytes))
@@ -342,7 +354,7 @@ impl Checkpoints<'_> {
 
 /// Returns the change that deletes a region's checkpoint.
 pub(super) fn checkpoint_deletion(region: Region) -> Change {
-    Change::remove(Space::Clocks, key_of(region))
+    Change::remove(Space::Clocks, checkpoint_key(region))
 }
 
 pub(super) fn has_blob(stored: &Cell) -> bool {
@@ -351,7 +363,7 @@ pub(super) fn has_blob(stored: &Cell) -> bool {
         .any(|text| text.paged().is_some_and(|it| !it.extents.is_empty()))
 }
 
-fn key_of(region: Region) -> Vec<u8> {
+fn checkpoint_key(region: Region) -> Vec<u8> {
     let mut key = vec![b'D'];
     put_region(region, &mut key);
     key

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::CheckpointState;
-use super::derived::{DerivedState, EntryWriter};
+use super::derived::{DerivedState, DerivedStateWriter};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::Region;
 use crate::causality::dot::{put_dots, read_dots};
@@ -26,7 +26,7 @@ const CHECKPOINTED_FLAG: u16 = 1 << 14;
 
 /// Appends the dots that a region's clock gained, if there are any.
 #[inline]
-pub(crate) fn note_dots(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
+pub(crate) fn put_dots_note(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
     if !gained.is_empty() {
         put_region(region, out);
         put_dots(out, gained);
@@ -34,7 +34,7 @@ pub(crate) fn note_dots(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
 }
 
 /// Returns a log record that makes replay discard the dots logged earlier for a region.
-pub(crate) fn cancel_notes(region: Region) -> Vec<u8> {
+pub(crate) fn discard_dots_note(region: Region) -> Vec<u8> {
     let mut out = Vec::new();
     put_region(region, &mut out);
     put_dots(&mut out, &[]);
@@ -47,14 +47,14 @@ pub(crate) fn begin_derived_note<'a>(
     state: &mut RegionState,
     mut region: Region,
     out: &'a mut Vec<u8>,
-) -> Option<EntryWriter<'a>> {
+) -> Option<DerivedStateWriter<'a>> {
     if state.checkpoint == CheckpointState::Absent {
         return None;
     }
     state.checkpoint = CheckpointState::Behind;
     region.partition.0 |= DERIVED_FLAG;
     put_region(region, out);
-    Some(EntryWriter(out))
+    Some(DerivedStateWriter(out))
 }
 
 /// Returns a log record that marks a region's earlier changes as included in its checkpoint.
@@ -74,14 +74,18 @@ pub(crate) struct ReplayedNotes {
 
 impl ReplayedNotes {
     /// Replays the region changes that one stored batch has logged.
-    pub(crate) fn add(&mut self, raw: Bytes) -> Decoded<()> {
+    pub(crate) fn replay_batch(&mut self, raw: Bytes) -> Decoded<()> {
         let mut reader = Reader::new(raw);
         while reader.remaining() > 0 {
             let mut region = read_region(&mut reader)?;
             let flags = region.partition.0 & (DERIVED_FLAG | CHECKPOINTED_FLAG);
             region.partition.0 ^= flags;
             match flags {
-                DERIVED_FLAG => self.derived.entry(region).or_default().add(&mut reader)?,
+                DERIVED_FLAG => self
+                    .derived
+                    .entry(region)
+                    .or_default()
+                    .replay_entries(&mut reader)?,
                 CHECKPOINTED_FLAG => _ = self.derived.remove(&region),
                 _ => match read_dots::<SmallVec<[Dot; 4]>>(&mut reader)?[..] {
                     [] => _ = self.clocks.remove(&region),

@@ -61,7 +61,7 @@ fn totals(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     let state = replica.regions.lock(REGION);
     (
         state.tree.branches(),
-        state.key_counts().counts(),
+        state.key_counts().to_array(),
         state.size,
         state.expiry_index.sum(),
     )
@@ -100,9 +100,9 @@ fn random_writes_survive_kills_between_checkpoints() {
                     lengths.remove(&key);
                 }
                 55..68 => checkpoint(&replica),
-                68..89 => _ = replica.checkpoints().warm_up().unwrap(),
+                68..89 => _ = replica.checkpoints().warm_next_keys().unwrap(),
                 89 => {
-                    replica.clear(REGION, false, drop).unwrap();
+                    replica.clear_region(REGION, false, drop).unwrap();
                     replica.committer.commit_pending();
                     lengths.clear();
                 }
@@ -163,7 +163,7 @@ fn keys_restored_from_a_checkpoint_expire_before_the_cache_is_warmed() {
 #[test]
 fn warm_up_after_a_restart_fills_the_row_cache_and_expiry_index() {
     let replica = open(&ten_keys(), 2);
-    while replica.checkpoints().warm_up().unwrap() {}
+    while replica.checkpoints().warm_next_keys().unwrap() {}
     assert_eq!(
         (0..20).filter_map(|key| length_of(&replica, key)).count(),
         10
@@ -173,7 +173,7 @@ fn warm_up_after_a_restart_fills_the_row_cache_and_expiry_index() {
     assert_eq!(
         (
             index.expired_tokens(107, 100).len(),
-            index.due_leaves(107).len()
+            index.leaves_due_for_scan(107).len()
         ),
         (7, 0)
     );

@@ -27,7 +27,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-pub(super) use self::reservation::Access;
+pub(super) use self::reservation::RegionAccess;
 pub(crate) use self::reservation::{AccessRequest, ExpectedDuration};
 use crate::base::id::{Partition, Region};
 use crate::base::timeouts::storage::LONG_WORK_RECHECK;
@@ -43,7 +43,7 @@ const MEMORY_CHECK_MIN_ROWS: usize = 32;
 pub(crate) type OnLongWork = Box<dyn Fn(Region) -> Box<dyn Send> + Send + Sync>;
 
 /// The registry of keys held by long-running operations.
-pub(crate) struct LongWork {
+pub(crate) struct LongWorkRegistry {
     /// The number of rows at which an operation counts as long-running.
     rows: usize,
     held: Mutex<Vec<(Region, Arc<KeySet>)>>,
@@ -81,15 +81,15 @@ pub(super) enum InterruptReason {
 
 /// A guard that keeps keys registered as held by a long-running operation.
 pub(super) struct HeldKeysGuard {
-    all: Arc<LongWork>,
+    all: Arc<LongWorkRegistry>,
     region: Region,
     keys: Arc<KeySet>,
     announcement: Option<Box<dyn Send>>,
 }
 
-impl LongWork {
-    pub(super) fn new(rows: usize) -> Arc<LongWork> {
-        Arc::new(LongWork {
+impl LongWorkRegistry {
+    pub(super) fn new(rows: usize) -> Arc<LongWorkRegistry> {
+        Arc::new(LongWorkRegistry {
             rows,
             held: Mutex::default(),
             count: AtomicUsize::new(0),
@@ -100,7 +100,7 @@ impl LongWork {
     }
 
     /// Installs the callback that runs when an operation becomes long-running. Call it once.
-    pub(crate) fn on_begin(&self, announce: OnLongWork) {
+    pub(crate) fn set_begin_callback(&self, announce: OnLongWork) {
         let _ = self.on_begin.set(announce);
     }
 
@@ -114,11 +114,11 @@ impl LongWork {
     /// operation.
     #[inline]
     pub(crate) fn holds_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
-        self.count.load(Ordering::Relaxed) > 0 && self.holds_any(region, keys)
+        self.count.load(Ordering::Relaxed) > 0 && self.holds_keys_slow_path(region, keys)
     }
 
     #[cold]
-    fn holds_any(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
+    fn holds_keys_slow_path(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         let is_busy = self.held.lock().iter().any(|(at, _)| *at == region);
         // Compute the keys outside the lock, because that is slow for a large command.
         let keys = is_busy.then(keys);
@@ -140,7 +140,7 @@ impl LongWork {
 
     /// Returns false immediately if the keys are free. Otherwise waits until any long-running operation ends or a short timeout
     /// passes, and returns true.
-    pub(crate) async fn wait(&self, region: Region, keys: &KeySet) -> bool {
+    pub(crate) async fn wait_if_held(&self, region: Region, keys: &KeySet) -> bool {
         let ended = self.ended.notified();
         let is_held = overlaps(&self.held.lock(), region, keys);
         if is_held {
@@ -157,7 +157,11 @@ impl LongWork {
     }
 
     /// Registers keys as held. The caller must hold their region's lock.
-    pub(super) fn hold(self: &Arc<Self>, region: Region, keys: Arc<KeySet>) -> HeldKeysGuard {
+    pub(super) fn register_held_keys(
+        self: &Arc<Self>,
+        region: Region,
+        keys: Arc<KeySet>,
+    ) -> HeldKeysGuard {
         self.held.lock().push((region, keys.clone()));
         self.count.fetch_add(1, Ordering::Relaxed);
         HeldKeysGuard {
@@ -186,7 +190,7 @@ impl WorkMeter {
     /// before releasing the region's lock.
     #[inline]
     pub(crate) fn end(&mut self) {
-        self.begin_commit();
+        self.forbid_interrupts();
         self.stopped.set(None);
         self.growth = None;
         if self.long.get_mut().is_some() {
@@ -197,7 +201,7 @@ impl WorkMeter {
     /// Allows the operation to be stopped for running long (`when_long`) or for lack of memory (`may_refuse`). It must not have
     /// changed anything yet.
     #[inline]
-    pub(crate) fn allow_stops(&mut self, when_long: bool, may_refuse: bool) {
+    pub(crate) fn allow_interrupts(&mut self, when_long: bool, may_refuse: bool) {
         self.stops = when_long;
         if may_refuse && HEADROOM.is_limited() {
             (self.may_refuse, self.growth) = (true, Some(HEADROOM.growth().into()));
@@ -206,14 +210,14 @@ impl WorkMeter {
 
     /// Claims the memory needed to commit `rows` rows. Fails if the operation must stop.
     #[inline]
-    pub(crate) fn prepare_commit(&self, rows: usize) -> Result<(), Fault> {
+    pub(crate) fn claim_commit_memory(&self, rows: usize) -> Result<(), Fault> {
         self.claim_memory(|growth| growth.claim(rows.saturating_mul(CHANGED_ROW_BYTES)))
     }
 
     /// Marks the start of the commit. The operation is about to change rows, so it can no longer be aborted for running too long
     /// or using too much memory.
     #[inline]
-    pub(crate) fn begin_commit(&mut self) {
+    pub(crate) fn forbid_interrupts(&mut self) {
         (self.stops, self.may_refuse) = (false, false);
     }
 
@@ -224,7 +228,7 @@ impl WorkMeter {
     ) -> Result<(), Fault> {
         match &self.growth {
             Some(growth) if self.may_refuse && self.rows.get() >= MEMORY_CHECK_MIN_ROWS => {
-                by(&mut growth.borrow_mut()).map_err(|_| self.stop(InterruptReason::NoMemory))
+                by(&mut growth.borrow_mut()).map_err(|_| self.interrupt(InterruptReason::NoMemory))
             }
             _ => Ok(()),
         }
@@ -232,13 +236,13 @@ impl WorkMeter {
 
     /// Returns why the operation was stopped, if it was. Callers must check this, because a command may ignore the error.
     #[inline]
-    pub(crate) fn stop_reason(&self) -> Option<InterruptReason> {
+    pub(crate) fn interrupt_reason(&self) -> Option<InterruptReason> {
         self.stopped.get()
     }
 
     /// Marks the operation as stopped, and returns the error that aborts its command.
     #[cold]
-    pub(crate) fn stop(&self, why: InterruptReason) -> Fault {
+    pub(crate) fn interrupt(&self, why: InterruptReason) -> Fault {
         self.stopped.set(self.stopped.get().or(Some(why)));
         Fault::Stopped
     }
@@ -246,7 +250,11 @@ impl WorkMeter {
     /// Adds `rows` to the number of rows that the operation has accessed. Fails if memory is exhausted, or if the operation has
     /// become long-running and must restart with a reservation of its keys.
     #[inline]
-    pub(crate) fn charge_rows(&self, rows: usize, all: &Arc<LongWork>) -> Result<(), Fault> {
+    pub(crate) fn charge_rows(
+        &self,
+        rows: usize,
+        all: &Arc<LongWorkRegistry>,
+    ) -> Result<(), Fault> {
         self.rows.set(self.rows.get().saturating_add(rows));
         self.claim_memory(Growth::measure)?;
         if all.is_long(self.rows.get()) {
@@ -256,20 +264,20 @@ impl WorkMeter {
     }
 
     #[cold]
-    fn become_long_running(&self, all: &Arc<LongWork>) -> Result<(), Fault> {
+    fn become_long_running(&self, all: &Arc<LongWorkRegistry>) -> Result<(), Fault> {
         if self.stops {
-            return Err(self.stop(InterruptReason::Long));
+            return Err(self.interrupt(InterruptReason::Long));
         }
-        self.hold_region(all, true);
+        self.register_held_region(all, true);
         Ok(())
     }
 
     /// Records in `all` that this long-running operation holds every key of its locked region. If `announces` is set, also runs
     /// the [`OnLongWork`] callback. Does nothing if the operation is already recorded.
-    pub(crate) fn hold_region(&self, all: &Arc<LongWork>, announces: bool) {
+    pub(crate) fn register_held_region(&self, all: &Arc<LongWorkRegistry>, announces: bool) {
         let mut long = self.long.borrow_mut();
         if let Some(region) = self.region.filter(|_| long.is_none()) {
-            let held = long.insert(all.hold(region, Arc::new(KeySet::all())));
+            let held = long.insert(all.register_held_keys(region, Arc::new(KeySet::all())));
             if announces {
                 held.report_long_running();
             }

@@ -57,7 +57,7 @@ impl AccessRequest<'static> {
 }
 
 /// Access to a region's state, through its lock or a reservation of keys.
-pub(in crate::replica) enum Access<'a> {
+pub(in crate::replica) enum RegionAccess<'a> {
     Locked(LockedRegion<'a>),
     Reserved(Box<Reservation<'a>>),
 }
@@ -74,22 +74,22 @@ pub(in crate::replica) struct Reservation<'a> {
     _held: HeldKeysGuard,
 }
 
-impl Access<'_> {
+impl RegionAccess<'_> {
     #[cold]
     pub(in crate::replica) fn reserve(
         regions: &RegionTable,
         region: Region,
         keys: KeySet,
-    ) -> Result<Access<'_>, Fault> {
+    ) -> Result<RegionAccess<'_>, Fault> {
         let keys = Arc::new(keys);
         let mut whole = regions.lock_unless_busy(region)?;
         let mut state = whole.split_off(&keys);
         state.fence = Some(ReservedKeys::Within(keys.clone()));
         whole.fence = Some(ReservedKeys::Around(keys.clone()));
-        let mut held = regions.long_work().hold(region, keys);
+        let mut held = regions.long_work().register_held_keys(region, keys);
         drop(whole);
         held.report_long_running();
-        Ok(Access::Reserved(Box::new(Reservation {
+        Ok(RegionAccess::Reserved(Box::new(Reservation {
             regions,
             region,
             counts: state.key_counts(),
@@ -104,8 +104,8 @@ impl Access<'_> {
     #[inline]
     pub(crate) fn try_claim_dots(&mut self, last: u64) -> bool {
         match self {
-            Access::Locked(_) => true,
-            Access::Reserved(reservation) => reservation.try_claim_dots(last),
+            RegionAccess::Locked(_) => true,
+            RegionAccess::Reserved(reservation) => reservation.try_claim_dots(last),
         }
     }
 }
@@ -136,24 +136,24 @@ impl Drop for Reservation<'_> {
     }
 }
 
-impl Deref for Access<'_> {
+impl Deref for RegionAccess<'_> {
     type Target = RegionState;
 
     #[inline]
     fn deref(&self) -> &RegionState {
         match self {
-            Access::Locked(state) => state,
-            Access::Reserved(reservation) => &reservation.state,
+            RegionAccess::Locked(state) => state,
+            RegionAccess::Reserved(reservation) => &reservation.state,
         }
     }
 }
 
-impl DerefMut for Access<'_> {
+impl DerefMut for RegionAccess<'_> {
     #[inline]
     fn deref_mut(&mut self) -> &mut RegionState {
         match self {
-            Access::Locked(state) => state,
-            Access::Reserved(reservation) => &mut reservation.state,
+            RegionAccess::Locked(state) => state,
+            RegionAccess::Reserved(reservation) => &mut reservation.state,
         }
     }
 }

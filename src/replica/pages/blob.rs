@@ -43,7 +43,7 @@ pub(crate) struct NewBlob {
 }
 
 impl BlobStore {
-    pub(crate) fn of(store: &dyn Store) -> Arc<BlobStore> {
+    pub(crate) fn new(store: &dyn Store) -> Arc<BlobStore> {
         Arc::new(BlobStore {
             files: store.blobs(),
             unused: Mutex::default(),
@@ -53,7 +53,7 @@ impl BlobStore {
 
 impl Blob {
     /// Returns the blob that backs `text`, if it belongs to `store`.
-    pub(crate) fn of(text: &Text, store: &Arc<BlobStore>) -> Option<Arc<Blob>> {
+    pub(crate) fn from_backed_text(text: &Text, store: &Arc<BlobStore>) -> Option<Arc<Blob>> {
         let LargeText::Open(source) = text.large()? else {
             return None;
         };
@@ -137,7 +137,7 @@ impl BlobTable {
 impl NewBlob {
     pub(super) fn begin(store: &Arc<BlobStore>, id: u64, len: usize) -> Result<NewBlob, Fault> {
         Ok(NewBlob {
-            writer: store.files.create(id, len).map_err(write_fault)?,
+            writer: store.files.create(id, len).map_err(to_write_fault)?,
             written: 0,
             blob: Blob {
                 id,
@@ -150,12 +150,12 @@ impl NewBlob {
     /// Appends `bytes` to the blob. Blocks the thread on disk I/O.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         self.written += bytes.len();
-        self.writer.write(bytes).map_err(write_fault)
+        self.writer.write(bytes).map_err(to_write_fault)
     }
 
     /// Syncs the blob, and returns it as a value that a row can store without copying. Blocks.
     pub(crate) fn finish(self) -> Result<Text, Fault> {
-        self.finish_blob().map(|blob| Text::open(blob))
+        self.finish_blob().map(|blob| Text::from_source(blob))
     }
 
     pub(super) fn finish_blob(self) -> Result<Arc<Blob>, Fault> {
@@ -164,11 +164,11 @@ impl NewBlob {
                 "a large value has an unexpected length".into(),
             ));
         }
-        self.writer.finish().map_err(write_fault)?;
+        self.writer.finish().map_err(to_write_fault)?;
         Ok(Arc::new(self.blob))
     }
 }
 
-fn write_fault(error: StoreError) -> Fault {
+fn to_write_fault(error: StoreError) -> Fault {
     Fault::NoWrites(error.to_string())
 }

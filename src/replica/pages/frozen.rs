@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::blob::BlobTable;
 use super::layout::{self, PageRows, PageSource};
-use super::store_fault;
+use super::to_store_fault;
 use crate::causality::text::{PagedText, TextError, TextSource};
 use crate::causality::{Cell, Text};
 use crate::model::Fault;
@@ -15,7 +15,7 @@ use crate::model::text::load_unbudgeted;
 use crate::storage::{Damage, KeyspaceSnapshot};
 
 /// A snapshot of a region's paged values, taken under its lock.
-pub(in crate::replica) struct FrozenPages {
+pub(in crate::replica) struct PagesSnapshot {
     /// A snapshot of the store's pages; `None` if only blobs will be read.
     pub(super) stored: Option<Arc<dyn KeyspaceSnapshot>>,
     pub(super) pending: PageRows,
@@ -24,14 +24,14 @@ pub(in crate::replica) struct FrozenPages {
 }
 
 struct FrozenText {
-    pages: Arc<FrozenPages>,
+    pages: Arc<PagesSnapshot>,
     paged: PagedText,
 }
 
-impl FrozenPages {
+impl PagesSnapshot {
     /// Returns a handle that reads a value from this snapshot.
     pub(crate) fn open(self: &Arc<Self>, paged: &PagedText) -> Text {
-        Text::open(Arc::new(FrozenText {
+        Text::from_source(Arc::new(FrozenText {
             pages: self.clone(),
             paged: paged.clone(),
         }))
@@ -57,17 +57,17 @@ impl FrozenPages {
 }
 
 /// Loads a cell's paged values into memory, reading directly from `store`.
-pub fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
+pub fn load_paged_values(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
     if !cell.has_large_value() {
         return Ok(());
     }
     let mut blobs = BlobTable::default();
-    blobs.add_references(cell, &super::blob::BlobStore::of(store));
+    blobs.add_references(cell, &super::blob::BlobStore::new(store));
     let stored = store
         .snapshot_keyspace(crate::storage::Space::Pages)
-        .map_err(store_fault)?;
+        .map_err(to_store_fault)?;
     let (stored, pending) = (Some(stored), PageRows::new());
-    Arc::new(FrozenPages {
+    Arc::new(PagesSnapshot {
         stored,
         pending,
         blobs,
@@ -76,18 +76,21 @@ pub fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result
     .load_or_open_values(cell, usize::MAX)
 }
 
-impl PageSource for FrozenPages {
+impl PageSource for PagesSnapshot {
     fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Fault> {
         match (self.pending.get(key), &self.stored) {
             (Some(row), _) => Ok(row.clone()),
-            (None, Some(stored)) => stored.get(key).map_err(store_fault),
+            (None, Some(stored)) => stored.get(key).map_err(to_store_fault),
             (None, None) => Ok(None),
         }
     }
 
     fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault> {
         let stored = self.stored.as_ref().map(|stored| stored.range(from, to));
-        let stored = stored.transpose().map_err(store_fault)?.unwrap_or_default();
+        let stored = stored
+            .transpose()
+            .map_err(to_store_fault)?
+            .unwrap_or_default();
         let pending = self.pending.range::<Bytes, _>(from..to);
         Ok(layout::merge_pending(stored, pending))
     }

@@ -44,16 +44,16 @@ pub(super) trait PageSource {
 
 /// Returns the row key of the page that contains `offset`.
 pub(super) fn page_key(id: u64, offset: usize) -> Bytes {
-    key(id, offset, 0)
+    page_or_sector_key(id, offset, 0)
 }
 
 /// Returns the row key of the sector that contains `offset`.
 pub(super) fn sector_key(id: u64, offset: usize) -> Bytes {
-    key(id, offset, 1 + (offset % PAGE_BYTES / SECTOR_BYTES) as u8)
+    page_or_sector_key(id, offset, 1 + (offset % PAGE_BYTES / SECTOR_BYTES) as u8)
 }
 
 /// Returns the key range of all pages and sectors of a value.
-pub(super) fn all_keys(id: u64) -> Range<Bytes> {
+pub(super) fn value_key_range(id: u64) -> Range<Bytes> {
     page_key(id, 0)
         ..[&[PAGE_PREFIX][..], &id.to_be_bytes(), &[u8::MAX]]
             .concat()
@@ -61,7 +61,7 @@ pub(super) fn all_keys(id: u64) -> Range<Bytes> {
 }
 
 /// Returns the key of a value's deletion marker.
-pub(super) fn deleted_key(id: u64) -> Bytes {
+pub(super) fn deletion_marker_key(id: u64) -> Bytes {
     [&[DELETION_MARKER_PREFIX][..], &id.to_be_bytes()]
         .concat()
         .into()
@@ -72,11 +72,11 @@ pub(super) const DELETED_KEYS: Range<&[u8]> =
     &[DELETION_MARKER_PREFIX]..&[DELETION_MARKER_PREFIX + 1];
 
 /// Returns the value id in a deletion marker's key.
-pub(super) fn deleted_id(key: &[u8]) -> Option<u64> {
+pub(super) fn parse_deletion_marker(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(1..)?.try_into().ok()?))
 }
 
-fn key(id: u64, offset: usize, within: u8) -> Bytes {
+fn page_or_sector_key(id: u64, offset: usize, within: u8) -> Bytes {
     let mut key = Vec::with_capacity(14);
     key.put_u8(PAGE_PREFIX);
     key.put_u64(id);
@@ -118,13 +118,15 @@ pub(super) fn read(
     if let Some((offset, bytes)) = layers.last().filter(|top| covers(top)) {
         return Ok(bytes.slice(range.start - offset..range.end - offset));
     }
-    if paged.is_dense && covered_until(&layers, range.start) < range.end.min(paged.len) {
+    if paged.is_dense && first_uncovered_offset(&layers, range.start) < range.end.min(paged.len) {
         let what = format!(
             "the tables in rows/keyspaces lack a page of value {:016x}",
             paged.id
         );
-        return Err(super::store_fault(
-            source.damage().note(DamagedPart::Value(paged.id), what),
+        return Err(super::to_store_fault(
+            source
+                .damage()
+                .record_failed_read(DamagedPart::Value(paged.id), what),
         ));
     }
     let mut out = vec![0; range.len()];
@@ -135,7 +137,7 @@ pub(super) fn read(
 }
 
 /// Returns the first offset from `start` on that none of the `(offset, bytes)` ranges in `layers` covers.
-fn covered_until(layers: &[(usize, Bytes)], start: usize) -> usize {
+fn first_uncovered_offset(layers: &[(usize, Bytes)], start: usize) -> usize {
     let mut spans: Vec<_> = layers
         .iter()
         .map(|(at, bytes)| (*at, at + bytes.len()))

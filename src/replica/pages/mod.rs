@@ -31,8 +31,8 @@ use parking_lot::Mutex;
 
 pub(crate) use self::blob::NewBlob;
 use self::blob::{Blob, BlobStore, BlobTable};
-pub(super) use self::frozen::FrozenPages;
-pub use self::frozen::load_stored;
+pub(super) use self::frozen::PagesSnapshot;
+pub use self::frozen::load_paged_values;
 use self::layout::{PageRows, PageSource};
 pub(super) use self::paging::PageChanges;
 use self::reclaim::Garbage;
@@ -50,7 +50,7 @@ pub struct Pages {
     sizes: TextSizes,
     budget: Arc<Budget>,
     next_id: AtomicU64,
-    pending: Mutex<Pending>,
+    pending: Mutex<UncommittedPages>,
     blob_store: Arc<BlobStore>,
     blobs: Mutex<BlobTable>,
     /// Blobs written in advance for large command arguments, keyed by the argument's address and length.
@@ -61,7 +61,7 @@ pub struct Pages {
 
 /// Pages that were submitted to storage and may not be committed yet.
 #[derive(Default)]
-struct Pending {
+struct UncommittedPages {
     rows: BTreeMap<Bytes, (Option<Bytes>, Ticket)>,
     order: VecDeque<(Ticket, Bytes)>,
 }
@@ -82,7 +82,7 @@ impl Pages {
         first_id: u64,
     ) -> Pages {
         Pages {
-            blob_store: BlobStore::of(&*store),
+            blob_store: BlobStore::new(&*store),
             damage: store.damage(),
             store,
             committer,
@@ -135,7 +135,7 @@ impl Pages {
 
     /// Writes the blob for bytes that a command is about to store. Blocks.
     pub(crate) fn prepare_blob(self: &Arc<Self>, bytes: Bytes) -> Result<PreparedBlob, Fault> {
-        let blob = self.blob_of(&bytes.clone().into())?;
+        let blob = self.get_or_write_blob(&bytes.clone().into())?;
         self.prepared.lock().insert(buffer_identity(&bytes), blob);
         let pages = self.clone();
         Ok(PreparedBlob { pages, bytes })
@@ -145,7 +145,9 @@ impl Pages {
     /// otherwise into bytes in memory. Returns `None` if no conversion is needed.
     pub(super) fn sendable_form(&self, piece: &Text) -> Result<Option<Text>, Fault> {
         match piece.large() {
-            _ if piece.len() >= self.sizes.blob => Ok(Some(Text::open(self.blob_of(piece)?))),
+            _ if piece.len() >= self.sizes.blob => {
+                Ok(Some(Text::from_source(self.get_or_write_blob(piece)?)))
+            }
             Some(LargeText::Open(_)) => Ok(Some(load_unbudgeted(piece)?.into())),
             _ => Ok(None),
         }
@@ -158,16 +160,16 @@ impl Pages {
 
     /// Returns a snapshot handle for one value, which keeps only that value's blobs alive. The caller must hold the region's
     /// lock.
-    pub(super) fn open(&self, paged: &PagedText) -> Result<Text, Fault> {
+    pub(super) fn snapshot_value(&self, paged: &PagedText) -> Result<Text, Fault> {
         let (all, mut blobs) = (self.blobs(), BlobTable::default());
         for extent in &paged.extents {
             blobs.add(all.get(extent.blob)?);
         }
-        let pending = self.pending_in(&layout::all_keys(paged.id));
+        let pending = self.pending_in(&layout::value_key_range(paged.id));
         let has_rows = paged.has_pages || paged.has_sectors;
         let stored = has_rows.then(|| self.store.snapshot_keyspace(Space::Pages));
-        let frozen = FrozenPages {
-            stored: stored.transpose().map_err(store_fault)?,
+        let frozen = PagesSnapshot {
+            stored: stored.transpose().map_err(to_store_fault)?,
             pending,
             blobs,
             damage: self.damage.clone(),
@@ -176,13 +178,13 @@ impl Pages {
     }
 
     /// Returns a snapshot of all paged values of a region whose lock the caller holds.
-    pub(super) fn snapshot(&self) -> Result<Arc<FrozenPages>, Fault> {
+    pub(super) fn snapshot(&self) -> Result<Arc<PagesSnapshot>, Fault> {
         let pending = self.pending_in(&(Bytes::new()..Bytes::from_static(&[u8::MAX])));
-        Ok(Arc::new(FrozenPages {
+        Ok(Arc::new(PagesSnapshot {
             stored: Some(
                 self.store
                     .snapshot_keyspace(Space::Pages)
-                    .map_err(store_fault)?,
+                    .map_err(to_store_fault)?,
             ),
             pending,
             blobs: self.blobs(),
@@ -221,10 +223,10 @@ impl Pages {
     }
 
     /// Returns a blob with the bytes of `text`. Blocks to write one if none exists.
-    fn blob_of(&self, text: &Text) -> Result<Arc<Blob>, Fault> {
+    fn get_or_write_blob(&self, text: &Text) -> Result<Arc<Blob>, Fault> {
         let known = match text {
             Text::Whole(bytes) => self.prepared.lock().get(&buffer_identity(bytes)).cloned(),
-            large => Blob::of(large, &self.blob_store),
+            large => Blob::from_backed_text(large, &self.blob_store),
         };
         if let Some(blob) = known {
             return Ok(blob);
@@ -262,7 +264,7 @@ impl PageSource for Pages {
         let pending = self.pending.lock().rows.get(key).cloned();
         match pending.filter(|(_, ticket)| *ticket <= self.latest_readable_ticket()) {
             Some((row, _)) => Ok(row),
-            None => self.store.get(Space::Pages, key).map_err(store_fault),
+            None => self.store.get(Space::Pages, key).map_err(to_store_fault),
         }
     }
 
@@ -270,7 +272,7 @@ impl PageSource for Pages {
         let pending = self.pending_in(&(from.clone()..to.clone()));
         let stored = self.store.range(Space::Pages, from, to, usize::MAX);
         Ok(layout::merge_pending(
-            stored.map_err(store_fault)?,
+            stored.map_err(to_store_fault)?,
             pending.iter(),
         ))
     }
@@ -284,7 +286,7 @@ impl PageSource for Pages {
     }
 }
 
-impl Pending {
+impl UncommittedPages {
     fn drop_committed(&mut self, committed: Ticket) {
         while let Some((ticket, key)) = self.order.front().filter(|(it, _)| *it <= committed) {
             if self.rows.get(key).is_some_and(|(_, last)| last == ticket) {
@@ -321,7 +323,7 @@ fn buffer_identity(bytes: &Bytes) -> (usize, usize) {
     (bytes.as_ptr().addr(), bytes.len())
 }
 
-fn store_fault(error: StoreError) -> Fault {
+fn to_store_fault(error: StoreError) -> Fault {
     Fault::Store(error.to_string())
 }
 

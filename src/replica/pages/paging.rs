@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use super::blob::{Blob, BlobTable};
 use super::layout::{
-    self, PAGE_BYTES, PageRows, PageSource, SECTOR_BYTES, deleted_key, page_key, sector_key,
+    self, PAGE_BYTES, PageRows, PageSource, SECTOR_BYTES, deletion_marker_key, page_key, sector_key,
 };
 use super::{Pages, may_be_paged};
 use crate::causality::text::{Extent, LargeText, PagedText, Patch, copy_overlap};
@@ -54,7 +54,8 @@ impl PageChanges {
             .extend(paged.extents.iter().map(|extent| extent.blob));
         if paged.has_sectors || paged.has_pages && paged.len > MAX_PAGES_REMOVED_INLINE * PAGE_BYTES
         {
-            self.rows.insert(deleted_key(paged.id), Some(Bytes::new()));
+            self.rows
+                .insert(deletion_marker_key(paged.id), Some(Bytes::new()));
             self.deleted.push(paged.id);
         } else if paged.has_pages {
             let pages = (0..paged.len).step_by(PAGE_BYTES);
@@ -65,7 +66,7 @@ impl PageChanges {
 }
 
 /// Writes pages of large values into `changes`. Its reads see those uncommitted changes on top of the stored pages.
-struct Writer<'a> {
+struct PageWriter<'a> {
     pages: &'a Pages,
     changes: &'a mut PageChanges,
 }
@@ -87,7 +88,7 @@ impl Pages {
         cell: &mut Arc<Cell>,
     ) -> Result<(), Fault> {
         let mut going: SmallVec<[Dot; 2]> = stored.dots().filter(|it| !cell.holds(*it)).collect();
-        let mut writer = Writer {
+        let mut writer = PageWriter {
             pages: self,
             changes,
         };
@@ -128,7 +129,7 @@ impl Pages {
     }
 }
 
-impl Writer<'_> {
+impl PageWriter<'_> {
     fn patch(
         &mut self,
         paged: &mut PagedText,
@@ -155,7 +156,7 @@ impl Writer<'_> {
         // Store large data as a blob only when appending. Reads prefer pages to blobs, so within the existing value an old page
         // could hide the new data.
         if len >= self.pages.sizes.blob && offset >= paged.len {
-            let blob = self.pages.blob_of(text)?;
+            let blob = self.pages.get_or_write_blob(text)?;
             paged.extents.push(Extent {
                 offset,
                 len,
@@ -226,7 +227,7 @@ impl Writer<'_> {
     }
 }
 
-impl PageSource for Writer<'_> {
+impl PageSource for PageWriter<'_> {
     fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Fault> {
         match self.changes.rows.get(key) {
             Some(row) => Ok(row.clone()),

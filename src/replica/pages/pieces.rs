@@ -7,7 +7,7 @@ use super::blob::Blob;
 use super::{Pages, may_be_paged};
 use crate::causality::Text;
 use crate::causality::text::LargeText;
-use crate::model::intent::{Intent, replace_pieces, value_placeholder};
+use crate::model::intent::{Intent, replace_value_data, value_placeholder};
 use crate::model::{Delta, Fault};
 use crate::storage::Ticket;
 
@@ -15,7 +15,7 @@ impl Pages {
     /// Encodes the deltas and their large values as the payload of an intent. Blocks if it must write a blob.
     pub(crate) fn encode_intent_payload(&self, deltas: &mut [Delta]) -> Result<Vec<Text>, Fault> {
         for delta in &mut *deltas {
-            replace_pieces(delta, |row, piece| {
+            replace_value_data(delta, |row, piece| {
                 let is_large = piece.large().is_some() || piece.len() > self.sizes.paged;
                 if is_large && may_be_paged(row) {
                     self.sendable_form(piece)
@@ -29,7 +29,7 @@ impl Pages {
             .last_mut()
             .filter(|body| body.len() > self.sizes.message)
         {
-            *body = Text::open(self.blob_of(body)?);
+            *body = Text::from_source(self.get_or_write_blob(body)?);
         }
         Ok(pieces)
     }
@@ -39,7 +39,7 @@ impl Pages {
         &self,
         pieces: &[Text],
     ) -> Result<Vec<Text>, Fault> {
-        let keep = |piece: &Text| match Blob::of(piece, &self.blob_store) {
+        let keep = |piece: &Text| match Blob::from_backed_text(piece, &self.blob_store) {
             Some(blob) => {
                 self.blobs.lock().add(blob.clone());
                 Ok(value_placeholder(blob.id, blob.len))
@@ -67,7 +67,7 @@ impl Pages {
                 };
                 let blob = blobs.get(named.number).unwrap_or_else(unknown);
                 blobs.add(blob.clone());
-                *piece = Text::open(blob);
+                *piece = Text::from_source(blob);
             }
         }
     }
@@ -76,7 +76,7 @@ impl Pages {
     pub(in crate::replica) fn release_intent_blobs(&self, pieces: &[Text], ticket: Ticket) {
         for blob in pieces
             .iter()
-            .filter_map(|piece| Blob::of(piece, &self.blob_store))
+            .filter_map(|piece| Blob::from_backed_text(piece, &self.blob_store))
         {
             self.blobs.lock().release(blob.id);
             self.garbage.lock().add(vec![blob], Vec::new(), ticket);

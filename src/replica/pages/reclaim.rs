@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::blob::Blob;
-use super::layout::{DELETED_KEYS, all_keys, deleted_id, deleted_key};
-use super::{Pages, store_fault};
+use super::layout::{DELETED_KEYS, deletion_marker_key, parse_deletion_marker, value_key_range};
+use super::{Pages, to_store_fault};
 use crate::causality::Cell;
 use crate::model::Fault;
 use crate::model::row::next_row_key;
@@ -41,7 +41,7 @@ impl Garbage {
         self.texts.extend(texts.into_iter().map(|id| DeletedText {
             id,
             ticket,
-            from: all_keys(id).start,
+            from: value_key_range(id).start,
         }));
     }
 }
@@ -67,7 +67,9 @@ impl Pages {
         self.blob_store.unused.lock().extend(unused);
         let (from, to) = (DELETED_KEYS.start, DELETED_KEYS.end);
         let deleted = self.store.range(Space::Pages, from, to, usize::MAX)?;
-        let ids = deleted.iter().filter_map(|(key, _)| deleted_id(key));
+        let ids = deleted
+            .iter()
+            .filter_map(|(key, _)| parse_deletion_marker(key));
         self.garbage
             .lock()
             .add(Vec::new(), ids.collect(), Ticket(0));
@@ -89,7 +91,7 @@ impl Pages {
         let is_due = |(ticket, _): &(Ticket, _)| *ticket <= committed;
         if self.garbage.lock().blobs.iter().any(is_due) {
             // Sync first, so that a power failure cannot restore a row whose blob is deleted.
-            self.committer.sync().map_err(store_fault)?;
+            self.committer.sync().map_err(to_store_fault)?;
             self.garbage.lock().blobs.retain(|blob| !is_due(blob));
         }
         let unused = std::mem::take(&mut *self.blob_store.unused.lock());
@@ -99,14 +101,14 @@ impl Pages {
                 tracing::warn!("Could not free the disk space of a deleted value: {error}");
             }
         }
-        self.remove_rows(committed)
+        self.purge_deleted_pages(committed)
     }
 
-    fn remove_rows(&self, committed: Ticket) -> Result<bool, Fault> {
+    fn purge_deleted_pages(&self, committed: Ticket) -> Result<bool, Fault> {
         let (mut removed, mut bytes) = (Vec::new(), 0);
         let mut has_more = false;
-        while !has_more && let Some(mut text) = self.next_deleted(committed) {
-            let (from, to) = (text.from.clone(), all_keys(text.id).end);
+        while !has_more && let Some(mut text) = self.pop_deleted_value(committed) {
+            let (from, to) = (text.from.clone(), value_key_range(text.id).end);
             let visited = self.store.visit(Space::Pages, &from, &to, &mut |key, row| {
                 has_more = removed.len() >= RECLAIM_BATCH_ROWS || bytes >= RECLAIM_BATCH_BYTES;
                 if has_more {
@@ -116,18 +118,20 @@ impl Pages {
                 (text.from, bytes) = (next_row_key(key), bytes + row.len());
                 ControlFlow::Continue(())
             });
-            visited.map_err(store_fault)?;
+            visited.map_err(to_store_fault)?;
             if has_more {
                 self.garbage.lock().texts.push_front(text);
             } else {
-                removed.push(Change::remove(Space::Pages, deleted_key(text.id)));
+                removed.push(Change::remove(Space::Pages, deletion_marker_key(text.id)));
             }
         }
-        self.committer.submit(removed, &[]).map_err(store_fault)?;
+        self.committer
+            .submit(removed, &[])
+            .map_err(to_store_fault)?;
         Ok(has_more)
     }
 
-    fn next_deleted(&self, committed: Ticket) -> Option<DeletedText> {
+    fn pop_deleted_value(&self, committed: Ticket) -> Option<DeletedText> {
         let texts = &mut self.garbage.lock().texts;
         let is_due = texts.front()?.ticket <= committed;
         is_due.then(|| texts.pop_front())?

@@ -249,7 +249,7 @@ fn concurrent_patches_become_siblings_with_complete_values() {
         .apply(&Delta::of_row(REGION, row, answer.change), 0, false)
         .unwrap();
     let image = other
-        .view(REGION, 0, |view| view.image(KEY))
+        .view(REGION, 0, |view| view.visible_values(KEY))
         .unwrap()
         .unwrap();
     let mut found = [image.winner.0, image.siblings[0].0.clone()];
@@ -314,13 +314,13 @@ fn flush_delete_and_region_drop_free_pages_and_blobs() {
     };
     let (_, cleared) = new(1);
     fill(&cleared);
-    let (ticket, ()) = cleared.clear(REGION, false, drop).unwrap().unwrap();
+    let (ticket, ()) = cleared.clear_region(REGION, false, drop).unwrap().unwrap();
     // Overwrite the large value after the region is cleared but before its rows are purged.
     set(&cleared, noise(1, 0));
     cleared.committer().commit_pending();
     cleared
         .reclaimer()
-        .purge(REGION, ticket, &Bytes::new(), 1_000)
+        .purge_hidden_rows(REGION, ticket, &Bytes::new(), 1_000)
         .unwrap();
     let (_, deleted) = new(2);
     fill(&deleted);

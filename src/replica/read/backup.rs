@@ -14,7 +14,7 @@ use crate::model::Fault;
 use crate::replica::read::row_bounds;
 use crate::replica::region::RegionState;
 use crate::replica::region_table::LockedRegion;
-use crate::replica::{Snapshot, Tap};
+use crate::replica::{ChangeTracker, Snapshot};
 use crate::storage::Space;
 
 /// A point-in-time copy of a region.
@@ -30,7 +30,7 @@ pub type CopiedRows = Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Se
 impl RowReader<'_> {
     /// Returns whether this replica has deleted `row`: its clock contains every version in `said`, a backup's copy of the row,
     /// but it now stores no version.
-    pub(crate) fn has_removed(
+    pub(crate) fn is_deleted_since_backup(
         &self,
         region: Region,
         row: &Bytes,
@@ -64,10 +64,10 @@ impl RowReader<'_> {
 
     /// Returns two identical snapshots of a region's rows, so that an export can read them twice. Values are fully loaded. The
     /// change recorder `tap` is reset for the region, so that it holds exactly the changes made after the snapshots.
-    pub(crate) fn copy_region_twice(
+    pub(crate) fn region_snapshot_pair(
         &self,
         region: Region,
-        tap: Option<&Tap>,
+        tap: Option<&ChangeTracker>,
     ) -> Result<Option<[CopiedRows; 2]>, Fault> {
         let Some(state) = self.lock_and_commit(region)? else {
             return Ok(None);

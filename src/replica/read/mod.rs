@@ -17,7 +17,7 @@ use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::cache::row_cache::RowCache;
 use crate::replica::region::{RegionState, token_span};
 use crate::replica::region_table::RegionTable;
-use crate::replica::{IntakeGate, LongWork, Pages, Replica};
+use crate::replica::{IntakeGate, LongWorkRegistry, Pages, Replica};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store};
 
@@ -27,7 +27,7 @@ pub struct RowReader<'a> {
     committer: &'a Committer,
     partitions: Partitions,
     regions: &'a RegionTable,
-    long_work: &'a Arc<LongWork>,
+    long_work: &'a Arc<LongWorkRegistry>,
     row_cache: &'a RowCache,
     pages: &'a Arc<Pages>,
     intake: &'a IntakeGate,

@@ -43,7 +43,7 @@ impl RowReader<'_> {
         };
         let mut versions = self.rows(&state).read_row(row)?.versions().to_vec();
         self.make_sendable(&state, &mut versions)?;
-        Ok(Cell::of(versions))
+        Ok(Cell::from_versions(versions))
     }
 
     fn make_text_sendable(&self, state: &RegionState, text: &mut Text) -> Result<(), Fault> {

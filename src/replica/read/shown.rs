@@ -106,7 +106,7 @@ impl TombstoneFilter {
     ) -> Result<Option<Cell>, Fault> {
         let mut cell = decode(raw)?;
         cell.retain(|version| !clear.is_some_and(|clear| clear.contains(version.dot)));
-        Ok((!cell.is_blank() && self.retain_visible(row, &mut cell)).then_some(cell))
+        Ok((!cell.has_nothing_to_store() && self.retain_visible(row, &mut cell)).then_some(cell))
     }
 
     /// Removes hidden versions from a cell. Returns whether anything is left to replicate.

@@ -81,7 +81,10 @@ impl RowReader<'_> {
                 .into_iter();
             spans.extend(tokens.map(|token| (token.raw(), token.raw() + 1)));
             if self.row_cache.is_cold() {
-                let leaves = state.expiry_index.due_leaves(period.end).into_iter();
+                let leaves = state
+                    .expiry_index
+                    .leaves_due_for_scan(period.end)
+                    .into_iter();
                 spans.extend(
                     leaves.map(|leaf| tokens_of_leaf(self.partitions, region.partition, leaf)),
                 );

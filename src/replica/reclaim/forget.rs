@@ -16,7 +16,7 @@ use super::Reclaimer;
 use crate::base::id::Region;
 use crate::base::invariant::enforce;
 use crate::model::Fault;
-use crate::replica::checkpoint::{self, region_notes::cancel_notes};
+use crate::replica::checkpoint::{self, region_notes::discard_dots_note};
 use crate::replica::pages::{PageChanges, may_be_paged};
 use crate::replica::region::{RegionState, record_key};
 use crate::replica::{Intake, Replica};
@@ -122,7 +122,7 @@ impl Reclaimer<'_> {
             .chain(pages.changes());
         let ticket = self.intake.submit(
             removed.chain([record, checkpoint::checkpoint_deletion(region)]),
-            &cancel_notes(region),
+            &discard_dots_note(region),
         )?;
         self.pages.record_submitted(pages, ticket);
         *state = after;

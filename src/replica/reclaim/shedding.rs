@@ -63,7 +63,7 @@ impl Reclaimer<'_> {
         limit: usize,
     ) -> Result<BTreeSet<Token>, Fault> {
         let state = self.regions.lock_existing(region);
-        let leaves = state.map(|state| state.expiry_index.due_leaves(now));
+        let leaves = state.map(|state| state.expiry_index.leaves_due_for_scan(now));
         let (mut due, mut visited) = (BTreeSet::new(), 0);
         let is_enough =
             |due: &BTreeSet<_>, visited| due.len() >= limit || visited >= SCANNED_KEYS_PER_PASS;

@@ -134,7 +134,7 @@ impl Reclaimer<'_> {
     /// row at which to resume, or `None` when done. Counts and digest already exclude those versions: see rule 9 (digests).
     /// `found` is the result of [`Reclaimer::pending_purge_ticket`] before the first batch; if it has changed, a later flush needs
     /// another purge.
-    pub(crate) fn purge(
+    pub(crate) fn purge_hidden_rows(
         &self,
         region: Region,
         found: Ticket,
@@ -167,7 +167,7 @@ impl Reclaimer<'_> {
     }
 
     /// Removes a region's range tombstone, if the clock covers it and no hidden rows remain. Call it after the deletions of
-    /// [`Reclaimer::purge`] are committed.
+    /// [`Reclaimer::purge_hidden_rows`] are committed.
     pub(crate) fn drop_range_tombstone(&self, region: Region) -> Result<(), Fault> {
         self.intake.check_accepts(Intake::Removals)?;
         let Some(mut state) = self.regions.lock_existing(region) else {
@@ -279,7 +279,7 @@ impl Reclaimer<'_> {
 
     /// Returns a key's range tombstones, each with its own dot, as candidates for removal. Returns none while rows that they hide
     /// are still stored, since those rows would reappear.
-    pub(crate) fn purged_tombstones(
+    pub(crate) fn removable_tombstones(
         &self,
         region: Region,
         head: &Bytes,

@@ -15,10 +15,10 @@ use crate::base::kind::Kind;
 use crate::base::rng::Rng;
 use crate::causality::Cell;
 use crate::causality::expiry::key_level_deadline;
-use crate::model::key_reader::{kind_of_head, written_ms};
-use crate::model::{RowKey, Visible};
+use crate::model::key_reader::{kind_of_head, last_write_ms};
+use crate::model::{RowKey, VisibleRow};
 use crate::replica::Replica;
-use crate::replica::cache::usage_table::{INITIAL_COUNT, decay_in};
+use crate::replica::cache::usage_table::{INITIAL_COUNT, lfu_decay_steps};
 use crate::replica::data_size::DataSize;
 use crate::replica::region::RegionState;
 
@@ -76,7 +76,7 @@ pub(crate) struct VictimPicker {
 
 impl Reclaimer<'_> {
     /// Returns a region's size, or `None` if the region is locked. With `waits`, first waits briefly for the lock.
-    pub(crate) fn size(&self, region: Region, waits: bool) -> Option<RegionSize> {
+    pub(crate) fn region_size(&self, region: Region, waits: bool) -> Option<RegionSize> {
         let size = |state: &RegionState| {
             let tally = state.key_counts();
             RegionSize {
@@ -182,7 +182,7 @@ impl VictimPicker {
                                 .data
                                 .estimate_key_bytes(&RowKey::head_at(db, token, &key), head),
                             key,
-                            written_ms: written_ms(head).unwrap_or(0),
+                            written_ms: last_write_ms(head).unwrap_or(0),
                             rank,
                         });
                     }
@@ -213,14 +213,16 @@ fn eviction_priority(
 ) -> Option<(u8, u64)> {
     let deadline = match kind_of_head(head, now) {
         None => return kind_of_head(head, 0).map(|_| (0, 0)),
-        Some(Kind::Text) => Visible::of(head.versions(), now)?.deadline().ms(),
+        Some(Kind::Text) => VisibleRow::from_versions(head.versions(), now)?
+            .deadline()
+            .ms(),
         Some(_) => key_level_deadline(head.versions()).ms(),
     };
     let policy = rules
         .policy
         .filter(|it| !it.is_volatile || deadline.is_some())?;
     let (written, usage) = (
-        written_ms(head)?,
+        last_write_ms(head)?,
         replica.access_stats().usage_of(db, key, now),
     );
     Some(match policy.order {
@@ -228,8 +230,10 @@ fn eviction_priority(
         EvictionOrder::Lfu => {
             // After a restart or a failover, a key's last write is its only known access. So use at least the LFU counter of a
             // key created at that time.
-            let least = INITIAL_COUNT
-                .saturating_sub(decay_in(now.saturating_sub(written), rules.decay_minutes));
+            let least = INITIAL_COUNT.saturating_sub(lfu_decay_steps(
+                now.saturating_sub(written),
+                rules.decay_minutes,
+            ));
             (
                 usage.frequency.unwrap_or(0).max(least),
                 usage.last_access_ms(written),

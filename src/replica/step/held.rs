@@ -21,7 +21,7 @@ use crate::model::key_reader::{PAGE_ROWS, RowPage};
 use crate::model::view::{CellScroll, KeyUsage, SharedFeatures};
 use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
 use crate::replica::cache::region_rows::RegionRows;
-use crate::replica::long_work::{Access, InterruptReason, ROW_BYTES, WorkMeter};
+use crate::replica::long_work::{InterruptReason, ROW_BYTES, RegionAccess, WorkMeter};
 use crate::replica::region::RegionState;
 use crate::replica::{AccessRequest, ExpectedDuration};
 use crate::ring::Token;
@@ -31,7 +31,7 @@ use crate::ring::Token;
 pub(super) struct HeldRegions<'a> {
     evaluator: &'a StepEvaluator<'a>,
     demand: AccessRequest<'a>,
-    pub(crate) states: BTreeMap<Region, Access<'a>>,
+    pub(crate) states: BTreeMap<Region, RegionAccess<'a>>,
     entered: Vec<Region>,
     /// Collects the keys that are read.
     used: Option<&'a RefCell<Vec<KeyId>>>,
@@ -54,7 +54,7 @@ impl<'a> HeldRegions<'a> {
         used: Option<&'a RefCell<Vec<KeyId>>>,
     ) -> Self {
         let mut effort = WorkMeter::default();
-        effort.allow_stops(
+        effort.allow_interrupts(
             demand.length == ExpectedDuration::Unknown,
             demand.may_refuse,
         );
@@ -92,7 +92,7 @@ impl<'a> HeldRegions<'a> {
         Ok(())
     }
 
-    fn acquire(&self, region: Region) -> Option<Access<'a>> {
+    fn acquire(&self, region: Region) -> Option<RegionAccess<'a>> {
         let (evaluator, AccessRequest { keys, length, .. }) = (self.evaluator, self.demand);
         let in_order = self
             .states
@@ -108,8 +108,8 @@ impl<'a> HeldRegions<'a> {
             .try_lock_additional(region, keys, in_order)?;
         state
             .effort
-            .allow_stops(length == ExpectedDuration::Unknown, false);
-        Some(Access::Locked(state))
+            .allow_interrupts(length == ExpectedDuration::Unknown, false);
+        Some(RegionAccess::Locked(state))
     }
 
     /// Returns why the step's evaluation was interrupted, for example for lack of memory; `None` if it was not. Failure to get a
@@ -118,9 +118,9 @@ impl<'a> HeldRegions<'a> {
         let of_regions = || {
             self.states
                 .values()
-                .find_map(|state| state.effort.stop_reason())
+                .find_map(|state| state.effort.interrupt_reason())
         };
-        self.effort.stop_reason().or_else(of_regions)
+        self.effort.interrupt_reason().or_else(of_regions)
     }
 
     /// Allocates the dots that the draft used in each region. Returns false if a concurrent command took some of them while the
@@ -137,7 +137,7 @@ impl<'a> HeldRegions<'a> {
 
     /// Adds `rows` to the number of rows that the step has processed in all its regions. Once that makes it long-running,
     /// registers its regions as held, so that other requests wait asynchronously instead of blocking their threads.
-    pub(crate) fn charge_rows(&mut self, rows: usize) -> Result<(), Fault> {
+    pub(crate) fn add_processed_rows(&mut self, rows: usize) -> Result<(), Fault> {
         let long_work = self.evaluator.long_work;
         self.effort.charge_rows(rows, long_work)?;
         let share = self.effort.rows() / self.entered.len().clamp(1, MAX_RESERVED_REGIONS);
@@ -148,7 +148,9 @@ impl<'a> HeldRegions<'a> {
                 .and_then(|it| self.states.get(it))
         {
             self.noted += 1;
-            state.effort.hold_region(long_work, self.noted == 1);
+            state
+                .effort
+                .register_held_region(long_work, self.noted == 1);
         }
         Ok(())
     }
@@ -162,7 +164,7 @@ impl<'a> HeldRegions<'a> {
         for partition in self.evaluator.partitions.iter() {
             self.hold(Region { db, partition })?;
         }
-        self.require_locks().map(|()| true)
+        self.require_exclusive_locks().map(|()| true)
     }
 
     /// Locks the regions of the flushed databases that have ever been used. Locking the others would allocate them.
@@ -176,13 +178,13 @@ impl<'a> HeldRegions<'a> {
             }
             // Until all were locked, another command could begin to use a further one.
             if self.states.len() == before {
-                return self.require_locks();
+                return self.require_exclusive_locks();
             }
         }
     }
 
     /// Restarts the step unless it has its regions to itself: neither it nor a long command works on reserved keys.
-    fn require_locks(&mut self) -> Result<(), Fault> {
+    fn require_exclusive_locks(&mut self) -> Result<(), Fault> {
         self.needs_locks = true;
         let is_long = self.demand.length == ExpectedDuration::Long;
         let mut states = self.states.iter();
@@ -195,7 +197,7 @@ impl<'a> HeldRegions<'a> {
         }
     }
 
-    fn state(&mut self, region: Region) -> Result<&Access<'a>, Fault> {
+    fn region_access(&mut self, region: Region) -> Result<&RegionAccess<'a>, Fault> {
         self.hold(region)?;
         self.states.get(&region).ok_or(Fault::Stopped)
     }
@@ -212,24 +214,24 @@ impl<'a> HeldRegions<'a> {
         {
             used.push(key);
         }
-        Ok(evaluator.reader.rows(self.state(region)?))
+        Ok(evaluator.reader.rows(self.region_access(region)?))
     }
 }
 
 impl RowSource for HeldRegions<'_> {
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.charge_rows(1)?;
+        self.add_processed_rows(1)?;
         self.region_rows_for(row)?.read_row(row)
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         let page = self.region_rows_for(from)?.range(from, to, limit)?;
-        self.charge_rows(page.0.len()).map(|()| page)
+        self.add_processed_rows(page.0.len()).map(|()| page)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         let page = self.region_rows_for(from)?.range_back(from, to, limit)?;
-        self.charge_rows(page.0.len()).map(|()| page)
+        self.add_processed_rows(page.0.len()).map(|()| page)
     }
 
     fn cached_end_row(
@@ -257,12 +259,12 @@ impl RowSource for HeldRegions<'_> {
     }
 
     fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
-        self.charge_rows(1 + range.len() / ROW_BYTES)?;
+        self.add_processed_rows(1 + range.len() / ROW_BYTES)?;
         self.evaluator.pages.read(paged, range)
     }
 
     fn open_pages(&mut self, paged: &PagedText) -> Result<Text, Fault> {
-        self.evaluator.pages.open(paged)
+        self.evaluator.pages.snapshot_value(paged)
     }
 
     fn text_sizes(&self) -> TextSizes {
@@ -282,7 +284,7 @@ impl RowSource for HeldRegions<'_> {
     fn lock_region(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
         let partitions = self.evaluator.partitions;
         Ok(self
-            .state(region)?
+            .region_access(region)?
             .draft_context(region, partitions, moment))
     }
 
@@ -300,7 +302,7 @@ impl RowSource for HeldRegions<'_> {
             };
             let (db, partition) = (filter.db, evaluator.partitions.of_token(token));
             let (region, count) = (Region { db, partition }, request.count - found.len());
-            let state: &RegionState = self.state(region)?;
+            let state: &RegionState = self.region_access(region)?;
             let (keys, rest) = if state.key_counts().keys == 0 {
                 (Vec::new(), None)
             } else {
@@ -308,7 +310,7 @@ impl RowSource for HeldRegions<'_> {
                 let reader = &evaluator.reader;
                 reader.scan_with_state(region, Some(state), from, wanted, now)?
             };
-            self.charge_rows(keys.len())?;
+            self.add_processed_rows(keys.len())?;
             let keys = keys.into_iter().filter(|it| filter.admits_name(&it.key));
             found.extend(keys.map(|it| (it.token.raw(), it.key)));
             next = rest.or_else(|| evaluator.partitions.token_after(partition));
@@ -361,6 +363,6 @@ impl RowSource for HeldRegions<'_> {
         self.evaluator
             .row_cache
             .access_stats()
-            .restore(db, key, now, usage);
+            .set_usage(db, key, now, usage);
     }
 }

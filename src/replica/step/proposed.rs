@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use super::{StepEvaluator, StepScope};
 use crate::base::id::Region;
 use crate::causality::{Dot, Moment};
-use crate::model::intent::{DotSource, KeyId, delta_of, issue_marker_dot};
+use crate::model::intent::{DotSource, KeyId, build_region_delta, issue_marker_dot};
 use crate::model::{Delta, Draft, Fault, KeySet};
 use crate::replica::Intake;
 use crate::replica::cache::region_rows::RegionRows;
@@ -44,7 +44,7 @@ impl StepEvaluator<'_> {
                 for ((region, state), (changed, counter)) in
                     held.states.iter_mut().zip(changes.values())
                 {
-                    let delta = delta_of(*region, state.dot(state.counter + 1), changed);
+                    let delta = build_region_delta(*region, state.dot(state.counter + 1), changed);
                     deltas.push((self.issue_dots_up_to(state, *counter)?, delta));
                 }
                 return Ok((answer, deltas));
@@ -88,7 +88,7 @@ impl StepEvaluator<'_> {
     }
 
     /// Returns the time and hybrid timestamp for a new draft.
-    pub(crate) fn moment(&self, now: u64) -> Moment {
+    pub(crate) fn next_timestamp(&self, now: u64) -> Moment {
         self.stamps.tick(now)
     }
 

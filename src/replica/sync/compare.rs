@@ -40,11 +40,11 @@ impl AntiEntropy<'_> {
             clear: state.clear.clone(),
             branches: state.tree.branches().to_vec(),
         };
-        Ok((snapshot, self.committer.last()))
+        Ok((snapshot, self.committer.last_submitted()))
     }
 
     /// Returns the Merkle root and clock hash of each used region of a partition. Replicas with equal values need no sync.
-    pub fn digests(&self, databases: u16, partition: Partition) -> Vec<(Region, u128, u64)> {
+    pub fn region_digests(&self, databases: u16, partition: Partition) -> Vec<(Region, u128, u64)> {
         let dbs = (0..databases).map(|db| Db(db as u8)).chain([Db::OWN]);
         let regions = dbs.map(|db| Region { db, partition });
         let digest = |region| {
@@ -161,7 +161,7 @@ impl AntiEntropy<'_> {
         }
         if !state.clock.covers(&peer.clock) {
             state.record_remote_change();
-            self.apply_path.note_unseen_writes(region);
+            self.apply_path.invalidate_watches(region);
             let news = peer.clock.without(&state.clock);
             // These dots enter the clock without their versions, which are superseded. Tell the region's other running syncs,
             // because the peers that they pull from may still hold those versions.

@@ -63,7 +63,11 @@ impl AntiEntropy<'_> {
     }
 
     /// Opens the large values of a row. Blocks.
-    pub(crate) fn open_large(&self, region: Region, row: &Bytes) -> Result<Vec<Text>, Fault> {
+    pub(crate) fn open_large_values(
+        &self,
+        region: Region,
+        row: &Bytes,
+    ) -> Result<Vec<Text>, Fault> {
         let state = self.regions.lock(region);
         let mut rows = self.reader.rows(&state);
         let cell = rows.read_row(row)?;

@@ -74,12 +74,12 @@ impl Pull {
 
 impl SyncsInFlight {
     /// Registers a pull from `peer`; `had` is the region's clock at this moment.
-    pub(super) fn begin(&mut self, peer: Arc<Snapshot>, had: Clock) {
+    pub(super) fn register_pull(&mut self, peer: Arc<Snapshot>, had: Clock) {
         self.0.push(Pull::new(peer, had));
     }
 
     /// Unregisters the pull from `peer`.
-    pub(super) fn end(&mut self, peer: &Arc<Snapshot>) {
+    pub(super) fn unregister_pull(&mut self, peer: &Arc<Snapshot>) {
         self.0.retain(|pull| !Arc::ptr_eq(&pull.peer, peer));
     }
 

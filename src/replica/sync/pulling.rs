@@ -26,7 +26,7 @@ impl Replica {
     pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> PullGuard {
         let mut state = self.regions.lock(region);
         let had = state.clock.clone();
-        state.syncs_in_flight.begin(peer.clone(), had);
+        state.syncs_in_flight.register_pull(peer.clone(), had);
         drop(state);
         PullGuard {
             replica: self.clone(),
@@ -92,7 +92,7 @@ impl PullGuard {
             .filter(|version| lacking.contains(&version.dot));
         self.replica
             .apply_path()
-            .restore_versions(self.region, row, versions)
+            .insert_missing_versions(self.region, row, versions)
     }
 
     fn missing_dots(
@@ -117,6 +117,6 @@ impl PullGuard {
 
 impl Drop for PullGuard {
     fn drop(&mut self) {
-        self.with_syncs(|syncs| syncs.end(&self.peer));
+        self.with_syncs(|syncs| syncs.unregister_pull(&self.peer));
     }
 }

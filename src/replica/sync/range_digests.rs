@@ -5,7 +5,7 @@
 //! enough to send a hash per row. The peer then returns the rows that are not listed, and reports which listed rows it lacks. So
 //! only differing rows are transferred, plus about a kilobyte to find each.
 //!
-//! The pulling node tracks the remaining ranges ([`Comparison`]); the peer keeps no state. A request makes each side read at most
+//! The pulling node tracks the remaining ranges ([`RangeComparison`]); the peer keeps no state. A request makes each side read at most
 //! a few tens of thousands of rows, and a response holds at most one page of rows. No digests are computed for a range that is
 //! empty on one side.
 
@@ -101,7 +101,7 @@ impl RangeFindings {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ComparisonAction {
-    /// Send these ascending key ranges to the peer, and pass its response to [`Comparison::receive`].
+    /// Send these ascending key ranges to the peer, and pass its response to [`RangeComparison::handle_findings`].
     Ask(Vec<DescribedRange>),
     /// Merge these empty cells, one for each local row that the peer has deleted. The merge removes the local versions that the
     /// peer has seen.
@@ -113,7 +113,7 @@ pub enum ComparisonAction {
 ///
 /// The ranges form one stack with the lowest on top, so each request lists them in ascending order, as the protocol requires.
 #[derive(Debug, Clone, Default)]
-pub struct Comparison {
+pub struct RangeComparison {
     left: Vec<PendingRange>,
     /// The key ranges of the outstanding request.
     asked: Vec<DigestedRange>,
@@ -193,13 +193,13 @@ impl DigestedRange {
     }
 }
 
-impl Comparison {
+impl RangeComparison {
     /// Starts comparing the rows in `key_ranges` with a peer's. The ranges must be in ascending order.
-    pub fn of(key_ranges: impl IntoIterator<Item = KeyRange>) -> Comparison {
+    pub fn from_ranges(key_ranges: impl IntoIterator<Item = KeyRange>) -> RangeComparison {
         let mut left: Vec<PendingRange> =
             key_ranges.into_iter().map(PendingRange::Unread).collect();
         left.reverse();
-        Comparison {
+        RangeComparison {
             left,
             asked: Vec::new(),
         }
@@ -282,10 +282,10 @@ impl Comparison {
 
     /// Processes the peer's answer and returns the rows to merge, ascending. `None` if the answer
     /// does not match the request or makes no progress.
-    pub fn receive(&mut self, found: RangeFindings) -> Option<LeafRows> {
+    pub fn handle_findings(&mut self, found: RangeFindings) -> Option<LeafRows> {
         let asked = std::mem::take(&mut self.asked);
         let end = match found.reached {
-            Some(reached) => Some(CheckedPageEnd::of(reached, &asked)?),
+            Some(reached) => Some(ComparisonCutoff::validate(reached, &asked)?),
             None => None,
         };
         let is_compared =
@@ -339,21 +339,24 @@ impl Comparison {
 }
 
 /// The position at which a peer stopped comparing the requested key ranges, checked to lie within them.
-struct CheckedPageEnd {
+struct ComparisonCutoff {
     /// The index, among the requested key ranges, of the range in which the response ended.
     at: usize,
     /// The first row in range `at` that the peer did not compare.
     row: Bytes,
 }
 
-impl CheckedPageEnd {
+impl ComparisonCutoff {
     /// Validates the position at which a peer's partial response stopped. Returns `None` if it lies outside the requested key
     /// ranges, or at their very start, so that the comparison would not advance.
-    fn of(PageEnd { key_range, row }: PageEnd, asked: &[DigestedRange]) -> Option<CheckedPageEnd> {
+    fn validate(
+        PageEnd { key_range, row }: PageEnd,
+        asked: &[DigestedRange],
+    ) -> Option<ComparisonCutoff> {
         let at = key_range as usize;
         let KeyRange { from, to } = &asked.get(at)?.key_range;
         let gets_on = at > 0 || *from < row;
-        (gets_on && *from <= row && row < *to).then_some(CheckedPageEnd { at, row })
+        (gets_on && *from <= row && row < *to).then_some(ComparisonCutoff { at, row })
     }
 
     /// Returns whether `row` lies before the point at which the peer stopped comparing. `at` is the index of the row's key range
@@ -397,7 +400,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Compares a peer's range descriptions with the local rows, until the response holds about `limit` bytes.
-    pub fn compare(
+    pub fn compare_ranges(
         &self,
         region: Region,
         asked: &[DescribedRange],
@@ -410,7 +413,7 @@ impl AntiEntropy<'_> {
             let range = (&key_range.from[..], &key_range.to[..]);
             match said {
                 RangeContents::Digest(rows, digest) => {
-                    match self.digest_of(region, range, *rows)? {
+                    match self.range_count_and_digest(region, range, *rows)? {
                         Some((0, _)) => found.empty.push(at),
                         Some(here) if here == (*rows, *digest) => {}
                         _ => found.differing.push(at),
@@ -456,7 +459,7 @@ impl AntiEntropy<'_> {
 
     /// Returns the number and digest of the rows in a range, or `None` if there are more than `most` or too many hidden rows to
     /// scan.
-    fn digest_of(
+    fn range_count_and_digest(
         &self,
         region: Region,
         range: (&[u8], &[u8]),

@@ -42,7 +42,7 @@ use crate::cluster::ClusterView;
 use crate::metrics;
 use crate::peer::{Request, Response, TermRequest};
 use crate::replication::CoordinatorCore;
-use crate::replication::shared::quorum::{Nodes, owners_to_meet_write_quorums};
+use crate::replication::shared::quorum::{Nodes, min_overlapping_owners};
 use crate::ring::Ring;
 
 /// The maximum number of attempts to claim a term while other nodes compete for it.
@@ -204,12 +204,12 @@ impl HeldTerms {
 
     /// Returns how many other owners a new coordinator must get its term and rows from, so as to intersect every write quorum: N
     /// − W, plus one if this node does not count in quorums.
-    pub fn others_to_read(&self, region: Region, write: usize) -> usize {
+    pub fn peers_needed_for_takeover(&self, region: Region, write: usize) -> usize {
         let view = self.core.view.load();
         let owners = view.ring.owner_count(region);
         let owns = view.owns_region(region);
         let here = owns && view.counts_in_quorum(view.me);
-        owners_to_meet_write_quorums(owners, write)
+        min_overlapping_owners(owners, write)
             .saturating_sub(here.into())
             .min(owners.saturating_sub(owns.into()))
     }
@@ -250,7 +250,7 @@ impl HeldTerms {
         write: usize,
         others: &[NodeId],
     ) -> bool {
-        self.count_owners_among(region, others) >= self.others_to_read(region, write)
+        self.count_owners_among(region, others) >= self.peers_needed_for_takeover(region, write)
     }
 
     /// Claims terms for partitions that this node is about to coordinate, and returns the terms held. Before
@@ -361,13 +361,13 @@ impl HeldTerms {
         let claimed = self.ask_for_grants(doubted, |_| false).await;
         for (partition, term) in claims {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
-            self.with_partition(partition, |place| place.grant(term, granted));
+            self.with_partition(partition, |place| place.record_grants(term, granted));
         }
     }
 
     /// Returns this node's term for a region, claiming one if needed. `others` is how many other owners should grant it; a term
     /// with fewer grants may be returned.
-    pub(in crate::replication) async fn granted_term(
+    pub(in crate::replication) async fn get_or_claim_term(
         &self,
         region: Region,
         others: usize,
@@ -434,7 +434,7 @@ impl HeldTerms {
     }
 
     /// Returns whether a peer confirms that it knows no later term than this one.
-    pub(in crate::replication) async fn is_latest_at(
+    pub(in crate::replication) async fn peer_confirms_term(
         &self,
         peer: NodeId,
         partition: Partition,
@@ -527,7 +527,7 @@ impl HeldTerms {
         for ((partition, term), owners) in claims.into_iter().zip(owners) {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
             self.with_partition(partition, |place| {
-                place.grant(term, granted);
+                place.record_grants(term, granted);
                 if let Some(granted_term) = &mut place.granted_term {
                     granted_term.asked = began;
                     granted_term.owners = owners;
@@ -654,7 +654,7 @@ impl HeldTerms {
 }
 
 impl PartitionTerm {
-    fn grant(&mut self, term: Term, by: Nodes) {
+    fn record_grants(&mut self, term: Term, by: Nodes) {
         self.unasked.retain(|node| !by.contains(node));
         match &mut self.granted_term {
             Some(granted_term) if granted_term.term == term => {

@@ -78,7 +78,7 @@ impl Versions for AnsweredRows<'_> {
     }
 }
 
-fn has_large(versions: &[Version]) -> bool {
+fn has_large_value(versions: &[Version]) -> bool {
     versions
         .iter()
         .any(|version| version.payload.text().and_then(Text::large).is_some())
@@ -180,15 +180,18 @@ impl QuorumReader {
         command: ReadCommand,
     ) -> Started {
         if view.is_sole_replica(region) && view.counts_in_quorum(view.me) {
-            return self.read_alone(view, region, &task, command);
+            return self.read_without_peers(view, region, &task, command);
         }
         if let Some(finished) = self.read_if_leased(view, region, &task, command) {
             return Started::Done(finished);
         }
-        let need = self.core.quorums.read(&task, view.ring.owner_count(region));
+        let need = self
+            .core
+            .quorums
+            .for_read_task(&task, view.ring.owner_count(region));
         let (here, asking) = self.plan_read(view, region, need);
         if asking.others == 0 {
-            return self.read_alone(view, region, &task, command);
+            return self.read_without_peers(view, region, &task, command);
         }
         let entered = match LoadGuard::admit(&self.load, view, &task.args) {
             Ok(entered) => entered,
@@ -197,15 +200,15 @@ impl QuorumReader {
         let this = self.clone();
         Started::Later(Box::pin(async move {
             let _entered = entered;
-            let _pinned = this.syncs.pin(&[region]);
-            let rows = rows_of(region, &task);
+            let _pinned = this.syncs.pin_unowned_regions(&[region]);
+            let rows = head_rows_of(region, &task);
             let began = Instant::now();
             let was_sound = this.core.replica.intake().check_operational().is_ok();
             let (responders, finished) = loop {
                 let (responders, vetted) = match this.merge_from_peers(region, &rows, &asking).await
                 {
                     Ok(responders) => responders,
-                    Err(fault) => return Finished::not_done(fault),
+                    Err(fault) => return Finished::too_few_replicas(fault),
                 };
                 // Fail the read if the local store failed meanwhile. Peers sent only the versions that this node lacked, and the
                 // failure may have lost some that it held only in memory.
@@ -219,7 +222,7 @@ impl QuorumReader {
                     trace::note(TraceEvent::Enough(
                         responders.len() + usize::from(here.is_some()),
                     ));
-                    match this.read_here(region, &task, command, &vetted, |_| true) {
+                    match this.read_local_if_checked(region, &task, command, &vetted, |_| true) {
                         Some(finished) => {
                             metrics::read_waited(need.replicas, waited);
                             break (responders, finished);
@@ -229,7 +232,7 @@ impl QuorumReader {
                     }
                 };
                 metrics::READ_QUORUM_FAILURES.increment();
-                return Finished::not_done(why);
+                return Finished::too_few_replicas(why);
             };
             if !task.quorum.report {
                 return finished;
@@ -250,7 +253,10 @@ impl QuorumReader {
         task: &Task,
         command: ReadCommand,
     ) -> Option<Finished> {
-        let need = self.core.quorums.read(task, view.ring.owner_count(region));
+        let need = self
+            .core
+            .quorums
+            .for_read_task(task, view.ring.owner_count(region));
         if !self.leases.allow_local_read(view, region, need.replicas) {
             return None;
         }
@@ -259,8 +265,13 @@ impl QuorumReader {
                 && self.core.may_issue_dots()
                 && !(has_met_expired && self.lost_copies.may_delete_expired(&self.core, region))
         };
-        let finished =
-            self.read_here(region, task, command, &CheckedVersions::default(), is_final)?;
+        let finished = self.read_local_if_checked(
+            region,
+            task,
+            command,
+            &CheckedVersions::default(),
+            is_final,
+        )?;
         metrics::LEASED_READS.increment();
         trace::note(TraceEvent::Leased);
         Some(if task.quorum.report {
@@ -272,7 +283,7 @@ impl QuorumReader {
 
     /// Reads from the local replica only, when this node alone satisfies the read quorum.
     #[inline]
-    fn read_alone(
+    fn read_without_peers(
         &self,
         view: &ClusterView,
         region: Region,
@@ -281,8 +292,8 @@ impl QuorumReader {
     ) -> Started {
         let had_failed = self.core.replica.committer().has_failed();
         let finished = self
-            .read_here(region, task, command, &CheckedVersions::default(), |_| true)
-            .unwrap_or_else(|| Finished::not_done(KEEPS_CHANGING_ERROR));
+            .read_local_if_checked(region, task, command, &CheckedVersions::default(), |_| true)
+            .unwrap_or_else(|| Finished::too_few_replicas(KEEPS_CHANGING_ERROR));
         trace::note(TraceEvent::Enough(1));
         let finished = if task.quorum.report {
             self.core.with_quorum_report(finished, region, 1, [view.me])
@@ -303,7 +314,7 @@ impl QuorumReader {
         let replica_slots = view.replica_slots(region);
         // A single node has no peer to query, so it reads its own store even after a storage failure.
         let counts_here = |replica_slot: &ReplicaSlot| {
-            replica_slot.counts_in_quorum(0, need.strict) || view.is_alone()
+            replica_slot.counts_in_quorum(0, need.strict) || view.is_sole_member()
         };
         let here = replica_slots
             .iter()
@@ -324,7 +335,7 @@ impl QuorumReader {
     /// Evaluates a quorum read on the local rows. Returns `None` if they have since gained a version that was not checked against
     /// the responding peers, or if `is_final` rejects the result. Its argument is [`View::has_read_expired`].
     #[inline]
-    fn read_here(
+    fn read_local_if_checked(
         &self,
         region: Region,
         task: &Task,
@@ -336,7 +347,7 @@ impl QuorumReader {
         let call = task.call();
         let demand = AccessRequest {
             keys: &|| task.key_set(),
-            length: task.predicted_length(&self.core.replica),
+            length: task.expected_duration(&self.core.replica),
             may_refuse: true,
         };
         let (answer, has_met_expired) =
@@ -371,7 +382,7 @@ impl QuorumReader {
     ) -> bool {
         vetted.is_empty()
             || vetted
-                .peers_with_stale_answers(self.core.replica.arrivals())
+                .peers_with_stale_answers(self.core.replica.remote_write_counts())
                 .next()
                 .is_none()
                 && task
@@ -435,7 +446,7 @@ impl QuorumReader {
     fn requery_unchecked_peers<'a>(&'a self, question: &mut QuorumQuery<'a>) -> Result<(), Fault> {
         let vetted = &question.vetted;
         let mut unsure: Nodes = vetted
-            .peers_with_stale_answers(self.core.replica.arrivals())
+            .peers_with_stale_answers(self.core.replica.remote_write_counts())
             .collect();
         for row in question.rows {
             unsure.extend(
@@ -472,7 +483,7 @@ impl QuorumReader {
         let mut turn = None;
         if answers
             .iter()
-            .any(|(answer, _)| has_large(&answer.change.new))
+            .any(|(answer, _)| has_large_value(&answer.change.new))
         {
             let mut rows = AnsweredRows(rows, &mut answers);
             let fetching = self
@@ -543,7 +554,7 @@ impl QuorumReader {
             left: asking.candidates.iter(),
             hedges: Nodes::new(),
             last_own,
-            vetted: CheckedVersions::since(
+            vetted: CheckedVersions::new(
                 last_own,
                 rows.iter().filter_map(|row| RowKey::token_of(row)),
             ),
@@ -567,7 +578,7 @@ impl QuorumReader {
         question.pending.push((peer, Instant::now()));
         question
             .vetted
-            .note_asked(peer, self.core.replica.arrivals());
+            .record_arrival_count(peer, self.core.replica.remote_write_counts());
         let mut named = Dots::new();
         let asked = self.query_rows(peer, question.region, question.rows, &mut named);
         question.asked.push(asked);
@@ -655,7 +666,7 @@ impl QuorumReader {
                 let Ok(answer) = call.await else {
                     return (peer, None);
                 };
-                match self.transfers.fetch_answer(peer, answer).await {
+                match self.transfers.fetch_lent_response(peer, answer).await {
                     Ok(Response::Row(answer)) => answers.push((answer, digest)),
                     _ => return (peer, None),
                 }
@@ -757,7 +768,7 @@ fn digest_and_size(head: &Cell) -> (u128, u64) {
 }
 
 /// Returns the head rows of a command's keys, deduplicated because a delta must not contain a row twice.
-pub(in crate::replication) fn rows_of(region: Region, task: &Task) -> Vec<Bytes> {
+pub(in crate::replication) fn head_rows_of(region: Region, task: &Task) -> Vec<Bytes> {
     let mut rows: Vec<Bytes> = task
         .call()
         .keys()

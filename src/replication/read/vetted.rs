@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use crate::base::id::NodeId;
 use crate::causality::{Cell, Dot};
-use crate::replica::Arrivals;
+use crate::replica::RemoteWriteCounts;
 use crate::ring::Token;
 
 pub(in crate::replication) type Dots = SmallVec<[Dot; 2]>;
@@ -30,7 +30,7 @@ struct CheckedAtPeer {
     peer: NodeId,
     /// The dots of head rows that were in the query to the peer or in its response, sorted.
     dots: Dots,
-    /// The keys' [element arrival counter](Arrivals::count_for_keys) when the peer was last queried. If it has changed since, elements may
+    /// The keys' [element arrival counter](RemoteWriteCounts::count_for_keys) when the peer was last queried. If it has changed since, elements may
     /// have arrived that were not checked against this peer.
     arrivals: u32,
 }
@@ -38,7 +38,7 @@ struct CheckedAtPeer {
 impl CheckedVersions {
     /// Starts tracking which versions of `keys` a quorum read has checked against each peer. `last_own` is the last dot that this
     /// node has issued.
-    pub(crate) fn since(last_own: Dot, keys: impl Iterator<Item = Token>) -> CheckedVersions {
+    pub(crate) fn new(last_own: Dot, keys: impl Iterator<Item = Token>) -> CheckedVersions {
         CheckedVersions {
             last_own: Some(last_own),
             keys: keys.collect(),
@@ -48,7 +48,7 @@ impl CheckedVersions {
 
     /// Records how many elements of the keys have arrived from other nodes so far. Call it just before querying `peer`, to detect
     /// later arrivals, which its response does not cover.
-    pub(crate) fn note_asked(&mut self, peer: NodeId, arrivals: &Arrivals) {
+    pub(crate) fn record_arrival_count(&mut self, peer: NodeId, arrivals: &RemoteWriteCounts) {
         self.peer_entry(peer).arrivals = arrivals.count_for_keys(&self.keys);
     }
 
@@ -105,7 +105,7 @@ impl CheckedVersions {
     /// responses cannot show whether that element is superseded.
     pub(crate) fn peers_with_stale_answers(
         &self,
-        arrivals: &Arrivals,
+        arrivals: &RemoteWriteCounts,
     ) -> impl Iterator<Item = NodeId> {
         let now = arrivals.count_for_keys(&self.keys);
         let early = self.by_peer.iter().filter(move |it| it.arrivals != now);

@@ -20,26 +20,26 @@ use crate::peer::{Request, Response, SyncRequest};
 use crate::replication::CoordinatorCore;
 use crate::replication::fan_out::Replicator;
 use crate::replication::leadership::term::HeldTerms;
-use crate::replication::shared::throttle::Work;
+use crate::replication::shared::throttle::WorkPriority;
 
 /// The number of counters reconciled per batch.
 const COUNTERS_PER_BATCH: usize = 200;
 
 /// Removes the range tombstones that all owners have seen, and reconciles deleted counters with concurrent increments.
 #[derive(Clone, Copy)]
-pub(crate) struct Tombstones<'a> {
+pub(crate) struct TombstoneCleaner<'a> {
     core: &'a CoordinatorCore,
     terms: &'a HeldTerms,
     replicator: &'a Arc<Replicator>,
 }
 
-impl<'a> Tombstones<'a> {
+impl<'a> TombstoneCleaner<'a> {
     pub(in crate::replication) fn new(
         core: &'a Arc<CoordinatorCore>,
         terms: &'a Arc<HeldTerms>,
         replicator: &'a Arc<Replicator>,
     ) -> Self {
-        Tombstones {
+        TombstoneCleaner {
             core,
             terms,
             replicator,
@@ -47,7 +47,7 @@ impl<'a> Tombstones<'a> {
     }
 }
 
-impl Tombstones<'_> {
+impl TombstoneCleaner<'_> {
     /// Removes from these head rows the range tombstones that every owner has seen. Runs only on the region's coordinator.
     pub(crate) async fn remove_seen_tombstones(
         self,
@@ -66,7 +66,7 @@ impl Tombstones<'_> {
                 .core
                 .replica
                 .reclaimer()
-                .purged_tombstones(region, head)?;
+                .removable_tombstones(region, head)?;
             due.extend((!clears.is_empty()).then_some((head, clears)));
         }
         if due.is_empty() {
@@ -83,7 +83,7 @@ impl Tombstones<'_> {
             let dots: Vec<_> = seen.map(|(dot, _)| *dot).collect();
             if !dots.is_empty() {
                 let now = self.core.env.now_ms();
-                let replicate = Some(|delta, _| self.replicator.replicate(delta));
+                let replicate = Some(|delta, _| self.replicator.replicate_best_effort(delta));
                 self.core.replica.update(
                     region,
                     now,
@@ -134,7 +134,7 @@ impl Tombstones<'_> {
                 .core
                 .replica
                 .reclaimer()
-                .purged_tombstones(region, head)?;
+                .removable_tombstones(region, head)?;
             let is_known = |clock: &Clock| {
                 clears
                     .iter()
@@ -146,7 +146,7 @@ impl Tombstones<'_> {
                 let head = head.clone();
                 let now = self.core.env.now_ms();
                 let taken = blocking(&*self.core.env, move || {
-                    let replicate = |delta, _| replicator.replicate(delta);
+                    let replicate = |delta, _| replicator.replicate_best_effort(delta);
                     replica
                         .subtract_cancelled_sums(region, &head, now, COUNTERS_PER_BATCH, replicate)
                         .map(|(more, _)| more)
@@ -154,7 +154,7 @@ impl Tombstones<'_> {
                 more = taken.await.unwrap_or(Ok(false))?;
                 self.core
                     .throttle
-                    .acquire_rows(Work::Repair, COUNTERS_PER_BATCH, 0)
+                    .acquire_rows(WorkPriority::Repair, COUNTERS_PER_BATCH, 0)
                     .await;
             }
         }

@@ -14,7 +14,7 @@ use crate::model::text::split_range;
 use crate::replica::Replica;
 use crate::replication::CoordinatorCore;
 use crate::replication::shared::large::Transfers;
-use crate::replication::shared::throttle::Work;
+use crate::replication::shared::throttle::WorkPriority;
 use crate::storage::DamagedPart;
 
 /// Which large values are checked for damage.
@@ -69,7 +69,7 @@ impl ValueScrubber<'_> {
                     let is_due = scope == ValueScope::All || !parts.is_empty();
                     if is_due
                         && !self.is_intact(region, &row).await?
-                        && !self.fetch_copy(region, &row).await
+                        && !self.repair_from_peers(region, &row).await
                     {
                         left.extend(parts);
                     }
@@ -89,7 +89,7 @@ impl ValueScrubber<'_> {
             metrics::SCRUBBED_BYTES.add(bytes as u64);
             self.core
                 .throttle
-                .acquire_bytes(Work::Repair, bytes as u64)
+                .acquire_bytes(WorkPriority::Repair, bytes as u64)
                 .await;
         }
     }
@@ -98,7 +98,7 @@ impl ValueScrubber<'_> {
         let (row, damage) = (row.clone(), self.core.replica.damage());
         let mut is_intact = true;
         for text in self
-            .run_blocking(move |it| it.anti_entropy().open_large(region, &row))
+            .run_blocking(move |it| it.anti_entropy().open_large_values(region, &row))
             .await?
         {
             for part in split_range(0..text.len(), self.core.replica.pages().sizes().part) {
@@ -117,10 +117,10 @@ impl ValueScrubber<'_> {
     }
 
     /// Tries each live owner for an intact copy. Returns whether the row was repaired.
-    async fn fetch_copy(self, region: Region, row: &Bytes) -> bool {
+    async fn repair_from_peers(self, region: Region, row: &Bytes) -> bool {
         let peers = self.core.view.load().live_joint_peers(region);
         for peer in peers {
-            match self.fetch_copy_from(peer, region, row).await {
+            match self.repair_from_peer(peer, region, row).await {
                 Ok(true) => return true,
                 Ok(false) => {}
                 Err(error) => {
@@ -131,15 +131,18 @@ impl ValueScrubber<'_> {
         false
     }
 
-    async fn fetch_copy_from(
+    async fn repair_from_peer(
         self,
         peer: NodeId,
         region: Region,
         row: &Bytes,
     ) -> Result<bool, SyncError> {
-        let mut delta = self.syncs.ask_row(peer, region, row, Vec::new()).await?;
+        let mut delta = self
+            .syncs
+            .fetch_row_delta(peer, region, row, Vec::new())
+            .await?;
         self.transfers
-            .fetch_texts((peer, region), &mut delta, true)
+            .fetch_large_values((peer, region), &mut delta, true)
             .await?;
         let changes = delta.rows.into_iter();
         let copies: Vec<_> = changes.flat_map(|(_, change)| change.new).collect();

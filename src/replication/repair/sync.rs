@@ -22,13 +22,13 @@ use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
 use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::{
-    Comparison, KeyRange, LeafRows, PullGuard, RegionPin, Snapshot, row_and_byte_counts,
+    KeyRange, LeafRows, PullGuard, RangeComparison, RegionPin, Snapshot, row_and_byte_counts,
 };
 use crate::replication::CoordinatorCore;
 use crate::replication::leadership::lease::HeldLeases;
 use crate::replication::leadership::term::{GrantedTerm, HeldTerms};
 use crate::replication::shared::large::{TransferError, Transfers};
-use crate::replication::shared::throttle::Work;
+use crate::replication::shared::throttle::WorkPriority;
 use crate::storage::StoreError;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
@@ -36,10 +36,10 @@ use crate::storage::tree::LEAVES_PER_BRANCH;
 const PARTITIONS_PER_ROOTS_REQUEST: usize = 64;
 
 /// Returns how many regions are pulled from one peer concurrently. Repairs use fewer, to leave threads for commands.
-const fn max_concurrent_pulls(work: Work) -> usize {
+const fn max_concurrent_pulls(work: WorkPriority) -> usize {
     match work {
-        Work::Repair => 4,
-        Work::CatchUp => 16,
+        WorkPriority::Repair => 4,
+        WorkPriority::CatchUp => 16,
     }
 }
 
@@ -134,7 +134,7 @@ impl Syncs {
     /// Prevents handoff from dropping those `regions` that this node does not own, so that rows fetched for a command remain
     /// until it is evaluated. This is needed because a peer may ask this node to coordinate a region that, in this node's view,
     /// it does not coordinate.
-    pub(in crate::replication) fn pin(&self, regions: &[Region]) -> Vec<RegionPin> {
+    pub(in crate::replication) fn pin_unowned_regions(&self, regions: &[Region]) -> Vec<RegionPin> {
         let view = self.core.view.load();
         let foreign = regions.iter().filter(|region| {
             !view.owns_region(**region) && self.core.replica.is_valid_region(**region)
@@ -216,7 +216,10 @@ impl Syncs {
                 return false;
             };
             self.core.replica.clock(region).covers(&theirs.clock)
-                || self.sync_region(peer, region, Work::CatchUp).await.is_ok()
+                || self
+                    .sync_region(peer, region, WorkPriority::CatchUp)
+                    .await
+                    .is_ok()
         };
         self.core
             .with_extendable_timeout(Some(region), self.core.timeout, reading)
@@ -317,7 +320,7 @@ impl Syncs {
         for (peer, shared) in peers {
             let shared: Vec<Partition> = shared.into_iter().collect();
             let pulled = self
-                .sync_with_extra_regions(peer, &shared, asked, Work::CatchUp)
+                .sync_with_extra_regions(peer, &shared, asked, WorkPriority::CatchUp)
                 .await;
             let granted = |at: &Partition| {
                 holds
@@ -349,7 +352,7 @@ impl Syncs {
         &self,
         peer: NodeId,
         partitions: &[Partition],
-        work: Work,
+        work: WorkPriority,
     ) -> PullResult {
         self.sync_with_extra_regions(peer, partitions, &[], work)
             .await
@@ -362,7 +365,7 @@ impl Syncs {
         peer: NodeId,
         partitions: &[Partition],
         also: &[Region],
-        work: Work,
+        work: WorkPriority,
     ) -> PullResult {
         let mut pulled = PullResult {
             brought: SyncVolume::default(),
@@ -383,7 +386,8 @@ impl Syncs {
             }
         }
         if pulled.votes {
-            self.leases.note_pulled(peer, &pulled.partitions, mark);
+            self.leases
+                .record_synced_from(peer, &pulled.partitions, mark);
         }
         pulled
     }
@@ -393,7 +397,7 @@ impl Syncs {
         peer: NodeId,
         partitions: &[Partition],
         also: &[Region],
-        work: Work,
+        work: WorkPriority,
         pulled: &mut PullResult,
     ) -> Result<(), SyncError> {
         let request = SyncRequest::Roots(partitions.to_vec());
@@ -449,13 +453,15 @@ impl Syncs {
         &self,
         peer: NodeId,
         region: Region,
-        work: Work,
+        work: WorkPriority,
     ) -> Result<SyncVolume, SyncError> {
         let local = self.core.replica.anti_entropy();
         let incarnation = local.incarnation(region);
-        let theirs = self.snapshot_at(peer, region).await?;
+        let theirs = self.fetch_snapshot(peer, region).await?;
         let pulling = self.core.replica.begin_pull(region, &theirs);
-        let (changed, differed) = self.merge_differing(peer, region, &theirs, work).await?;
+        let (changed, differed) = self
+            .merge_differing_leaves(peer, region, &theirs, work)
+            .await?;
         self.verify_pull((peer, region), &theirs, &pulling, &differed)
             .await?;
         pulling.mark_verified();
@@ -473,7 +479,7 @@ impl Syncs {
             }
         };
         let stored = self.core.replica.committer().wait(ticket);
-        stored.await.map_err(store_fault)?;
+        stored.await.map_err(fault_from_store_error)?;
         metrics::SYNCED_REGIONS.increment();
         metrics::repaired(metrics::Cause::Sync, changed.rows);
         Ok(changed)
@@ -528,9 +534,9 @@ impl Syncs {
             "{region}: {count} rows from node {peer} did not arrive: the sync is restarted"
         );
         for row in &missing {
-            let mut all = self.ask_row(peer, region, row, Vec::new()).await?;
+            let mut all = self.fetch_row_delta(peer, region, row, Vec::new()).await?;
             self.transfers
-                .fetch_texts((peer, region), &mut all, true)
+                .fetch_large_values((peer, region), &mut all, true)
                 .await?;
             for (row, change) in &all.rows {
                 pulling.restore_versions(row, &change.new)?;
@@ -553,7 +559,7 @@ impl Syncs {
             .cell(region, row)?
             .dots()
             .collect();
-        let mut delta = self.ask_row(peer, region, row, dots).await?;
+        let mut delta = self.fetch_row_delta(peer, region, row, dots).await?;
         let _turn = self
             .transfers
             .fetch_response_values((peer, region), &mut delta, None)
@@ -566,7 +572,7 @@ impl Syncs {
 
     /// Fetches a peer's versions of a row that are not in `dots`, and which of `dots` it has superseded. Large values come as
     /// references, to be fetched separately.
-    pub(crate) async fn ask_row(
+    pub(crate) async fn fetch_row_delta(
         &self,
         peer: NodeId,
         region: Region,
@@ -585,12 +591,12 @@ impl Syncs {
     }
 
     /// Merges the rows of all differing Merkle leaves. Also returns those leaves with the peer's hashes.
-    async fn merge_differing(
+    async fn merge_differing_leaves(
         &self,
         peer: NodeId,
         region: Region,
         theirs: &Arc<Snapshot>,
-        work: Work,
+        work: WorkPriority,
     ) -> Result<(SyncVolume, Vec<(u16, u128)>), SyncError> {
         let local = self.core.replica.anti_entropy();
         let mine = local.branch_hashes(region);
@@ -609,7 +615,10 @@ impl Syncs {
             return Err(SyncError::Away);
         };
         // Local rows are listed from the store, so pending commits must reach it first.
-        self.core.await_stored().await.map_err(store_fault)?;
+        self.core
+            .await_stored()
+            .await
+            .map_err(fault_from_store_error)?;
         let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
             let mine = local.leaf_hashes(region, usize::from(*branch));
@@ -624,7 +633,12 @@ impl Syncs {
             .iter()
             .map(|(leaf, _)| local.key_range_of_leaf(region, *leaf));
         let brought = self
-            .merge_key_ranges((peer, work), region, Comparison::of(key_ranges), theirs)
+            .merge_key_ranges(
+                (peer, work),
+                region,
+                RangeComparison::from_ranges(key_ranges),
+                theirs,
+            )
             .await?;
         Ok((brought, differing))
     }
@@ -640,8 +654,11 @@ impl Syncs {
         if heads.is_empty() {
             return Ok(());
         }
-        let theirs = self.snapshot_at(peer, region).await?;
-        self.core.await_stored().await.map_err(store_fault)?;
+        let theirs = self.fetch_snapshot(peer, region).await?;
+        self.core
+            .await_stored()
+            .await
+            .map_err(fault_from_store_error)?;
         let keys: BTreeSet<&Bytes> = heads.iter().collect();
         let key_ranges = keys.into_iter().map(|head| KeyRange {
             from: head.clone(),
@@ -649,9 +666,9 @@ impl Syncs {
         });
         let changed = self
             .merge_key_ranges(
-                (peer, Work::CatchUp),
+                (peer, WorkPriority::CatchUp),
                 region,
-                Comparison::of(key_ranges),
+                RangeComparison::from_ranges(key_ranges),
                 &theirs,
             )
             .await?;
@@ -660,9 +677,9 @@ impl Syncs {
     }
 
     /// Merges a peer's rows, in ascending order. Rows that the peer lacks come as empty cells.
-    pub(super) async fn merge(
+    pub(super) async fn merge_peer_rows(
         &self,
-        (peer, region, work): (NodeId, Region, Work),
+        (peer, region, work): (NodeId, Region, WorkPriority),
         mut rows: LeafRows,
         theirs: &Arc<Snapshot>,
     ) -> Result<u64, SyncError> {
@@ -677,7 +694,7 @@ impl Syncs {
             .fetch_response_values((peer, region), &mut rows, Some(work))
             .await?;
         let (count, bytes) = row_and_byte_counts(&rows);
-        let permit = self.core.throttle.permit(work).await;
+        let permit = self.core.throttle.acquire_permit(work).await;
         let merged = blocking(&*self.core.env, move || {
             replica
                 .anti_entropy()
@@ -694,13 +711,17 @@ impl Syncs {
             self.core
                 .replica
                 .anti_entropy()
-                .digests(self.core.databases, *partition)
+                .region_digests(self.core.databases, *partition)
         });
         all.map(|(region, root, clock)| (region, (root, clock)))
             .collect()
     }
 
-    async fn snapshot_at(&self, peer: NodeId, region: Region) -> Result<Arc<Snapshot>, SyncError> {
+    async fn fetch_snapshot(
+        &self,
+        peer: NodeId,
+        region: Region,
+    ) -> Result<Arc<Snapshot>, SyncError> {
         match self.ask(peer, SyncRequest::Snapshot(region)).await? {
             Response::Snapshot(snapshot) => Ok(Arc::new(snapshot)),
             _ => Err(SyncError::Away),
@@ -728,12 +749,12 @@ impl Syncs {
             .with_extendable_timeout(request.region(), PULL.of(self.core.timeout), asking)
             .await
         {
-            Ok(Ok(response)) => Ok(self.transfers.fetch_answer(peer, response).await?),
+            Ok(Ok(response)) => Ok(self.transfers.fetch_lent_response(peer, response).await?),
             _ => Err(SyncError::Away),
         }
     }
 }
 
-fn store_fault(error: StoreError) -> Fault {
+fn fault_from_store_error(error: StoreError) -> Fault {
     Fault::Store(error.to_string())
 }

@@ -12,13 +12,13 @@ use crate::cluster::ClusterView;
 use crate::commands::core::spec::Handler;
 use crate::model::RowKey;
 use crate::model::key_reader::may_have_expired_data;
-use crate::replication::read::rows_of;
+use crate::replication::read::head_rows_of;
 use crate::replication::shared::core::NextHop;
 use crate::replication::shared::hooks::ReadyKeys;
 use crate::replication::shared::load::LoadGuard;
 use crate::replication::step::entry::{
     self, KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR, key_ids, lock_mode_of, may_go_unfenced,
-    no_majority, timed_out,
+    no_majority_error, timeout_error,
 };
 use crate::replication::step::locks::{KeyIds, Mode};
 pub(in crate::replication) use crate::replication::step::round::{self, JobEnd};
@@ -33,41 +33,41 @@ const MAX_REROUTES: u32 = 32;
 
 /// Runs a quorum read without read leases, then asks the owners to confirm that this node's term is still the latest. Otherwise
 /// the read could miss a newer coordinator's write, because peers' responses omit intents that are not applied yet.
-pub(super) fn read_confirmed(
+pub(super) fn read_and_confirm_term(
     router: &Arc<Router>,
     view: &ClusterView,
     region: Region,
     task: Task,
     term: Term,
 ) -> Started {
-    let reading = start_unlocked(router, view, region, task.clone());
+    let reading = start_without_key_locks(router, view, region, task.clone());
     let router = router.clone();
     let began = Instant::now();
     Started::Later(Box::pin(async move {
-        let finished = router.finish(reading).await;
+        let finished = router.await_finished(reading).await;
         let is_confirmed = takeover::confirm_terms(&router.steps, &[(region, term)]).await;
         let started = match (is_confirmed, finished.lacked_replicas()) {
             // The quorum read can fail if a collection changes faster than it is compared with a peer. Retry with the key locked.
-            (true, true) if !router.asks_for_replicas(&router.view.load(), region, &task) => {
+            (true, true) if !router.must_query_replicas(&router.view.load(), region, &task) => {
                 start_in_round(&router, &router.view.load(), region, key_ids(&task), task)
             }
-            (true, false) if !task.quorum.report && has_to_reap(&router, region, &task) => {
+            (true, false) if !task.quorum.report && must_delete_expired(&router, region, &task) => {
                 start_in_round(&router, &router.view.load(), region, key_ids(&task), task)
             }
             (true, _) => return finished,
             (false, _) => reroute(&router, task, began),
         };
-        router.finish(started).await
+        router.await_finished(started).await
     }))
 }
 
 /// Returns whether a read must run as a step in order to delete expired data in its keys.
-fn has_to_reap(router: &Router, region: Region, task: &Task) -> bool {
+fn must_delete_expired(router: &Router, region: Region, task: &Task) -> bool {
     let has_expired = |row: &Bytes| {
         let cell = router.replica.reader().cell(region, row);
         cell.is_ok_and(|cell| may_have_expired_data(&cell, router.env.now_ms()))
     };
-    rows_of(region, task).iter().any(has_expired)
+    head_rows_of(region, task).iter().any(has_expired)
         && router.lost_copies.may_delete_expired(&router.core, region)
 }
 
@@ -118,24 +118,26 @@ pub(super) fn start_after_takeover(
         let started = match waited {
             _ if !task.allows_retry(false) => return Finished::abandoned(),
             Err(TakeoverError::Moved) if is_stranded() => {
-                return timed_out(&task, NO_TAKEOVER_ERROR);
+                return timeout_error(&task, NO_TAKEOVER_ERROR);
             }
             Ok(_) | Err(TakeoverError::Moved) => reroute(&router, task, began),
             Err(TakeoverError::Late) if !may_go_on || task.until_ms.is_some() => {
-                return timed_out(&task, NO_TAKEOVER_ERROR);
+                return timeout_error(&task, NO_TAKEOVER_ERROR);
             }
             Err(_)
-                if may_go_on && entered.is_some() && !router.view.load().is_sole_everywhere() =>
+                if may_go_on
+                    && entered.is_some()
+                    && !router.view.load().is_sole_member_and_owner() =>
             {
-                across::start(&router.steps, region, task, entered.take())
+                across::spawn_step(&router.steps, region, task, entered.take())
             }
             Err(_) if may_go_on || is_read && may_read_locally(&router, region, &task) => {
                 start_unfenced(&router, &router.core.view.load(), region, task, None)
             }
-            Err(_) => return no_majority(&router.steps, region, &task),
+            Err(_) => return no_majority_error(&router.steps, region, &task),
         };
         drop(entered);
-        router.finish(started).await
+        router.await_finished(started).await
     }))
 }
 
@@ -144,7 +146,7 @@ pub(super) fn start_after_takeover(
 /// = 1 explicitly.
 fn may_read_locally(router: &Router, region: Region, task: &Task) -> bool {
     let owners = router.view.load().ring.owner_count(region);
-    router.quorums.read(task, owners).replicas == 1
+    router.quorums.for_read_task(task, owners).replicas == 1
         && (owners <= 2 || task.quorum.read.is_some())
         && router
             .replica
@@ -163,7 +165,7 @@ pub(super) fn reroute(router: &Arc<Router>, mut task: Task, began: Instant) -> S
     Started::Later(Box::pin(async move {
         if let Some(tried) = reroutes.checked_sub(3) {
             if reroutes > MAX_REROUTES || is_overdue(&router.core, deadline) {
-                return timed_out(&task, NO_TAKEOVER_ERROR);
+                return timeout_error(&task, NO_TAKEOVER_ERROR);
             }
             router.terms.back_off(tried).await;
         }
@@ -197,9 +199,9 @@ pub(super) fn start_in_round(
         let started = match ended.await {
             Ok(JobEnd::Ran(started)) => started,
             Ok(JobEnd::Displaced(task, began)) => reroute(&router, *task, began),
-            Err(_) => return Finished::unknown("this node is stopping"),
+            Err(_) => return Finished::unknown_outcome("this node is stopping"),
         };
-        router.finish(started).await
+        router.await_finished(started).await
     }))
 }
 
@@ -221,8 +223,8 @@ pub(super) fn start_unfenced(
         return reroute(router, task, Instant::now());
     }
     let start = move |router: &Arc<Router>, view: &ClusterView, task| match term {
-        Some(term) => read_confirmed(router, view, region, task, term),
-        None => start_unlocked(router, view, region, task),
+        Some(term) => read_and_confirm_term(router, view, region, task, term),
+        None => start_without_key_locks(router, view, region, task),
     };
     let (keys, mode) = (key_ids(&task), lock_mode_of(&task));
     if let Some(_guard) = router.steps.locks().try_lock(&keys, mode) {
@@ -231,17 +233,17 @@ pub(super) fn start_unfenced(
     let (router, deadline) = (router.clone(), task.deadline(router, Instant::now()));
     Started::Later(Box::pin(async move {
         let Some(guard) = entry::lock(&router.steps, keys, mode, deadline).await else {
-            return timed_out(&task, KEYS_LOCKED_ERROR);
+            return timeout_error(&task, KEYS_LOCKED_ERROR);
         };
         let started = start(&router, &router.view.load(), task);
         drop(guard);
-        router.finish(started).await
+        router.await_finished(started).await
     }))
 }
 
 /// Starts a single-region task without regard to steps. A write is applied locally and then replicated.
 #[inline]
-pub(super) fn start_unlocked(
+pub(super) fn start_without_key_locks(
     router: &Arc<Router>,
     view: &ClusterView,
     region: Region,
@@ -253,13 +255,13 @@ pub(super) fn start_unlocked(
             return router.start_after(Delay::Gate, region, task);
         }
         Handler::Write(_) => {}
-        _ => return Started::Done(Finished::not_done("this command has no key")),
+        _ => return Started::Done(Finished::too_few_replicas("this command has no key")),
     }
     // A script may write undeclared keys, so its arguments do not determine which blocked clients to wake.
     let fed = (!task.has_script() && router.waiters.any()).then(|| task.ready_keys());
     let is_blocking = task.spec.waits.is_some();
     let started = if view.is_sole_replica(region) {
-        router.writer.write_alone(region, &task)
+        router.writer.write_as_sole_owner(region, &task)
     } else {
         write_unfenced(router, view, region, task)
     };

@@ -22,38 +22,42 @@ enum ServiceLevel {
 
 /// How much of the keyspace is available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum KeyShare {
+pub(crate) enum KeyspaceCoverage {
     No,
     /// Only the keys of some partitions or databases are available.
     Some,
     All,
 }
 
-impl KeyShare {
+impl KeyspaceCoverage {
     /// Returns the name shown in `INFO`.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            KeyShare::No => "none",
-            KeyShare::Some => "some",
-            KeyShare::All => "all",
+            KeyspaceCoverage::No => "none",
+            KeyspaceCoverage::Some => "some",
+            KeyspaceCoverage::All => "all",
         }
     }
 
     /// Parses the name that `INFO` shows for this value.
-    pub(crate) fn from_name(word: &str) -> Option<KeyShare> {
-        let all = [KeyShare::No, KeyShare::Some, KeyShare::All];
+    pub(crate) fn from_name(word: &str) -> Option<KeyspaceCoverage> {
+        let all = [
+            KeyspaceCoverage::No,
+            KeyspaceCoverage::Some,
+            KeyspaceCoverage::All,
+        ];
         all.into_iter().find(|share| share.name() == word)
     }
 
-    fn from_service_levels(regions: &[ServiceLevel]) -> KeyShare {
+    fn from_service_levels(regions: &[ServiceLevel]) -> KeyspaceCoverage {
         match regions
             .iter()
             .filter(|it| **it == ServiceLevel::Refused)
             .count()
         {
-            0 => KeyShare::All,
-            count if count < regions.len() => KeyShare::Some,
-            _ => KeyShare::No,
+            0 => KeyspaceCoverage::All,
+            count if count < regions.len() => KeyspaceCoverage::Some,
+            _ => KeyspaceCoverage::No,
         }
     }
 }
@@ -64,8 +68,8 @@ pub(crate) struct Availability {
     /// Whether at least half the partitions of database 0 can be read and written. If all were required, a load balancer would
     /// take every node out of service when only some keys are unavailable.
     pub(crate) serves: bool,
-    pub(crate) readable: KeyShare,
-    pub(crate) writable: KeyShare,
+    pub(crate) readable: KeyspaceCoverage,
+    pub(crate) writable: KeyspaceCoverage,
     /// Whether some keys are served only because stand-ins replace their owners.
     pub(crate) needs_stand_ins: bool,
     /// How many more nodes may fail, whichever they are, before a key lacks a quorum of its owners.
@@ -77,8 +81,8 @@ impl Router {
     pub(crate) fn availability(&self, own: Health) -> Availability {
         let view = self.view.load();
         let (mut reads, mut writes, mut served) = (Vec::new(), Vec::new(), 0);
-        let failed = self.unexplained_failures(own);
-        for db in self.distinct_databases(&view) {
+        let failed = self.unexplained_probe_errors(own);
+        for db in self.representative_databases(&view) {
             for partition in view.ring.partitions().iter() {
                 let region = Region { db, partition };
                 let coordinator = view.coordinator(partition);
@@ -97,8 +101,8 @@ impl Router {
         let all = || reads.iter().chain(&writes);
         Availability {
             serves: 2 * served >= usize::from(view.ring.partitions().count()),
-            readable: KeyShare::from_service_levels(&reads),
-            writable: KeyShare::from_service_levels(&writes),
+            readable: KeyspaceCoverage::from_service_levels(&reads),
+            writable: KeyspaceCoverage::from_service_levels(&writes),
             needs_stand_ins: all().any(|it| *it == ServiceLevel::ByStandIns),
             failures_tolerated: match all().min() {
                 Some(ServiceLevel::ByOwners { may_fail }) => *may_fail,
@@ -108,7 +112,7 @@ impl Router {
     }
 
     /// Returns the coordinators whose probe failed although the view shows a write quorum for all their keys, with the errors.
-    pub(crate) fn unexplained_failures(&self, own: Health) -> BTreeMap<NodeId, String> {
+    pub(crate) fn unexplained_probe_errors(&self, own: Health) -> BTreeMap<NodeId, String> {
         let (view, mut failed) = (self.view.load(), self.failed_probes());
         for partition in view.ring.partitions().iter() {
             let region = Region {
@@ -125,7 +129,7 @@ impl Router {
     }
 
     /// Returns the databases whose reads can miss acknowledged writes, because R or W is too low for their number of owners.
-    pub(crate) fn weak_databases(&self) -> Vec<Db> {
+    pub(crate) fn weak_quorum_databases(&self) -> Vec<Db> {
         let (view, partition) = (self.view.load(), Partition(0));
         let is_weak = |db: &Db| {
             let region = Region { db: *db, partition };
@@ -136,7 +140,7 @@ impl Router {
     }
 
     /// Returns one database for each distinct combination of owners and quorums.
-    fn distinct_databases(&self, view: &ClusterView) -> Vec<Db> {
+    fn representative_databases(&self, view: &ClusterView) -> Vec<Db> {
         let (quorums, mut kinds) = (&self.quorums, BTreeSet::new());
         let is_new = |db: &Db| {
             view.ring.dbs_with_own_n().contains(db)
@@ -165,7 +169,7 @@ impl Router {
         let health = |node: NodeId| match view.nodes.get(&node) {
             // A node without peers always counts towards its own quorum, because it serves reads even after its store has failed.
             _ if node == view.me => Health {
-                votes: own.votes || view.is_alone(),
+                votes: own.votes || view.is_sole_member(),
                 ..own
             },
             Some(standing) if standing.live => standing.health,
@@ -177,7 +181,7 @@ impl Router {
         let votes = |node: NodeId| health(node).votes;
         let stores = |node: NodeId| votes(node) && health(node).room != FreeSpaceLevel::Full;
         let has_space = |node: NodeId| health(node).room == FreeSpaceLevel::Enough;
-        let is_fenced = !view.is_sole_everywhere()
+        let is_fenced = !view.is_sole_member_and_owner()
             && !has_weak_quorums(self, view, region, Quorum::PLAIN, is_read);
         // While a majority of the owners is reachable, steps do not use stand-ins. They therefore fail if too many of those
         // owners have full disks.
@@ -190,7 +194,7 @@ impl Router {
         let among = |owners: &[NodeId]| {
             let mut need = if is_read {
                 self.quorums
-                    .read_with(region.db, Quorum::PLAIN, owners.len())
+                    .for_read(region.db, Quorum::PLAIN, owners.len())
             } else {
                 self.quorums.default_write(region.db, owners.len())
             };

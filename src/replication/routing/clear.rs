@@ -15,7 +15,7 @@ use crate::causality::Dot;
 use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::fan_out::{FanOut, FanOutResult, Replicator, SendOptions};
 use crate::replication::step::flush;
-use crate::replication::step::scanner::{ScanScope, by_node};
+use crate::replication::step::scanner::{ScanScope, regions_by_node};
 use crate::replication::step::sweep_error::SweepError;
 use crate::replication::{CoordinatorCore, Finished, Task};
 use crate::resp::Reply;
@@ -61,16 +61,17 @@ impl Clearer<'_> {
         };
         let sources = dbs
             .iter()
-            .map(|db| self.router.scanner().sources(scope, *db));
+            .map(|db| self.router.scanner().region_sources(scope, *db));
         let mut shares = match sources.collect::<Result<Vec<_>, _>>() {
-            Ok(sources) => by_node(&sources.concat()),
-            Err(why) => return Finished::not_done(why),
+            Ok(sources) => regions_by_node(&sources.concat()),
+            Err(why) => return Finished::too_few_replicas(why),
         };
         let mut left: Vec<Region> = shares.values().flatten().copied().collect();
-        let fenced = match flush::clear(self.router.steps(), &mut left, Some(task)).await {
-            Ok(dots) => dots,
-            Err(failed) => return *failed,
-        };
+        let fenced =
+            match flush::clear_fenced_regions(self.router.steps(), &mut left, Some(task)).await {
+                Ok(dots) => dots,
+                Err(failed) => return *failed,
+            };
         left.sort_unstable();
         shares.retain(|_, regions| {
             regions.retain(|region| left.binary_search(region).is_ok());
@@ -80,7 +81,7 @@ impl Clearer<'_> {
             if node == self.core.view.load().me {
                 self.clear_here(&regions, None).await
             } else {
-                self.clear_at(node, regions, None).await
+                self.clear_on_peer(node, regions, None).await
             }
         });
         // Report any failure as an unknown outcome, because other nodes may already have cleared their regions.
@@ -89,13 +90,18 @@ impl Clearer<'_> {
             .into_iter()
             .chain([Ok(fenced)])
             .collect();
-        done.map_or_else(Finished::unknown, |dots| {
+        done.map_or_else(Finished::unknown_outcome, |dots| {
             Finished::done(Reply::ok(), dots.concat())
         })
     }
 
     /// Asks another node to clear regions. The request is sent before the future is polled.
-    fn clear_at(self, node: NodeId, regions: Vec<Region>, until_ms: Option<u64>) -> ClearAnswer {
+    fn clear_on_peer(
+        self,
+        node: NodeId,
+        regions: Vec<Region>,
+        until_ms: Option<u64>,
+    ) -> ClearAnswer {
         let until_ms =
             self.router
                 .start_deadline_on_peer(node, CLEAR_START.of(self.core.timeout), until_ms);
@@ -147,11 +153,11 @@ impl Clearer<'_> {
             .collect();
         let deadline = Instant::now() + CLEAR.of(self.core.timeout);
         let _epoch = self.core.view.load().epoch.clone();
-        let _pinned = self.router.syncs.pin(&known);
+        let _pinned = self.router.syncs.pin_unowned_regions(&known);
         let (mut left, mut dots) = (known, Vec::new());
         for tried in 0.. {
             dots.extend(
-                flush::clear(self.router.steps(), &mut left, None)
+                flush::clear_fenced_regions(self.router.steps(), &mut left, None)
                     .await
                     .map_err(|_| SweepError::StepFailed)?,
             );
@@ -202,7 +208,7 @@ impl Clearer<'_> {
             }
             !is_passed
         });
-        let ask = |(node, regions)| self.clear_at(node, regions, Some(until_ms));
+        let ask = |(node, regions)| self.clear_on_peer(node, regions, Some(until_ms));
         successors.into_iter().map(ask).collect()
     }
 
@@ -235,13 +241,16 @@ impl Clearer<'_> {
                 deposed.push(*region);
                 continue;
             }
-            let under = SendOptions::plain(term);
+            let under = SendOptions::without_stand_in_check(term);
             let replicate = |delta| {
                 self.replicator
                     .start_fan_out(&replica_slots, delta, under, false)
             };
             let issues_dot = view.joint_owners(*region).len() > 1 && self.core.may_issue_dots();
-            let cleared = self.core.replica.clear(*region, issues_dot, replicate)?;
+            let cleared = self
+                .core
+                .replica
+                .clear_region(*region, issues_dot, replicate)?;
             match cleared {
                 Some((ticket, mut fan_out)) => {
                     self.replicator

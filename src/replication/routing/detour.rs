@@ -56,7 +56,8 @@ impl Router {
     }
 
     fn has_read_damaged_data(&self, detour: &DamageRetry, finished: &Finished) -> bool {
-        is_unserved(finished) && self.replica.damage().failed_reads() != detour.failed_reads
+        failed_as_unavailable(finished)
+            && self.replica.damage().failed_reads() != detour.failed_reads
     }
 
     /// Lets a streamed reply resume from another owner. Its rows are read while it is sent, so damage may show only then.
@@ -92,7 +93,7 @@ impl Router {
                 ..task.clone()
             };
             let finished = self.send_to_coordinator(region, &task, Some(peer)).await;
-            if !is_unserved(&finished) {
+            if !failed_as_unavailable(&finished) {
                 return Some(finished);
             }
         }
@@ -100,7 +101,7 @@ impl Router {
     }
 }
 
-fn is_unserved(finished: &Finished) -> bool {
+fn failed_as_unavailable(finished: &Finished) -> bool {
     matches!(
         finished.outcome,
         CommandOutcome::NotDone(Obstacle::Unavailable | Obstacle::NoReplicas)

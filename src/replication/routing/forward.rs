@@ -24,8 +24,8 @@ impl Router {
     /// Forwards a command to its coordinator. If the request cannot be sent, tries the other owners and then, with sloppy
     /// quorums, the stand-ins. An unanswered write is resent only if it is known to have had no effect.
     pub(super) async fn forward(self: &Arc<Self>, region: Region, task: &mut Task) -> Finished {
-        let finished = if task.hops == 0 && !self.view.load().is_sole_everywhere() {
-            resend::forward(self, region, task).await
+        let finished = if task.hops == 0 && !self.view.load().is_sole_member_and_owner() {
+            resend::forward_with_retries(self, region, task).await
         } else {
             self.send_to_coordinator(region, task, None).await
         };
@@ -57,7 +57,7 @@ impl Router {
         let resent = !writes || task.step_options().attempt.is_some();
         let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
         let mut refused = None;
-        let misanswered = || Finished::unknown("the coordinator sent an unexpected reply");
+        let misanswered = || Finished::unknown_outcome("the coordinator sent an unexpected reply");
         while let Some(node) = match only {
             Some(node) => tried.is_empty().then_some(node),
             None => self.next_to_try(region, task, &tried),
@@ -137,8 +137,8 @@ impl Router {
             }
         }
         refused.map_or_else(
-            || Finished::not_done("no replica of this key is reachable"),
-            Finished::not_done,
+            || Finished::too_few_replicas("no replica of this key is reachable"),
+            Finished::too_few_replicas,
         )
     }
 
@@ -176,7 +176,7 @@ impl Router {
             if Instant::now() < deadline {
                 continue;
             }
-            let later = lent.as_ref().and_then(|lent| lent.last_read());
+            let later = lent.as_ref().and_then(|lent| lent.last_fetched_at());
             let later = later.map(|read| read + time_limit);
             // Keep waiting for the coordinator while a large command or transfer progresses in any region, since the forwarded
             // command may be queued behind a large step. A timeout would lead to a new term, which would abort that step.
@@ -191,7 +191,7 @@ impl Router {
                 .or_else(behind_a_step)
                 .ok_or(CallError::NoAnswer)?;
         };
-        let fetched = self.transfers.fetch_answer(node, answer).await;
+        let fetched = self.transfers.fetch_lent_response(node, answer).await;
         fetched.map_err(|_| CallError::NoAnswer)
     }
 
@@ -207,12 +207,12 @@ impl Router {
             let stand_ins = view.ring.stand_ins_of(region).iter().copied();
             view.coordinator_order(region)
                 .into_iter()
-                .chain(stand_ins.filter(|_| !self.is_strict(task)))
+                .chain(stand_ins.filter(|_| !self.uses_strict_quorum(task)))
                 .find(|node| view.is_live(*node) && untried(node))
         })
     }
 
-    pub(super) fn is_strict(&self, task: &Task) -> bool {
+    pub(super) fn uses_strict_quorum(&self, task: &Task) -> bool {
         task.quorum
             .strict
             .unwrap_or_else(|| self.quorums.is_strict(task.db))

@@ -34,7 +34,7 @@ pub(crate) trait RequestHandler: Send + Sync + 'static {
 }
 
 /// Dispatches a peer's request, queueing it first if it is long or its keys are busy.
-pub(crate) fn answer(
+pub(crate) fn answer_peer_request(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     request: Request,
@@ -44,7 +44,7 @@ pub(crate) fn answer(
     let lines = &transfers.change_queues();
     let keys = || request.keys().unwrap_or_else(KeySet::all);
     let waits = |region: &Region| {
-        request.delta().is_some_and(is_long) || transfers.are_keys_busy(*region, &keys)
+        request.delta().is_some_and(has_many_rows) || transfers.are_keys_busy(*region, &keys)
     };
     let Some(region) = request.region().filter(waits) else {
         return handler.dispatch(from, request);
@@ -135,18 +135,18 @@ async fn answer_in_order(
     place.wait().await;
     let router = handler.router();
     let keys = || request.keys().unwrap_or_else(KeySet::all);
-    router.transfers.await_keys(region, keys).await;
+    router.transfers.await_keys_released(region, keys).await;
     // Keep reporting progress to peers, so that they extend their timeouts, until a large delta's memory is freed. Freeing is
     // slow, and happens after the region is unlocked.
     let in_progress = request
         .delta()
-        .is_some_and(is_long)
+        .is_some_and(has_many_rows)
         .then(|| router.progress.begin(region));
     let answer = handler.dispatch(from, request);
     drop((place, in_progress, handler));
     answer.await
 }
 
-pub(super) fn is_long(delta: &Delta) -> bool {
+pub(super) fn has_many_rows(delta: &Delta) -> bool {
     delta.rows.len() >= LONG_DELTA_ROWS
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::FutureExt;
 
 use super::Router;
-use super::inbound::{RequestHandler, is_long};
+use super::inbound::{RequestHandler, has_many_rows};
 use crate::base::id::{NodeId, Region};
 use crate::causality::text::LargeText;
 use crate::causality::{Dot, RowChange, Text};
@@ -26,10 +26,10 @@ use crate::replication::shared::large::Transfers;
 const MAX_QUEUED_ROWS: usize = 256;
 
 /// Returns whether a delta can be applied at once: it is small, and no large operation holds or is queued on its rows.
-pub(crate) fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bool {
+pub(crate) fn can_apply_immediately(transfers: &Transfers, delta: &Delta) -> bool {
     let rows = delta.rows.iter().map(|(row, _)| row);
     delta.large_texts().next().is_none()
-        && !is_long(delta)
+        && !has_many_rows(delta)
         && !transfers.are_keys_busy(delta.region, &|| delta.keys())
         && !transfers
             .change_queues()
@@ -38,7 +38,7 @@ pub(crate) fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bo
 
 /// Applies a delta from a peer ([`DeltaRequest::Apply`](crate::peer::DeltaRequest::Apply) or
 /// [`DeltaRequest::Keep`](crate::peer::DeltaRequest::Keep)), first fetching any large values that it needs.
-pub(crate) fn receive(
+pub(crate) fn receive_delta(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     mut request: Request,
@@ -68,7 +68,7 @@ pub(crate) fn receive(
     let handler = handler.clone();
     async move {
         place.wait().await;
-        let taken = complete_and_apply(&handler, from, &mut request).await;
+        let taken = fetch_values_and_apply(&handler, from, &mut request).await;
         drop(place);
         match taken {
             Ok(answer) => answer.await,
@@ -80,7 +80,7 @@ pub(crate) fn receive(
 
 /// Fetches a delta's large values, and any missing versions that its patches modify, then applies the delta. The caller must
 /// first wait for the requests queued ahead of it on the same rows.
-async fn complete_and_apply(
+async fn fetch_values_and_apply(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     request: &mut Request,
@@ -89,12 +89,14 @@ async fn complete_and_apply(
     let router = handler.router();
     let region = delta.region;
     let transfers = &router.transfers;
-    transfers.fetch_texts((from, region), delta, false).await?;
+    transfers
+        .fetch_large_values((from, region), delta, false)
+        .await?;
     let mut fetched: Vec<Bytes> = Vec::new();
     loop {
         router
             .transfers
-            .await_keys(region, || request.keys().unwrap_or_else(KeySet::all))
+            .await_keys_released(region, || request.keys().unwrap_or_else(KeySet::all))
             .await;
         let row = match handler.apply(from, request) {
             Err(Fault::NoBase(row)) if !fetched.contains(&row) => row,
@@ -103,14 +105,14 @@ async fn complete_and_apply(
         metrics::GAPS.increment();
         let texts = request.delta().into_iter().flat_map(Delta::large_texts);
         let patches = texts.filter(|(of, ..)| **of == row).map(|(_, dot, _)| dot);
-        fetch_patched(router, (from, region), &row, patches.collect()).await?;
+        fetch_patched_row(router, (from, region), &row, patches.collect()).await?;
         fetched.push(row);
     }
 }
 
 /// Fetches a row from a delta's sender, because this replica lacks the base version to which the delta's patches apply. The
 /// sender has either the resulting versions or ones that supersede them.
-async fn fetch_patched(
+async fn fetch_patched_row(
     router: &Router,
     (from, region): (NodeId, Region),
     row: &Bytes,
@@ -118,10 +120,10 @@ async fn fetch_patched(
 ) -> Result<(), SyncError> {
     let env = &router.env;
     let own = router.replica.reader().cell(region, row)?.dots().collect();
-    let mut delta = router.syncs.ask_row(from, region, row, own).await?;
+    let mut delta = router.syncs.fetch_row_delta(from, region, row, own).await?;
     let transfers = &router.transfers;
     transfers
-        .fetch_texts((from, region), &mut delta, false)
+        .fetch_large_values((from, region), &mut delta, false)
         .await?;
     router.replica.apply(&delta, env.now_ms(), false)?;
     if patches
@@ -132,7 +134,10 @@ async fn fetch_patched(
     }
     // Some versions that arrived as patches are still missing here. Ask the sender whether they have been superseded. Ignore any
     // newer versions in its response, since queued deltas will deliver them.
-    let mut later = router.syncs.ask_row(from, region, row, patches).await?;
+    let mut later = router
+        .syncs
+        .fetch_row_delta(from, region, row, patches)
+        .await?;
     transfers.decline_loans(from, &mut later);
     let superseded = later.rows.pop().map(|(_, change)| change.superseded);
     let gone = RowChange {

@@ -27,7 +27,7 @@ use super::fan_out::Replicator;
 use super::leadership::lease::{GivenLeases, HeldLeases};
 use super::leadership::term::HeldTerms;
 use super::read::QuorumReader;
-use super::repair::clears::Tombstones;
+use super::repair::clears::TombstoneCleaner;
 use super::repair::large_values::ValueScrubber;
 use super::repair::sync::Syncs;
 use super::shared::change_stream::ChangeStreams;
@@ -44,7 +44,7 @@ use super::unfenced::UnfencedWriter;
 use crate::base::limits::{
     MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
 };
-use crate::cluster::Uptimes;
+use crate::cluster::PeerUptimes;
 use crate::memory::Budget;
 
 /// Routes and runs commands. Dereferences to [`CoordinatorCore`], the state that all its components share.
@@ -52,7 +52,7 @@ pub struct Router {
     core: Arc<CoordinatorCore>,
     peer_latencies: Arc<PeerLatencies>,
     /// Estimates of the peers' monotonic clocks, derived from their replies.
-    uptimes: Uptimes,
+    uptimes: PeerUptimes,
     probes: probe::Probes,
     lost_copies: Arc<LostCopies>,
     /// Limits the commands being coordinated or forwarded.
@@ -164,7 +164,7 @@ impl Router {
         Router {
             steps,
             caches,
-            uptimes: Uptimes::default(),
+            uptimes: PeerUptimes::default(),
             probes: Default::default(),
             waiters,
             long_replies: LongReplies::new(&core, &transfers),
@@ -187,7 +187,7 @@ impl Router {
     }
 
     /// Sets the byte limits for commands in progress, and for deltas still replicating after their reply.
-    pub(crate) fn limit_load(&self, under_way: usize, behind: usize) {
+    pub(crate) fn set_in_flight_limits(&self, under_way: usize, behind: usize) {
         self.load.set_limit(under_way.min(MAX_BYTES_UNDER_WAY));
         self.behind.set_limit(behind.min(MAX_BYTES_BEHIND));
     }
@@ -200,8 +200,8 @@ impl Router {
         self.steps.scanner()
     }
 
-    pub(crate) fn tombstones(&self) -> Tombstones<'_> {
-        Tombstones::new(&self.core, &self.terms, &self.replicator)
+    pub(crate) fn tombstones(&self) -> TombstoneCleaner<'_> {
+        TombstoneCleaner::new(&self.core, &self.terms, &self.replicator)
     }
 
     pub(crate) fn value_scrubber(&self) -> ValueScrubber<'_> {
@@ -212,11 +212,11 @@ impl Router {
         &self.peer_latencies
     }
 
-    pub(crate) fn uptimes(&self) -> &Uptimes {
+    pub(crate) fn uptimes(&self) -> &PeerUptimes {
         &self.uptimes
     }
 
-    pub fn load(&self) -> &Arc<Budget> {
+    pub fn in_flight_budget(&self) -> &Arc<Budget> {
         &self.load
     }
 

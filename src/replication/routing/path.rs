@@ -75,22 +75,22 @@ impl Router {
     pub(super) fn choose_path(&self, view: &ClusterView, home: Region, task: &Task) -> Path {
         let (options, handler) = (task.step_options(), task.spec.in_step());
         let (is_single, is_read) = (
-            view.is_sole_everywhere(),
+            view.is_sole_member_and_owner(),
             matches!(handler, Handler::Read(_)),
         );
         let is_gated = || !is_read && self.gate.is_closed();
         let shortfall = || (!is_read).then(|| self.path_without_quorum(view, home, task))?;
-        if leftovers::must_wait(&self.steps, view, task) {
+        if leftovers::must_await_open_steps(&self.steps, view, task) {
             return Path::Wait(Delay::Leftovers);
         }
         if is_single && options.attempt.is_some() {
             return refuse(resend::wrong_term_error(None));
         }
         if options.any_keys && (is_single || task.hops == 0 && !task.is_batch()) {
-            match self.named_regions(task) {
+            match self.regions_of_keys(task) {
                 Err(error) => return refuse(error),
                 Ok(_) if is_gated() => return Path::Wait(Delay::Gate),
-                Ok(regions) if self.is_any_held(&regions, || task.key_set()) => {
+                Ok(regions) if self.is_blocked_by_long_work(&regions, || task.key_set()) => {
                     return Path::Wait(Delay::Regions(regions));
                 }
                 Ok(regions) if is_single => return Path::SingleNode(regions),
@@ -101,7 +101,7 @@ impl Router {
         match self.next_hop_in(view, home, task) {
             NextHop::Here => {}
             NextHop::Elsewhere => return Path::Forward,
-            NextHop::Nowhere(why) => return refuse(Finished::not_done(why)),
+            NextHop::Nowhere(why) => return refuse(Finished::too_few_replicas(why)),
         }
 
         if self.running_scripts.slow_script_holding(home).is_some()
@@ -132,8 +132,8 @@ impl Router {
         }
 
         let term = self.steps.fenced_term(home);
-        let Some(term) =
-            term.filter(|_| view.has_majority(home) || is_read && can_confirm_term(view, home))
+        let Some(term) = term
+            .filter(|_| view.has_live_majority(home) || is_read && can_confirm_term(view, home))
         else {
             return Path::Coordinate(LocalPath::Takeover);
         };
@@ -142,17 +142,17 @@ impl Router {
         }
         let (locks, keys) = (self.steps.locks(), || entry::key_ids(task));
         if task.quorum.strict == Some(true) && locks.was_released_in_doubt(&keys()) {
-            return refuse(Finished::not_done(entry::KEYS_LOCKED_ERROR));
+            return refuse(Finished::too_few_replicas(entry::KEYS_LOCKED_ERROR));
         }
         if let Handler::Read(read) = handler
             && !options.any_keys
         {
-            if self.asks_for_replicas(view, home, task) {
+            if self.must_query_replicas(view, home, task) {
                 return Path::Coordinate(LocalPath::QuorumRead(term));
             }
             let has_one_key =
                 task.spec.keys.single(&task.args).is_some() || task.call().keys().count() == 1;
-            if has_one_key && !locks.is_busy(keys) {
+            if has_one_key && !locks.must_read_wait(keys) {
                 return Path::Coordinate(LocalPath::LeasedRead(term, read));
             }
         }
@@ -162,7 +162,8 @@ impl Router {
         let keys = keys();
         let is_here = |key: &KeyId| {
             let region = key.region(self.replica.partitions());
-            region == home || view.has_majority(region) && self.steps.fenced_term(region).is_some()
+            region == home
+                || view.has_live_majority(region) && self.steps.fenced_term(region).is_some()
         };
         let spans = task.step.as_ref().is_some_and(|it| it.spans)
             || task.spec.has(Mark::UsesAllKeys)
@@ -175,20 +176,20 @@ impl Router {
     }
 
     /// Returns whether a read must query replicas, because it uses `REPORT` or an R above a majority.
-    pub(super) fn asks_for_replicas(
+    pub(super) fn must_query_replicas(
         &self,
         view: &ClusterView,
         region: Region,
         task: &Task,
     ) -> bool {
         let owners = view.ring.owner_count(region);
-        task.quorum.report || self.quorums.read(task, owners).replicas > owners / 2 + 1
+        task.quorum.report || self.quorums.for_read_task(task, owners).replicas > owners / 2 + 1
     }
 
     /// Returns the path of a write that asks for more than a majority, if too few replicas are reachable for that.
     fn path_without_quorum(&self, view: &ClusterView, region: Region, task: &Task) -> Option<Path> {
         let owners = view.ring.owner_count(region);
-        let need = self.quorums.write(task, owners);
+        let need = self.quorums.for_write_task(task, owners);
         let why = need
             .exceeds_majority(owners)
             .then(|| check_quorum(view, region, need))?
@@ -197,15 +198,15 @@ impl Router {
         if why == WriteError::NoOwner {
             return None;
         }
-        if view.has_majority(region) && self.is_view_fresh() {
+        if view.has_live_majority(region) && self.is_view_fresh() {
             return Some(Path::Wait(Delay::NextView));
         }
         metrics::WRITE_QUORUM_FAILURES.increment();
-        Some(refuse(Finished::not_done(why)))
+        Some(refuse(Finished::too_few_replicas(why)))
     }
 
     /// Returns the regions of the keys that a task names or lists.
-    fn named_regions(&self, task: &Task) -> Result<BTreeSet<Region>, CommandError> {
+    fn regions_of_keys(&self, task: &Task) -> Result<BTreeSet<Region>, CommandError> {
         let mut regions = Vec::new();
         for (db, call) in task.calls() {
             if call.spec.has(Mark::UsesAllKeys) {
@@ -227,7 +228,7 @@ impl Router {
     }
 
     /// Returns whether a slow script holds one of `regions`, or a long command holds one of `keys` there.
-    pub(super) fn is_any_held(
+    pub(super) fn is_blocked_by_long_work(
         &self,
         regions: &BTreeSet<Region>,
         keys: impl FnOnce() -> KeySet,

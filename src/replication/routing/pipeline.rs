@@ -117,7 +117,7 @@ impl Pipeline {
             started, queued, ..
         } = std::mem::take(self);
         for (position, started) in started {
-            results.push((position, router.finish(started).await));
+            results.push((position, router.await_finished(started).await));
         }
         let mut rest = &queued[..];
         while !rest.is_empty() {
@@ -157,12 +157,12 @@ impl Command {
             // A small quorum is chosen so as not to wait for other nodes. At its coordinator, such a command needs no batch.
             let is_weak =
                 || entry::has_weak_quorums(router, view, *region, task.quorum, !self.writes());
-            view.has_majority(*region)
-                && router.quorums.read(task, owners).replicas <= owners / 2 + 1
+            view.has_live_majority(*region)
+                && router.quorums.for_read_task(task, owners).replicas <= owners / 2 + 1
                 && !(node == Some(view.me) && is_weak())
         };
         // No single node could tell whether clients are blocked on the keys of a write across coordinators.
-        (is_plain && !view.is_sole_everywhere() && !task.quorum.report)
+        (is_plain && !view.is_sole_member_and_owner() && !task.quorum.report)
             && (node.is_some() || !self.writes())
             && self.regions.iter().all(suits)
     }
@@ -204,7 +204,7 @@ async fn run_lane(router: &Arc<Router>, mut lane: &[&Command]) -> Results {
             _ if first.task.is_abandoned() || is_retry && !first.task.allows_retry(false) => {
                 vec![Finished::abandoned(); batch.len()]
             }
-            [_] => vec![Box::pin(router.finish(router.start(first.task.clone()))).await],
+            [_] => vec![Box::pin(router.await_finished(router.start(first.task.clone()))).await],
             _ => run_batch(router, batch).await,
         };
         is_retry = finished.is_empty();
@@ -243,8 +243,8 @@ async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<Finished>
         let view = router.view.load();
         (coordinator_of(&view, &first.regions), view.me)
     };
-    let started = router.start_in(first.regions[0], batch);
-    let finished = router.finish(started).await;
+    let started = router.start_in_region(first.regions[0], batch);
+    let finished = router.await_finished(started).await;
     let Reply::Array(replies) = finished.reply else {
         // Shorter batches would each wait as long again.
         let is_final = !matches!(finished.outcome, CommandOutcome::NotDone(_))
@@ -254,7 +254,10 @@ async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<Finished>
         return vec![finished; if is_final { commands.len() } else { 0 }];
     };
     if replies.len() != commands.len() {
-        return vec![Finished::unknown("the coordinator sent an unexpected reply"); commands.len()];
+        return vec![
+            Finished::unknown_outcome("the coordinator sent an unexpected reply");
+            commands.len()
+        ];
     }
     if node.is_some_and(|node| node != me) {
         metrics::FORWARDS.add(commands.len() as u64 - 1);

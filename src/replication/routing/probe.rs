@@ -40,8 +40,8 @@ struct Probe {
 
 impl Router {
     /// Sends a probe to each coordinator that has not had one just now, and waits up to `limit` for all of them.
-    pub(crate) async fn probe(self: &Arc<Self>, limit: Duration) {
-        for (node, key) in self.probe_keys() {
+    pub(crate) async fn probe_coordinators(self: &Arc<Self>, limit: Duration) {
+        for (node, key) in self.probe_key_per_node() {
             self.start_probe(node, key);
         }
         let all_ended = async {
@@ -82,12 +82,12 @@ impl Router {
     }
 
     /// Returns a key of database 0 for each coordinator; none if this node is alone.
-    fn probe_keys(&self) -> BTreeMap<NodeId, Bytes> {
+    fn probe_key_per_node(&self) -> BTreeMap<NodeId, Bytes> {
         let view = self.view.load();
         let partitions = view.ring.partitions();
         let coordinators = partitions.iter().filter_map(|at| view.coordinator(at));
         let mut keys: BTreeMap<_, _> = coordinators.map(|node| (node, Bytes::new())).collect();
-        keys.retain(|_, _| !view.is_alone());
+        keys.retain(|_, _| !view.is_sole_member());
         self.probes
             .latest
             .lock()
@@ -123,7 +123,7 @@ impl Router {
                 in_use: Arc::default(),
             };
             let task = transaction::exec_task(Db(0), Quorum::PLAIN, &[watched], std::iter::empty());
-            let finished = this.finish(this.start(task)).await;
+            let finished = this.await_finished(this.start(task)).await;
             let error = match (finished.outcome, finished.reply) {
                 // Neither a running script nor a shortage of memory is a reason to send clients elsewhere.
                 (CommandOutcome::NotDone(Obstacle::Busy | Obstacle::NoMemory), _) => None,

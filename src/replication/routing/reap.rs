@@ -29,7 +29,7 @@ use crate::replica::ExpiredKey;
 use crate::replication::read::QuorumReadPlan;
 use crate::replication::shared::effects::PendingEffects;
 use crate::replication::shared::lost_copies::{HandoffCertainty, LostCopies};
-use crate::replication::shared::quorum::{Nodes, owners_to_meet_write_quorums};
+use crate::replication::shared::quorum::{Nodes, min_overlapping_owners};
 use crate::replication::step::{entry, leftovers, takeover};
 use crate::replication::{CoordinatorCore, Task, arguments};
 
@@ -64,8 +64,8 @@ impl Router {
 impl Reaper<'_> {
     /// Records which members have restarted or left, and so may have lost acknowledged writes. Must be called regularly, even
     /// while no expired keys are being deleted.
-    pub(crate) fn note_lost_copies(self) {
-        self.lost_copies.observe(&self.core.view.load());
+    pub(crate) fn record_restarts_and_leaves(self) {
+        self.lost_copies.update_from_view(&self.core.view.load());
     }
 
     /// Checks that handoff is complete for the regions that this node coordinates, by asking all members whether they still hold
@@ -106,7 +106,7 @@ impl Reaper<'_> {
         let reads = expired.iter().map(|ExpiredKey { key, .. }| async move {
             let args = arguments([Bytes::from_static(b"TYPE"), key.clone()]);
             let task = Task::new(resolve(&args).ok()?, args, db, Quorum::PLAIN);
-            Some(self.router.finish(self.router.start(task)).await)
+            Some(self.router.await_finished(self.router.start(task)).await)
                 .filter(|finished| !finished.reply.is_error())
         });
         join_all(reads).await.iter().all(Option::is_some)
@@ -116,14 +116,14 @@ impl Reaper<'_> {
     /// nodes. Returns whether more may be left.
     pub(crate) async fn reap(self, skew: Duration) -> bool {
         let view = self.core.view.load_full();
-        if !view.is_sole_everywhere()
+        if !view.is_sole_member_and_owner()
             && self.lost_copies.handoff_certainty() == HandoffCertainty::Likely
         {
             self.confirm_handoff(&view).await;
         }
         // Delay the deletion by the clock skew plus the peer timeout. A node whose clock is behind may still have extended the
         // key's TTL, and that write needs time to arrive.
-        let late = if view.is_alone() {
+        let late = if view.is_sole_member() {
             Duration::ZERO
         } else {
             skew + self.core.timeout
@@ -182,7 +182,7 @@ impl Reaper<'_> {
     ) -> Result<bool, Fault> {
         // Delete no expired keys until the intents of earlier terms are resolved. An unapplied intent may extend a key's TTL, and
         // querying the owners' rows would not reveal that.
-        let fence = match (!view.is_sole_everywhere())
+        let fence = match (!view.is_sole_member_and_owner())
             .then(|| takeover::term_or_start_takeover(self.router.steps(), region))
         {
             Some(None) => return Ok(false),
@@ -200,7 +200,9 @@ impl Reaper<'_> {
         .await;
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
         let found: usize = expired.iter().map(|it| it.fields.len().max(1)).sum();
-        if !self.merge_expired(view, region, &expired, strays).await?
+        if !self
+            .sync_expired_keys(view, region, &expired, strays)
+            .await?
             || !takeover::confirm_terms(&self.router.steps, fence.as_slice()).await
             || self.lost_copies.may_delete_expired(self.router, region)
                 && !self.reap_by_steps(region.db, &expired).await
@@ -220,7 +222,7 @@ impl Reaper<'_> {
 
     /// Merges the peers' versions of keys that have expired here. Returns whether this node now
     /// knows all acknowledged writes to them.
-    async fn merge_expired(
+    async fn sync_expired_keys(
         self,
         view: &ClusterView,
         region: Region,
@@ -288,8 +290,7 @@ impl Reaper<'_> {
             let is_met =
                 |owners: &[NodeId]| owners.iter().filter(|node| has_responded(node)).count();
             return owner_sets.all(|owners| {
-                owners.is_empty()
-                    || is_met(owners) >= owners_to_meet_write_quorums(owners.len(), write)
+                owners.is_empty() || is_met(owners) >= min_overlapping_owners(owners.len(), write)
             });
         }
         let holders = view.joint_owners(region);
@@ -375,7 +376,7 @@ impl Reaper<'_> {
             region,
             now,
             reap,
-            Some(|delta, _| self.router.replicator.replicate(delta)),
+            Some(|delta, _| self.router.replicator.replicate_best_effort(delta)),
         )?;
         self.router.publisher.publish_effects(noted);
         Ok(())

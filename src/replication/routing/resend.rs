@@ -31,7 +31,11 @@ use crate::resp::Reply;
 const MAX_RESENDABLE_BYTES: usize = 8 << 20;
 
 /// Forwards a client's command, and resends it as long as it is certain to have had no effect.
-pub(crate) async fn forward(router: &Arc<Router>, region: Region, task: &mut Task) -> Finished {
+pub(crate) async fn forward_with_retries(
+    router: &Arc<Router>,
+    region: Region,
+    task: &mut Task,
+) -> Finished {
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
     // The term learned from the coordinator's last refusal. The next attempt uses it even if the local store has failed to record
     // it.
@@ -41,14 +45,14 @@ pub(crate) async fn forward(router: &Arc<Router>, region: Region, task: &mut Tas
         if tried > 0 && !task.allows_retry(has_failed) {
             return Finished::abandoned();
         }
-        if task.step_options().any_keys && runs_here(router, region, task, was_late) {
+        if task.step_options().any_keys && should_run_locally(router, region, task, was_late) {
             if task.is_batch() && task.spec.flags.has(Flags::WRITE) {
                 // Have the pipeline route its commands anew, so that blocked clients are served between them.
                 return CommandError::from(Obstacle::OtherRegion).into();
             }
             task.step_mut().options.attempt = None;
-            let started = across::start(&router.steps, region, task.clone(), None);
-            return Box::pin(router.finish(started)).await;
+            let started = across::spawn_step(&router.steps, region, task.clone(), None);
+            return Box::pin(router.await_finished(started)).await;
         }
         let (view, sent) = (router.view.load_full(), Instant::now());
         let began = *began.get_or_insert(sent);
@@ -116,7 +120,7 @@ pub(crate) async fn forward(router: &Arc<Router>, region: Region, task: &mut Tas
             Box::pin(router.terms.back_off(tried)).await;
         }
     }
-    Finished::not_done("the coordinator of these keys could not run the command in time")
+    Finished::too_few_replicas("the coordinator of these keys could not run the command in time")
 }
 
 /// Returns whether owners that this node reaches could serve a task without the node that coordinated it in the view `then`.
@@ -138,13 +142,13 @@ fn has_majority_without_coordinator(
     view.all_support_demotions()
         && is_commit_enough_to_ack(router, &view, region, task)
         && view.is_majority(region, is_well)
-        && regions.all(|it| view.has_majority(it))
+        && regions.all(|it| view.has_live_majority(it))
 }
 
 /// Returns whether this node should run a step although another node coordinates its first key. It does if it coordinates any of
 /// the keys, which saves a hop. It may also run a step that timed out on the other node (`was_late`), because here the step can
 /// wait for as long as its lock queue advances.
-fn runs_here(router: &Router, home: Region, task: &Task, was_late: bool) -> bool {
+fn should_run_locally(router: &Router, home: Region, task: &Task, was_late: bool) -> bool {
     let view = router.view.load();
     let is_own = |(db, key): &(_, &Bytes)| {
         view.coordinator(router.region_of(*db, key).partition) == Some(view.me)
@@ -157,7 +161,7 @@ fn runs_here(router: &Router, home: Region, task: &Task, was_late: bool) -> bool
 
 fn is_fenced_write(router: &Router, view: &ClusterView, region: Region, task: &Task) -> bool {
     matches!(task.spec.in_step(), Handler::Write(_))
-        && !view.is_sole_everywhere()
+        && !view.is_sole_member_and_owner()
         && !entry::has_weak_quorums(&router.core, view, region, task.quorum, false)
 }
 
@@ -175,7 +179,11 @@ fn is_commit_enough_to_ack(
     task: &Task,
 ) -> bool {
     let owners = view.ring.owner_count(region);
-    !task.quorum.report && !router.quorums.write(task, owners).exceeds_majority(owners)
+    !task.quorum.report
+        && !router
+            .quorums
+            .for_write_task(task, owners)
+            .exceeds_majority(owners)
 }
 
 /// Waits until a forwarded write's start deadline has passed, so that it cannot start after its client gets `UNKNOWN`.

@@ -12,7 +12,7 @@ use crate::commands::core::spec::Handler;
 use crate::memory::HEADROOM;
 use crate::model::{Fault, KeySet};
 use crate::replica::{AccessRequest, StepScope};
-use crate::replication::shared::effects::{Attribution, PendingEffects};
+use crate::replication::shared::effects::{PendingEffects, WriterScope};
 use crate::replication::shared::hooks::ReadyKeys;
 use crate::replication::shared::script_call;
 use crate::replication::shared::trace::{self, TraceEvent};
@@ -46,7 +46,7 @@ pub(super) fn start(router: &Arc<Router>, regions: BTreeSet<Region>, task: Task)
             regions,
             demand: AccessRequest {
                 keys: &|| KeySet::clone(&keys),
-                length: task.predicted_length(&router.replica),
+                length: task.expected_duration(&router.replica),
                 may_refuse: true,
             },
             now: &|| router.env.now_ms(),
@@ -54,7 +54,7 @@ pub(super) fn start(router: &Arc<Router>, regions: BTreeSet<Region>, task: Task)
         run_step(router, &task, scope)
     };
     match ran {
-        Err(error) if key_by_key::may_succeed_in_pieces(&task, error.outcome()) => {
+        Err(error) if key_by_key::may_succeed_key_by_key(&task, error.outcome()) => {
             router.start_key_by_key(task)
         }
         Err(CommandError::Fault(Fault::Stopped)) => router.start(task),
@@ -96,7 +96,7 @@ fn write_step(
     scope: StepScope,
 ) -> Result<Started, CommandError> {
     let (mut noted, mut turn) = (PendingEffects::default(), None);
-    let writer = task.quorum.writer.map(Attribution::to);
+    let writer = task.quorum.writer.map(WriterScope::enter);
     let done = router.replica.evaluator().update_step(scope, |draft| {
         trace::note(TraceEvent::Locked);
         drop(turn.take());
@@ -144,6 +144,6 @@ fn write_step(
     Ok(Started::Later(Box::pin(async move {
         // Wake the clients that are blocked on a deleted consumer group.
         router.waiters.clone().recheck().await;
-        router.finish(started).await
+        router.await_finished(started).await
     })))
 }

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::at_coordinator::{
-    read_confirmed, reroute, start_after_takeover, start_in_round, start_unfenced, start_unlocked,
+    read_and_confirm_term, reroute, start_after_takeover, start_in_round, start_unfenced,
+    start_without_key_locks,
 };
 use super::path::{Delay, LocalPath, Path};
 use super::{Router, key_by_key, single_node};
@@ -35,10 +36,10 @@ impl Router {
             self.env.step_aside();
         }
         if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
-            return self.start_in(entry::home_region(&self.steps, &task), task);
+            return self.start_in_region(entry::home_region(&self.steps, &task), task);
         }
         match self.only_region(&task) {
-            Ok(Some(region)) => self.start_in(region, task),
+            Ok(Some(region)) => self.start_in_region(region, task),
             Ok(None) => self.start_step(task, ClientMode::Standalone),
             Err(error) => Started::Done(error.into()),
         }
@@ -48,7 +49,9 @@ impl Router {
     pub fn start_step(self: &Arc<Self>, mut task: Task, mode: ClientMode) -> Started {
         if task.quorum.report {
             return match self.only_region(&task) {
-                Ok(Some(region)) if task.spec.in_draft.is_none() => self.start_in(region, task),
+                Ok(Some(region)) if task.spec.in_draft.is_none() => {
+                    self.start_in_region(region, task)
+                }
                 other => Started::Done(
                     other
                         .err()
@@ -59,7 +62,7 @@ impl Router {
         }
         let options = &mut task.step_mut().options;
         (options.any_keys, options.one_database) = (true, mode == ClientMode::Cluster);
-        if self.view.load().is_sole_everywhere() {
+        if self.view.load().is_sole_member_and_owner() {
             return self.start(task);
         }
         let started = self.start(task.clone());
@@ -68,11 +71,11 @@ impl Router {
         }
         let this = self.clone();
         Started::Later(Box::pin(async move {
-            let finished = this.finish(started).await;
-            let started = if key_by_key::may_succeed_in_pieces(&task, finished.outcome) {
+            let finished = this.await_finished(started).await;
+            let started = if key_by_key::may_succeed_key_by_key(&task, finished.outcome) {
                 this.start_key_by_key(task)
             } else if finished.needs_wider_scope()
-                && (task.is_command() || this.view.load().is_sole_everywhere())
+                && (task.is_command() || this.view.load().is_sole_member_and_owner())
             {
                 // The coordinator runs an older version, or the cluster has shrunk meanwhile.
                 task.step_mut().runs_here = true;
@@ -80,7 +83,7 @@ impl Router {
             } else {
                 return finished;
             };
-            this.finish(started).await
+            this.await_finished(started).await
         }))
     }
 
@@ -91,7 +94,7 @@ impl Router {
     /// Runs a command to completion. A long reply may still have to be fetched from the node that produced it.
     pub(super) async fn run_streamed(self: &Arc<Self>, task: Task) -> Finished {
         let began = Instant::now();
-        let finished = self.finish(self.start(task)).await;
+        let finished = self.await_finished(self.start(task)).await;
         self.record_latency(began.elapsed(), &finished.reply);
         finished
     }
@@ -105,14 +108,14 @@ impl Router {
     }
 
     /// Starts a task whose first key lies in `home`.
-    pub(super) fn start_in(self: &Arc<Self>, home: Region, mut task: Task) -> Started {
+    pub(super) fn start_in_region(self: &Arc<Self>, home: Region, mut task: Task) -> Started {
         // Hold the view while starting: an ownership change cannot complete while the view is referenced.
         let view = self.view.load();
         let local = match self.choose_path(&view, home, &task) {
             Path::Refuse(finished) => return Started::Done(*finished),
             Path::Wait(delay) => return self.start_after(delay, home, task),
             Path::SingleNode(regions) => return single_node::start(self, regions, task),
-            Path::RunHere => return across::start(&self.steps, home, task, None),
+            Path::RunHere => return across::spawn_step(&self.steps, home, task, None),
             Path::Forward => {
                 let (this, entered) = match LoadGuard::admit(&self.load, &view, &task.args) {
                     Ok(entered) => (self.clone(), entered),
@@ -162,7 +165,7 @@ impl Router {
         task: Task,
     ) -> Started {
         match path {
-            LocalPath::Direct => start_unlocked(self, view, home, task),
+            LocalPath::Direct => start_without_key_locks(self, view, home, task),
             LocalPath::Unfenced => start_unfenced(self, view, home, task, None),
             LocalPath::Takeover => start_after_takeover(self, view, home, task),
             LocalPath::QuorumRead(term) => start_unfenced(self, view, home, task, Some(term)),
@@ -170,15 +173,15 @@ impl Router {
                 match self.reader.read_if_leased(view, home, &task, read) {
                     Some(finished) => Started::Done(finished),
                     // A round confirms the term once for all its reads.
-                    None if self.leases.is_on() => {
+                    None if self.leases.is_enabled() => {
                         start_in_round(self, view, home, entry::key_ids(&task), task)
                     }
-                    None => read_confirmed(self, view, home, task, term),
+                    None => read_and_confirm_term(self, view, home, task, term),
                 }
             }
             LocalPath::Round(keys) => start_in_round(self, view, home, keys, task),
             LocalPath::Across => match LoadGuard::admit(&self.load, view, &task.args) {
-                Ok(entered) => across::start(&self.steps, home, task, Some(entered)),
+                Ok(entered) => across::spawn_step(&self.steps, home, task, Some(entered)),
                 Err(overloaded) => Started::Done(overloaded),
             },
         }
@@ -189,23 +192,29 @@ impl Router {
         let this = self.clone();
         Started::Later(Box::pin(async move {
             match delay {
-                Delay::Leftovers if !leftovers::wait(&this.steps, &task).await => {
-                    return entry::timed_out(&task, entry::KEYS_LOCKED_ERROR);
+                Delay::Leftovers if !leftovers::await_open_steps(&this.steps, &task).await => {
+                    return entry::timeout_error(&task, entry::KEYS_LOCKED_ERROR);
                 }
                 Delay::Leftovers => {}
-                Delay::NextView => return this.finish(reroute(&this, task, Instant::now())).await,
+                Delay::NextView => {
+                    return this
+                        .await_finished(reroute(&this, task, Instant::now()))
+                        .await;
+                }
                 Delay::Blobs => return this.run_with_blobs(home, task).await,
                 Delay::Gate => this.gate.wait_until_open().await,
                 Delay::Regions(regions) => {
                     let keys = task.key_set();
-                    while this.is_any_held(&regions, || keys.clone()) {
+                    while this.is_blocked_by_long_work(&regions, || keys.clone()) {
                         for region in &regions {
                             if let Err(busy) =
                                 this.running_scripts.await_release_or_busy(*region).await
                             {
                                 return busy.into();
                             }
-                            this.transfers.await_keys(*region, || keys.clone()).await;
+                            this.transfers
+                                .await_keys_released(*region, || keys.clone())
+                                .await;
                         }
                     }
                 }
@@ -228,7 +237,7 @@ impl Router {
         let prepared: Vec<PreparedBlob> = match blocking(&*self.env, prepare).await {
             Some(Ok(prepared)) => prepared,
             Some(Err(fault)) => return CommandError::Fault(fault).into(),
-            None => return Finished::not_done("this node is stopping"),
+            None => return Finished::too_few_replicas("this node is stopping"),
         };
         drop(in_progress);
         let finished = self.run_streamed(task).await;

@@ -134,7 +134,7 @@ impl CopyCounter<'_> {
         for node in &nodes {
             asked.push(timeout_at(
                 limit,
-                self.dots_at(*node, origin, *span, synced, limit),
+                self.fetch_dots_held_by(*node, origin, *span, synced, limit),
             ));
         }
         let answers = join_all(asked).await.into_iter().zip(nodes);
@@ -199,7 +199,7 @@ impl CopyCounter<'_> {
     }
 
     /// Returns a clock that shows which dots of `span` a node has; `None` if the node does not respond.
-    async fn dots_at(
+    async fn fetch_dots_held_by(
         self,
         node: NodeId,
         (region, actor): Origin,
@@ -255,7 +255,7 @@ impl CopyCounter<'_> {
     /// Waits until all submitted changes are synced to disk. Returns false on failure, or if `limit` passes first.
     pub(crate) async fn await_disk_sync(self, limit: Instant) -> bool {
         let committer = self.core.replica.committer().clone();
-        let last = committer.last();
+        let last = committer.last_submitted();
         if committer.policy() == crate::storage::SyncPolicy::No {
             let sync = committer.clone();
             crate::env::blocking(&*self.core.env, move || {

@@ -25,7 +25,7 @@ impl Router {
         keys: &[Bytes],
     ) -> Result<Vec<WatchedKey>, Finished> {
         let ids = keys.iter().map(|key| KeyId(db, Token::of(key))).collect();
-        let in_use = &self.steps.watched().in_use.add(ids);
+        let in_use = &self.steps.key_watcher().in_use.add(ids);
         let reads = keys.iter().map(|key| async move {
             let args = arguments([Bytes::from_static(b".SEEN"), key.clone()]);
             let quorum = Quorum {
@@ -41,7 +41,7 @@ impl Router {
                     in_use: in_use.clone(),
                 }),
                 Reply::Error(_) => Err(finished),
-                _ => Err(Finished::not_done(
+                _ => Err(Finished::too_few_replicas(
                     "the coordinator sent an unexpected reply",
                 )),
             }

@@ -28,7 +28,7 @@ use crate::base::id::NodeId;
 use crate::env::{CallError, Env};
 use crate::metrics;
 use crate::peer::{
-    Acknowledgement, BatchWriter, DeltaRequest, Exception, Request, Response, RowQuestion,
+    AckException, Acknowledgement, BatchWriter, DeltaRequest, Request, Response, RowQuestion,
 };
 use crate::storage::Committer;
 
@@ -88,7 +88,7 @@ pub(in crate::replication) enum Delivery {
     /// The response is overdue.
     Late,
     /// The call has ended. `Ok(None)` means that the peer stored the change normally.
-    Answered(Result<Option<Exception>, CallError>),
+    Answered(Result<Option<AckException>, CallError>),
 }
 
 impl ChangeStreams {
@@ -165,7 +165,7 @@ impl ChangeStreams {
             return;
         };
         // Commit locally while the batch is in flight. Each write checks the commit's result itself.
-        let commit = self.committer.wait(self.committer.last());
+        let commit = self.committer.wait(self.committer.last_submitted());
         let _ = join(self.await_answer(peer, batch, call), commit).await;
     }
 
@@ -207,10 +207,10 @@ impl BatchInFlight {
 
 impl Receipt {
     /// Returns the delivery state. If the response is pending, registers `waker` for the next state change.
-    pub(crate) fn delivery(&self, waker: &Waker) -> Delivery {
+    pub(crate) fn poll_delivery(&self, waker: &Waker) -> Delivery {
         let mut flight = self.batch.0.lock();
         if let Some(answer) = &flight.answer {
-            let exception = answer.as_ref().map(|it| it.exception(self.number));
+            let exception = answer.as_ref().map(|it| it.exception_at(self.number));
             return Delivery::Answered(exception.map_err(|error| *error));
         }
         let place = self.number as usize;

@@ -15,7 +15,7 @@ use tokio::sync::futures::Notified;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
-use super::gate::Gate;
+use super::gate::WriteGate;
 use super::progress::{Progress, ProgressGuard};
 use super::quorum::Quorums;
 use super::running_scripts::RunningScripts;
@@ -63,14 +63,14 @@ pub struct CoordinatorCore {
     pub(in crate::replication) progress: Arc<Progress>,
     pub(in crate::replication) running_scripts: RunningScripts,
     /// New writes wait here while the cluster is cut for an export or backup.
-    pub(in crate::replication) gate: Arc<Gate>,
+    pub(in crate::replication) gate: Arc<WriteGate>,
     /// Whether deltas and row queries are batched.
     batches: AtomicBool,
 }
 
 fn shared_features(view: &ClusterView) -> SharedFeatures {
     SharedFeatures {
-        short_cursors: view.has_short_cursors(),
+        short_cursors: view.all_support_short_cursors(),
         new_rows: view.all_support(NEW_ROWS),
     }
 }
@@ -90,11 +90,13 @@ impl CoordinatorCore {
             .set_shared_features(shared_features(&view));
         replica.access_stats().begin_tracking(env.now_ms());
         let (reporter, aside) = (progress.clone(), env.clone());
-        replica.long_work().on_begin(Box::new(move |region| {
-            let in_progress = reporter.begin(region);
-            aside.step_aside();
-            Box::new(in_progress)
-        }));
+        replica
+            .long_work()
+            .set_begin_callback(Box::new(move |region| {
+                let in_progress = reporter.begin(region);
+                aside.step_aside();
+                Box::new(in_progress)
+            }));
         let running_scripts = RunningScripts::default();
         running_scripts.report_to(progress.clone());
         replica.set_busy_check(running_scripts.busy_check());
@@ -151,7 +153,7 @@ impl CoordinatorCore {
         &self.running_scripts
     }
 
-    pub(crate) fn gate(&self) -> &Arc<Gate> {
+    pub(crate) fn gate(&self) -> &Arc<WriteGate> {
         &self.gate
     }
 
@@ -261,7 +263,7 @@ impl CoordinatorCore {
         had_failed: bool,
     ) -> Started {
         let committer = self.replica.committer();
-        let (committed, mut ticket) = (committer.committed(), committer.last());
+        let (committed, mut ticket) = (committer.committed(), committer.last_submitted());
         if let Some(region) = region.filter(|_| ticket > committed) {
             ticket = self.replica.last_ticket(region);
         }
@@ -274,7 +276,7 @@ impl CoordinatorCore {
         }
     }
 
-    pub async fn finish(&self, started: Started) -> Finished {
+    pub async fn await_finished(&self, started: Started) -> Finished {
         match started {
             Started::Done(finished) => finished,
             Started::Committed(finished, ticket) => self.await_commit(finished, ticket).await,
@@ -293,7 +295,7 @@ impl CoordinatorCore {
         }));
         Box::pin(async move {
             wait.await
-                .unwrap_or_else(|_| Finished::unknown("this node is stopping"))
+                .unwrap_or_else(|_| Finished::unknown_outcome("this node is stopping"))
         })
     }
 
@@ -301,7 +303,7 @@ impl CoordinatorCore {
     pub(crate) async fn await_commit(&self, finished: Finished, ticket: Ticket) -> Finished {
         match self.replica.committer().wait(ticket).await {
             Ok(()) => finished,
-            Err(error) => Finished::unknown(error),
+            Err(error) => Finished::unknown_outcome(error),
         }
     }
 
@@ -354,7 +356,7 @@ impl CoordinatorCore {
     /// Waits until the store has all changes that were submitted so far.
     pub(in crate::replication) async fn await_stored(&self) -> Result<(), StoreError> {
         let committer = self.replica.committer();
-        committer.wait(committer.last()).await
+        committer.wait(committer.last_submitted()).await
     }
 
     /// Decides whether a command runs locally or is forwarded.

@@ -15,7 +15,7 @@ use crate::memory::HEADROOM;
 pub(crate) struct PendingEffects {
     pub(crate) events: Vec<Event>,
     pub(crate) news: Vec<News>,
-    pub(crate) monitored: ScriptLines,
+    pub(crate) monitored: ScriptMonitorLines,
     /// The number of expired keys that the write replaced before background expiry could count them.
     pub(crate) expired: usize,
     /// `WATCH` compares key digests, so a write without a visible effect applies an offset that cancels its change to the digest.
@@ -40,12 +40,12 @@ pub(crate) const LINE_BYTES: usize = 256;
 
 /// The `MONITOR` lines of a script. They are buffered until it takes effect, since it may be evaluated more than once.
 #[derive(Default)]
-pub(crate) struct ScriptLines {
+pub(crate) struct ScriptMonitorLines {
     pub(crate) lines: Vec<Bytes>,
     bytes: usize,
 }
 
-impl ScriptLines {
+impl ScriptMonitorLines {
     /// Buffers a `MONITOR` line for a script's command. Lines beyond the size limit are dropped, since the script may never end.
     pub(crate) fn push(&mut self, line: Bytes) {
         if self.bytes >= HEADROOM.queue_limit() {
@@ -68,21 +68,21 @@ thread_local! {
 }
 
 /// Attributes this thread's changes to one client until dropped. Never hold it across an `await`.
-pub(crate) struct Attribution(());
+pub(crate) struct WriterScope(());
 
-impl Attribution {
+impl WriterScope {
     #[cold]
-    pub(crate) fn to(writer: WriterId) -> Attribution {
+    pub(crate) fn enter(writer: WriterId) -> WriterScope {
         WRITER.set(Some(writer));
-        Attribution(())
+        WriterScope(())
     }
 
-    pub(crate) fn current() -> Option<WriterId> {
+    pub(crate) fn current_writer() -> Option<WriterId> {
         WRITER.get()
     }
 }
 
-impl Drop for Attribution {
+impl Drop for WriterScope {
     fn drop(&mut self) {
         WRITER.set(None);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::effects::{Attribution, PendingEffects, ScriptLines};
+use super::effects::{PendingEffects, ScriptMonitorLines, WriterScope};
 use super::hooks::{Hooks, ScriptContext, ScriptRunner, Subscribers};
 use super::trace::{self, TraceEvent};
 use super::watched::KeyWatcher;
@@ -58,7 +58,7 @@ impl Evaluator {
 
     /// Runs a command over a draft and commits it locally, unless its deadline has passed once its keys are locked.
     #[inline]
-    pub(crate) fn update<S>(
+    pub(crate) fn evaluate_and_commit<S>(
         &self,
         region: Region,
         task: &Task,
@@ -67,14 +67,14 @@ impl Evaluator {
     ) -> Result<(Reply, Option<Commit<S>>), CommandError> {
         let demand = AccessRequest {
             keys: &|| task.key_set(),
-            length: task.predicted_length(&self.core.replica),
+            length: task.expected_duration(&self.core.replica),
             may_refuse: true,
         };
         let admit = || {
             trace::note(TraceEvent::Locked);
             self.check_deadline(task)
         };
-        let _writer = task.quorum.writer.map(Attribution::to);
+        let _writer = task.quorum.writer.map(WriterScope::enter);
         self.core.replica.update_keys(
             (region, demand),
             self.core.env.now_ms(),
@@ -119,12 +119,14 @@ impl Evaluator {
     ) -> Answer {
         // Discard the events of an earlier evaluation, if the command was restarted.
         self.discard(noted);
-        let questions = task.questions();
+        let questions = task.question_handler();
         questions.inspect(|it| it.begin_evaluation(draft));
         let mut change =
             |call: &Call, draft: &mut Draft| self.run_call(call, draft, questions, noted);
-        let answer = match task.queue() {
-            Some(queue) => transaction::perform(task, queue, draft, digest_offset, &mut change),
+        let answer = match task.queued_commands() {
+            Some(queue) => {
+                transaction::execute_transaction(task, queue, draft, digest_offset, &mut change)
+            }
             None => change(&task.call(), draft),
         }?;
         if questions.is_some_and(Questions::has_guessed) {
@@ -135,7 +137,7 @@ impl Evaluator {
 
     /// Issues a dot for a deletion, so that `WAIT` can track it. If this node may not issue dots, the deletion proceeds without
     /// one.
-    pub(crate) fn mark_removals(&self, draft: &mut Draft) {
+    pub(crate) fn issue_dot_for_removals(&self, draft: &mut Draft) {
         if self.core.may_issue_dots() {
             draft.editor().issue_dot_for_removals();
         }
@@ -146,7 +148,7 @@ impl Evaluator {
     pub(crate) fn discard(&self, noted: &mut PendingEffects) {
         noted.events.clear();
         noted.news.clear();
-        noted.monitored = ScriptLines::default();
+        noted.monitored = ScriptMonitorLines::default();
         while let Some((head, by)) = noted.offsets.pop() {
             self.core.replica.watches().xor_digest_offset(&head, by);
         }
@@ -166,7 +168,7 @@ impl Evaluator {
             ..
         }: &mut PendingEffects,
     ) -> Answer {
-        if let Some(message) = transaction::message_of(call) {
+        if let Some(message) = transaction::parse_publish_call(call) {
             let receivers = self.publisher.receivers(&message);
             news.push(message);
             return Ok(int_reply(receivers));
@@ -181,7 +183,7 @@ impl Evaluator {
                 events.extend(draft.read(|view| events::of_misses(call, view)));
             }
             if self.watched.may_be_no_op(call, draft) {
-                self.watched.note_no_op(call, draft, offsets);
+                self.watched.offset_no_op_writes(call, draft, offsets);
             }
         };
         if script_call::is_eval(call.spec) {

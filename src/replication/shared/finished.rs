@@ -30,7 +30,7 @@ impl Finished {
     }
 
     /// Wraps the reply of a command that wrote nothing. The outcome is "not done" for an error reply, and "done" otherwise.
-    pub fn reply(reply: Reply) -> Finished {
+    pub fn from_reply(reply: Reply) -> Finished {
         let outcome = if reply.is_error() {
             CommandOutcome::NotDone(Obstacle::Rejected)
         } else {
@@ -56,17 +56,19 @@ impl Finished {
     }
 
     /// Reports that the command had no effect because too few replicas were available. A retry is safe.
-    pub(crate) fn not_done(why: impl Display) -> Finished {
+    pub(crate) fn too_few_replicas(why: impl Display) -> Finished {
         Finished::failed(CommandOutcome::NotDone(Obstacle::NoReplicas), why)
     }
 
     /// Reports that the command was not tried again because its client had closed the connection.
     pub(crate) fn abandoned() -> Finished {
-        Finished::not_done("the connection was closed while the command waited for another node")
+        Finished::too_few_replicas(
+            "the connection was closed while the command waited for another node",
+        )
     }
 
     /// Reports that the command may have taken effect, or may still do so.
-    pub fn unknown(why: impl Display) -> Finished {
+    pub fn unknown_outcome(why: impl Display) -> Finished {
         Finished::failed(CommandOutcome::Unknown(Uncertainty::Unconfirmed), why)
     }
 
@@ -145,7 +147,7 @@ impl Finished {
 
 impl From<Reply> for Finished {
     fn from(reply: Reply) -> Finished {
-        Finished::reply(reply)
+        Finished::from_reply(reply)
     }
 }
 
@@ -161,7 +163,7 @@ impl From<CommandError> for Finished {
 
 impl From<Answer> for Finished {
     fn from(answer: Answer) -> Finished {
-        answer.map_or_else(Finished::from, Finished::reply)
+        answer.map_or_else(Finished::from, Finished::from_reply)
     }
 }
 
@@ -187,7 +189,7 @@ mod tests {
             let read = Response::read(frame.freeze()).unwrap();
             Finished::from_response(read, identity).unwrap().outcome
         };
-        let Finished { reply, wrote, .. } = Finished::not_done("1 of 2 replicas reachable");
+        let Finished { reply, wrote, .. } = Finished::too_few_replicas("1 of 2 replicas reachable");
         let wrote = wrote.last();
         let released = Response::Reply {
             reply: reply.clone(),

@@ -7,15 +7,15 @@ use tokio::sync::Notify;
 
 /// Blocks new writes while any [`WritePauseGuard`] guard exists.
 #[derive(Default)]
-pub(crate) struct Gate {
+pub(crate) struct WriteGate {
     closers: AtomicUsize,
     opened: Notify,
 }
 
 /// A guard that pauses new writes while it exists.
-pub(crate) struct WritePauseGuard(Arc<Gate>);
+pub(crate) struct WritePauseGuard(Arc<WriteGate>);
 
-impl Gate {
+impl WriteGate {
     /// Pauses new writes until the returned guard is dropped.
     pub(crate) fn close(self: &Arc<Self>) -> WritePauseGuard {
         self.closers.fetch_add(1, Ordering::SeqCst);

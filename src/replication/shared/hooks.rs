@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 
-use super::effects::{MessageBatch, PendingEffects, ScriptLines};
+use super::effects::{MessageBatch, PendingEffects, ScriptMonitorLines};
 use crate::base::id::{Db, Region};
 use crate::commands::Call;
 use crate::commands::core::caching::WriterId;
@@ -35,7 +35,7 @@ pub(crate) struct ScriptContext<'a> {
     /// Called after each successful command on data.
     pub(crate) note: &'a mut dyn FnMut(&Call, &mut Draft),
     pub(crate) news: &'a mut Vec<News>,
-    pub(crate) monitored: &'a mut ScriptLines,
+    pub(crate) monitored: &'a mut ScriptMonitorLines,
     pub(crate) questions: Option<&'a dyn Questions>,
 }
 

@@ -32,7 +32,7 @@ impl LoadGuard {
         let bytes: usize = args.iter().map(Bytes::len).sum();
         let share = load.enter(bytes.min(COUNTED_FROM)).ok_or_else(|| {
             metrics::OVERLOADS.increment();
-            Finished::not_done("this node is overloaded")
+            Finished::too_few_replicas("this node is overloaded")
         })?;
         Ok(LoadGuard {
             _epoch: Some(view.epoch.clone()),

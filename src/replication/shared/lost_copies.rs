@@ -38,7 +38,7 @@ pub(in crate::replication) enum HandoffCertainty {
 impl LostCopies {
     /// Updates, from the cluster view, which members may lack acknowledged writes. Call it regularly: it also clears the list
     /// once all members have counted in quorums for [`HEALED_AFTER`].
-    pub(in crate::replication) fn observe(&self, view: &ClusterView) {
+    pub(in crate::replication) fn update_from_view(&self, view: &ClusterView) {
         let mut state = self.0.lock();
         let is_whole = view.nodes.keys().all(|node| view.counts_in_quorum(*node));
         state.whole_since = is_whole.then(|| state.whole_since.unwrap_or_else(Instant::now));
@@ -117,7 +117,7 @@ impl LostCopies {
         let view = core.view.load();
         let owners = view.ring.owner_count(region);
         let need = core.quorums.default_write(region.db, owners);
-        !view.is_sole_everywhere()
+        !view.is_sole_member_and_owner()
             && region.db != Db::OWN
             && need.replicas > owners / 2
             && core.replica.intake().accepts(Intake::Removals)

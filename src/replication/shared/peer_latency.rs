@@ -104,7 +104,7 @@ impl PeerLatencies {
         self.peers.lock().entry(peer).or_default().record(took);
     }
 
-    pub(crate) fn of(&self, peer: NodeId) -> PeerLatency {
+    pub(crate) fn for_peer(&self, peer: NodeId) -> PeerLatency {
         self.peers.lock().get(&peer).cloned().unwrap_or_default()
     }
 
@@ -189,7 +189,7 @@ mod tests {
         let hedge = peer_latencies.hedge_after(PEER);
         assert!(hedge >= 20 * MS && hedge <= 23 * MS, "{hedge:?}");
         assert!(peer_latencies.give_up_after(PEER) >= 150 * MS);
-        let mean = peer_latencies.of(PEER).mean().unwrap();
+        let mean = peer_latencies.for_peer(PEER).mean().unwrap();
         assert!(mean > MS && mean < 6 * MS, "{mean:?}");
         assert_eq!(after([MS / 10; 100]).hedge_after(PEER), LEAST_HEDGE);
         assert_eq!(after([MS / 10; 100]).give_up_after(PEER), MIN_GIVE_UP_DELAY);

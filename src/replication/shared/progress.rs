@@ -71,7 +71,7 @@ impl Progress {
     }
 
     /// Records a peer's report of progress in these regions.
-    pub(crate) fn note_remote(&self, regions: impl Iterator<Item = Region>) {
+    pub(crate) fn note_remote_progress(&self, regions: impl Iterator<Item = Region>) {
         let mut all = self.regions.lock();
         regions.for_each(|region| _ = touch_region(&mut all, region));
     }
@@ -215,7 +215,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn progress_report_omits_regions_whose_progress_was_only_reported_by_peers() {
         let progress = Progress::new(TIMEOUT);
-        progress.note_remote([region(2)].into_iter());
+        progress.note_remote_progress([region(2)].into_iter());
         let _work = progress.begin(region(1));
         assert_eq!(progress.next_report().await, [region(1)]);
     }

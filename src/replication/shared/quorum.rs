@@ -62,7 +62,7 @@ impl RequiredQuorum {
     };
 
     /// A quorum of `asked` replicas among `owners`.
-    fn of(asked: u8, owners: usize, strict: bool) -> RequiredQuorum {
+    fn new(asked: u8, owners: usize, strict: bool) -> RequiredQuorum {
         let asked = usize::from(asked).max(1);
         RequiredQuorum {
             replicas: asked.min(owners.max(1)),
@@ -89,7 +89,7 @@ impl RequiredQuorum {
 }
 
 /// Returns how many owners intersect every write quorum: N − W + 1, with W capped at N.
-pub(crate) fn owners_to_meet_write_quorums(owners: usize, write: usize) -> usize {
+pub(crate) fn min_overlapping_owners(owners: usize, write: usize) -> usize {
     owners + 1 - write.min(owners).max(1)
 }
 
@@ -170,29 +170,29 @@ impl Quorums {
     }
 
     /// Returns a command's read quorum, between 1 and the number of owners.
-    pub fn read(&self, task: &Task, owners: usize) -> RequiredQuorum {
-        self.read_with(task.db, task.quorum, owners)
+    pub fn for_read_task(&self, task: &Task, owners: usize) -> RequiredQuorum {
+        self.for_read(task.db, task.quorum, owners)
     }
 
     /// Returns the quorum of a read of `db` whose client asks for `quorum`.
-    pub(crate) fn read_with(&self, db: Db, quorum: Quorum, owners: usize) -> RequiredQuorum {
-        RequiredQuorum::of(
+    pub(crate) fn for_read(&self, db: Db, quorum: Quorum, owners: usize) -> RequiredQuorum {
+        RequiredQuorum::new(
             quorum.read.unwrap_or(self.configured_r(db)),
             owners,
             quorum.strict.unwrap_or(self.is_strict(db)),
         )
     }
 
-    pub fn write(&self, task: &Task, owners: usize) -> RequiredQuorum {
-        self.write_with(task.db, task.quorum, owners)
+    pub fn for_write_task(&self, task: &Task, owners: usize) -> RequiredQuorum {
+        self.for_write(task.db, task.quorum, owners)
     }
 
     /// Returns the quorum of a write to `db` whose client asks for `quorum`.
-    pub(crate) fn write_with(&self, db: Db, quorum: Quorum, owners: usize) -> RequiredQuorum {
+    pub(crate) fn for_write(&self, db: Db, quorum: Quorum, owners: usize) -> RequiredQuorum {
         let asked = quorum.write.unwrap_or(self.configured_w(db));
         RequiredQuorum {
             zones: quorum.zones.unwrap_or(self.zones.load(Ordering::Relaxed)),
-            ..RequiredQuorum::of(asked, owners, quorum.strict.unwrap_or(self.is_strict(db)))
+            ..RequiredQuorum::new(asked, owners, quorum.strict.unwrap_or(self.is_strict(db)))
         }
     }
 
@@ -214,7 +214,7 @@ impl Quorums {
 
     /// Returns a database's default write quorum, as used by `FLUSHDB`.
     pub fn default_write(&self, db: Db, owners: usize) -> RequiredQuorum {
-        self.write_with(db, Quorum::PLAIN, owners)
+        self.for_write(db, Quorum::PLAIN, owners)
     }
 
     /// Returns a database's configured R.
@@ -259,7 +259,7 @@ impl Quorums {
 pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
 
 /// Checks that enough replicas are reachable, and that this node may coordinate.
-pub(in crate::replication) fn check_slots(
+pub(in crate::replication) fn check_replica_slots(
     view: &ClusterView,
     replica_slots: &ReplicaSlots,
     region: Region,
@@ -301,7 +301,7 @@ pub(in crate::replication) fn check_quorum(
     region: Region,
     need: RequiredQuorum,
 ) -> Result<(), WriteError> {
-    check_slots(view, &view.replica_slots(region), region, need)
+    check_replica_slots(view, &view.replica_slots(region), region, need)
 }
 
 #[cfg(test)]
@@ -329,33 +329,30 @@ mod tests {
             (5, 3, 3),
         ] {
             assert_eq!(
-                owners_to_meet_write_quorums(owners, write),
+                min_overlapping_owners(owners, write),
                 met,
                 "{owners} owners, W={write}"
             );
         }
         assert_eq!(
             [
-                owners_to_meet_write_quorums(1, 2),
-                owners_to_meet_write_quorums(2, 3),
-                owners_to_meet_write_quorums(3, 5)
+                min_overlapping_owners(1, 2),
+                min_overlapping_owners(2, 3),
+                min_overlapping_owners(3, 5)
             ],
             [1; 3],
             "W is more than there are owners"
         );
         assert_eq!(
-            [
-                owners_to_meet_write_quorums(0, 2),
-                owners_to_meet_write_quorums(3, 0)
-            ],
+            [min_overlapping_owners(0, 2), min_overlapping_owners(3, 0)],
             [0, 3]
         );
     }
 
     fn needs(quorums: &Quorums, task: &Task, owners: usize) -> (usize, usize) {
         (
-            quorums.read(task, owners).replicas,
-            quorums.write(task, owners).replicas,
+            quorums.for_read_task(task, owners).replicas,
+            quorums.for_write_task(task, owners).replicas,
         )
     }
 
@@ -376,7 +373,7 @@ mod tests {
         let elsewhere = task(4, Quorum::default());
         assert_eq!(needs(&quorums, &elsewhere, 3), (2, 2));
         assert_eq!(
-            quorums.write(&unasked, 2).replicas,
+            quorums.for_write_task(&unasked, 2).replicas,
             2,
             "no more than there are owners"
         );
@@ -394,13 +391,17 @@ mod tests {
             strict,
             ..Quorum::default()
         };
-        assert!(!quorums.write(&task(3, asks(None)), 3).strict);
-        assert!(quorums.write(&task(3, asks(Some(true))), 3).strict);
+        assert!(!quorums.for_write_task(&task(3, asks(None)), 3).strict);
+        assert!(quorums.for_write_task(&task(3, asks(Some(true))), 3).strict);
         quorums.set_strict(|db| db == Db(3));
         assert!(
-            quorums.read(&task(3, asks(None)), 3).strict
-                && !quorums.read(&task(4, asks(None)), 3).strict
+            quorums.for_read_task(&task(3, asks(None)), 3).strict
+                && !quorums.for_read_task(&task(4, asks(None)), 3).strict
         );
-        assert!(!quorums.write(&task(3, asks(Some(false))), 3).strict);
+        assert!(
+            !quorums
+                .for_write_task(&task(3, asks(Some(false))), 3)
+                .strict
+        );
     }
 }

@@ -20,7 +20,7 @@ pub(crate) static EVAL: Spec = Spec::new(
 )
 .arity(-7)
 .events(Events::Inner)
-.keys(Keys::Found(keys, &[KeySearch::Unknown]));
+.keys(Keys::Found(key_positions, &[KeySearch::Unknown]));
 
 pub(crate) fn is_eval(spec: &Spec) -> bool {
     std::ptr::eq(spec, &EVAL)
@@ -35,7 +35,7 @@ pub(crate) fn spec_if_eval(args: &[Bytes]) -> Option<&'static Spec> {
 }
 
 /// Returns the name of the function that a `.EVAL` calls, or else its script's SHA-1.
-pub(crate) fn name_of(call: &Call) -> Bytes {
+pub(crate) fn function_name_or_sha(call: &Call) -> Bytes {
     if call.arg(2).len() > 1 {
         call.arg(2).slice(1..)
     } else {
@@ -50,7 +50,7 @@ pub(crate) fn key_count(args: &[Bytes]) -> Option<usize> {
     (count < args.len() - KEY_COUNT_INDEX).then_some(count)
 }
 
-pub(crate) fn keys(args: &[Bytes]) -> Vec<usize> {
+pub(crate) fn key_positions(args: &[Bytes]) -> Vec<usize> {
     let Some(count) = key_count(args) else {
         return Vec::new();
     };

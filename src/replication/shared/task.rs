@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::script_call;
-use super::transaction::{self, Queue};
+use super::transaction::{self, QueuedCommands};
 use crate::base::id::Db;
 use crate::base::timeouts::replication::{REPLY_MARGIN, STEP};
 use crate::commands::Call;
@@ -59,15 +59,15 @@ pub(crate) enum TaskKind {
     Command,
     /// A script or function: see [`script_call`].
     Script,
-    Transaction(Arc<Queue>),
+    Transaction(Arc<QueuedCommands>),
     /// Pipelined commands, which can also run separately.
-    Batch(Arc<Queue>),
+    Batch(Arc<QueuedCommands>),
 }
 
 impl TaskKind {
     #[inline]
-    fn of(spec: &Spec, args: &[Bytes], db: Db) -> TaskKind {
-        let queue = || Queue::parse(args, db).map(Arc::new);
+    fn from_command(spec: &Spec, args: &[Bytes], db: Db) -> TaskKind {
+        let queue = || QueuedCommands::parse(args, db).map(Arc::new);
         if script_call::is_eval(spec) {
             TaskKind::Script
         } else if ptr::eq(spec, &transaction::EXEC) {
@@ -84,7 +84,7 @@ impl Task {
     /// Creates a task that originates on this node.
     pub fn new(spec: &'static Spec, args: Arguments, db: Db, quorum: Quorum) -> Task {
         Task {
-            kind: TaskKind::of(spec, &args, db),
+            kind: TaskKind::from_command(spec, &args, db),
             spec,
             args,
             db,
@@ -103,7 +103,7 @@ impl Task {
         }
     }
 
-    pub(crate) fn queue(&self) -> Option<&Queue> {
+    pub(crate) fn queued_commands(&self) -> Option<&QueuedCommands> {
         match &self.kind {
             TaskKind::Transaction(queue) | TaskKind::Batch(queue) => Some(queue),
             TaskKind::Command | TaskKind::Script => None,
@@ -112,8 +112,14 @@ impl Task {
 
     /// Returns the commands of a transaction or batch, or else the task's single command, each with its database.
     pub(crate) fn calls(&self) -> impl DoubleEndedIterator<Item = (Db, Call<'_>)> + Clone {
-        let single = self.queue().is_none().then(|| (self.db, self.call()));
-        let queued = self.queue().into_iter().flat_map(|it| it.calls(&self.args));
+        let single = self
+            .queued_commands()
+            .is_none()
+            .then(|| (self.db, self.call()));
+        let queued = self
+            .queued_commands()
+            .into_iter()
+            .flat_map(|it| it.calls(&self.args));
         single.into_iter().chain(queued)
     }
 
@@ -134,7 +140,7 @@ impl Task {
             );
         }
         let watched = self
-            .queue()
+            .queued_commands()
             .into_iter()
             .flat_map(|it| it.watched(&self.args));
         keys.extend(
@@ -160,7 +166,10 @@ impl Task {
     /// Returns whether the task is a script, or a transaction that calls one.
     #[inline]
     pub(crate) fn has_script(&self) -> bool {
-        self.is_script() || self.queue().is_some_and(Queue::has_script)
+        self.is_script()
+            || self
+                .queued_commands()
+                .is_some_and(QueuedCommands::has_script)
     }
 
     /// Returns whether one of the task's commands operates on all keys of a database.
@@ -195,18 +204,18 @@ impl Task {
     }
 
     /// Has the step evaluated on this node, where `questions` answers its commands that do not run on a draft.
-    pub(crate) fn evaluate_here(&mut self, questions: Arc<dyn Questions>) {
+    pub(crate) fn require_local_evaluation(&mut self, questions: Arc<dyn Questions>) {
         let state = self.step_mut();
         (state.runs_here, state.questions) = (true, Some(questions));
     }
 
-    pub(super) fn questions(&self) -> Option<&dyn Questions> {
+    pub(super) fn question_handler(&self) -> Option<&dyn Questions> {
         self.step.as_ref()?.questions.as_deref()
     }
 
     /// Returns the keys that the command names, or all keys if it names none.
     pub(in crate::replication) fn key_set(&self) -> KeySet {
-        let keys: KeySet = match self.queue() {
+        let keys: KeySet = match self.queued_commands() {
             Some(_) => self.named_keys().iter().map(|it| Token::of(it.1)).collect(),
             None => self.call().keys().map(|key| Token::of(key)).collect(),
         };
@@ -220,7 +229,7 @@ impl Task {
     /// Predicts whether the command will take so long that it should reserve its keys and release its region's lock. Scripts
     /// always keep the lock, because other clients get `BUSY` only while a script holds it.
     #[inline]
-    pub(in crate::replication) fn predicted_length(&self, replica: &Replica) -> ExpectedDuration {
+    pub(in crate::replication) fn expected_duration(&self, replica: &Replica) -> ExpectedDuration {
         let bytes: usize = self.args.iter().map(Bytes::len).sum();
         if self.has_script() {
             ExpectedDuration::Any
@@ -328,7 +337,7 @@ pub struct StepState {
 
 impl StepState {
     /// Returns a task's initial step state, or `None` if `options` are the defaults, which need no allocation.
-    pub fn of(options: StepOptions) -> Option<Box<StepState>> {
+    pub fn from_options(options: StepOptions) -> Option<Box<StepState>> {
         (options != StepOptions::default()).then(|| {
             Box::new(StepState {
                 options,

@@ -102,20 +102,20 @@ const IDLE_RESET_INTERVALS: u32 = 25;
 
 /// The priority class of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub enum WorkPriority {
     /// Work that no command waits for: repairs, hint delivery and cleanup.
     Repair,
     /// A coordinator pulls writes that it may have missed. Commands wait or are slower until it finishes.
     CatchUp,
 }
 
-impl Work {
+impl WorkPriority {
     /// Converts the `catch_up` flag of a peer's request to a priority class.
-    pub fn of(catch_up: bool) -> Work {
+    pub fn from_catch_up_flag(catch_up: bool) -> WorkPriority {
         if catch_up {
-            Work::CatchUp
+            WorkPriority::CatchUp
         } else {
-            Work::Repair
+            WorkPriority::Repair
         }
     }
 }
@@ -365,7 +365,7 @@ impl Controller {
             self.listen -= 1;
         } else if known
             && self.rules.limit.is_none()
-            && (self.worked >= self.work_intervals() || self.needs_first_baseline())
+            && (self.worked >= self.intervals_between_pauses() || self.needs_first_baseline())
         {
             self.listen = BASELINE_PAUSE_INTERVALS;
             self.listened += 1;
@@ -377,7 +377,7 @@ impl Controller {
     }
 
     /// Returns how many intervals background work runs before it pauses to measure the baseline latency.
-    fn work_intervals(&self) -> u32 {
+    fn intervals_between_pauses(&self) -> u32 {
         if self.listened < EARLY_PAUSES {
             EARLY_WORK_INTERVALS
         } else {
@@ -528,7 +528,7 @@ impl Throttle {
     }
 
     /// Waits until background work may transfer about `bytes` bytes. A request may overdraw the balance, which delays later ones.
-    pub async fn acquire_bytes(&self, work: Work, bytes: u64) {
+    pub async fn acquire_bytes(&self, work: WorkPriority, bytes: u64) {
         self.wanted.store(true, Ordering::Relaxed);
         let began = Instant::now();
         let _turn = self.turns[work as usize].lock().await;
@@ -541,7 +541,7 @@ impl Throttle {
     }
 
     /// Waits until background work may move `rows` rows of `bytes` bytes in total.
-    pub(crate) async fn acquire_rows(&self, work: Work, rows: usize, bytes: usize) {
+    pub(crate) async fn acquire_rows(&self, work: WorkPriority, rows: usize, bytes: usize) {
         self.acquire_bytes(work, transfer_cost_bytes(rows, bytes))
             .await;
     }
@@ -549,7 +549,7 @@ impl Throttle {
     /// Like [`Throttle::acquire_rows`], but waits no longer than `most`, because a peer is waiting. The cost is charged either way.
     pub(crate) async fn acquire_rows_within(
         &self,
-        work: Work,
+        work: WorkPriority,
         rows: usize,
         bytes: usize,
         most: Duration,
@@ -568,10 +568,10 @@ impl Throttle {
     /// Returns the permit to hold while a batch of rows is read, compared or merged. Only one repair holds it at a time, because
     /// the limit on bytes per second cannot restrain the CPU use of batches that have already started. Catch-up does not wait for
     /// it.
-    pub(crate) async fn permit(&self, work: Work) -> Permit<'_> {
+    pub(crate) async fn acquire_permit(&self, work: WorkPriority) -> Permit<'_> {
         let turn = match work {
-            Work::Repair => Some(self.permit.lock().await),
-            Work::CatchUp => None,
+            WorkPriority::Repair => Some(self.permit.lock().await),
+            WorkPriority::CatchUp => None,
         };
         Permit {
             _turn: turn,
@@ -582,12 +582,12 @@ impl Throttle {
 
     /// Admits `bytes` of background work and returns `None` if the rate limit allows it. Otherwise returns how long to wait
     /// before asking again.
-    fn acquire_or_delay(&self, work: Work, bytes: u64) -> Option<Duration> {
+    fn acquire_or_delay(&self, work: WorkPriority, bytes: u64) -> Option<Duration> {
         let mut state = self.state.lock();
         let slice = state.controller.current_rate();
         state.refill(slice.bytes_per_s);
         let mut due = time_until_refilled(state.balance, slice.bytes_per_s);
-        if work == Work::CatchUp {
+        if work == WorkPriority::CatchUp {
             due = due.min(self::time_until_refilled(
                 state.catch_up,
                 MIN_CATCH_UP_BYTES_PER_S,
@@ -617,8 +617,8 @@ impl Throttle {
     }
 
     /// Returns the byte budget for the rows of one message.
-    pub fn page_bytes(&self, work: Work) -> usize {
-        let least = if work == Work::CatchUp {
+    pub fn page_bytes(&self, work: WorkPriority) -> usize {
+        let least = if work == WorkPriority::CatchUp {
             MIN_CATCH_UP_BYTES_PER_S
         } else {
             0
@@ -653,12 +653,12 @@ impl Permit<'_> {
 }
 
 impl State {
-    fn spend(&mut self, work: Work, bytes: u64) {
+    fn spend(&mut self, work: WorkPriority, bytes: u64) {
         self.used = self.used.saturating_add(bytes);
         let after = self.balance - bytes as f64;
         match work {
-            Work::Repair => self.balance = after,
-            Work::CatchUp => {
+            WorkPriority::Repair => self.balance = after,
+            WorkPriority::CatchUp => {
                 self.catch_up -= bytes as f64;
                 let rate = self.controller.slice;
                 self.balance =

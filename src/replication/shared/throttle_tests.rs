@@ -322,7 +322,7 @@ proptest! {
 /// Requests `bytes` from the throttle `pieces` times, and returns the simulated time that this took.
 async fn take_all(
     throttle: &std::sync::Arc<Throttle>,
-    work: Work,
+    work: WorkPriority,
     pieces: u64,
     bytes: u64,
 ) -> Duration {
@@ -361,9 +361,9 @@ async fn the_throttle_limits_throughput_to_its_current_rate() {
             sleep(INTERVAL / 4).await;
         }
     });
-    take_all(&throttle, Work::Repair, 100, MIB / 4).await;
+    take_all(&throttle, WorkPriority::Repair, 100, MIB / 4).await;
     assert_eq!(throttle.current_rate().reason, ThrottleReason::Floor);
-    let took = take_all(&throttle, Work::Repair, 80, MIB / 4).await;
+    let took = take_all(&throttle, WorkPriority::Repair, 80, MIB / 4).await;
     assert!(
         (19.0..22.0).contains(&took.as_secs_f64()),
         "20 MiB at 1 MiB a second took {took:?}"
@@ -387,10 +387,11 @@ async fn catch_up_traffic_overtakes_throttled_repairs_but_delays_them_only_about
             sleep(INTERVAL / 4).await;
         }
     });
-    take_all(&throttle, Work::Repair, 100, MIB / 4).await;
+    take_all(&throttle, WorkPriority::Repair, 100, MIB / 4).await;
     let repairs = throttle.clone();
-    let waiting = tokio::spawn(async move { repairs.acquire_bytes(Work::Repair, 64 * MIB).await });
-    let took = take_all(&throttle, Work::CatchUp, 128, MIB / 4).await;
+    let waiting =
+        tokio::spawn(async move { repairs.acquire_bytes(WorkPriority::Repair, 64 * MIB).await });
+    let took = take_all(&throttle, WorkPriority::CatchUp, 128, MIB / 4).await;
     assert!(
         (1.5..3.0).contains(&took.as_secs_f64()),
         "32 MiB at 16 MiB a second took {took:?}"
@@ -398,9 +399,9 @@ async fn catch_up_traffic_overtakes_throttled_repairs_but_delays_them_only_about
     waiting.abort();
 
     let fresh = std::sync::Arc::new(Throttle::new(rules));
-    take_all(&fresh, Work::CatchUp, 128, MIB / 4).await;
+    take_all(&fresh, WorkPriority::CatchUp, 128, MIB / 4).await;
     let began = Instant::now();
-    take_all(&fresh, Work::Repair, 1, 1).await;
+    take_all(&fresh, WorkPriority::Repair, 1, 1).await;
     assert!(
         began.elapsed() < Duration::from_millis(1300),
         "{:?}",
@@ -418,7 +419,7 @@ async fn throttled_requests_are_admitted_in_fifo_order() {
         let throttle = throttle.clone();
         let order = order.clone();
         tasks.push(tokio::spawn(async move {
-            throttle.acquire_bytes(Work::Repair, 3 * MIB).await;
+            throttle.acquire_bytes(WorkPriority::Repair, 3 * MIB).await;
             order.lock().push(at);
         }));
     }
@@ -437,14 +438,14 @@ async fn a_disabled_throttle_never_waits_and_a_cancelled_request_is_not_charged(
     gate.end_interval();
     let began = Instant::now();
     for _ in 0..1000 {
-        gate.acquire_rows(Work::Repair, 1000, 1 << 30).await;
+        gate.acquire_rows(WorkPriority::Repair, 1000, 1 << 30).await;
     }
     assert_eq!(began.elapsed(), Duration::ZERO);
 
     let gate = Throttle::new(ThrottleSettings::default());
-    gate.acquire_bytes(Work::Repair, 40 * MIB).await;
+    gate.acquire_bytes(WorkPriority::Repair, 40 * MIB).await;
     let began = Instant::now();
-    gate.acquire_rows_within(Work::Repair, 1, 0, Duration::from_millis(300))
+    gate.acquire_rows_within(WorkPriority::Repair, 1, 0, Duration::from_millis(300))
         .await;
     assert_eq!(
         began.elapsed(),
@@ -454,13 +455,13 @@ async fn a_disabled_throttle_never_waits_and_a_cancelled_request_is_not_charged(
     assert!(
         tokio::time::timeout(
             Duration::from_secs(1),
-            gate.acquire_bytes(Work::Repair, 1 << 40)
+            gate.acquire_bytes(WorkPriority::Repair, 1 << 40)
         )
         .await
         .is_err()
     );
     let began = Instant::now();
-    gate.acquire_bytes(Work::Repair, 1).await;
+    gate.acquire_bytes(WorkPriority::Repair, 1).await;
     assert!(
         began.elapsed() < Duration::from_secs(12),
         "what gave up waiting was not taken"

@@ -252,7 +252,7 @@ pub async fn finish_with_trace(
     started: Started,
 ) -> (Finished, Vec<TracedStep>) {
     let is_commit = matches!(started, Started::Committed(..));
-    let finished = core.finish(started).await;
+    let finished = core.await_finished(started).await;
     if is_commit {
         trace.add(TraceEvent::Stored);
     }
@@ -362,7 +362,7 @@ mod tests {
                 note(TraceEvent::Evaluated);
                 tokio::task::yield_now().await;
                 note(TraceEvent::Stored);
-                Finished::reply(Reply::ok())
+                Finished::from_reply(Reply::ok())
             };
             (Started::Later(Box::pin(later)), ())
         });

@@ -54,10 +54,10 @@ const fn queue_spec(name: &'static str, run: Handler) -> Spec {
         run,
     )
     .arity(-2)
-    .keys(Keys::Found(keys, &[KeySearch::Unknown]))
+    .keys(Keys::Found(key_positions, &[KeySearch::Unknown]))
 }
 
-/// Stands for `PUBLISH` or `SPUBLISH` within `.EXEC`. The evaluator handles it: see [`message_of`].
+/// Stands for `PUBLISH` or `SPUBLISH` within `.EXEC`. The evaluator handles it: see [`parse_publish_call`].
 static PUBLISH: Spec = Spec::new(
     ".PUBLISH",
     "shard channel message",
@@ -68,13 +68,13 @@ static PUBLISH: Spec = Spec::new(
 
 /// Returns the arguments with which a transaction publishes a message as part of its step.
 pub fn publish_arguments(news: News) -> Arguments {
-    let shard = count_argument(news.shard.into());
+    let shard = encode_count(news.shard.into());
     arguments([PUBLISH.name.into(), shard, news.channel, news.message])
 }
 
 /// Returns the message of a call that [`publish_arguments`] has made.
 #[inline]
-pub(in crate::replication) fn message_of(call: &Call) -> Option<News> {
+pub(in crate::replication) fn parse_publish_call(call: &Call) -> Option<News> {
     std::ptr::eq(call.spec, &PUBLISH).then(|| News {
         shard: call.arg(1) == "1",
         channel: call.arg(2).clone(),
@@ -102,30 +102,31 @@ pub fn exec_task<'c>(
     watched: &[WatchedKey],
     commands: impl Iterator<Item = (Db, &'c Arguments)>,
 ) -> Task {
-    Task::new(&EXEC, pack(&EXEC, db, watched, commands), db, quorum)
+    Task::new(
+        &EXEC,
+        encode_as_arguments(&EXEC, db, watched, commands),
+        db,
+        quorum,
+    )
 }
 
-fn pack<'c>(
+fn encode_as_arguments<'c>(
     spec: &Spec,
     db: Db,
     watched: &[WatchedKey],
     commands: impl Iterator<Item = (Db, &'c Arguments)>,
 ) -> Arguments {
     let (here, elsewhere): (Vec<_>, Vec<_>) = watched.iter().partition(|key| key.db == db);
-    let mut args = arguments([spec.name.into(), count_argument(here.len())]);
+    let mut args = arguments([spec.name.into(), encode_count(here.len())]);
     for WatchedKey { key, seen, .. } in here {
         args.extend([key.clone(), seen.clone()]);
     }
     let mut selected = db;
     let mut push = |db: Db, command: &[Bytes]| {
         if std::mem::replace(&mut selected, db) != db {
-            args.extend([
-                count_argument(2),
-                SELECT.into(),
-                count_argument(db.0.into()),
-            ]);
+            args.extend([encode_count(2), SELECT.into(), encode_count(db.0.into())]);
         }
-        args.push(count_argument(command.len()));
+        args.push(encode_count(command.len()));
         args.extend(command.iter().cloned());
     };
     for WatchedKey { db, key, seen, .. } in elsewhere {
@@ -142,29 +143,29 @@ pub(in crate::replication) fn batch_task<'c>(
     commands: impl Iterator<Item = &'c Arguments>,
 ) -> Task {
     let spec = if writes { &BATCH } else { &READS };
-    let args = pack(spec, first.db, &[], commands.map(|it| (first.db, it)));
+    let args = encode_as_arguments(spec, first.db, &[], commands.map(|it| (first.db, it)));
     let mut batch = Task::new(spec, args, first.db, first.quorum);
     batch.requester.clone_from(&first.requester);
     batch
 }
 
-fn count_argument(count: usize) -> Bytes {
+fn encode_count(count: usize) -> Bytes {
     "0123456789"
         .get(count..=count)
         .map_or_else(|| count.to_string().into(), Bytes::from)
 }
 
 /// What a transaction or batch consists of, as positions in its arguments.
-pub(crate) struct Queue {
+pub(crate) struct QueuedCommands {
     /// Each watched key, which its fingerprint follows.
     watched: Vec<(Db, usize)>,
     commands: Vec<(Db, &'static Spec, Range<usize>)>,
     has_script: bool,
 }
 
-impl Queue {
+impl QueuedCommands {
     /// Parses the arguments of a transaction that begins in `db`; `None` if they are malformed.
-    pub(super) fn parse(args: &[Bytes], mut db: Db) -> Option<Queue> {
+    pub(super) fn parse(args: &[Bytes], mut db: Db) -> Option<QueuedCommands> {
         let count = |at: usize| usize::try_from(parse_i64(args.get(at)?)?).ok();
         let mut at = count(1)?
             .checked_mul(2)?
@@ -184,7 +185,7 @@ impl Queue {
         let has_script = commands
             .iter()
             .any(|(_, spec, _)| script_call::is_eval(spec));
-        Some(Queue {
+        Some(QueuedCommands {
             watched,
             commands,
             has_script,
@@ -220,8 +221,8 @@ impl Queue {
     }
 }
 
-fn keys(args: &[Bytes]) -> Vec<usize> {
-    let Some(queue) = Queue::parse(args, Db(0)) else {
+fn key_positions(args: &[Bytes]) -> Vec<usize> {
+    let Some(queue) = QueuedCommands::parse(args, Db(0)) else {
         return Vec::new();
     };
     let mut keys = Vec::from_iter(queue.watched.iter().map(|(_, at)| *at));
@@ -243,9 +244,9 @@ fn queued_command_spec(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
 /// Runs a transaction, calling `change` for each command. As in Redis, a failed command changes nothing and the others
 /// still run. A script that needs keys or commands beyond this draft aborts the whole transaction. `digest_offset` returns
 /// a watched key's [offset](crate::replica::Watches).
-pub(in crate::replication) fn perform(
+pub(in crate::replication) fn execute_transaction(
     task: &Task,
-    queue: &Queue,
+    queue: &QueuedCommands,
     draft: &mut Draft,
     digest_offset: &dyn Fn(&Bytes) -> u128,
     change: &mut dyn FnMut(&Call, &mut Draft) -> Answer,
@@ -282,7 +283,7 @@ pub(in crate::replication) fn perform(
 
 /// `.READS`: runs a batch of read commands.
 fn read_batch(call: &Call, view: &mut View) -> Answer {
-    let queue = Queue::parse(call.args, view.db()).ok_or(SYNTAX)?;
+    let queue = QueuedCommands::parse(call.args, view.db()).ok_or(SYNTAX)?;
     let mut reply_bytes = if HEADROOM.is_limited() {
         BATCH_REPLY_BYTES
     } else {
@@ -345,7 +346,7 @@ mod tests {
             &watched,
             commands.iter().map(|args| (Db(0), args)),
         );
-        let keys: Vec<&[u8]> = keys(&task.args)
+        let keys: Vec<&[u8]> = key_positions(&task.args)
             .into_iter()
             .map(|at| &task.args[at][..])
             .collect();
@@ -363,8 +364,11 @@ mod tests {
             ".EXEC 0 -1",
             ".EXEC 9223372036854775807",
         ] {
-            assert!(Queue::parse(&words(line), Db(0)).is_none(), "{line}");
-            assert!(keys(&words(line)).is_empty());
+            assert!(
+                QueuedCommands::parse(&words(line), Db(0)).is_none(),
+                "{line}"
+            );
+            assert!(key_positions(&words(line)).is_empty());
         }
     }
 }

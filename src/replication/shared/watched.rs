@@ -83,9 +83,9 @@ impl KeyWatcher {
             0
         };
         let id = KeyId(db, Token::of(key));
-        let offset = self.core.replica.watches().begin(id, &cell, now, fresh);
-        if offset == fresh && fresh != 0 && !members.is_alone() {
-            self.copy_to_owners(id, RowKey::head(db, key));
+        let offset = self.core.replica.watches().watch_key(id, &cell, now, fresh);
+        if offset == fresh && fresh != 0 && !members.is_sole_member() {
+            self.send_watch_to_owners(id, RowKey::head(db, key));
         }
         self.sweep_if_due();
         Ok(Reply::Bulk(fingerprint(&cell, now, offset)))
@@ -116,7 +116,7 @@ impl KeyWatcher {
     }
 
     /// Sends a new watch to the key's other owners. This needs a task of its own, because the caller holds the region's lock.
-    fn copy_to_owners(&self, key: KeyId, head: Bytes) {
+    fn send_watch_to_owners(&self, key: KeyId, head: Bytes) {
         let core = self.core.clone();
         self.core.env.spawn(Box::pin(async move {
             let (replica, region) = (&core.replica, key.region(core.replica.partitions()));
@@ -139,7 +139,7 @@ impl KeyWatcher {
     }
 
     /// Returns whether a command may rewrite a watched key without changing its visible value. If so, call
-    /// [`KeyWatcher::note_no_op`] afterwards, so that `WATCH` does not see the rewrite as a change.
+    /// [`KeyWatcher::offset_no_op_writes`] afterwards, so that `WATCH` does not see the rewrite as a change.
     pub(crate) fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
         let watches = self.core.replica.watches();
         let is_watched = |key: &Bytes| {
@@ -153,7 +153,12 @@ impl KeyWatcher {
     /// Keeps writes without a visible effect from aborting a `WATCH`: for each watched key that was so rewritten since the
     /// draft's savepoint, records a correction that cancels the change of its digest. Also appends the corrections to `noted`,
     /// for rollback.
-    pub(crate) fn note_no_op(&self, call: &Call, draft: &Draft, noted: &mut Vec<(Bytes, u128)>) {
+    pub(crate) fn offset_no_op_writes(
+        &self,
+        call: &Call,
+        draft: &Draft,
+        noted: &mut Vec<(Bytes, u128)>,
+    ) {
         let replica = &self.core.replica;
         let is_unchanged =
             |became: &KeyTransition| has_changed_nothing(call.spec, became, draft.now());

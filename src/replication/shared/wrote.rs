@@ -87,7 +87,7 @@ impl DotSpan {
     /// reported as lost.
     pub(crate) const NO_CHECK_NEEDED: u8 = u8::MAX;
 
-    fn of(dot: Dot) -> DotSpan {
+    fn from_dot(dot: Dot) -> DotSpan {
         DotSpan {
             first: dot.counter,
             last: dot.counter,
@@ -122,7 +122,7 @@ impl ConnectionWrites {
         }
         self.latest = Some((region, dot));
         let mut spans = self.spans.get_or_insert_default().lock();
-        let mut new = DotSpan::of(dot);
+        let mut new = DotSpan::from_dot(dot);
         let span = spans.entry((region, dot.actor)).or_insert(new);
         if span.copies[0] != DotSpan::NO_CHECK_NEEDED {
             (new.first, new.last) = (span.first.min(new.first), span.last.max(new.last));
@@ -143,7 +143,9 @@ impl ConnectionWrites {
             open.extend(spans.lock().iter().filter(is_open).map(|it| (*it.0, *it.1)));
         }
         if let Some((region, dot)) = self.latest {
-            let span = open.entry((region, dot.actor)).or_insert(DotSpan::of(dot));
+            let span = open
+                .entry((region, dot.actor))
+                .or_insert(DotSpan::from_dot(dot));
             span.copies = [0; 2];
         }
         open

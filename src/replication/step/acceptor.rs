@@ -19,12 +19,16 @@ use crate::model::{Delta, Fault};
 use crate::peer::{Gathered, StepRequest, StepResponse};
 use crate::replica::{Rejection, Replica};
 use crate::replication::MANY_ARGUMENTS;
-use crate::replication::shared::effects::Attribution;
+use crate::replication::shared::effects::WriterScope;
 use crate::storage::Ticket;
 
 /// Handles a step request from a peer or this node. The request takes effect before this returns, unless large intent data must
 /// be fetched first, or an intent follows a [gap](gaps).
-pub(crate) fn answer(steps: &Arc<StepEngine>, from: NodeId, mut request: StepRequest) -> Pending {
+pub(crate) fn handle_request(
+    steps: &Arc<StepEngine>,
+    from: NodeId,
+    mut request: StepRequest,
+) -> Pending {
     let intents = request.intents_mut();
     if !intents.iter().all(|intent| is_valid(steps, intent)) {
         return ready_response(StepResponse::Declined);
@@ -38,7 +42,7 @@ pub(crate) fn answer(steps: &Arc<StepEngine>, from: NodeId, mut request: StepReq
         _ => None,
     };
     if is_whole && waiting.is_none() {
-        return answer_fetched(steps, from, request);
+        return handle_fetched_request(steps, from, request);
     }
     let steps = steps.clone();
     Box::pin(async move {
@@ -46,7 +50,7 @@ pub(crate) fn answer(steps: &Arc<StepEngine>, from: NodeId, mut request: StepReq
         if !is_whole && !calls::fetch_large_data(&steps, from, request.intents_mut()).await {
             return StepResponse::Declined;
         }
-        let answer = answer_fetched(&steps, from, request);
+        let answer = handle_fetched_request(&steps, from, request);
         drop(turn);
         answer.await
     })
@@ -60,7 +64,7 @@ pub(super) fn is_valid(steps: &StepEngine, intent: &Intent) -> bool {
         .all(|part| steps.replica.is_valid_region(part.region))
 }
 
-fn answer_fetched(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> Pending {
+fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> Pending {
     let (replica, this) = (&steps.replica, steps.clone());
     let is_divisible =
         matches!(request, StepRequest::AcceptNumbered { is_divisible, .. } if is_divisible);
@@ -112,7 +116,7 @@ fn answer_fetched(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -
             async move { done_if(takeover::fence_with_later_term(&this, region, term).await) },
         ),
         StepRequest::Sync { delay_ms } => {
-            let ticket = replica.committer().last();
+            let ticket = replica.committer().last_submitted();
             Box::pin(async move {
                 if delay_ms > 0 {
                     sleep(Duration::from_millis(delay_ms).min(this.core.timeout)).await;
@@ -136,7 +140,7 @@ fn answer_fetched(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -
             quorum,
         } => Box::pin(async move {
             done_if(
-                sloppy::receive(&this, &intent, &regions, quorum)
+                sloppy::apply_and_replicate(&this, &intent, &regions, quorum)
                     .await
                     .is_ok(),
             )
@@ -149,7 +153,7 @@ fn answer_fetched(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -
             offset,
             clock,
         } => {
-            replica.copy_watch(&head, offset, &clock, steps.core.env.now_ms());
+            replica.adopt_coordinator_watch(&head, offset, &clock, steps.core.env.now_ms());
             steps.watched.sweep_if_due();
             ready_response(StepResponse::Done)
         }
@@ -280,9 +284,9 @@ pub(super) async fn apply(
         steps.core.running_scripts.await_release(delta.region).await;
         steps
             .transfers
-            .await_keys(delta.region, || delta.keys())
+            .await_keys_released(delta.region, || delta.keys())
             .await;
-        let _writer = writer.map(Attribution::to);
+        let _writer = writer.map(WriterScope::enter);
         steps.replica.apply(delta, now, false)?;
     }
     Ok(())

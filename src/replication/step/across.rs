@@ -33,8 +33,8 @@ use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::model::draft::RegionChanges;
-use crate::model::intent::{Part, delta_of, issue_marker_dot};
-use crate::model::{Draft, Fault, RowKey, RowSource, Visible};
+use crate::model::intent::{Part, build_region_delta, issue_marker_dot};
+use crate::model::{Draft, Fault, RowKey, RowSource, VisibleRow};
 use crate::peer::{Action, Query};
 use crate::replica::ROW_BYTES;
 use crate::replication::shared::effects::PendingEffects;
@@ -59,7 +59,10 @@ impl SpanningScripts {
         if !task.is_script() {
             return;
         }
-        let (name, mut counts) = (script_call::name_of(&task.call()), self.0.lock());
+        let (name, mut counts) = (
+            script_call::function_name_or_sha(&task.call()),
+            self.0.lock(),
+        );
         if let Some(count) = counts.get_mut(&name) {
             *count += 1;
         } else if counts.len() < Self::MAX_COUNTED_SCRIPTS {
@@ -91,8 +94,8 @@ struct Plan {
     deadline: LockDeadline,
 }
 
-/// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `Run`.
-struct Run<'a> {
+/// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `SpanningStepTry`.
+struct SpanningStepTry<'a> {
     steps: &'a Arc<StepEngine>,
     task: &'a Task,
     home: Region,
@@ -110,7 +113,7 @@ struct StepEvaluation {
 }
 
 /// Runs a step to completion, even if its client disconnects.
-pub(in crate::replication) fn start(
+pub(in crate::replication) fn spawn_step(
     steps: &Arc<StepEngine>,
     home: Region,
     task: Task,
@@ -119,12 +122,12 @@ pub(in crate::replication) fn start(
     let this = steps.clone();
     let work = Trace::instrument(Trace::current(), async move {
         let _entered = entered;
-        run(&this, home, &task).await
+        run_step_with_retries(&this, home, &task).await
     });
     Started::Later(steps.core.spawn_detached(work))
 }
 
-async fn run(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
+async fn run_step_with_retries(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
     let deadline = task.deadline(&steps.core, Instant::now());
     let mut heads: BTreeSet<Bytes> = task
         .named_keys()
@@ -149,7 +152,7 @@ async fn run(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
     let _member = steps.hold_membership();
     let mut aborts = 0;
     loop {
-        let run = Run {
+        let run = SpanningStepTry {
             steps,
             task,
             home,
@@ -157,7 +160,7 @@ async fn run(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
             runner: Runner::new(steps, task.quorum),
             noted: PendingEffects::default(),
         };
-        let why = match run.perform().await {
+        let why = match run.evaluate_and_commit().await {
             Ok(finished) => {
                 metrics::SPANNING_STEPS.increment();
                 steps.spanning_scripts.count_run(task);
@@ -181,14 +184,14 @@ async fn run(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
         };
         metrics::STEP_RESTARTS.increment();
         if !plan.deadline.allows_retry(&steps.core) {
-            return entry::timed_out(task, why);
+            return entry::timeout_error(task, why);
         }
         plan.waits = true;
     }
 }
 
-impl Run<'_> {
-    async fn perform(mut self) -> Result<Finished, StepTryError> {
+impl SpanningStepTry<'_> {
+    async fn evaluate_and_commit(mut self) -> Result<Finished, StepTryError> {
         let steps = self.steps;
         let named = self
             .plan
@@ -197,7 +200,8 @@ impl Run<'_> {
             .map(|row| Query::Row { row: row.clone() })
             .collect();
         let is_whole = !self.plan.databases.is_empty() && Box::pin(self.lock_databases()).await?;
-        self.read(named, self.plan.waits && !is_whole).await?;
+        self.lock_and_fetch_rows(named, self.plan.waits && !is_whole)
+            .await?;
         // Check the deadline only once the keys are locked. If the client times out with `UNKNOWN` after this check, its next
         // read waits for the locks, so the write cannot take effect after that read.
         steps.evaluator.check_deadline(self.task)?;
@@ -218,7 +222,10 @@ impl Run<'_> {
             return Err(StepTryError::from_result(resend::wrong_term_error(term)));
         }
 
-        let moment = steps.replica.evaluator().moment(steps.core.env.now_ms());
+        let moment = steps
+            .replica
+            .evaluator()
+            .next_timestamp(steps.core.env.now_ms());
         let (mut reserved, mut locked) = (BTreeMap::new(), Instant::now());
         while locked.elapsed() < REMOTE_READS.of(steps.core.timeout) {
             if steps.core.progress.is_worth_reporting(locked.elapsed()) {
@@ -236,11 +243,11 @@ impl Run<'_> {
                 }
                 if !unlisted.is_empty() {
                     let began = Instant::now();
-                    Box::pin(self.runner.rows.listings.fetch(steps, self.home)).await?;
+                    Box::pin(self.runner.rows.listings.fetch_missing(steps, self.home)).await?;
                     // A listing takes as long as its database is large.
                     locked += began.elapsed();
                 }
-                self.read(missing, false).await?;
+                self.lock_and_fetch_rows(missing, false).await?;
                 // Evaluate the step again with the same reserved dots, unless a new key was locked. Some row keys contain dots,
                 // so new dots could make the step need yet more rows that have not been fetched.
                 if self.plan.heads.len() > keys {
@@ -255,7 +262,7 @@ impl Run<'_> {
                 steps
                     .publisher
                     .publish_effects(std::mem::take(&mut self.noted));
-                return Ok(round::finished_with(self.task, evaluated.answer));
+                return Ok(round::answer_to_result(self.task, evaluated.answer));
             }
             // A read that deletes expired keys must restart with exclusive locks.
             if std::mem::replace(&mut self.plan.mode, Mode::Exclusive) == Mode::Shared {
@@ -268,7 +275,7 @@ impl Run<'_> {
                     .get(region)
                     .into_iter()
                     .flat_map(|it| &it.0);
-                rows.any(|row| Visible::of(row.after.versions(), 0).is_some())
+                rows.any(|row| VisibleRow::from_versions(row.after.versions(), 0).is_some())
             };
             if counts == reserved || self.runner.reserve_dots(&counts, grows).await? {
                 return match self.commit(evaluated).await {
@@ -283,7 +290,7 @@ impl Run<'_> {
             }
             reserved = counts;
         }
-        Err(StepTryError::from_result(Finished::not_done(
+        Err(StepTryError::from_result(Finished::too_few_replicas(
             "reading its keys from other nodes takes too long",
         )))
     }
@@ -305,14 +312,14 @@ impl Run<'_> {
                 db,
                 steps
                     .scanner()
-                    .sources(scope, db)
+                    .region_sources(scope, db)
                     .map_err(listings::to_try_error)?,
             );
         }
         let regions = Vec::from_iter(sources.values().flatten().map(|(region, _)| *region));
         let has_owners = {
             let view = steps.core.view.load();
-            if view.is_sole_everywhere() {
+            if view.is_sole_member_and_owner() {
                 return Err(Obstacle::OtherRegion.into());
             }
             regions.iter().all(|it| {
@@ -337,7 +344,11 @@ impl Run<'_> {
     }
 
     /// Sends each query to its key's coordinator, which locks the key and returns the rows.
-    async fn read(&mut self, queries: BTreeSet<Query>, waits: bool) -> Result<(), StepTryError> {
+    async fn lock_and_fetch_rows(
+        &mut self,
+        queries: BTreeSet<Query>,
+        waits: bool,
+    ) -> Result<(), StepTryError> {
         let mut by_node = BTreeMap::<NodeId, Vec<Query>>::new();
         for query in queries {
             // A newly locked key may have been written since its region's dot counter was fetched. Discard the counter so that it
@@ -395,10 +406,10 @@ impl Run<'_> {
                 self.plan.mode == Mode::Shared,
             );
         match view.coordinator(region.partition).filter(|_| may_serve) {
-            _ if view.is_sole_everywhere() => Err(Obstacle::OtherRegion.into()),
+            _ if view.is_sole_member_and_owner() => Err(Obstacle::OtherRegion.into()),
             Some(node) => Ok(*self.runner.coordinators.entry(region).or_insert(node)),
             None if steps.core.is_view_fresh() => Err(StepTryError::Aborted),
-            None => Err(StepTryError::from_result(Finished::not_done(
+            None => Err(StepTryError::from_result(Finished::too_few_replicas(
                 WriteError::NoMajority,
             ))),
         }
@@ -428,20 +439,22 @@ impl Run<'_> {
         let offsets = self.runner.rows.digest_offsets.clone();
         let reapable = self.runner.rows.reapable.clone();
         let draft = Draft::new(&mut self.runner.rows, steps.replica.sealer(), context);
-        let mut draft = draft.in_any_region(task.reachable_databases(&steps.core));
+        let mut draft = draft.allow_any_region(task.reachable_databases(&steps.core));
         let offset_of = |head: &Bytes| offsets.get(head).copied().unwrap_or(0);
-        let performed = round::perform(steps, task, &mut draft, &mut self.noted, &offset_of)
-            .and_then(|answer| {
-                steps
-                    .publisher
-                    .reap_encountered_keys(&mut draft, &mut self.noted, |region| {
-                        reapable.contains(&region)
-                    })?;
-                Ok(answer)
-            });
+        let performed =
+            round::execute_on_draft(steps, task, &mut draft, &mut self.noted, &offset_of).and_then(
+                |answer| {
+                    steps.publisher.reap_encountered_keys(
+                        &mut draft,
+                        &mut self.noted,
+                        |region| reapable.contains(&region),
+                    )?;
+                    Ok(answer)
+                },
+            );
         let heads = draft.working_set().changed_collections().cloned().collect();
         let mut changes = if performed.is_ok() {
-            draft.finish_regions()
+            draft.into_changes_by_region()
         } else {
             drop(draft);
             self.runner.rows.listings.flushed.clear();
@@ -521,7 +534,7 @@ impl Run<'_> {
                 "a step changes a key that it has not locked"
             );
             let dot = |counter| Dot::new(dots.last.actor, counter);
-            let mut delta = delta_of(region, dot(dots.last.counter + 1), &changed);
+            let mut delta = build_region_delta(region, dot(dots.last.counter + 1), &changed);
             if self.runner.rows.listings.flushed.contains(&region.db) && !dots.clock.is_empty() {
                 delta.clear = Some(dots.clock.clone());
                 // Beside a range tombstone, `first` would name a dot that no version has.
@@ -540,10 +553,10 @@ impl Run<'_> {
         let messages = steps
             .publisher
             .take_for_step(noted, &mut replies, &|| steps.next_id());
-        resend::put_reply(task, &answer, &mut replies);
+        resend::append_recoverable_reply(task, &answer, &mut replies);
         let mut packed = self
             .runner
-            .pack(deltas, Some((self.home, replies.freeze())))?;
+            .pack_intents(deltas, Some((self.home, replies.freeze())))?;
         drop(in_progress);
 
         self.runner.prepare(&mut packed).await?;
@@ -558,12 +571,12 @@ impl Run<'_> {
         packed.dots.retain(|_| answer.is_ok());
         Ok(Finished {
             wrote: packed.dots.into(),
-            ..round::finished_with(task, answer)
+            ..round::answer_to_result(task, answer)
         })
     }
 }
 
-impl Drop for Run<'_> {
+impl Drop for SpanningStepTry<'_> {
     fn drop(&mut self) {
         self.steps.evaluator.discard(&mut self.noted);
     }

@@ -119,7 +119,7 @@ struct Proposal {
 /// Returns the reply to a write whose outcome is not known.
 pub(super) fn unknown_outcome(why: &WriteError) -> Finished {
     metrics::UNKNOWN_OUTCOMES.increment();
-    Finished::unknown(why)
+    Finished::unknown_outcome(why)
 }
 
 /// Groups a step's deltas into one intent per set of owners. `all` lists every part of the step.
@@ -281,7 +281,7 @@ impl Ballot {
     }
 
     /// Publishes the messages of a committed step whose runner has left it.
-    pub(crate) fn publish_for_runner(&self) {
+    pub(crate) fn republish_messages(&self) {
         for proposal in &self.proposals {
             self.steps.publisher.repeat_messages(&proposal.intent);
         }
@@ -323,13 +323,13 @@ impl Ballot {
         for mut proposal in std::mem::take(&mut self.proposals) {
             let region = proposal.intent.id.region;
             let owners = proposal.view.ring.owner_count(region);
-            let need = steps.core.quorums.write_with(region.db, quorum, owners);
+            let need = steps.core.quorums.for_write(region.db, quorum, owners);
             let mut reached = Ok(None);
             if need.exceeds_majority(owners) {
                 reached = Box::pin(proposal.await_quorum(&steps, need)).await;
             }
             if copies.is_empty() {
-                proposal.note_acknowledged(need, self.began, self.contents.commands);
+                proposal.record_ack_metrics(need, self.began, self.contents.commands);
             }
             let has_hints = !matches!(reached, Ok(None));
             copies.push(reached.map(|nodes| nodes.unwrap_or_else(|| proposal.stored.clone())));
@@ -531,7 +531,7 @@ impl Proposal {
         if self.collect_acks(steps, deadline, is_met).await {
             return Ok(None);
         }
-        gaps::sync_nodes(steps, &self.stored, Duration::ZERO).await;
+        gaps::request_disk_syncs(steps, &self.stored, Duration::ZERO).await;
         let copies = join_all(
             self.deltas
                 .iter()
@@ -543,7 +543,7 @@ impl Proposal {
             .try_fold(None, |first, nodes| Ok(first.or(Some(nodes?))))
     }
 
-    fn note_acknowledged(&self, need: RequiredQuorum, began: Instant, commands: usize) {
+    fn record_ack_metrics(&self, need: RequiredQuorum, began: Instant, commands: usize) {
         let took = began.elapsed();
         for node in self
             .asked
@@ -615,7 +615,9 @@ impl Proposal {
                 hints.push((*stand_in, request));
             }
         }
-        if hints.is_empty() || !gaps::sync_nodes(steps, &self.stored, SYNC_BEFORE_HINTS).await {
+        if hints.is_empty()
+            || !gaps::request_disk_syncs(steps, &self.stored, SYNC_BEFORE_HINTS).await
+        {
             return;
         }
         metrics::HINTS_SENT.add(hints.len() as u64);

@@ -24,7 +24,7 @@ pub type Pending = BoxFuture<'static, StepResponse>;
 pub(crate) fn call(steps: &Arc<StepEngine>, node: NodeId, mut request: StepRequest) -> Pending {
     let view = steps.core.view.load();
     if node == view.me {
-        return acceptor::answer(steps, node, request);
+        return acceptor::handle_request(steps, node, request);
     }
     let next = view.next_hop(node);
     if !view.nodes.contains_key(&next)
@@ -46,7 +46,7 @@ pub(crate) fn call(steps: &Arc<StepEngine>, node: NodeId, mut request: StepReque
         let Ok(answer) = answer.await else {
             return StepResponse::Declined;
         };
-        match transfers.fetch_answer(next, answer).await {
+        match transfers.fetch_lent_response(next, answer).await {
             Ok(Response::Step(response)) => *response,
             _ => StepResponse::Declined,
         }
@@ -54,7 +54,7 @@ pub(crate) fn call(steps: &Arc<StepEngine>, node: NodeId, mut request: StepReque
 }
 
 /// Like [`call`], but waits only until `deadline`, and while the node is reachable.
-pub async fn ask(
+pub async fn call_with_deadline(
     steps: &Arc<StepEngine>,
     node: NodeId,
     request: StepRequest,
@@ -164,7 +164,7 @@ pub(crate) async fn fetch_large_data(
         let known = known.as_ref().map(|it| &it.pieces[..]);
         if steps
             .transfers
-            .fetch_pieces((peer, intent.id.region), &mut intent.pieces, known)
+            .fetch_intent_values((peer, intent.id.region), &mut intent.pieces, known)
             .await
             .is_err()
         {

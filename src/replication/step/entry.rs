@@ -58,9 +58,9 @@ pub(crate) fn has_weak_quorums(
     if is_read {
         let write = quorums.default_write(region.db, owners).replicas;
         write <= owners / 2
-            || quorums.read_with(region.db, quorum, owners).replicas + write <= owners
+            || quorums.for_read(region.db, quorum, owners).replicas + write <= owners
     } else {
-        quorums.write_with(region.db, quorum, owners).replicas <= owners / 2
+        quorums.for_write(region.db, quorum, owners).replicas <= owners / 2
     }
 }
 
@@ -75,36 +75,36 @@ pub(crate) fn may_go_unfenced(
     let is_strict = quorum
         .strict
         .unwrap_or(steps.core.quorums.is_strict(region.db));
-    view.is_sole_everywhere()
+    view.is_sole_member_and_owner()
         || has_weak_quorums(&steps.core, &view, region, quorum, is_read)
         || !is_strict && view.has_stand_ins(region)
 }
 
 /// Returns the error for a command that timed out before it ran. For a forwarded command, the error allows a resend.
-pub(in crate::replication) fn timed_out(task: &Task, why: &str) -> Finished {
+pub(in crate::replication) fn timeout_error(task: &Task, why: &str) -> Finished {
     match task.until_ms {
         Some(_) => CommandError::from(Obstacle::TooLate).into(),
-        None => Finished::not_done(why),
+        None => Finished::too_few_replicas(why),
     }
 }
 
 /// Counts a quorum failure, and returns the error for a command that cannot run because no majority of its region's owners is
 /// available.
-pub(in crate::replication) fn no_majority(
+pub(in crate::replication) fn no_majority_error(
     steps: &StepEngine,
     region: Region,
     task: &Task,
 ) -> Finished {
     let view = steps.core.view.load();
     let owners = view.ring.owner_count(region);
-    let need = steps.core.quorums.write(task, owners);
+    let need = steps.core.quorums.for_write_task(task, owners);
     match task.spec.in_step() {
         Handler::Read(_) => metrics::READ_QUORUM_FAILURES.increment(),
         _ => metrics::WRITE_QUORUM_FAILURES.increment(),
     }
     match check_quorum(&view, region, need) {
-        Err(why) => Finished::not_done(why),
-        Ok(()) => Finished::not_done(NO_TAKEOVER_ERROR),
+        Err(why) => Finished::too_few_replicas(why),
+        Ok(()) => Finished::too_few_replicas(NO_TAKEOVER_ERROR),
     }
 }
 

@@ -21,7 +21,7 @@ use crate::replication::{Finished, Task};
 
 /// Deletes all keys in those `regions` that use the atomic step protocol, and leaves only the other regions in the list. Returns
 /// the dots of the range tombstones. `client` is the command, if it came from a client of this node.
-pub(crate) async fn clear(
+pub(crate) async fn clear_fenced_regions(
     steps: &Arc<StepEngine>,
     regions: &mut Vec<Region>,
     client: Option<&Task>,
@@ -55,7 +55,7 @@ pub(crate) async fn clear(
         };
         patient_until.get_or_insert(Instant::now() + STALLED_OWNERS.of(steps.core.timeout));
         if !deadline.allows_retry(&steps.core) {
-            return Err(Box::new(Finished::not_done(why)));
+            return Err(Box::new(Finished::too_few_replicas(why)));
         }
         steps.terms.back_off(4).await;
     }
@@ -65,7 +65,7 @@ pub(crate) async fn clear(
 fn is_fenced(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
     let owners = view.ring.owner_count(region);
     let need = steps.core.quorums.default_write(region.db, owners);
-    !view.is_sole_everywhere()
+    !view.is_sole_member_and_owner()
         && view.is_member(view.me)
         && need.replicas > owners / 2
         && (need.strict || !view.has_stand_ins(region) || view.reaches_majority(region))
@@ -91,7 +91,7 @@ pub(super) async fn lock_all(
                 return Err(StepTryError::Aborted);
             }
             None => {
-                return Err(StepTryError::from_result(Finished::not_done(
+                return Err(StepTryError::from_result(Finished::too_few_replicas(
                     WriteError::NoMajority,
                 )));
             }
@@ -142,7 +142,7 @@ async fn try_to_clear(
             },
         ));
     }
-    let mut packed = runner.pack(deltas, None)?;
+    let mut packed = runner.pack_intents(deltas, None)?;
     runner.prepare(&mut packed).await?;
     runner.commit(&packed, &[], false).await?;
     Ok(packed.dots)

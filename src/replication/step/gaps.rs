@@ -76,13 +76,19 @@ pub(super) fn wait_if_after_gap(
 
 /// Has `nodes` sync what they have stored so far, and returns whether all did. They may `delay` that, to share one sync among many
 /// steps. Nodes of 0.3.0 are not asked.
-pub(super) async fn sync_nodes(steps: &Arc<StepEngine>, nodes: &[NodeId], delay: Duration) -> bool {
+pub(super) async fn request_disk_syncs(
+    steps: &Arc<StepEngine>,
+    nodes: &[NodeId],
+    delay: Duration,
+) -> bool {
     let (view, deadline) = (steps.core.view.load_full(), steps.core.call_deadline());
     let delay_ms = delay.as_millis() as u64;
     let able = nodes
         .iter()
         .filter(|node| view.supports(**node, SYNCED_STEPS));
-    let asked = able.map(|node| calls::ask(steps, *node, StepRequest::Sync { delay_ms }, deadline));
+    let asked = able.map(|node| {
+        calls::call_with_deadline(steps, *node, StepRequest::Sync { delay_ms }, deadline)
+    });
     let answers = join_all(asked.collect::<Vec<_>>()).await;
     answers.iter().all(|it| matches!(it, StepResponse::Done))
 }
@@ -102,9 +108,9 @@ impl StepEngine {
     /// Syncs all that this node has stored so far. Call it before passing rows of steps to a replica that lacks them. A failure is
     /// not reported, because the rows are then better sent than lost.
     pub(crate) fn sync_before_repair(&self) -> impl Future<Output = ()> + use<> {
-        let last = self.replica.committer().last();
-        let is_due =
-            !self.core.view.load().is_sole_everywhere() && self.replica.committer().synced() < last;
+        let last = self.replica.committer().last_submitted();
+        let is_due = !self.core.view.load().is_sole_member_and_owner()
+            && self.replica.committer().synced() < last;
         let syncing = is_due.then(|| calls::await_disk_sync(self, last));
         async move {
             if let Some(syncing) = syncing {

@@ -16,47 +16,48 @@ use crate::replication::Task;
 
 /// Returns whether steps may still be unfinished although the cluster has shrunk to this node.
 #[inline]
-fn may_exist(steps: &StepEngine, view: &ClusterView) -> bool {
-    view.is_sole_everywhere() && steps.may_have_leftovers.load(Ordering::SeqCst)
+fn may_have_open_steps(steps: &StepEngine, view: &ClusterView) -> bool {
+    view.is_sole_member_and_owner() && steps.may_have_leftovers.load(Ordering::SeqCst)
 }
 
 /// Returns whether a task must wait for a step that was still running when the cluster shrank to this node.
 #[inline]
-pub(crate) fn must_wait(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
-    may_exist(steps, view) && affect_task(steps, task)
+pub(crate) fn must_await_open_steps(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
+    may_have_open_steps(steps, view) && open_steps_block_task(steps, task)
 }
 
 /// Returns whether `region` may still be changed by a step that was open when the cluster shrank to this node.
 pub(crate) fn may_change_region(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
-    may_exist(steps, view)
-        && (affect_regions(steps, |it| it == region) || steps.locks.has_in_doubt_keys(region))
+    may_have_open_steps(steps, view)
+        && (open_steps_block_regions(steps, |it| it == region)
+            || steps.locks.has_in_doubt_keys(region))
 }
 
 /// Waits until a task is no longer [held up](must_wait). Returns false if its time is up first.
-pub(crate) async fn wait(steps: &StepEngine, task: &Task) -> bool {
+pub(crate) async fn await_open_steps(steps: &StepEngine, task: &Task) -> bool {
     let deadline = task.deadline(&steps.core, Instant::now());
-    let is_blocked = || must_wait(steps, &steps.core.view.load(), task);
+    let is_blocked = || must_await_open_steps(steps, &steps.core.view.load(), task);
     steps
         .locks
         .wait_while(is_blocked, || is_overdue(&steps.core, deadline))
         .await
 }
 
-fn affect_task(steps: &StepEngine, task: &Task) -> bool {
+fn open_steps_block_task(steps: &StepEngine, task: &Task) -> bool {
     let (locks, partitions) = (&steps.locks, steps.replica.partitions());
     if task.has_script() || task.uses_all_keys() {
-        return affect_regions(steps, |_| true) || locks.is_in_use();
+        return open_steps_block_regions(steps, |_| true) || locks.is_in_use();
     }
     let keys: KeyIds = entry::key_ids(task);
-    affect_regions(steps, |region| {
+    open_steps_block_regions(steps, |region| {
         keys.iter().any(|key| key.region(partitions) == region)
-    }) || locks.is_busy(|| keys)
+    }) || locks.must_read_wait(|| keys)
 }
 
 /// Returns whether commands must wait for a step that was left unfinished when steps were disabled. That is so if any step holds
 /// key locks, or if a region selected by `is_meant` has an intent whose keys are not yet locked. Clears `may_have_leftovers` once
 /// no unfinished step remains.
-fn affect_regions(steps: &StepEngine, is_meant: impl Fn(Region) -> bool) -> bool {
+fn open_steps_block_regions(steps: &StepEngine, is_meant: impl Fn(Region) -> bool) -> bool {
     // Read the locks before the intents. A step appears in those before it releases its locks, so the opposite order
     // could miss it.
     let (is_running, has_locks) = (steps.locks.has_holders(), steps.locks.is_in_use());

@@ -19,7 +19,7 @@ const MAX_KEYS_PER_REQUEST: usize = 2_000;
 const KEY_BYTES: usize = 128;
 
 #[derive(Default)]
-pub(super) struct Listings {
+pub(super) struct KeyListingCache {
     /// The regions that may have keys, with their coordinators, for each database that the step uses as a whole.
     pub(super) sources: BTreeMap<Db, Vec<(Region, NodeId)>>,
     /// Whether the step has locked all keys of those databases.
@@ -39,7 +39,7 @@ enum MissingListing {
     Count(Db),
 }
 
-impl Listings {
+impl KeyListingCache {
     /// Serves a request from the fetched pages. Otherwise notes it as missing, and stops the evaluation.
     pub(super) fn page(&mut self, request: &PageRequest) -> Result<KeyPage, Fault> {
         let pages = self.pages.entry(request.filter.clone()).or_default();
@@ -60,14 +60,14 @@ impl Listings {
     }
 
     /// Returns the fetched number of keys in a database. Otherwise notes it as missing, and stops the evaluation.
-    pub(super) fn count(&mut self, db: Db) -> Result<u64, Fault> {
+    pub(super) fn key_count(&mut self, db: Db) -> Result<u64, Fault> {
         self.counts.get(&db).copied().ok_or_else(|| {
             self.missing.insert(MissingListing::Count(db));
             Fault::Stopped
         })
     }
 
-    pub(super) fn flush(&mut self, db: Db) -> Flush {
+    pub(super) fn plan_flush(&mut self, db: Db) -> Flush {
         // If the database is not locked yet, the listing has it locked for the next evaluation.
         if !(self.is_locked && self.sources.contains_key(&db)) {
             return Flush::ByListing;
@@ -90,7 +90,7 @@ impl Listings {
     }
 
     /// Fetches what the last evaluation lacked. Reports progress in `home`, so that a long listing makes no command time out.
-    pub(super) async fn fetch(
+    pub(super) async fn fetch_missing(
         &mut self,
         steps: &Arc<StepEngine>,
         home: Region,
@@ -105,7 +105,7 @@ impl Listings {
                 MissingListing::Count(db) => {
                     let tally = steps
                         .scanner()
-                        .tally_at(self.sources_of(db))
+                        .fetch_key_counts(self.sources_of(db))
                         .await
                         .map_err(to_try_error)?;
                     self.counts.insert(db, tally.keys);
@@ -134,7 +134,7 @@ impl Listings {
         while let Some(from) = next.filter(|_| found.len() < *count) {
             let (keys, rest) = steps
                 .scanner()
-                .page_from(sources, from, wanted)
+                .page_from_sources(sources, from, wanted)
                 .await
                 .map_err(to_try_error)?;
             for (token, key) in keys.into_iter().filter(|it| filter.admits_name(&it.1)) {
@@ -154,7 +154,7 @@ impl Listings {
 pub(super) fn to_try_error(error: SweepError) -> StepTryError {
     match error {
         SweepError::Fault(_) | SweepError::NoReplica => {
-            StepTryError::from_result(Finished::not_done(error))
+            StepTryError::from_result(Finished::too_few_replicas(error))
         }
         _ => StepTryError::Aborted,
     }

@@ -130,7 +130,7 @@ impl Locks {
 
     /// Returns whether a read of these keys has to queue.
     #[inline]
-    pub(crate) fn is_busy(&self, keys: impl FnOnce() -> KeyIds) -> bool {
+    pub(crate) fn must_read_wait(&self, keys: impl FnOnce() -> KeyIds) -> bool {
         self.is_in_use.load(Ordering::SeqCst) && {
             let keys = keys();
             !self.table.lock().is_free(&keys, Mode::Shared)

@@ -159,7 +159,7 @@ impl StepEngine {
         }
     }
 
-    pub(super) fn watched(&self) -> &KeyWatcher {
+    pub(super) fn key_watcher(&self) -> &KeyWatcher {
         &self.watched
     }
 
@@ -192,7 +192,7 @@ impl StepEngine {
     /// Handles a change of the cluster view: stops running steps in the regions that this node no longer coordinates.
     pub(crate) fn on_view_change(&self, old: &ClusterView, new: &ClusterView) {
         self.fences.on_view_change(old, new);
-        if !old.is_sole_everywhere() && new.is_sole_everywhere() {
+        if !old.is_sole_member_and_owner() && new.is_sole_member_and_owner() {
             self.may_have_leftovers.store(true, Ordering::SeqCst);
         }
     }
@@ -203,7 +203,7 @@ impl StepEngine {
     }
 
     /// Publishes the messages of a committed step, if its coordinator was replaced without having reported the commit.
-    pub(crate) fn publish_for_former_coordinator(&self, intent: &Intent) {
+    pub(crate) fn republish_if_deposed(&self, intent: &Intent) {
         let Part { region, term, .. } = intent.id;
         if self.replica.terms().latest(region.partition) > term {
             self.publisher.repeat_messages(intent);

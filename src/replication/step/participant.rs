@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::acceptor::{done_if, ready_response};
 use super::ballot::{self, Ballot, Failure};
-use super::calls::{Pending, ask};
+use super::calls::{Pending, call_with_deadline};
 use super::locks::{Guard, KeyIds, Mode};
 use super::takeover::{self, TakeoverError};
 use super::verdict::StuckRegions;
@@ -94,7 +94,7 @@ impl Participants {
             steps
                 .core
                 .env
-                .spawn(Box::pin(participant.run(id, requests)));
+                .spawn(Box::pin(participant.serve_actions(id, requests)));
         }
         let (answer, answered) = oneshot::channel();
         match all.get(&id).map(|requests| requests.send((action, answer))) {
@@ -111,7 +111,11 @@ impl Participants {
 }
 
 impl Participant {
-    async fn run(mut self, id: StepId, mut requests: mpsc::UnboundedReceiver<ActionRequest>) {
+    async fn serve_actions(
+        mut self,
+        id: StepId,
+        mut requests: mpsc::UnboundedReceiver<ActionRequest>,
+    ) {
         let steps = self.steps.clone();
         while let Some((action, answer)) = next_request(&steps, id, &mut requests).await {
             let is_last = matches!(
@@ -137,7 +141,7 @@ impl Participant {
             && let Some(committed) = Box::pin(ballot.await_outcome()).await
         {
             if committed {
-                ballot.publish_for_runner();
+                ballot.republish_messages();
             }
             ballot.apply_outcome(committed).await;
         }
@@ -160,9 +164,9 @@ impl Participant {
                     },
                     quorum,
                 );
-                self.read(&queries, waits).await
+                self.lock_and_read(&queries, waits).await
             }
-            Action::Read { queries } => self.read(&queries, false).await,
+            Action::Read { queries } => self.lock_and_read(&queries, false).await,
             Action::TakeOver { regions } => self.take_over(regions).await,
             Action::LockAll { regions } => self.lock_all(regions).await,
             Action::Reserve { counts, grows } => {
@@ -208,7 +212,8 @@ impl Participant {
                     if self.mode != Mode::Everything
                         && entry::may_go_unfenced(steps, region, self.quorum, is_read) =>
                 {
-                    self.pinned.extend(steps.syncs.pin(&[region]));
+                    self.pinned
+                        .extend(steps.syncs.pin_unowned_regions(&[region]));
                     Term::NONE
                 }
                 Err(_) => return Ok(false),
@@ -241,7 +246,7 @@ impl Participant {
                 Err(_)
                     if locks.grant_count() > turns && !self.has_in_doubt_keys()
                         || StuckRegions::find(steps)
-                            .allows_extension(self.terms.keys().copied()) =>
+                            .may_extend_lock_wait(self.terms.keys().copied()) =>
                 {
                     return Some(StepResponse::Queued);
                 }
@@ -301,11 +306,15 @@ impl Participant {
             return Ok(StepResponse::Contended);
         }
         regions.retain(|region| !self.steps.replica.clock(*region).is_empty());
-        Ok(self.response(&regions, Vec::new())?)
+        Ok(self.build_read_response(&regions, Vec::new())?)
     }
 
     /// Locks the keys of the queries, and reads the requested rows.
-    async fn read(&mut self, queries: &[Query], waits: bool) -> Result<StepResponse, CommandError> {
+    async fn lock_and_read(
+        &mut self,
+        queries: &[Query],
+        waits: bool,
+    ) -> Result<StepResponse, CommandError> {
         let steps = self.steps.clone();
         let (replica, deadline) = (&steps.replica, steps.core.call_deadline());
         let Some(keys) = queries
@@ -326,14 +335,14 @@ impl Participant {
             return Ok(refusal);
         }
         if self.quorum.strict == Some(true) && steps.locks.was_released_in_doubt(&keys) {
-            return Ok(failure_response(Finished::not_done(
+            return Ok(failure_response(Finished::too_few_replicas(
                 entry::KEYS_LOCKED_ERROR,
             )));
         }
-        let vetted = match self.merge_sloppy(queries).await {
+        let vetted = match self.merge_from_sloppy_quorum(queries).await {
             Ok(vetted) => vetted,
             Err(_) if steps.core.is_view_fresh() => return Ok(StepResponse::Declined),
-            Err(why) => return Ok(failure_response(Finished::not_done(why))),
+            Err(why) => return Ok(failure_response(Finished::too_few_replicas(why))),
         };
 
         let is_large = queries.len() >= crate::replication::MANY_ARGUMENTS;
@@ -349,10 +358,10 @@ impl Participant {
             );
             steps
                 .transfers
-                .await_keys(region, || KeySet::from_iter([key.1]))
+                .await_keys_released(region, || KeySet::from_iter([key.1]))
                 .await;
             let cell = replica.evaluator().read_rows(key, |rows| {
-                remote_rows::answer(rows, query, &mut found)?;
+                remote_rows::answer_query(rows, query, &mut found)?;
                 rows.read_row(&head)
             })?;
             // Abort the step if the key has changed since the step first read it. This can happen despite the key's lock, because
@@ -360,7 +369,7 @@ impl Participant {
             let digest = cell.summary().map_or(0, KeySummary::digest);
             let is_late = |it: &CheckedVersions| {
                 it.unchecked_peers(&cell)
-                    .chain(it.peers_with_stale_answers(replica.arrivals()))
+                    .chain(it.peers_with_stale_answers(replica.remote_write_counts()))
                     .next()
                     .is_some()
             };
@@ -387,12 +396,12 @@ impl Participant {
                 && steps.lost_copies.may_delete_expired(&steps.core, **region)
         });
         found.extend(reapable.map(|&region| Found::Reapable { region }));
-        Ok(self.response(&regions, found)?)
+        Ok(self.build_read_response(&regions, found)?)
     }
 
     /// Reads the queried keys from a sloppy quorum, and merges their versions into this replica. This applies only to regions in
     /// which the step has no term, because no majority of owners is reachable.
-    fn merge_sloppy(
+    fn merge_from_sloppy_quorum(
         &self,
         queries: &[Query],
     ) -> impl Future<Output = Result<BTreeMap<Region, CheckedVersions>, WriteError>> {
@@ -410,14 +419,14 @@ impl Participant {
         }
         let reading = heads.into_iter().map(move |(region, heads)| async move {
             let heads = Vec::from_iter(heads);
-            let merged = sloppy::merge_sloppy(steps, (region, &heads), quorum, writes);
+            let merged = sloppy::merge_from_sloppy_quorum(steps, (region, &heads), quorum, writes);
             Ok((region, merged.await?))
         });
         try_join_all(reading).map(|responders| responders.map(BTreeMap::from_iter))
     }
 
     /// Builds a read response from `found` and each region's term and dot counter.
-    fn response(
+    fn build_read_response(
         &self,
         regions: &BTreeSet<Region>,
         found: Vec<Found>,
@@ -506,7 +515,7 @@ impl Participant {
         let (waiters, done) = (self.steps.waiters.clone(), Started::Done(Reply::Nil.into()));
         self.steps
             .core
-            .finish(waiters.serve_before_reply(ReadyKeys::Heads(fed), blocking, done))
+            .await_finished(waiters.serve_before_reply(ReadyKeys::Heads(fed), blocking, done))
             .await;
         if self.mode == Mode::Everything {
             // Wake the clients that are blocked on a deleted consumer group.
@@ -541,7 +550,7 @@ async fn next_request(
         if let Ok(request) = timeout(LIVENESS_CHECK.of(steps.core.timeout), requests.recv()).await {
             return request;
         }
-        let asking = ask(
+        let asking = call_with_deadline(
             steps,
             runner,
             StepRequest::IsRunning { step },

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::listings::Listings;
+use super::listings::KeyListingCache;
 use crate::base::id::{ActorId, Db, Region, Term};
 use crate::base::rng::Rng;
 use crate::base::type_settings::TypeSettings;
@@ -64,7 +64,7 @@ pub(super) struct RemoteRows {
     pub(crate) regions: BTreeMap<Region, (Term, DotSource)>,
     /// The regions in which the step deletes the expired keys that it encounters.
     pub(crate) reapable: BTreeSet<Region>,
-    pub(super) listings: Listings,
+    pub(super) listings: KeyListingCache,
     pub(crate) bytes: usize,
     /// Queries for the data that the last evaluation lacked.
     pub(crate) missing: BTreeSet<Query>,
@@ -88,7 +88,7 @@ impl RemoteRows {
             digest_offsets: BTreeMap::new(),
             regions: BTreeMap::new(),
             reapable: BTreeSet::new(),
-            listings: Listings::default(),
+            listings: KeyListingCache::default(),
             bytes: 0,
             missing: BTreeSet::new(),
             guesses: 0,
@@ -419,11 +419,11 @@ impl RowSource for RemoteRows {
     }
 
     fn count_keys(&mut self, db: Db) -> Result<Option<u64>, Fault> {
-        self.listings.count(db).map(Some)
+        self.listings.key_count(db).map(Some)
     }
 
     fn flush(&mut self, db: Db) -> Result<Flush, Fault> {
-        Ok(self.listings.flush(db))
+        Ok(self.listings.plan_flush(db))
     }
 
     fn next_random(&mut self) -> u64 {
@@ -449,7 +449,7 @@ impl RowSource for RemoteRows {
 
 /// Answers a step runner's query from this coordinator's rows, and appends the result to `found`. Collection elements are
 /// returned with their complete values.
-pub(super) fn answer(
+pub(super) fn answer_query(
     source: &mut (impl RowSource + ReadText),
     query: &Query,
     found: &mut Vec<Found>,
@@ -484,7 +484,7 @@ pub(super) fn answer(
             Found::Rows {
                 from: row.clone(),
                 to,
-                rows: Vec::from_iter((!cell.is_blank()).then_some((row, cell))),
+                rows: Vec::from_iter((!cell.has_nothing_to_store()).then_some((row, cell))),
             }
         }
         Query::Range {

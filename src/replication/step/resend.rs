@@ -8,7 +8,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::calls::ask;
+use super::calls::call_with_deadline;
 use super::{StepEngine, is_overdue, verdict};
 use crate::base::codec::put_bytes;
 use crate::base::id::{Region, Term};
@@ -96,7 +96,7 @@ impl RecentReplies {
             dots_of(intent.parts().chain(&intent.elsewhere)),
         );
         check!(
-            !kept.has_other_step(&dots, &replies),
+            !kept.is_answered_by_other_step(&dots, &replies),
             "an attempt has committed in two steps"
         );
         kept.bytes += STEP_BYTES + size_of_val(&dots[..]) + replies.len();
@@ -118,7 +118,7 @@ impl RecentReplies {
 
 impl StoredReplies {
     /// Returns whether one of the last few steps, other than the one with `dots`, has answered an attempt in `replies`.
-    fn has_other_step(&self, dots: &StepDots, replies: &Bytes) -> bool {
+    fn is_answered_by_other_step(&self, dots: &StepDots, replies: &Bytes) -> bool {
         let attempts = BTreeSet::from_iter(replies_in(replies).map(|it| it.0));
         let last = self.steps.iter().rev().take(CHECKED_STEPS);
         last.filter(|(_, known, _)| !dots.iter().any(|dot| known.contains(dot)))
@@ -147,7 +147,7 @@ impl StoredReplies {
 
 /// Appends a forwarded write's reply to [`Intent::replies`], from which the forwarding node can recover it if the response is
 /// lost. For an oversized reply, only the attempt's number is stored.
-pub(super) fn put_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
+pub(super) fn append_recoverable_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
     if let (Some(attempt), Ok(reply)) = (task.step_options().attempt, answer) {
         let fits = !matches!(reply, Reply::Long(_))
             && !reply.has_long()
@@ -163,7 +163,7 @@ pub(in crate::replication) fn wrong_term_error(term: Option<Term>) -> Finished {
     let reply = Reply::bulk_or_nil(term.map(|term| term.to_bytes()));
     Finished {
         outcome: CommandOutcome::NotDone(Obstacle::OtherTerm),
-        ..Finished::reply(reply)
+        ..Finished::from_reply(reply)
     }
 }
 
@@ -209,7 +209,7 @@ async fn request_later_term(steps: &Arc<StepEngine>, region: Region, term: Term)
     };
     let request = StepRequest::Supersede { region, term };
     matches!(
-        ask(steps, node, request, steps.core.call_deadline()).await,
+        call_with_deadline(steps, node, request, steps.core.call_deadline()).await,
         StepResponse::Done
     )
 }
@@ -261,7 +261,10 @@ async fn ask_owners(
     let attempt = attempt.number;
     let asking = |node| async move {
         let request = StepRequest::Recall { attempt };
-        (node, ask(steps, node, request, deadline).await)
+        (
+            node,
+            call_with_deadline(steps, node, request, deadline).await,
+        )
     };
     let mut answers: FuturesUnordered<_> = owners.into_iter().map(asking).collect();
     let done = |dots: StepDots, reply: Bytes| {

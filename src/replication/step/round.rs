@@ -32,7 +32,7 @@ use crate::replication::shared::hooks::ReadyKeys;
 use crate::replication::shared::load::LoadGuard;
 use crate::replication::shared::progress::ProgressGuard;
 use crate::replication::shared::trace::{self, Trace, TraceEvent};
-use crate::replication::shared::transaction::{self, Queue};
+use crate::replication::shared::transaction::{self, QueuedCommands};
 use crate::replication::{Finished, MANY_ARGUMENTS, Started, Task};
 use crate::resp::Reply;
 
@@ -132,7 +132,9 @@ pub(in crate::replication) fn submit(
         has_script: task.has_script(),
         needs_stored_rows: is_internal
             || task.spec.group == Group::Dynamo
-            || task.queue().is_some_and(Queue::has_watches),
+            || task
+                .queued_commands()
+                .is_some_and(QueuedCommands::has_watches),
         bytes: task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum(),
         began: Instant::now(),
         is_in_time: false,
@@ -150,7 +152,10 @@ pub(in crate::replication) fn submit(
 /// Queues a lock request, at the front if `first` is set.
 pub(super) fn enqueue(steps: &Arc<StepEngine>, waiter: Waiter, first: bool) {
     if steps.locks.enqueue(waiter, first) {
-        steps.core.env.spawn(Box::pin(dispatch(steps.clone())));
+        steps
+            .core
+            .env
+            .spawn(Box::pin(dispatch_rounds(steps.clone())));
     }
 }
 
@@ -169,7 +174,7 @@ fn requeue(
 }
 
 /// Grants key locks to queued commands, batching them into rounds, until no lock request is waiting.
-async fn dispatch(steps: Arc<StepEngine>) {
+async fn dispatch_rounds(steps: Arc<StepEngine>) {
     let locks = &steps.locks;
     let partitions = steps.replica.partitions();
     let busy = |job: &Job| {
@@ -186,7 +191,8 @@ async fn dispatch(steps: Arc<StepEngine>) {
         let is_late = |job: &Job| {
             now > job.began + STEP_POLL
                 && now >= job.task.deadline(&steps.core, job.began)
-                && !out_of_reach.allows_extension(job.keys.iter().map(|key| key.region(partitions)))
+                && !out_of_reach
+                    .may_extend_lock_wait(job.keys.iter().map(|key| key.region(partitions)))
         };
         let is_urgent = |job: &Job| now > job.began + URGENT_AFTER.of(steps.core.timeout);
         let pass = locks.grant_waiting(is_urgent, |job| is_late(job) || busy(job).is_some());
@@ -195,14 +201,14 @@ async fn dispatch(steps: Arc<StepEngine>) {
         }
         for job in pass.expelled {
             let refusal = busy(&job).map_or_else(
-                || entry::timed_out(&job.task, KEYS_LOCKED_ERROR),
+                || entry::timeout_error(&job.task, KEYS_LOCKED_ERROR),
                 Finished::from,
             );
-            job.end(Started::Done(refusal));
+            job.send_result(Started::Done(refusal));
         }
         let mut rounds = pass.rounds.into_iter().map(|round| {
             let trace = round.jobs.first().and_then(|job| job.trace.clone());
-            Trace::instrument(trace, round.run(steps.clone()))
+            Trace::instrument(trace, round.evaluate_and_commit(steps.clone()))
         });
         // If this task is about to exit, it runs the last round itself, which saves waking a thread.
         let own = (!pass.goes_on).then(|| rounds.next_back());
@@ -225,7 +231,7 @@ pub(in crate::replication) fn try_read_without_locks(
     keys: &KeyIds,
     read: fn(&Call, &mut View) -> Answer,
 ) -> Option<Finished> {
-    let is_busy = || steps.locks.is_busy(|| keys.clone());
+    let is_busy = || steps.locks.must_read_wait(|| keys.clone());
     if task.call().reads_undeclared_keys()
         || transaction::is_fingerprint_command(task.spec)
         || is_busy()
@@ -246,7 +252,7 @@ pub(in crate::replication) fn try_read_without_locks(
         regions: regions.clone(),
         demand: AccessRequest {
             keys: &|| keys.iter().map(|key| key.1).collect(),
-            length: task.predicted_length(&steps.replica),
+            length: task.expected_duration(&steps.replica),
             may_refuse: true,
         },
         now: &|| steps.core.env.now_ms(),
@@ -270,12 +276,12 @@ pub(in crate::replication) fn try_read_without_locks(
     }
     metrics::LEASED_READS.increment();
     trace::note(TraceEvent::Leased);
-    Some(finished_with(task, answer))
+    Some(answer_to_result(task, answer))
 }
 
 /// Runs a read or write command on a draft. `Ok(Err(_))` is an ordinary error reply: the command's changes are rolled back, and
 /// the draft remains usable. After `Err(_)`, the whole draft must be discarded.
-pub(super) fn perform(
+pub(super) fn execute_on_draft(
     steps: &StepEngine,
     task: &Task,
     draft: &mut Draft,
@@ -310,7 +316,7 @@ pub(super) fn perform(
 }
 
 /// Converts a command's answer to its final result.
-pub(super) fn finished_with(task: &Task, answer: Answer) -> Finished {
+pub(super) fn answer_to_result(task: &Task, answer: Answer) -> Finished {
     match (answer, task.spec.in_step()) {
         // Refuse the read if its reply does not fit in free memory. So far the reply shares its values with the cache, but
         // encoding will copy them.
@@ -323,7 +329,7 @@ pub(super) fn finished_with(task: &Task, answer: Answer) -> Finished {
 }
 
 impl Job {
-    fn end(self, started: Started) {
+    fn send_result(self, started: Started) {
         drop(self.done.send(JobEnd::Ran(started)));
     }
 
@@ -353,7 +359,7 @@ impl Job {
             .is_none_or(|attempt| attempt.term == term)
     }
 
-    fn perform(
+    fn execute_on_draft(
         &self,
         steps: &StepEngine,
         draft: &mut Draft,
@@ -365,7 +371,7 @@ impl Job {
             return Ok(Err(late));
         }
         let began = self.has_script.then(Instant::now);
-        let answer = perform(steps, &self.task, draft, noted, &|head| {
+        let answer = execute_on_draft(steps, &self.task, draft, noted, &|head| {
             steps.watched.digest_offset(head)
         })?;
         if let Some(began) = began {
@@ -407,7 +413,7 @@ impl Round {
         self.jobs.push(job);
     }
 
-    async fn run(mut self, steps: Arc<StepEngine>) {
+    async fn evaluate_and_commit(mut self, steps: Arc<StepEngine>) {
         trace::note(TraceEvent::Locked);
         self.in_progress = report_progress_if_large(&steps, &self.jobs);
         let (mut noted, mut turn) = (Vec::new(), None);
@@ -442,8 +448,8 @@ impl Round {
                 }
                 DraftDropReason::Contended => return self.retry_jobs(&steps),
                 DraftDropReason::InDoubt(at) => {
-                    let refusal = Started::Done(Finished::not_done(KEYS_LOCKED_ERROR));
-                    self.jobs.remove(at).end(refusal);
+                    let refusal = Started::Done(Finished::too_few_replicas(KEYS_LOCKED_ERROR));
+                    self.jobs.remove(at).send_result(refusal);
                     continue;
                 }
             };
@@ -456,7 +462,7 @@ impl Round {
                 job.task.step_mut().spans = true;
                 job.return_for_rerouting();
             } else {
-                job.end(Started::Done(error.into()));
+                job.send_result(Started::Done(error.into()));
             }
         }
     }
@@ -507,7 +513,7 @@ impl Round {
             demand: AccessRequest {
                 keys: &|| KeySet::clone(&keys),
                 length: if alone {
-                    first.predicted_length(&steps.replica)
+                    first.expected_duration(&steps.replica)
                 } else {
                     ExpectedDuration::Any
                 },
@@ -528,7 +534,7 @@ impl Round {
                 if at > 0 && job.has_script && began.elapsed() > ROUND_SLICE {
                     break;
                 }
-                let performed = job.perform(steps, draft, noted);
+                let performed = job.execute_on_draft(steps, draft, noted);
                 add_keys(&mut job.keys, &mut used.borrow_mut());
                 answers.push(performed.map_err(|error| DraftDropReason::Job(at, error))?);
             }
@@ -613,7 +619,7 @@ impl Round {
                 .publisher
                 .take_for_step(&mut noted, &mut replies, &|| steps.next_id());
             for (job, answer) in self.jobs.iter().zip(&evaluated.answers) {
-                resend::put_reply(&job.task, answer, &mut replies);
+                resend::append_recoverable_reply(&job.task, answer, &mut replies);
                 commands += match answer {
                     Ok(Reply::Array(all)) if job.task.is_batch() => all.len(),
                     _ => 1,
@@ -622,7 +628,7 @@ impl Round {
             let contents = Contents {
                 commands,
                 writer: self.jobs[0].task.quorum.writer,
-                is_divisible: self.is_divisible(steps, &parts),
+                is_divisible: self.can_split_by_owners(steps, &parts),
             };
             ballot::commit(steps, deltas, (replies.freeze(), messages), contents)
                 .await
@@ -644,15 +650,17 @@ impl Round {
             match (&failure, job.task.spec.in_step()) {
                 (Failure::Aborted, _) | (_, Handler::Read(_)) => job.return_for_rerouting(),
                 (Failure::Fault(fault), _) => {
-                    job.end(Started::Done(CommandError::from(fault.clone()).into()))
+                    job.send_result(Started::Done(CommandError::from(fault.clone()).into()))
                 }
-                (Failure::Unknown(why), _) => job.end(Started::Done(ballot::unknown_outcome(why))),
+                (Failure::Unknown(why), _) => {
+                    job.send_result(Started::Done(ballot::unknown_outcome(why)))
+                }
             }
         }
     }
 
     /// Returns whether the round's parts have different owners although no command's keys have, as in a pipeline of `SET`s.
-    fn is_divisible(&self, steps: &StepEngine, parts: &[Part]) -> bool {
+    fn can_split_by_owners(&self, steps: &StepEngine, parts: &[Part]) -> bool {
         let view = steps.core.view.load();
         let mut jobs = self.jobs.iter();
         !have_same_owners(&view, parts.iter().map(|part| part.region))
@@ -677,9 +685,9 @@ impl Round {
         let partitions = steps.replica.partitions();
         for (job, answer) in jobs.into_iter().zip(evaluated.answers) {
             let writes = answer.is_ok() && matches!(job.task.spec.in_step(), Handler::Write(_));
-            let mut finished = finished_with(&job.task, answer);
+            let mut finished = answer_to_result(&job.task, answer);
             if !writes {
-                job.end(Started::Done(finished));
+                job.send_result(Started::Done(finished));
                 continue;
             }
             let part_of = |key: &KeyId| {
@@ -703,7 +711,7 @@ impl Round {
             let finished = match &copies {
                 Ok(nodes) if job.task.quorum.report => {
                     let owners = steps.core.view.load().ring.owner_count(job.home);
-                    let need = steps.core.quorums.write(&job.task, owners);
+                    let need = steps.core.quorums.for_write_task(&job.task, owners);
                     steps.core.with_quorum_report(
                         finished,
                         job.home,
@@ -734,7 +742,7 @@ impl Round {
                     .clone()
                     .serve_before_reply(fed, is_blocking, started);
             }
-            job.end(started);
+            job.send_result(started);
         }
     }
 }

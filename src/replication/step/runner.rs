@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::calls::{ask, call};
+use super::calls::{call, call_with_deadline};
 use super::remote_rows::RemoteRows;
 use super::sloppy::SloppyParts;
 use super::{StepEngine, ballot, is_overdue, verdict};
@@ -226,7 +226,7 @@ impl<'a> Runner<'a> {
 
     /// Packs deltas, which must be sorted by region, into intents for each coordinator. `replies` pairs a region with the encoded
     /// client replies. They are stored in the intents of that region's coordinator, so that they survive a failover.
-    pub(crate) fn pack(
+    pub(crate) fn pack_intents(
         &self,
         deltas: Vec<(Part, Delta)>,
         replies: Option<(Region, Bytes)>,
@@ -256,7 +256,7 @@ impl<'a> Runner<'a> {
             let intents = intents.into_iter().map(|(intent, _)| intent).collect();
             prepares.push((node, Action::Prepare { intents }));
         }
-        let sloppy = SloppyParts::of(self.steps, sloppy, &fenced)?;
+        let sloppy = SloppyParts::from_deltas(self.steps, sloppy, &fenced)?;
         Ok(PackedIntents {
             dots,
             fenced,
@@ -333,10 +333,7 @@ impl<'a> Runner<'a> {
             .await;
         let needs_more = |part: &Part| {
             let owners = steps.core.view.load().ring.owner_count(part.region);
-            let need = steps
-                .core
-                .quorums
-                .write_with(part.region.db, quorum, owners);
+            let need = steps.core.quorums.for_write(part.region.db, quorum, owners);
             need.exceeds_majority(owners)
         };
         match &applied {
@@ -363,10 +360,10 @@ impl<'a> Runner<'a> {
         action: Action,
         until: Option<Instant>,
     ) -> impl Future<Output = StepResponse> + use<'a> {
-        ask(
+        call_with_deadline(
             self.steps,
             node,
-            self.request(action),
+            self.build_request(action),
             until.unwrap_or_else(|| Instant::now() + NESTED_CALL.of(self.steps.core.timeout)),
         )
     }
@@ -394,13 +391,13 @@ impl<'a> Runner<'a> {
             StepResponse::Contended => Err(StepTryError::Contended),
             StepResponse::Failed { outcome, reply } => Err(StepTryError::from_result(Finished {
                 outcome,
-                ..Finished::reply(reply)
+                ..Finished::from_reply(reply)
             })),
             _ => Err(StepTryError::Aborted),
         }
     }
 
-    fn request(&self, action: Action) -> StepRequest {
+    fn build_request(&self, action: Action) -> StepRequest {
         StepRequest::Participate {
             runner: self.steps.core.view.load().me,
             step: self.number,
@@ -411,7 +408,7 @@ impl<'a> Runner<'a> {
     fn release_participants(&mut self) {
         self.steps.running.end(self.number);
         for node in std::mem::take(&mut self.participants) {
-            drop(call(self.steps, node, self.request(Action::Leave)));
+            drop(call(self.steps, node, self.build_request(Action::Leave)));
         }
     }
 }

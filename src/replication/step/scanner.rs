@@ -83,7 +83,7 @@ impl KeyScanner<'_> {
         }
         let of = of.flatten();
         let pattern = pattern.filter(|pattern| !glob::is_everything(pattern));
-        let are_short = self.core.view.load().has_short_cursors();
+        let are_short = self.core.view.load().all_support_short_cursors();
         let (mut from, mut left, mut found) = (
             Some(Token::ORDER.position_of(cursor, are_short)),
             count.clamp(1, u64::from(MAX_PAGE_KEYS)) as u32,
@@ -138,7 +138,7 @@ impl KeyScanner<'_> {
         let deadline = Instant::now() + STEP.of(self.core.timeout);
         let may_recover = || {
             let view = self.core.view.load();
-            !view.is_sole_everywhere()
+            !view.is_sole_member_and_owner()
                 && view
                     .ring
                     .partitions()
@@ -164,14 +164,14 @@ impl KeyScanner<'_> {
     ) -> Result<KeyPage, SweepError> {
         let once = || async move {
             let _epoch = self.core.view.load().epoch.clone();
-            self.page_from(&self.sources(scope, db)?, token, wanted)
+            self.page_from_sources(&self.region_sources(scope, db)?, token, wanted)
                 .await
         };
         self.retry_across_failovers(db, once).await
     }
 
     /// Fetches about `count` live keys from each node, optionally of one type, starting at the token `from`.
-    pub(super) async fn page_from(
+    pub(super) async fn page_from_sources(
         self,
         sources: &Sources,
         from: u64,
@@ -206,7 +206,9 @@ impl KeyScanner<'_> {
             for node in Vec::from_iter([node].into_iter().chain(others.copied())) {
                 if page.is_err() {
                     (page, width) = (
-                        self.page_at(node, vec![first], from, wanted).await.or(page),
+                        self.page_from_node(node, vec![first], from, wanted)
+                            .await
+                            .or(page),
                         1,
                     );
                 }
@@ -226,9 +228,9 @@ impl KeyScanner<'_> {
         from: u64,
         wanted: (u32, Option<Kind>),
     ) -> Result<KeyPage, SweepError> {
-        let asked = by_node(sources)
+        let asked = regions_by_node(sources)
             .into_iter()
-            .map(|(node, regions)| self.page_at(node, regions, from, wanted));
+            .map(|(node, regions)| self.page_from_node(node, regions, from, wanted));
         let pages = try_join_all(Vec::from_iter(asked)).await?;
         let next = pages.iter().filter_map(|(_, next)| *next).min();
         let mut keys = Vec::from_iter(pages.into_iter().flat_map(|(keys, _)| keys));
@@ -242,8 +244,8 @@ impl KeyScanner<'_> {
         tokens.map_or(0, |it| it.start().raw())
     }
 
-    /// Reads a page of live keys from the replica on `node`: see [`KeyScanner::page_here`].
-    async fn page_at(
+    /// Reads a page of live keys from the replica on `node`: see [`KeyScanner::local_page`].
+    async fn page_from_node(
         self,
         node: NodeId,
         regions: Vec<Region>,
@@ -251,7 +253,7 @@ impl KeyScanner<'_> {
         (count, of): (u32, Option<Kind>),
     ) -> Result<KeyPage, SweepError> {
         if node == self.core.view.load().me {
-            return self.page_here(&regions, from, count, of).await;
+            return self.local_page(&regions, from, count, of).await;
         }
         let request = match regions[..] {
             [region] => CommandRequest::Scan {
@@ -277,7 +279,7 @@ impl KeyScanner<'_> {
     }
 
     /// Reads a page of live keys from the local replica. The cursor is `None` at the end of the last region.
-    pub(crate) async fn page_here(
+    pub(crate) async fn local_page(
         self,
         regions: &[Region],
         from: u64,
@@ -296,7 +298,7 @@ impl KeyScanner<'_> {
                 .map_or(regions.len(), |last| last + 1),
         );
         let end = rest.first().map(|region| self.first_token_of(*region));
-        let _pinned = self.steps.syncs.pin(regions);
+        let _pinned = self.steps.syncs.pin_unowned_regions(regions);
         // Request leases, so that later pages need not confirm the term with peers.
         for region in regions {
             self.steps
@@ -393,33 +395,34 @@ impl KeyScanner<'_> {
     }
 
     /// Returns a database's key statistics, summed over all partitions.
-    pub(crate) async fn db_tally(self, db: Db) -> Result<KeyCounts, SweepError> {
-        self.tally_of(ScanScope::Everywhere, db).await
+    pub(crate) async fn db_key_counts(self, db: Db) -> Result<KeyCounts, SweepError> {
+        self.key_counts_in_scope(ScanScope::Everywhere, db).await
     }
 
     pub(crate) async fn count(self, scope: ScanScope, db: Db) -> Result<u64, SweepError> {
         let tally = self
-            .retry_across_failovers(db, || self.tally_of(scope, db))
+            .retry_across_failovers(db, || self.key_counts_in_scope(scope, db))
             .await?;
         Ok(tally.keys)
     }
 
-    async fn tally_of(self, scope: ScanScope, db: Db) -> Result<KeyCounts, SweepError> {
+    async fn key_counts_in_scope(self, scope: ScanScope, db: Db) -> Result<KeyCounts, SweepError> {
         let _epoch = self.core.view.load().epoch.clone();
-        self.tally_at(&self.sources(scope, db)?).await
+        self.fetch_key_counts(&self.region_sources(scope, db)?)
+            .await
     }
 
     /// Asks each node for the key statistics of its regions, and returns their sum.
-    pub(in crate::replication) async fn tally_at(
+    pub(in crate::replication) async fn fetch_key_counts(
         self,
         sources: &Sources,
     ) -> Result<KeyCounts, SweepError> {
         let mut sum = KeyCounts::default();
-        let asked = by_node(sources)
+        let asked = regions_by_node(sources)
             .into_iter()
             .map(|(node, regions)| async move {
                 if node == self.core.view.load().me {
-                    return self.tally_here(&regions).await.ok();
+                    return self.local_key_counts(&regions).await.ok();
                 }
                 let call = self
                     .core
@@ -441,9 +444,12 @@ impl KeyScanner<'_> {
     }
 
     /// Returns the local key statistics, summed over `regions`.
-    pub(crate) async fn tally_here(self, regions: &[Region]) -> Result<KeyCounts, SweepError> {
+    pub(crate) async fn local_key_counts(
+        self,
+        regions: &[Region],
+    ) -> Result<KeyCounts, SweepError> {
         self.core.replica.intake().check_operational()?;
-        let _pinned = self.steps.syncs.pin(regions);
+        let _pinned = self.steps.syncs.pin_unowned_regions(regions);
         if !takeover::await_earlier_steps_applied(self.steps, regions).await {
             return Err(SweepError::Unsettled);
         }
@@ -458,7 +464,7 @@ impl KeyScanner<'_> {
     }
 
     /// Returns the regions of a database, each with the node through which its coordinator is reached.
-    pub(in crate::replication) fn sources(
+    pub(in crate::replication) fn region_sources(
         self,
         scope: ScanScope,
         db: Db,
@@ -476,7 +482,7 @@ impl KeyScanner<'_> {
     }
 }
 
-pub(in crate::replication) fn by_node(sources: &Sources) -> BTreeMap<NodeId, Vec<Region>> {
+pub(in crate::replication) fn regions_by_node(sources: &Sources) -> BTreeMap<NodeId, Vec<Region>> {
     let mut nodes = BTreeMap::<NodeId, Vec<Region>>::new();
     for (region, node) in sources {
         nodes.entry(*node).or_default().push(*region);

@@ -39,7 +39,7 @@ impl SlowScriptLimiter {
     fn entry_and_hash(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
         let hash = task
             .is_script()
-            .then(|| xxh3_64(&script_call::name_of(&task.call())))?;
+            .then(|| xxh3_64(&script_call::function_name_or_sha(&task.call())))?;
         Some((self.quick.get(hash as usize % self.quick.len())?, hash))
     }
 

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::calls::{self, ask, call};
+use super::calls::{self, call, call_with_deadline};
 use super::{StepEngine, acceptor};
 use crate::base::id::{NodeId, Region};
 use crate::base::invariant::enforce;
@@ -40,7 +40,7 @@ pub(super) struct SloppyParts {
 impl SloppyParts {
     /// Packs into one intent a step's deltas for the regions that use a sloppy quorum, because no majority of their owners is
     /// reachable. Returns `None` if there are no such deltas.
-    pub(crate) fn of(
+    pub(crate) fn from_deltas(
         steps: &StepEngine,
         deltas: Vec<(Part, Delta)>,
         fenced: &[Part],
@@ -89,12 +89,12 @@ impl SloppyParts {
         let need = steps
             .core
             .quorums
-            .write_with(region.db, quorum, owners)
+            .for_write(region.db, quorum, owners)
             .replicas;
         let deadline = steps.core.call_deadline();
         let storing = self.holders.iter().map(|node| {
             let intent = self.intent.clone();
-            ask(steps, *node, StepRequest::Accept { intent }, deadline)
+            call_with_deadline(steps, *node, StepRequest::Accept { intent }, deadline)
         });
         let (mut storing, mut have) = (storing.collect::<FuturesUnordered<_>>(), 0);
         while have < need {
@@ -134,7 +134,7 @@ impl SloppyParts {
                 regions,
                 quorum,
             };
-            Some(ask(steps, node?, request, deadline).await)
+            Some(call_with_deadline(steps, node?, request, deadline).await)
         });
         let is_delivered = join_all(answers)
             .await
@@ -155,7 +155,7 @@ pub(crate) fn is_delivering(steps: &StepEngine) -> bool {
 
 /// Stops an undecided step from locking its keys here, if its outcome cannot be learned before owners return and its databases
 /// are sloppy. Should it prove committed, it is merged with the later writes like any concurrent one.
-pub(crate) fn release_if_stuck(steps: &StepEngine, intent: &Intent) {
+pub(crate) fn unlock_keys_if_stuck(steps: &StepEngine, intent: &Intent) {
     let (view, step) = (steps.core.view.load(), intent.fenced_step_parts());
     let is_sloppy = |part: &Part| {
         !steps.core.quorums.is_strict(part.region.db) && view.has_stand_ins(part.region)
@@ -183,7 +183,7 @@ pub(crate) async fn finish_delivery(steps: &Arc<StepEngine>, intent: &Intent) ->
 }
 
 /// Applies a committed intent's deltas, and replicates them to a sloppy quorum ([`StepRequest::Deliver`]).
-pub(super) async fn receive(
+pub(super) async fn apply_and_replicate(
     steps: &Arc<StepEngine>,
     intent: &Intent,
     regions: &[Region],
@@ -193,20 +193,23 @@ pub(super) async fn receive(
     deltas.retain(|delta| regions.contains(&delta.region));
     let regions: Vec<Region> = deltas.iter().map(|delta| delta.region).collect();
     // Ownership changes wait until this reference to the cluster view is dropped.
-    let (view, _pinned) = (steps.core.view.load_full(), steps.syncs.pin(&regions));
+    let (view, _pinned) = (
+        steps.core.view.load_full(),
+        steps.syncs.pin_unowned_regions(&regions),
+    );
     for delta in &mut deltas {
         acceptor::drop_overtaken_patches(&steps.replica, delta);
     }
     acceptor::apply(steps, &deltas, None).await?;
     // The intent is removed once all its parts are delivered, so from then on this copy must survive a power cut.
-    if !calls::await_disk_sync(steps, steps.replica.committer().last()).await {
+    if !calls::await_disk_sync(steps, steps.replica.committer().last_submitted()).await {
         return Err(WriteError::Unconfirmed);
     }
     let mut copies = Vec::new();
     for delta in deltas {
         let region = delta.region;
         let owners = view.ring.owner_count(region);
-        let need = steps.core.quorums.write_with(region.db, quorum, owners);
+        let need = steps.core.quorums.for_write(region.db, quorum, owners);
         // Check that a quorum is reachable before sending the delta. Otherwise each failed retry would store more hints.
         check_quorum(&view, region, need)?;
         copies.push(steps.replicator.copy_to_quorum(delta, need));
@@ -218,7 +221,7 @@ pub(super) async fn receive(
 }
 
 /// Reads these keys from a sloppy quorum, and merges their versions locally.
-pub(super) async fn merge_sloppy(
+pub(super) async fn merge_from_sloppy_quorum(
     steps: &Arc<StepEngine>,
     (region, heads): (Region, &[Bytes]),
     quorum: Quorum,
@@ -229,14 +232,14 @@ pub(super) async fn merge_sloppy(
     let (_, mut asking) =
         steps
             .reader
-            .plan_read(&view, region, quorums.read_with(region.db, quorum, owners));
+            .plan_read(&view, region, quorums.for_read(region.db, quorum, owners));
     if writes {
-        let need = quorums.write_with(region.db, quorum, owners);
+        let need = quorums.for_write(region.db, quorum, owners);
         check_quorum(&view, region, need)
             .inspect_err(|_| metrics::WRITE_QUORUM_FAILURES.increment())?;
         let others = steps
             .terms
-            .others_to_read(region, quorums.configured_w(region.db).into());
+            .peers_needed_for_takeover(region, quorums.configured_w(region.db).into());
         asking.others = others.min(asking.candidates.len());
     }
     let (responders, vetted) = steps

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use super::calls::{self, ask};
+use super::calls::{self, call_with_deadline};
 use super::verdict::StuckRegions;
 use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
@@ -32,7 +32,7 @@ use crate::peer::{Gathered, StepRequest, StepResponse};
 use crate::replica::Intake;
 use crate::replication::CoordinatorCore;
 use crate::replication::shared::quorum::Nodes;
-use crate::replication::shared::throttle::Work;
+use crate::replication::shared::throttle::WorkPriority;
 use crate::replication::shared::trace::{self, TraceEvent};
 
 /// The number of regions pulled from one peer concurrently.
@@ -99,7 +99,7 @@ impl Fences {
     }
 
     pub(crate) fn on_view_change(&self, old: &ClusterView, new: &ClusterView) {
-        let may_serve = !new.is_sole_everywhere() && new.counts_in_quorum(self.me);
+        let may_serve = !new.is_sole_member_and_owner() && new.counts_in_quorum(self.me);
         for partition in new.ring.partitions().iter() {
             let has_moved = old.coordinator(partition) == Some(self.me)
                 && new.coordinator(partition) != Some(self.me);
@@ -144,7 +144,7 @@ fn is_possible(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
     (region.db != Db::OWN || view.all_support(INTERNAL_STEPS))
         && view.owns_region(region)
         && view.counts_in_quorum(view.me)
-        && view.has_majority(region)
+        && view.has_live_majority(region)
         && steps.replica.intake().accepts(Intake::Removals)
 }
 
@@ -165,18 +165,19 @@ pub(in crate::replication) async fn await_fence(
         {
             let view = steps.core.view.load();
             match fences.term(region) {
-                Some(term) if view.has_majority(region) => return Ok(term),
+                Some(term) if view.has_live_majority(region) => return Ok(term),
                 _ if !is_wanted() => return Err(TakeoverError::Moved),
                 _ if is_overdue(&steps.core, deadline) => return Err(TakeoverError::Late),
                 _ if is_possible(steps, &view, region) => begin(steps, &view, region, is_invited),
                 _ if insists && steps.core.is_view_fresh() => {}
                 // This node does not own the region, and coordinates it only until one of its owners is ready. A majority of the
                 // owners is reachable, so keep waiting instead of failing.
-                _ if view.owns_partition_but_not_region(region) && view.has_majority(region) => {}
+                _ if view.owns_partition_but_not_region(region)
+                    && view.has_live_majority(region) => {}
                 // Other nodes reach the owners. Either this node's links return, or it is replaced as coordinator.
                 _ if view.all_support_demotions()
                     && view.owns_region(region)
-                    && !view.has_majority(region)
+                    && !view.has_live_majority(region)
                     && view.reaches_majority(region) => {}
                 _ => return Err(TakeoverError::NoMajority),
             }
@@ -213,7 +214,7 @@ pub(crate) async fn await_earlier_steps_applied(
     if !locks.wait_while(is_blocked, is_late).await {
         return false;
     }
-    if steps.core.view.load().is_sole_everywhere() {
+    if steps.core.view.load().is_sole_member_and_owner() {
         return true;
     }
     regions
@@ -222,8 +223,9 @@ pub(crate) async fn await_earlier_steps_applied(
     for region in regions {
         let fenced = await_own_fence(steps, *region, deadline).await;
         let is_blocked = || fenced.is_ok() && locks.has_in_doubt_keys(*region);
-        let is_late =
-            || Instant::now() >= deadline && !StuckRegions::find(steps).allows_extension([*region]);
+        let is_late = || {
+            Instant::now() >= deadline && !StuckRegions::find(steps).may_extend_lock_wait([*region])
+        };
         if fenced == Err(TakeoverError::Late) || !locks.wait_while(is_blocked, is_late).await {
             return false;
         }
@@ -241,8 +243,8 @@ pub(crate) fn fully_applied_terms(
     let is_still = |region: Region| {
         let mut parts = intents.iter().flat_map(|it| it.parts());
         !parts.any(|part| part.region == region)
-            && (view.is_sole_everywhere()
-                || view.ring.owner_count(region) == 2 && !view.has_majority(region)
+            && (view.is_sole_member_and_owner()
+                || view.ring.owner_count(region) == 2 && !view.has_live_majority(region)
                 || !steps.replica.intake().accepts(Intake::Removals))
     };
     let mut terms = Vec::new();
@@ -342,7 +344,10 @@ pub(crate) async fn copy_fences_and_intents(
 /// Waits asynchronously while a slow script or a long command holds a region.
 pub(super) async fn await_region_release(steps: &StepEngine, region: Region) {
     steps.core.running_scripts.await_release(region).await;
-    steps.transfers.await_keys(region, KeySet::all).await;
+    steps
+        .transfers
+        .await_keys_released(region, KeySet::all)
+        .await;
 }
 
 fn begin(steps: &Arc<StepEngine>, view: &ClusterView, region: Region, is_invited: bool) {
@@ -462,7 +467,7 @@ async fn gather_from_majority(
                 let has_all = steps.replica.reclaimer().digest(region) == digest
                     || steps
                         .syncs
-                        .sync_region(peer, region, Work::CatchUp)
+                        .sync_region(peer, region, WorkPriority::CatchUp)
                         .await
                         .is_ok();
                 (!has_all).then_some(region)
@@ -523,7 +528,7 @@ async fn adopt_watches(
         regions: regions.collect(),
     };
     if let StepResponse::Watches { watches } =
-        ask(steps, peer, request, steps.core.call_deadline()).await
+        call_with_deadline(steps, peer, request, steps.core.call_deadline()).await
     {
         let adopt = |watches| steps.replica.adopt_watches(watches);
         watches.into_iter().for_each(adopt);
@@ -539,7 +544,7 @@ async fn claim_and_merge_from(
 ) -> Option<Gathered> {
     let replica = &steps.replica;
     let request = StepRequest::Gather { db, claims };
-    let response = ask(steps, peer, request, steps.core.call_deadline()).await;
+    let response = call_with_deadline(steps, peer, request, steps.core.call_deadline()).await;
     calls::is_deposed(steps, &response);
     let StepResponse::Gathered { mut gathered } = response else {
         return None;
@@ -628,7 +633,7 @@ async fn store_on_majority(
             fences: fences.to_vec(),
             intents: intents.to_vec(),
         };
-        let response = ask(steps, node, request, steps.core.call_deadline()).await;
+        let response = call_with_deadline(steps, node, request, steps.core.call_deadline()).await;
         calls::is_deposed(steps, &response);
         matches!(response, StepResponse::Done).then_some(node)
     };

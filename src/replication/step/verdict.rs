@@ -10,7 +10,7 @@ use std::sync::Arc;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
 
-use super::calls::ask;
+use super::calls::call_with_deadline;
 use super::{StepEngine, is_overdue, takeover};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP_POLL};
@@ -32,7 +32,7 @@ pub async fn outcome(steps: &Arc<StepEngine>, parts: &[Part]) -> Option<bool> {
     }
     let deadline = steps.core.call_deadline();
     let asking = |(judge, parts): (Option<NodeId>, _)| async move {
-        Some(ask(steps, judge?, StepRequest::Judge { parts }, deadline).await)
+        Some(call_with_deadline(steps, judge?, StepRequest::Judge { parts }, deadline).await)
     };
     let (mut answers, mut all_chosen) = (
         by_judge
@@ -102,7 +102,7 @@ impl StuckRegions<'_> {
     /// Returns whether a command may keep waiting for locks past its deadline. It may while a large operation is in progress,
     /// unless keys in `regions` are locked by a step that cannot reach a majority of its owners. Waiting for such a step could
     /// deadlock: the layout change that would restore its majority waits for running commands.
-    pub(crate) fn allows_extension(&self, regions: impl IntoIterator<Item = Region>) -> bool {
+    pub(crate) fn may_extend_lock_wait(&self, regions: impl IntoIterator<Item = Region>) -> bool {
         self.core.progress.extended_deadline(None).is_some()
             && !regions.into_iter().any(|it| self.regions.contains(&it))
     }

@@ -28,7 +28,7 @@ use super::fan_out::{FanOut, FanOutResult, Replicator, SendOptions};
 use super::leadership::lease::{GivenLeases, HeldLeases};
 use super::leadership::term::{GrantedTerm, HeldTerms};
 use super::read::vetted::CheckedVersions;
-use super::read::{QuorumReadPlan, QuorumReader, rows_of};
+use super::read::{QuorumReadPlan, QuorumReader, head_rows_of};
 use super::repair::sync::Syncs;
 use super::shared::core::NextHop;
 use super::shared::effects::PendingEffects;
@@ -36,7 +36,7 @@ use super::shared::evaluator::Evaluator;
 use super::shared::hooks::Subscribers;
 use super::shared::large::Transfers;
 use super::shared::load::LoadGuard;
-use super::shared::quorum::{Nodes, RequiredQuorum, check_quorum, check_slots};
+use super::shared::quorum::{Nodes, RequiredQuorum, check_quorum, check_replica_slots};
 use super::shared::trace::{self, TraceEvent};
 use super::shared::write_error::WriteError;
 use super::step::locks::Mode;
@@ -161,8 +161,8 @@ impl UnfencedWriter {
     ) -> UnfencedWrite {
         let replica_slots = view.replica_slots(region);
         let owners = view.ring.owner_count(region);
-        let need = self.core.quorums.write(&task, owners);
-        let slots_filled = check_slots(view, &replica_slots, region, need);
+        let need = self.core.quorums.for_write_task(&task, owners);
+        let slots_filled = check_replica_slots(view, &replica_slots, region, need);
         if let Err(why) = &slots_filled
             && !self.core.is_view_fresh()
         {
@@ -182,7 +182,7 @@ impl UnfencedWriter {
             reevaluated: false,
             repeats: 0,
             _entered: entered,
-            _pinned: self.syncs.pin(&[region]),
+            _pinned: self.syncs.pin_unowned_regions(&[region]),
         };
         let authoritative = self
             .terms
@@ -217,7 +217,7 @@ impl UnfencedWriter {
     }
 
     /// Writes as the sole owner, without a term or a fan-out.
-    pub(super) fn write_alone(&self, region: Region, task: &Task) -> Started {
+    pub(super) fn write_as_sole_owner(&self, region: Region, task: &Task) -> Started {
         let nobody = None::<fn(Delta, bool)>;
         let reported = |finished| {
             if task.quorum.report {
@@ -235,7 +235,10 @@ impl UnfencedWriter {
             answer
         };
         let had_failed = self.core.replica.committer().has_failed();
-        match self.evaluator.update(region, task, change, nobody) {
+        match self
+            .evaluator
+            .evaluate_and_commit(region, task, change, nobody)
+        {
             Ok((reply, None)) => {
                 self.publisher.publish_effects(noted);
                 self.core.reply_once_stored(
@@ -287,10 +290,10 @@ impl UnfencedWriter {
         let keys = entry::key_ids(&writing.task);
         let Some(guard) = entry::lock(&self.steps, keys, Mode::Exclusive, writing.deadline).await
         else {
-            return Ok(Finished::not_done(entry::KEYS_LOCKED_ERROR));
+            return Ok(Finished::too_few_replicas(entry::KEYS_LOCKED_ERROR));
         };
         self.transfers
-            .await_keys(writing.region, || writing.task.key_set())
+            .await_keys_released(writing.region, || writing.task.key_set())
             .await;
 
         let replica_slots = self.core.view.load().replica_slots(writing.region);
@@ -405,14 +408,14 @@ impl UnfencedWriter {
         let region = writing.region;
         trace::note(TraceEvent::Claims(region.partition));
         let write = self.core.quorums.configured_w(region.db);
-        let others = self.terms.others_to_read(region, write.into());
+        let others = self.terms.peers_needed_for_takeover(region, write.into());
         let granted_term = self
             .terms
-            .granted_term(region, others)
+            .get_or_claim_term(region, others)
             .await
             .ok_or(WriteError::Rival)?;
         let asking = self.peers_to_read(&granted_term, others, writing, also);
-        let rows = rows_of(region, &writing.task);
+        let rows = head_rows_of(region, &writing.task);
         let (responders, vetted) = self.reader.merge_from_peers(region, &rows, &asking).await?;
         if responders.len() >= asking.others {
             return Ok((granted_term.term, vetted));
@@ -489,23 +492,26 @@ impl UnfencedWriter {
         };
         let change = |draft: &mut Draft| {
             check(draft)?;
-            draft.set_backing(self.write_backing(writing.region, replica_slots));
+            draft.set_backing(self.backing_for_write(writing.region, replica_slots));
             let answer = self.evaluator.fail_if_damaged(&writing.task, || {
                 self.evaluator.run_write(&writing.task, draft, &mut noted)
             });
-            self.evaluator.mark_removals(draft);
+            self.evaluator.issue_dot_for_removals(draft);
             trace::note(TraceEvent::Evaluated);
             answer
         };
-        let (reply, commit) =
-            self.evaluator
-                .update(writing.region, &writing.task, change, Some(replicate))?;
+        let (reply, commit) = self.evaluator.evaluate_and_commit(
+            writing.region,
+            &writing.task,
+            change,
+            Some(replicate),
+        )?;
         self.publisher.publish_effects(noted);
         Ok(self.reply_and_attempt(writing.region, replica_slots, term, reply, commit))
     }
 
     /// Returns what an unfenced write to these replicas rests on.
-    fn write_backing(&self, region: Region, replica_slots: &ReplicaSlots) -> Backing {
+    fn backing_for_write(&self, region: Region, replica_slots: &ReplicaSlots) -> Backing {
         let owners = replica_slots.owners[0];
         let reached = replica_slots
             .iter()
@@ -578,7 +584,10 @@ impl UnfencedWriter {
                     return self.give_up(writing, attempt, why);
                 }
                 FanOutResult::Doubted => {
-                    if let Err(why) = self.resolve_in_time(&writing, &mut attempt, tried).await {
+                    if let Err(why) = self
+                        .resolve_before_deadline(&writing, &mut attempt, tried)
+                        .await
+                    {
                         return self.give_up(writing, attempt, why);
                     }
                 }
@@ -596,7 +605,7 @@ impl UnfencedWriter {
             .for_each(|node| trace::note(TraceEvent::Leaves(node)));
         trace::note(TraceEvent::Enough(fan_out.ack_count(0, strict)));
         metrics::write_waited(replicas, fan_out.elapsed());
-        self.note_acknowledged(fan_out.acked_slots());
+        self.record_ack_metrics(fan_out.acked_slots());
         let stored = fan_out.acked_slots().iter().copied();
         let finished = self.build_result(&writing, reply, Some(last), stored);
         self.replicator.finish_fan_out(fan_out);
@@ -606,7 +615,7 @@ impl UnfencedWriter {
         }
     }
 
-    fn note_acknowledged(&self, stored: &[ReplicaSlot]) {
+    fn record_ack_metrics(&self, stored: &[ReplicaSlot]) {
         let me = self.core.view.load().me;
         for slot in stored {
             metrics::acknowledged(match (slot.node == me, slot.stands_in_for, slot.votes) {
@@ -629,7 +638,7 @@ impl UnfencedWriter {
     ) -> Finished {
         attempt.fan_out.release_term();
         if writing.abandoned {
-            return Finished::unknown(why);
+            return Finished::unknown_outcome(why);
         }
         metrics::UNKNOWN_OUTCOMES.increment();
         let weight = attempt.fan_out.delta().approx_bytes().min(COUNTED_FROM);
@@ -645,7 +654,7 @@ impl UnfencedWriter {
                 drop(Box::pin(self.await_quorum_and_reply(writing, attempt)).await)
             }));
         }
-        Finished::unknown(why)
+        Finished::unknown_outcome(why)
     }
 
     fn build_result(
@@ -677,7 +686,7 @@ impl UnfencedWriter {
 
 fn quorum_failure(why: impl Display) -> Finished {
     metrics::WRITE_QUORUM_FAILURES.increment();
-    Finished::not_done(why)
+    Finished::too_few_replicas(why)
 }
 
 fn earlier_by(deadline: Instant, time: Duration) -> Instant {

@@ -51,7 +51,7 @@ enum ConflictDecision {
 impl UnfencedWriter {
     /// Resolves a write's conflict with a concurrent write, or fails if the deadline has passed. While a large operation makes
     /// progress in the region, the first `MAX_LATE_TRIES` tries may run past the deadline.
-    pub(super) async fn resolve_in_time(
+    pub(super) async fn resolve_before_deadline(
         &self,
         writing: &WriteInProgress,
         attempt: &mut Attempt,
@@ -99,15 +99,15 @@ impl UnfencedWriter {
         if term != attempt.term {
             // This node's term has changed since it sent the write. Another node may have coordinated between the two terms, so
             // treat the write as that of a deposed coordinator.
-            attempt.fan_out.depose(term);
+            attempt.fan_out.mark_deposed(term);
         }
         let replica_slots = self.core.view.load().replica_slots(region);
-        let outcome = self.core.replica.write_outcome(
+        let outcome = self.core.replica.outcome_of_attempt(
             region,
             attempt.fan_out.delta(),
             self.core.env.now_ms(),
         )?;
-        let under = SendOptions::plain(Some(term));
+        let under = SendOptions::without_stand_in_check(Some(term));
         *attempt = match self.decide_conflict(writing, attempt, outcome) {
             ConflictDecision::Stands => self.replicate_again(&replica_slots, attempt, under, None),
             ConflictDecision::Replies(reply) => {
@@ -234,7 +234,7 @@ impl UnfencedWriter {
         self.replicator.add_local_commit(
             &mut fan_out,
             replica_slots,
-            self.core.replica.committer().last(),
+            self.core.replica.committer().last_submitted(),
         );
         self.replicator.mark_if_deposed(region, term, &mut fan_out);
         Attempt {
@@ -272,14 +272,14 @@ impl UnfencedWriter {
         let former = attempt.fan_out.delta();
         // Discard the keyspace events of this evaluation, because the command's first evaluation has already published them.
         let change = |draft: &mut Draft| {
-            draft.set_backing(self.write_backing(former.region, replica_slots));
+            draft.set_backing(self.backing_for_write(former.region, replica_slots));
             let answer =
                 self.evaluator
                     .run_write(&writing.task, draft, &mut PendingEffects::default());
-            self.evaluator.mark_removals(draft);
+            self.evaluator.issue_dot_for_removals(draft);
             answer
         };
-        let under = SendOptions::plain(Some(term));
+        let under = SendOptions::without_stand_in_check(Some(term));
         let (replica, replicator) = (&self.core.replica, &self.replicator);
         let replicate = Some(|delta, conditional| {
             replicator.start_fan_out(replica_slots, delta, under, conditional)

@@ -15,7 +15,7 @@ use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::{Answer, CommandError};
-use crate::replication::read::rows_of;
+use crate::replication::read::head_rows_of;
 use crate::replication::shared::quorum::{Nodes, RequiredQuorum};
 use crate::replication::shared::write_error::WriteError;
 use crate::replication::{Finished, Task};
@@ -67,7 +67,7 @@ impl UnfencedWriter {
             return Ok(self.answer_unchanged(&writing, answer));
         }
         let before = self.local_dots_and_digests(region, &writing.task);
-        if self.is_confirmed(region, term).await {
+        if self.is_term_confirmed(region, term).await {
             return Ok(self.answer_unchanged(&writing, answer));
         }
         // If the term has changed, evaluate the command again. Do so only once: with sloppy quorums, two coordinators could
@@ -82,7 +82,7 @@ impl UnfencedWriter {
             .wait(self.core.replica.last_ticket(region))
             .await
         {
-            return Ok(Finished::not_done(error));
+            return Ok(Finished::too_few_replicas(error));
         }
         // During an ownership change, a quorum of the pending owners (side 1) must have the data too.
         for side in [0, 1] {
@@ -105,7 +105,7 @@ impl UnfencedWriter {
 
     /// Returns whether this node is still the coordinator under `term`: enough owners know no later term, or have given it a read
     /// lease.
-    async fn is_confirmed(&self, region: Region, term: Term) -> bool {
+    async fn is_term_confirmed(&self, region: Region, term: Term) -> bool {
         self.leases
             .unconfirmed_regions(&[(region, term)])
             .await
@@ -143,7 +143,7 @@ impl UnfencedWriter {
             let digest = cell.summary().map_or(0, |local| local.digest());
             (cell.dots().collect(), digest)
         };
-        rows_of(region, task).iter().map(known).collect()
+        head_rows_of(region, task).iter().map(known).collect()
     }
 
     async fn read_quorum_of_side(
@@ -162,7 +162,7 @@ impl UnfencedWriter {
             .map(|replica_slot| replica_slot.node);
         let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
         let have = here.len();
-        let rows = rows_of(region, task);
+        let rows = head_rows_of(region, task);
         let others = if rows.is_empty() {
             0
         } else {
@@ -175,7 +175,7 @@ impl UnfencedWriter {
                 "{} of {replicas} replicas answered",
                 have + responders.len()
             ))),
-            Err(fault) => Err(Finished::not_done(fault)),
+            Err(fault) => Err(Finished::too_few_replicas(fault)),
         }
     }
 }

@@ -294,7 +294,7 @@ impl Connection {
             // The commit failed, so one error replaces all replies that depend on it. The client cannot match replies to requests
             // after that, so the connection closes.
             self.replies.truncate(at);
-            self.encode(&Finished::unknown(error).reply);
+            self.encode(&Finished::unknown_outcome(error).reply);
             ended = Err(End::AfterReply);
         }
         // Send invalidations after the replies, or the client could cache a value that is already invalidated. With `REDIRECT`

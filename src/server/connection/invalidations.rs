@@ -30,7 +30,7 @@ impl Connection {
     pub(super) fn release_invalidations(&self) {
         self.server
             .tracking
-            .hold_back(self.session.id, HoldBack::Nothing);
+            .delay_invalidations(self.session.id, HoldBack::Nothing);
     }
 }
 

@@ -208,7 +208,7 @@ impl Connection {
             lists_reads: false,
             role: Role::Deferred,
         });
-        let queued = Finished::reply(Reply::status("QUEUED"));
+        let queued = Finished::from_reply(Reply::status("QUEUED"));
         self.take_answer(queued, None, Running::unwatched(None, *began), began);
     }
 

@@ -12,7 +12,7 @@ use crate::commands::acl::CallSite;
 use crate::commands::core::spec::Flags;
 use crate::commands::core::waiting::BlockTimeout;
 use crate::commands::{Call, Prefixed, Session, Spec};
-use crate::coordinator::access::Access;
+use crate::coordinator::access::AccessControl;
 use crate::coordinator::blocking::waiting;
 use crate::coordinator::tracking::HoldBack;
 use crate::replication::{Finished, Task};
@@ -66,7 +66,7 @@ impl Connection {
             let reads = task.spec.flags.has(Flags::READONLY);
             server
                 .tracking
-                .hold_back(self.session.id, HoldBack::OwnChanges);
+                .delay_invalidations(self.session.id, HoldBack::OwnChanges);
             tracked.extend(task.call().keys().filter(|_| reads && may_cache).cloned());
         }
         let forbidden = forbidden(&server, self.session.clone(), task.clone());
@@ -80,7 +80,7 @@ impl Connection {
                 () = timeout_elapsed(timeout) => (Reply::NilArray, Some(spec)),
             })
         };
-        let mut waited = pin!(waiting::wait(
+        let mut waited = pin!(waiting::run_blocking_command(
             || server.node().coordinator.clone(),
             task,
             ended
@@ -115,7 +115,7 @@ impl Connection {
             .track_keys_after_read(self.session.id, &tracked);
         let (finished, ran) = match waited {
             Ok(finished) => (finished, Some(spec)),
-            Err(Some((reply, ran))) => (Finished::reply(reply), ran),
+            Err(Some((reply, ran))) => (Finished::from_reply(reply), ran),
             Err(None) => return Err(End::AfterReply),
         };
         // Time spent blocked does not count as execution time.

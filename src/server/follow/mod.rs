@@ -1,7 +1,7 @@
 //! Serves a follower: a Redis replica, or a tool that has sent `SYNC` or `PSYNC`. It receives a snapshot of the cluster, then the
 //! later changes. Partial resynchronization is not supported: after any interruption, the follower receives a new snapshot.
 
-mod progress;
+mod lag;
 
 use std::io;
 use std::pin::pin;
@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use self::progress::FollowerProgress;
+pub(crate) use self::lag::FollowerProgress;
 use super::clients::Client;
 use super::rdb_file::RdbFile;
 use super::{Server, run_id};

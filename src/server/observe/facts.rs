@@ -165,8 +165,10 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
         .maxmemory
         .unwrap_or(total_system.max(facts.used).max(1));
     let coordinator = server.node().coordinator.clone();
-    let ((scripts, script_bytes), (libraries, functions)) =
-        (coordinator.scripts().size(), coordinator.libraries().size());
+    let ((scripts, script_bytes), (libraries, functions)) = (
+        coordinator.scripts().cached_count_and_bytes(),
+        coordinator.libraries().library_and_function_counts(),
+    );
     MemoryFacts {
         scripts,
         script_bytes,
@@ -191,7 +193,10 @@ fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
     let committer = server.node().replica().committer().clone();
     PersistenceFacts {
         loading: server.is_starting(),
-        unsynced_changes: committer.last().0.saturating_sub(committer.synced().0),
+        unsynced_changes: committer
+            .last_submitted()
+            .0
+            .saturating_sub(committer.synced().0),
         last_sync_s: server.sampler.synced_s(server.sampler.samples().synced_s),
         writable: server
             .node()
@@ -555,7 +560,7 @@ fn health(node: &Node) -> Vec<(&'static str, String)> {
         (
             "sync_never",
             node.sync_schedule
-                .sync_pairs()
+                .sync_ages()
                 .iter()
                 .filter(|pair| !pair.once)
                 .count()

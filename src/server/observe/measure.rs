@@ -334,7 +334,7 @@ fn peers(node: &Node, page: &mut MetricsPage) {
         );
         let ahead_ms = opinion.and_then(|opinion| opinion.ahead_ms).unwrap_or(0);
         page.gauge(&m::PEER_CLOCK_AHEAD, &[name], ahead_ms as f64 / 1e3);
-        let pace = node.coordinator.peer_latencies().of(id);
+        let pace = node.coordinator.peer_latencies().for_peer(id);
         page.gauge(&m::PEER_ROUND_TRIP_MEAN, &[name], seconds(pace.mean()));
         page.gauge(&m::PEER_ROUND_TRIP_P99, &[name], seconds(pace.p99()));
     }
@@ -346,7 +346,7 @@ fn commits(node: &Node, page: &mut MetricsPage) {
     let totals = committer.totals();
     let synced = committer.synced().0;
     let committed = committer.committed().0;
-    let last = committer.last().0;
+    let last = committer.last_submitted().0;
     page.set(&m::COMMIT_BATCHES, totals.batches);
     page.set(&m::COMMIT_ROWS, totals.changes);
     page.set(&m::COMMIT_SYNCS, totals.syncs);

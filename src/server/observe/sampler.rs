@@ -134,7 +134,14 @@ impl Sampler {
             samples.note_memory(system::allocated());
             samples.synced_s = self.synced_s(samples.synced_s);
         }
-        if !self.current.get().coordinator.view().load().is_alone() {
+        if !self
+            .current
+            .get()
+            .coordinator
+            .view()
+            .load()
+            .is_sole_member()
+        {
             self.sample_keyspace().await;
         }
     }
@@ -143,7 +150,7 @@ impl Sampler {
     /// previous result `before`.
     pub(in crate::server) fn synced_s(&self, before: u64) -> u64 {
         let committer = self.current.get().replica().committer().clone();
-        if committer.synced() >= committer.last() {
+        if committer.synced() >= committer.last_submitted() {
             system::wall().as_secs()
         } else {
             before
@@ -153,7 +160,13 @@ impl Sampler {
     /// The databases that have keys: local counts on a single node, otherwise the latest sample of
     /// the cluster.
     pub(super) fn keyspace(&self) -> Vec<KeyspaceFacts> {
-        let alone = self.current.get().coordinator.view().load().is_alone();
+        let alone = self
+            .current
+            .get()
+            .coordinator
+            .view()
+            .load()
+            .is_sole_member();
         let tallies = if alone {
             self.local_keyspace()
         } else {
@@ -219,7 +232,14 @@ impl Sampler {
     async fn sample_keyspace(&self) {
         for db in self.dbs_to_ask() {
             // On failure keep the previous count, so that an unreachable node does not lower it.
-            if let Ok(tally) = self.current.get().coordinator.scanner().db_tally(db).await {
+            if let Ok(tally) = self
+                .current
+                .get()
+                .coordinator
+                .scanner()
+                .db_key_counts(db)
+                .await
+            {
                 self.samples.lock().keyspace.insert(db, tally);
             }
         }

@@ -208,7 +208,7 @@ impl Server {
     /// Lets `node` use this server to describe itself to peers, and to look up users and settings.
     pub(in crate::server) fn register_with(self: &Arc<Self>, node: &Node) {
         let this: Arc<dyn StatusSource> = self.clone();
-        node.set_description(Arc::downgrade(&this));
+        node.set_status_source(Arc::downgrade(&this));
         node.coordinator.set_access(Arc::<Server>::downgrade(self));
         node.backups.set_host(Arc::<Server>::downgrade(self));
     }
@@ -227,7 +227,7 @@ impl Server {
 
     async fn survey(&self, node: &Node) -> Survey {
         let at = Instant::now();
-        let mut reports = node.descriptions().await;
+        let mut reports = node.fetch_status_reports().await;
         let members = operate::nodes(&self.node());
         let mut nodes: Vec<SurveyedNode> = items(&members)
             .iter()

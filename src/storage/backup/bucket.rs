@@ -68,7 +68,7 @@ impl Location for Bucket {
     }
 
     fn create(&self, backup: &str, file: &str) -> io::Result<Box<dyn Upload>> {
-        Ok(Box::new(NewObject {
+        Ok(Box::new(ObjectUpload {
             client: self.client.clone(),
             key: self.key(backup, file),
             part: Vec::with_capacity(self.config.part_bytes),
@@ -103,7 +103,7 @@ impl Read for Download {
     }
 }
 
-struct NewObject {
+struct ObjectUpload {
     client: Arc<Client>,
     key: String,
     part: Vec<u8>,
@@ -113,7 +113,7 @@ struct NewObject {
     etags: Vec<String>,
 }
 
-impl NewObject {
+impl ObjectUpload {
     fn send_part(&mut self) -> io::Result<()> {
         let Ok(number @ ..=MAX_PARTS) = u16::try_from(self.etags.len() + 1) else {
             return Err(io::Error::other(format!(
@@ -133,7 +133,7 @@ impl NewObject {
     }
 }
 
-impl Write for NewObject {
+impl Write for ObjectUpload {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.part.len() == self.part_bytes {
             self.send_part()?;
@@ -148,7 +148,7 @@ impl Write for NewObject {
     }
 }
 
-impl Upload for NewObject {
+impl Upload for ObjectUpload {
     fn commit(mut self: Box<Self>) -> io::Result<()> {
         let Some(upload) = self.upload.clone() else {
             return Ok(self.client.put(&self.key, &self.part)?);
@@ -161,7 +161,7 @@ impl Upload for NewObject {
     }
 }
 
-impl Drop for NewObject {
+impl Drop for ObjectUpload {
     fn drop(&mut self) {
         if let Some(upload) = &self.upload
             && let Err(error) = self.client.abort_upload(&self.key, upload)

@@ -31,7 +31,7 @@ pub(crate) struct BackupCut {
 
 impl BackupCut {
     /// Returns whether the files of the nodes selected by `has` hold the whole moment.
-    pub(crate) fn is_held_by(&self, has: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn is_covered_by(&self, has: impl Fn(NodeId) -> bool) -> bool {
         let is_held = |holders: &Vec<NodeId>| holders.iter().any(|node| has(*node));
         self.holders.iter().all(is_held)
     }
@@ -85,7 +85,7 @@ impl Manifest {
     }
 
     /// Removes the node's older data files under the same backup name.
-    pub(crate) fn remove_superseded(
+    pub(crate) fn remove_old_data_files(
         &self,
         location: &dyn Location,
         backup: &str,
@@ -226,7 +226,7 @@ impl CatalogEntry {
     }
 
     /// Encodes the entry for a peer message.
-    pub fn put(&self, out: &mut impl BufMut) {
+    pub fn encode_into(&self, out: &mut impl BufMut) {
         put_bytes(out, self.name.as_bytes());
         put_varint(out, self.files.len() as u64);
         for file in &self.files {

@@ -76,7 +76,7 @@ impl Default for FileSummary {
 }
 
 impl FileSummary {
-    fn add(&mut self, len: usize, checksum: u64) {
+    fn add_frame(&mut self, len: usize, checksum: u64) {
         self.bytes += HEADER_BYTES + len as u64;
         self.checksum = xxh3_64_with_seed(&checksum.to_be_bytes(), self.checksum);
     }
@@ -119,7 +119,7 @@ impl BackupWriter {
         self.write_header(len, checksum)?;
         self.file.write_all(&stored)?;
         self.frames += 1;
-        self.summary.add(stored.len(), checksum);
+        self.summary.add_frame(stored.len(), checksum);
         Ok(())
     }
 
@@ -239,7 +239,7 @@ impl BackupReader {
             .format
             .unpack(frame)
             .ok_or_else(|| corruption_error("a frame cannot be decompressed"))?;
-        self.summary.add(len, sum);
+        self.summary.add_frame(len, sum);
         self.place = FramePosition {
             at: self.place.at + HEADER_BYTES + len as u64,
             frames: self.place.frames + 1,

@@ -17,7 +17,7 @@ use ureq::Agent;
 use ureq::http::request::Builder;
 use ureq::http::{Method, Request, Response};
 
-use self::credentials::{Provider, RoleError};
+use self::credentials::{CredentialsProvider, RoleError};
 use self::xml::BucketListing;
 use crate::base::timeouts::storage::{S3_BACKOFF_MS, S3_REQUEST_TIMEOUT};
 use crate::config::BucketConfig;
@@ -54,13 +54,13 @@ pub(super) enum S3Error {
     Transport(String),
     #[error("TLS with the bucket failed: {0}")]
     Tls(String),
-    #[error("the bucket answered {status} {code}{}", advice(*.status, .code))]
+    #[error("the bucket answered {status} {code}{}", error_advice(*.status, .code))]
     Refused { status: u16, code: String },
     #[error("the response has no valid {0}: check backup-s3-endpoint")]
     Malformed(&'static str),
 }
 
-fn advice(status: u16, code: &str) -> &'static str {
+fn error_advice(status: u16, code: &str) -> &'static str {
     match (status, code) {
         (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch") => {
             ": check the access key and the secret key"
@@ -140,12 +140,12 @@ type Sign<'a> = &'a dyn Fn(Option<&Credentials>) -> Builder;
 pub(super) struct Client {
     agent: Agent,
     bucket: rusty_s3::Bucket,
-    credentials: Provider,
+    credentials: CredentialsProvider,
 }
 
 impl Client {
     pub(super) fn new(config: &BucketConfig) -> Result<Client> {
-        let credentials = Provider::new(config)?;
+        let credentials = CredentialsProvider::new(config)?;
         let style = if config.virtual_host {
             UrlStyle::VirtualHost
         } else {
@@ -175,7 +175,7 @@ impl Client {
                 if let Some(token) = tokens.last() {
                     action.with_continuation_token(token.as_str());
                 }
-                signed(action)
+                signed_request(action)
             })?;
             let (page, token) =
                 xml::parse_listing_page(response.body()).ok_or(S3Error::Malformed("listing"))?;
@@ -195,7 +195,7 @@ impl Client {
     pub(super) fn get(&self, key: &str, offset: u64) -> Result<(Vec<u8>, Option<u64>)> {
         let range = format!("bytes={offset}-{}", offset + RANGE_BYTES - 1);
         let response = self.send(&[], &|credentials| {
-            signed(self.bucket.get_object(credentials, key)).header("range", &range)
+            signed_request(self.bucket.get_object(credentials, key)).header("range", &range)
         });
         let response = match response {
             // Status 416 (Range Not Satisfiable) means that the object ends at `offset`, so nothing is left to read.
@@ -212,14 +212,14 @@ impl Client {
 
     pub(super) fn put(&self, key: &str, bytes: &[u8]) -> Result<()> {
         self.send(bytes, &|credentials| {
-            with_checksum(self.bucket.put_object(credentials, key), bytes)
+            sign_with_checksum(self.bucket.put_object(credentials, key), bytes)
         })
         .map(drop)
     }
 
     pub(super) fn delete(&self, key: &str) -> Result<()> {
         let response = self.send(&[], &|credentials| {
-            signed(self.bucket.delete_object(credentials, key))
+            signed_request(self.bucket.delete_object(credentials, key))
         });
         match response {
             Err(error) if error.has_code("NoSuchKey") => Ok(()),
@@ -230,9 +230,9 @@ impl Client {
     /// Begins a multipart upload and returns its id.
     pub(super) fn begin_upload(&self, key: &str) -> Result<String> {
         let response = self.send(&[], &|credentials| {
-            signed(self.bucket.create_multipart_upload(credentials, key))
+            signed_request(self.bucket.create_multipart_upload(credentials, key))
         })?;
-        xml::text(response.body(), "UploadId").ok_or(S3Error::Malformed("upload id"))
+        xml::element_text(response.body(), "UploadId").ok_or(S3Error::Malformed("upload id"))
     }
 
     /// Uploads a part and returns its ETag.
@@ -244,7 +244,7 @@ impl Client {
         bytes: &[u8],
     ) -> Result<String> {
         let response = self.send(bytes, &|credentials| {
-            with_checksum(
+            sign_with_checksum(
                 self.bucket.upload_part(credentials, key, number, upload),
                 bytes,
             )
@@ -262,7 +262,7 @@ impl Client {
             .complete_multipart_upload(None, key, upload, etags())
             .body();
         let response = self.send(body.as_bytes(), &|credentials| {
-            signed(bucket.complete_multipart_upload(credentials, key, upload, etags()))
+            signed_request(bucket.complete_multipart_upload(credentials, key, upload, etags()))
         });
         match response {
             // If the upload is gone but the object exists, assume that an earlier attempt completed the upload and its response
@@ -274,8 +274,8 @@ impl Client {
 
     /// Aborts a multipart upload. Does not retry, since the failed upload has usually exhausted its retries already.
     pub(super) fn abort_upload(&self, key: &str, upload: &str) -> Result<()> {
-        self.attempt(&[], &|credentials| {
-            signed(self.bucket.abort_multipart_upload(credentials, key, upload))
+        self.send_once(&[], &|credentials| {
+            signed_request(self.bucket.abort_multipart_upload(credentials, key, upload))
         })
         .map(drop)
     }
@@ -283,7 +283,7 @@ impl Client {
     fn send(&self, body: &[u8], sign: Sign) -> Result<Response<Vec<u8>>> {
         let mut renewed = false;
         for pause in S3_BACKOFF_MS {
-            match self.attempt(body, sign) {
+            match self.send_once(body, sign) {
                 Err(error)
                     if error.may_be_expired_credentials()
                         && !renewed
@@ -297,10 +297,10 @@ impl Client {
                 outcome => return outcome,
             }
         }
-        self.attempt(body, sign)
+        self.send_once(body, sign)
     }
 
-    fn attempt(&self, body: &[u8], sign: Sign) -> Result<Response<Vec<u8>>> {
+    fn send_once(&self, body: &[u8], sign: Sign) -> Result<Response<Vec<u8>>> {
         let request = sign(Some(&self.credentials.current()?));
         let is_post = request.method_ref() == Some(&Method::POST);
         let response = if is_post || request.method_ref() == Some(&Method::PUT) {
@@ -339,15 +339,15 @@ fn error_code(body: &[u8]) -> Option<&str> {
     (code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_graphic())).then_some(code)
 }
 
-fn signed<'a, A: S3Action<'a>>(action: A) -> Builder {
+fn signed_request<'a, A: S3Action<'a>>(action: A) -> Builder {
     Request::builder()
         .method(A::METHOD.to_str())
         .uri(action.sign(S3_REQUEST_TIMEOUT).as_str())
 }
 
 /// Signs a request with a body checksum, which Object Lock requires. More services support `Content-MD5` than the newer headers.
-fn with_checksum<'a>(mut action: impl S3Action<'a>, body: &[u8]) -> Builder {
+fn sign_with_checksum<'a>(mut action: impl S3Action<'a>, body: &[u8]) -> Builder {
     let checksum = BASE64_STANDARD.encode(Md5::digest(body));
     action.headers_mut().insert("content-md5", checksum.clone());
-    signed(action).header("content-md5", checksum)
+    signed_request(action).header("content-md5", checksum)
 }

@@ -170,7 +170,7 @@ fn submitting_no_changes_does_not_advance_the_commit_queue_ticket() {
     let (_, committer) = setup(SyncPolicy::No);
     assert_eq!(committer.submit([], b""), Ok(Ticket(0)));
     committer.submit(put("a", "1"), b"").unwrap();
-    assert_eq!(committer.submit([], b""), Ok(committer.last()));
+    assert_eq!(committer.submit([], b""), Ok(committer.last_submitted()));
 }
 
 #[test]
@@ -364,7 +364,7 @@ fn failed_write_makes_all_later_submissions_and_syncs_fail() {
         poll(wait.as_mut(), &count),
         Poll::Ready(Err(failed.clone()))
     );
-    store.heal();
+    store.stop_failing_writes();
     assert_eq!(committer.submit(put("c", "1"), b""), Err(failed.clone()));
     assert_eq!(committer.sync(), Err(failed.clone()));
     assert_eq!(committer.failure(), Some(failed));
@@ -399,24 +399,24 @@ fn oversized_key_fails_only_its_own_submission() {
 #[test]
 fn commit_queue_reports_exceeding_its_byte_limit_until_its_writes_are_committed() {
     let (_, committer) = setup(SyncPolicy::No);
-    committer.set_limit(100);
+    committer.set_queue_limit(100);
     committer
         .submit([Change::put(Space::Data, "key", vec![0; 90])], b"")
         .unwrap();
     assert_eq!(
-        (committer.bytes_pending(), committer.over_limit()),
+        (committer.bytes_pending(), committer.is_queue_over_limit()),
         (93, false)
     );
     committer
         .submit([Change::remove(Space::Data, "key")], b"12345")
         .unwrap();
     assert_eq!(
-        (committer.bytes_pending(), committer.over_limit()),
+        (committer.bytes_pending(), committer.is_queue_over_limit()),
         (101, true)
     );
     committer.commit_pending();
     assert_eq!(
-        (committer.bytes_pending(), committer.over_limit()),
+        (committer.bytes_pending(), committer.is_queue_over_limit()),
         (0, false)
     );
 }
@@ -572,7 +572,7 @@ fn commit_thread_commits_submissions_that_have_no_waiter() {
 
 fn running(committer: &Committer) -> thread::JoinHandle<()> {
     let committer = committer.clone();
-    thread::spawn(move || committer.run())
+    thread::spawn(move || committer.run_commit_loop())
 }
 
 fn until(done: impl Fn() -> bool) {
@@ -584,7 +584,7 @@ fn until(done: impl Fn() -> bool) {
 #[test]
 fn stopping_the_committer_drains_the_queue_and_syncs() {
     let (store, committer) = setup(SyncPolicy::No);
-    let bodies: [fn(&Committer); 2] = [Committer::run, Committer::run_sync];
+    let bodies: [fn(&Committer); 2] = [Committer::run_commit_loop, Committer::run_sync_loop];
     let threads = bodies.map(|body| {
         let committer = committer.clone();
         thread::spawn(move || body(&committer))

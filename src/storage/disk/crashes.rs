@@ -23,8 +23,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use self::model::ModelDisk;
-use self::trace::{Call, Fault, Record};
-use self::workload::{Note, Plan};
+use self::trace::{Call, Fault, SyscallTrace};
+use self::workload::{Plan, WorkloadReport};
 use crate::base::rng::Rng;
 use crate::storage::tables::tests::quick_dir;
 
@@ -42,7 +42,7 @@ enum Plant {
 
 /// The durability guarantees that the store has given the workload so far.
 #[derive(Debug, Default)]
-struct Promises {
+struct DurabilityPromises {
     /// The number of commits that must survive a power cut.
     synced: u64,
     /// The number of commits that must survive a process crash.
@@ -75,29 +75,31 @@ struct Run<'a> {
     home: PathBuf,
     boot: u64,
     disk: ModelDisk,
-    promises: Promises,
+    promises: DurabilityPromises,
     report: &'a mut Report,
 }
 
-impl Promises {
-    fn take_note(&mut self, note: &Note) -> Result<(), String> {
+impl DurabilityPromises {
+    fn apply_report(&mut self, note: &WorkloadReport) -> Result<(), String> {
         match *note {
-            Note::Opened(found) if !(self.written..=self.begun).contains(&found) => {
+            WorkloadReport::Opened(found) if !(self.written..=self.begun).contains(&found) => {
                 return Err(format!("{found} commits after reopening, of {self:?}"));
             }
             // Opening the store syncs all recovered commits, so each of them must survive any later crash.
-            Note::Opened(found) => {
+            WorkloadReport::Opened(found) => {
                 (self.synced, self.written, self.begun) = (found, found, found);
                 self.may_fail = false;
             }
-            Note::Writing(commit) => self.begun = self.begun.max(commit),
-            Note::Written(commit) => self.written = commit,
-            Note::Synced(commit) => self.synced = commit,
-            Note::Marking(mark) => drop(self.marks.insert(Some(mark))),
-            Note::Marked(mark) => self.marks = [Some(mark)].into(),
-            Note::Failed(ref why) if !self.may_fail => return Err(format!("no fault, but {why}")),
-            Note::Wrong(ref what) => return Err(what.clone()),
-            Note::Step(_) | Note::Failed(_) | Note::Done => {}
+            WorkloadReport::Writing(commit) => self.begun = self.begun.max(commit),
+            WorkloadReport::Written(commit) => self.written = commit,
+            WorkloadReport::Synced(commit) => self.synced = commit,
+            WorkloadReport::Marking(mark) => drop(self.marks.insert(Some(mark))),
+            WorkloadReport::Marked(mark) => self.marks = [Some(mark)].into(),
+            WorkloadReport::Failed(ref why) if !self.may_fail => {
+                return Err(format!("no fault, but {why}"));
+            }
+            WorkloadReport::Wrong(ref what) => return Err(what.clone()),
+            WorkloadReport::Step(_) | WorkloadReport::Failed(_) | WorkloadReport::Done => {}
         }
         Ok(())
     }
@@ -109,7 +111,7 @@ impl Run<'_> {
     }
 
     fn run(&mut self) {
-        let mut last = Record::default();
+        let mut last = SyscallTrace::default();
         for process in 0..PROCESSES {
             let plan = Plan {
                 dir: self.root().join("data"),
@@ -118,11 +120,11 @@ impl Run<'_> {
                 boot: self.boot,
                 flushes_without_sync: self.plant == Some(Plant::FlushWithoutSync),
             };
-            let fault = Fault::draw(&mut self.rng, &last).filter(|_| self.plant.is_none());
-            last = Record::of_child(&plan, fault.as_ref(), &self.home.join("record"));
+            let fault = Fault::pick_random(&mut self.rng, &last).filter(|_| self.plant.is_none());
+            last = SyscallTrace::trace_child(&plan, fault.as_ref(), &self.home.join("record"));
             let before = self.report.findings.len();
             let context = format!("seed {}, process {process}, {fault:?}", self.seed);
-            self.play(&last, &context, fault.is_some_and(|fault| fault.kills()));
+            self.replay_trace(&last, &context, fault.is_some_and(|fault| fault.kills()));
             if self.report.findings.len() > before {
                 return;
             }
@@ -131,7 +133,7 @@ impl Run<'_> {
 
     /// Replays recorded system calls into the disk model, checking simulated power cuts along the way. In half of the cases, a
     /// power cut ends the replay.
-    fn play(&mut self, record: &Record, context: &str, is_killed: bool) {
+    fn replay_trace(&mut self, record: &SyscallTrace, context: &str, is_killed: bool) {
         let end = self.rng.below(2 * record.calls.len() as u64) as usize;
         let mut step = String::from("open");
         for (at, call) in record.calls.iter().enumerate() {
@@ -152,7 +154,7 @@ impl Run<'_> {
         let is_done = record
             .calls
             .iter()
-            .any(|call| matches!(call, Call::Note(Note::Done)));
+            .any(|call| matches!(call, Call::Note(WorkloadReport::Done)));
         assert!(is_done || is_killed, "{context}: the child ended early");
         // Comparing the model with the real directory also verifies that all relevant system calls were recorded.
         self.disk.assert_is_like(&self.root());
@@ -166,12 +168,12 @@ impl Run<'_> {
             self.report.failed_calls += 1;
         }
         match (call, self.plant) {
-            (Call::Note(Note::Step(next)), _) => {
+            (Call::Note(WorkloadReport::Step(next)), _) => {
                 next.clone_into(step);
                 let held = self.disk.deleted_but_open();
                 held.map_or(Ok(false), |path| Err(format!("{path} is deleted but open")))
             }
-            (Call::Note(note), _) => self.promises.take_note(note).map(|()| true),
+            (Call::Note(note), _) => self.promises.apply_report(note).map(|()| true),
             (Call::Sync(fd), Some(Plant::NoSyncOf(part))) if self.disk.path(*fd).contains(part) => {
                 Ok(false)
             }
@@ -205,7 +207,7 @@ impl Run<'_> {
         let root = self.root();
         fs::remove_dir_all(&root).unwrap();
         self.disk.write_after_a_power_cut(&root, &mut self.rng);
-        self.disk = ModelDisk::of(&root);
+        self.disk = ModelDisk::from_dir(&root);
         self.boot += 1;
         self.promises.written = self.promises.synced;
     }
@@ -228,8 +230,8 @@ fn run_seeds(seeds: Range<u64>, least_cuts: u64, cut_chance: f64, plant: Option<
             rng: Rng::new(seed),
             home: home.path().to_owned(),
             boot: 1,
-            disk: ModelDisk::of(&root),
-            promises: Promises {
+            disk: ModelDisk::from_dir(&root),
+            promises: DurabilityPromises {
                 synced: commits,
                 written: commits,
                 begun: commits,
@@ -252,16 +254,16 @@ fn make_directory(root: &Path, seed: u64) -> u64 {
     if seed.is_multiple_of(2) {
         0
     } else {
-        workload::make_format_2(&root.join("data"), seed)
+        workload::create_format_2_dir(&root.join("data"), seed)
     }
 }
 
-fn setting(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
 fn assert_seeds_keep_the_promises(seeds: u64, least_cuts: u64, cut_chance: f64) {
-    let one = setting("REDYNAMO_SEED");
+    let one = env_number("REDYNAMO_SEED");
     let report = run_seeds(
         one.map_or(0..seeds, |seed| seed..seed + 1),
         one.map_or(least_cuts, |_| 0),
@@ -321,14 +323,14 @@ mod long {
     #[test]
     #[ignore = "long: cuts the power after every call that changes the disk, and needs strace"]
     fn synced_commits_survive_a_power_cut_after_any_system_call() {
-        let cuts = super::setting("REDYNAMO_CRASHES").unwrap_or(10_000);
+        let cuts = super::env_number("REDYNAMO_CRASHES").unwrap_or(10_000);
         super::assert_seeds_keep_the_promises(8, cuts, 1.0);
     }
 
     #[test]
     #[ignore = "long: many processes with failing calls, and needs strace"]
     fn synced_commits_survive_injected_system_call_failures() {
-        let seeds = super::setting("REDYNAMO_SEEDS").unwrap_or(100);
+        let seeds = super::env_number("REDYNAMO_SEEDS").unwrap_or(100);
         super::assert_seeds_keep_the_promises(seeds, 0, 0.005);
     }
 }

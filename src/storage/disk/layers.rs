@@ -33,7 +33,7 @@ impl FrozenLayers {
             space,
             memtables: layers
                 .newest_first()
-                .map(|rows| rows.copy_of(space))
+                .map(|rows| rows.snapshot_keyspace(space))
                 .collect(),
             tables,
         }

@@ -71,7 +71,7 @@ impl Shared {
     }
 
     /// Runs the background thread that inserts the rows of queued WAL frames into the memtable.
-    pub(super) fn sort_loop(&self) {
+    pub(super) fn memtable_insert_loop(&self) {
         loop {
             let mut stopping = self.stopping.lock();
             self.unsorted.enough.wait_while(&mut stopping, |stopping| {

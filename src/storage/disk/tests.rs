@@ -254,7 +254,9 @@ fn pending_flushes_and_memtable_size_stay_bounded_under_writes() {
     // Open the store without its flush thread, so that writes stall once one WAL segment awaits flushing and the next is full.
     let store = DiskStore::open_without_threads(tmp.path(), options, boot_id()).unwrap();
     let write = || put(&store, Space::Data, vec![0; 4], "a value of some length");
-    while store.usage().flushes_pending == 0 || !store.shared.is_full(&store.shared.wal.writer()) {
+    while store.usage().flushes_pending == 0
+        || !store.shared.is_segment_full(&store.shared.wal.writer())
+    {
         store.shared.wal.ensure_spare_segment().unwrap();
         assert!(store.can_write_without_stall());
         write();
@@ -302,7 +304,7 @@ fn compaction_continues_after_writes_stop() {
     }
     flushed(&store);
     // Check each tree separately: the total table count depends on the timing of merges.
-    eventually(&store, "merged", || store.shared.tables.are_merged());
+    eventually(&store, "merged", || store.shared.tables.is_fully_merged());
     assert!(store.usage().compactions_done > 0);
     let rows = all(&store, Space::Data);
     assert_eq!(rows.len(), 90);
@@ -334,7 +336,7 @@ fn compacted_tables_are_deleted_when_their_last_reader_finishes() {
     let reader = store.snapshot_keyspace(Space::Data).unwrap();
     (0..2_000).for_each(|_| put(&store, Space::Data, "k", "a value of some length"));
     flushed(&store);
-    eventually(&store, "merged", || store.shared.tables.are_merged());
+    eventually(&store, "merged", || store.shared.tables.is_fully_merged());
     thread::sleep(2 * MERGE_INTERVAL);
     let kept = files();
     assert!(kept > 80, "{kept} files");
@@ -386,10 +388,10 @@ fn failed_append_or_sync_makes_the_store_read_only_until_reopened() {
         let change = || vec![Change::put(Space::Data, "k", "v")];
         let failed = if synced {
             put(&store, Space::Data, "l", "v");
-            store.shared.wal.writer().break_with(full);
+            store.shared.wal.writer().redirect_writes_to(full);
             store.sync().unwrap_err()
         } else {
-            store.shared.wal.writer().break_with(full);
+            store.shared.wal.writer().redirect_writes_to(full);
             store.write(change(), Durability::Buffered).unwrap_err()
         };
         assert!(
@@ -415,7 +417,7 @@ fn segment_whose_sync_failed_is_not_flushed_even_on_retry() {
     let store = DiskStore::open_without_threads(tmp.path(), SMALL, 1).unwrap();
     put(&store, Space::Data, "first", &"v".repeat(2_000));
     let full = File::options().write(true).open("/dev/full").unwrap();
-    store.shared.wal.writer().break_with(full);
+    store.shared.wal.writer().redirect_writes_to(full);
     put(&store, Space::Data, "second", "v");
     let oldest = store.shared.rows.read().sealed[0].clone();
     for _ in 0..2 {

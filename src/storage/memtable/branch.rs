@@ -57,7 +57,7 @@ impl<T: HasFirstKey> SortedEntries for Branch<T> {
 
 impl<T: HasFirstKey + Clone> Branch<T> {
     /// Creates a branch with one child.
-    pub(crate) fn of(part: T) -> Self {
+    pub(crate) fn with_child(part: T) -> Self {
         let mut branch = Branch::default();
         branch.insert(0, part);
         branch

@@ -36,7 +36,7 @@ impl SortedEntries for Leaf {
 
 impl Leaf {
     /// Creates a leaf with one row.
-    pub(crate) fn of(row: Row) -> Leaf {
+    pub(crate) fn with_row(row: Row) -> Leaf {
         let mut leaf = Leaf::empty(CommonPrefix::default());
         leaf.insert(0, row);
         leaf
@@ -108,7 +108,7 @@ impl Leaf {
         }
         // When appending, start a new leaf, so that ascending inserts leave all leaves full.
         if at == LEAF_ROWS {
-            return Some(Leaf::of(row));
+            return Some(Leaf::with_row(row));
         }
         let mut upper = self.split_off(LEAF_ROWS / 2);
         match at.checked_sub(LEAF_ROWS / 2) {

@@ -54,7 +54,7 @@ impl Rows {
     }
 
     /// Turns the range into a descending one.
-    pub(crate) fn into_descending(self) -> RowsBack {
+    pub(crate) fn into_descending(self) -> DescendingRows {
         let Rows {
             mut groups,
             group,
@@ -63,7 +63,7 @@ impl Rows {
             to,
         } = self;
         groups.drain(..group.min(groups.len()));
-        let mut rows = RowsBack {
+        let mut rows = DescendingRows {
             groups,
             first: (leaf, row),
             leaf: 0,
@@ -84,7 +84,7 @@ impl Rows {
 
 /// Like [`Rows`], in descending key order.
 #[derive(Debug, Default)]
-pub(in crate::storage) struct RowsBack {
+pub(in crate::storage) struct DescendingRows {
     groups: Vec<Arc<Group>>,
     /// The start of the range: (leaf index, row index) within the first inner node in `groups`.
     first: (usize, usize),
@@ -94,7 +94,7 @@ pub(in crate::storage) struct RowsBack {
     left: usize,
 }
 
-impl RowsBack {
+impl DescendingRows {
     fn skip_exhausted_leaf(&mut self) {
         while !self.groups.is_empty() {
             if self.groups.len() == 1 && (self.leaf, self.left) <= self.first {
@@ -170,7 +170,7 @@ impl RowCursor for Rows {
     }
 }
 
-impl RowCursor for RowsBack {
+impl RowCursor for DescendingRows {
     fn order(a: &[u8], b: &[u8]) -> Ordering {
         b.cmp(a)
     }

@@ -10,7 +10,7 @@ use ::fjall::{AbstractTree, CompressionType, Database, Keyspace, KeyspaceCreateO
 
 use super::block_size::BLOCK_SIZES;
 use super::manifest::MAX_RUNS;
-use super::merging::{RUNS_TO_MERGE, level_0_runs, leveled};
+use super::merging::{RUNS_TO_MERGE, level_0_runs, leveled_strategy};
 use super::tests::{add_run, document, key, noise, quick_dir};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 
@@ -26,16 +26,16 @@ fn open(path: &Path) -> (Database, Keyspace) {
     (db, tree)
 }
 
-fn add_noise(tree: &Keyspace, keys: impl IntoIterator<Item = u64>) {
+fn add_random_rows(tree: &Keyspace, keys: impl IntoIterator<Item = u64>) {
     add_run(tree, keys.into_iter().map(|n| (key(n), noise(n, 1_000))));
 }
 
-fn files(tree: &Keyspace) -> usize {
+fn table_file_count(tree: &Keyspace) -> usize {
     fs::read_dir(tree.path().join("tables")).unwrap().count()
 }
 
 /// The ids of the tables of each level.
-fn levels(tree: &Keyspace) -> Vec<Vec<u64>> {
+fn table_ids_by_level(tree: &Keyspace) -> Vec<Vec<u64>> {
     let version = tree.tree.current_version();
     let levels = version.iter_levels();
     levels
@@ -46,7 +46,7 @@ fn levels(tree: &Keyspace) -> Vec<Vec<u64>> {
 /// Runs one compaction step. Returns whether the manifest changed.
 fn merge(tree: &Keyspace, table_bytes: u64) -> bool {
     let before = tree.tree.current_version().id();
-    tree.tree.compact(leveled(table_bytes), 0).unwrap();
+    tree.tree.compact(leveled_strategy(table_bytes), 0).unwrap();
     tree.tree.current_version().id() != before
 }
 
@@ -55,11 +55,11 @@ fn merge(tree: &Keyspace, table_bytes: u64) -> bool {
 fn fjall_ingests_more_than_255_runs_but_then_cannot_reopen() {
     let tmp = quick_dir();
     let (db, tree) = open(tmp.path());
-    (0..MAX_RUNS).for_each(|_| add_noise(&tree, [0]));
+    (0..MAX_RUNS).for_each(|_| add_random_rows(&tree, [0]));
     drop((tree, db));
     let (db, tree) = open(tmp.path());
     assert_eq!(level_0_runs(&tree), MAX_RUNS);
-    add_noise(&tree, [0]);
+    add_random_rows(&tree, [0]);
     drop((tree, db));
     assert!(!matches!(
         catch_unwind(|| database(tmp.path()).is_ok()),
@@ -154,8 +154,8 @@ fn item_count_includes_tombstones_and_blocks_are_sized_before_compression() {
 fn drop_range_removes_only_whole_tables_and_always_writes_a_manifest() {
     let tmp = quick_dir();
     let (_db, tree) = open(tmp.path());
-    add_noise(&tree, 0..10);
-    add_noise(&tree, 10..20);
+    add_random_rows(&tree, 0..10);
+    add_random_rows(&tree, 10..20);
     let before = tree.tree.current_version().id();
     tree.tree
         .drop_range::<&[u8], _>(&b""[..]..=&b""[..])
@@ -180,16 +180,19 @@ fn dropped_tables_are_deleted_only_after_snapshots_close_and_an_ingestion_runs()
         let unseen = tracker.get_seqno_safe_to_gc();
         lists.maintenance(tree.path(), unseen).unwrap();
         drop(lists);
-        (files(&tree), tree.tree.version_free_list_len() > 0)
+        (
+            table_file_count(&tree),
+            tree.tree.version_free_list_len() > 0,
+        )
     };
-    add_noise(&tree, [0]);
+    add_random_rows(&tree, [0]);
     let reader = db.snapshot();
     tree.tree.drop_range::<&[u8], _>(..).unwrap();
-    add_noise(&other, [0]);
+    add_random_rows(&other, [0]);
     assert_eq!((files_left(), tracker.open_snapshots()), ((1, true), 1));
     drop(reader);
     assert_eq!((files_left(), tracker.open_snapshots()), ((1, true), 0));
-    add_noise(&other, [0]);
+    add_random_rows(&other, [0]);
     assert_eq!(files_left(), (0, false));
 }
 
@@ -199,18 +202,18 @@ fn level_0_is_not_merged_into_a_last_level_larger_than_eight_tables() {
     for (rows, is_merged_with) in [(100, true), (140, false)] {
         let tmp = quick_dir();
         let (_db, tree) = open(tmp.path());
-        add_noise(&tree, 0..rows);
+        add_random_rows(&tree, 0..rows);
         assert!(
             merge(&tree, TABLE),
             "the first table goes to the last level"
         );
-        let last = levels(&tree).remove(6);
+        let last = table_ids_by_level(&tree).remove(6);
         for _ in 0..RUNS_TO_MERGE {
             assert!(!merge(&tree, TABLE));
-            add_noise(&tree, [0, rows]);
+            add_random_rows(&tree, [0, rows]);
         }
         assert!(merge(&tree, TABLE) && level_0_runs(&tree) == 0);
-        assert_eq!(levels(&tree)[6] != last, is_merged_with);
+        assert_eq!(table_ids_by_level(&tree)[6] != last, is_merged_with);
     }
 }
 
@@ -219,12 +222,12 @@ fn level_0_is_not_merged_into_a_last_level_larger_than_eight_tables() {
 fn compaction_picks_the_fullest_level_and_skips_tables_over_50_times_target_size() {
     let tmp = quick_dir();
     let (_db, tree) = open(tmp.path());
-    add_noise(&tree, 0..1_000);
+    add_random_rows(&tree, 0..1_000);
     assert!(merge(&tree, TABLE));
     let large = tree.disk_space();
-    let add_runs = |rows| (0..RUNS_TO_MERGE).for_each(|_| add_noise(&tree, 0..rows));
+    let add_runs = |rows| (0..RUNS_TO_MERGE).for_each(|_| add_random_rows(&tree, 0..rows));
     add_runs(50);
-    assert!(merge(&tree, TABLE) && !levels(&tree)[5].is_empty());
+    assert!(merge(&tree, TABLE) && !table_ids_by_level(&tree)[5].is_empty());
     add_runs(1);
     assert!(
         !merge(&tree, large / 51),
@@ -240,7 +243,7 @@ fn fjall_deletes_a_keyspace_without_a_manifest_and_recreates_a_missing_database(
         let tmp = quick_dir();
         let rows = tmp.path().join("rows");
         let (db, tree) = open(&rows);
-        add_noise(&tree, [0]);
+        add_random_rows(&tree, [0]);
         drop((tree, db));
         fs::rename(rows.join(missing), tmp.path().join("aside")).unwrap();
         assert!(
@@ -259,7 +262,7 @@ fn table_missing_from_the_manifest_is_deleted_on_open() {
     let mut unfinished = tree.start_ingestion().unwrap();
     unfinished.write(key(0), key(0)).unwrap();
     drop(unfinished);
-    assert_eq!(files(&tree), 1);
+    assert_eq!(table_file_count(&tree), 1);
     drop((tree, db));
-    assert_eq!(files(&open(tmp.path()).1), 0);
+    assert_eq!(table_file_count(&open(tmp.path()).1), 0);
 }

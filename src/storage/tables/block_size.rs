@@ -36,7 +36,7 @@ pub(super) fn block_bytes(tree: usize) -> u32 {
 }
 
 /// Converts a key or value that was read from `tree`. A slice would keep its whole block alive, so those of large blocks are copied.
-pub(super) fn detach(tree: usize, slice: Slice) -> Bytes {
+pub(super) fn detach_from_block(tree: usize, slice: Slice) -> Bytes {
     if block_bytes(tree) > BLOCK_SIZES[0] {
         Bytes::copy_from_slice(&slice)
     } else {
@@ -63,7 +63,7 @@ fn index_bytes(tree: &Keyspace, new: Option<u32>) -> u64 {
 
 impl Tables {
     /// Returns the tree into which a copying compaction should copy the rows of tree `from`.
-    pub(super) fn next_tree(&self, space: Space, from: usize) -> usize {
+    pub(super) fn copy_target_tree(&self, space: Space, from: usize) -> usize {
         let (source, size) = (self.tree(space, from), block_bytes(from));
         // Grow well below the limit: writes continue during the copy, and a merge holds the indexes of its input and its output.
         let must_grow = index_bytes(source, None) > self.index_limit / 4;
@@ -82,7 +82,8 @@ impl Tables {
     pub(super) fn needs_block_size_change(&self, space: Space) -> bool {
         let only = self.cuts.read().only_tree(space);
         uses_copying_compaction(space)
-            && only.is_some_and(|it| block_bytes(self.next_tree(space, it)) != block_bytes(it))
+            && only
+                .is_some_and(|it| block_bytes(self.copy_target_tree(space, it)) != block_bytes(it))
     }
 
     /// Returns whether flushes should wait for a copy into larger blocks, rather than take the indexes to their limit.

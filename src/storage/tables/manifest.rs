@@ -54,7 +54,7 @@ impl ListedTable {
 }
 
 /// Fails if the manifest cannot hold another level 0 run.
-pub(super) fn check_runs(tree: &Keyspace) -> Result<(), Error> {
+pub(super) fn check_run_limit(tree: &Keyspace) -> Result<(), Error> {
     if tree.tree.l0_run_count() < MAX_RUNS {
         return Ok(());
     }
@@ -70,11 +70,11 @@ pub(super) fn sync_parent_dir(tree: &Keyspace) -> io::Result<()> {
 /// Verifies, syncs and repairs the manifests before fjall opens the database and deletes all unlisted files.
 pub(super) fn verify_and_repair(dir: &DataDir) -> Result<(), OpenError> {
     let refused = |bad: BadFile| bad.into_open_error(dir.path());
-    for tree in trees(&dir.tables_dir()).map_err(refused)? {
+    for tree in list_tree_dirs(&dir.tables_dir()).map_err(refused)? {
         for table in listed_tables(&tree).map_err(refused)? {
             let path = table.path();
             check_table_of_contents(&path)
-                .map_err(BadFile::at(&path))
+                .map_err(BadFile::error_mapper(&path))
                 .map_err(refused)?;
         }
         if tree.join(CURRENT).is_file() {
@@ -94,11 +94,11 @@ pub(in crate::storage) fn check_version(rows: &Path) -> Result<(), BadFile> {
 }
 
 /// Lists the directories of all LSM trees in `rows`.
-pub(in crate::storage) fn trees(rows: &Path) -> Result<Vec<PathBuf>, BadFile> {
+pub(in crate::storage) fn list_tree_dirs(rows: &Path) -> Result<Vec<PathBuf>, BadFile> {
     let keyspaces = rows.join("keyspaces");
     fs::read_dir(&keyspaces)
         .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
-        .map_err(BadFile::at(&keyspaces))
+        .map_err(BadFile::error_mapper(&keyspaces))
 }
 
 /// Returns the tables in the current manifest. The tree may be open and change concurrently.
@@ -110,9 +110,9 @@ pub(in crate::storage) fn listed_tables(tree: &Path) -> Result<Vec<ListedTable>,
         return Ok(Vec::new());
     }
     loop {
-        let current = fs::read(&path).map_err(BadFile::at(&path))?;
+        let current = fs::read(&path).map_err(BadFile::error_mapper(&path))?;
         let listed = read_manifest(tree, &current);
-        if listed.is_ok() || fs::read(&path).map_err(BadFile::at(&path))? == current {
+        if listed.is_ok() || fs::read(&path).map_err(BadFile::error_mapper(&path))? == current {
             return listed;
         }
     }
@@ -120,9 +120,10 @@ pub(in crate::storage) fn listed_tables(tree: &Path) -> Result<Vec<ListedTable>,
 
 fn read_manifest(tree: &Path, current: &[u8]) -> Result<Vec<ListedTable>, BadFile> {
     let number = take(&mut &current[..]).map(u64::from_le_bytes);
-    let number = number.ok_or_else(|| BadFile::at(&tree.join(CURRENT))(checksum_error()))?;
+    let number =
+        number.ok_or_else(|| BadFile::error_mapper(&tree.join(CURRENT))(checksum_error()))?;
     let path = tree.join(format!("v{number}"));
-    let list = fs::read(&path).map_err(BadFile::at(&path))?;
+    let list = fs::read(&path).map_err(BadFile::error_mapper(&path))?;
     let table = |mut raw: &[u8]| {
         let (id, [_], checksum) = (take(&mut raw)?, take::<1>(&mut raw)?, take(&mut raw)?);
         Some(ListedTable {
@@ -132,13 +133,13 @@ fn read_manifest(tree: &Path, current: &[u8]) -> Result<Vec<ListedTable>, BadFil
         })
     };
     let section = tables_section(&list).filter(|_| current == encode_current_file(number, &list));
-    let runs = section.and_then(|section| all_runs(list.get(section)?));
+    let runs = section.and_then(|section| read_runs_with_overflow(list.get(section)?));
     let (_, runs) = runs.ok_or_else(|| {
         let what = format!(
             "the file does not match its checksum in {}",
             tree.join(CURRENT).display()
         );
-        BadFile::at(&path)(io::Error::new(io::ErrorKind::InvalidData, what))
+        BadFile::error_mapper(&path)(io::Error::new(io::ErrorKind::InvalidData, what))
     })?;
     let tables = runs
         .into_iter()
@@ -176,7 +177,7 @@ fn repair_run_overflow(tree: &Path) -> io::Result<()> {
     let Some(section) = section.and_then(|section| list.get_mut(section)) else {
         return Ok(());
     };
-    let Some((1.., runs)) = all_runs(section) else {
+    let Some((1.., runs)) = read_runs_with_overflow(section) else {
         return Ok(());
     };
     let count = runs.len();
@@ -222,7 +223,7 @@ fn tables_section(list: &[u8]) -> Option<Range<usize>> {
 
 /// Parses a manifest's sorted runs. Level 0's run count is stored in one byte and may have overflowed. Returns how many runs that
 /// count omits, and the runs of all levels.
-fn all_runs(section: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
+fn read_runs_with_overflow(section: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
     let mut uncounted = (0..=section.len() / TABLE_ENTRY_BYTES).step_by(MAX_RUNS + 1);
     uncounted.find_map(|more| Some((more, read_runs(section, more)?)))
 }

@@ -37,7 +37,7 @@ impl Tables {
     /// Whether flushes have to wait for merging.
     pub(crate) fn is_merging_behind(&self) -> bool {
         Space::ALL.into_iter().any(|space| {
-            let most = if self.is_stalled(space) {
+            let most = if self.is_merge_stalled(space) {
                 RUNS_FULL
             } else if self.needs_block_size_change(space) {
                 return true;
@@ -49,14 +49,14 @@ impl Tables {
         })
     }
 
-    pub(super) fn is_congested(&self) -> bool {
+    pub(super) fn is_level_0_congested(&self) -> bool {
         self.all_trees()
             .any(|tree| level_0_runs(tree) >= RUNS_CONGESTED)
     }
 
     /// Returns whether no tree needs a merge.
     #[cfg(test)]
-    pub(crate) fn are_merged(&self) -> bool {
+    pub(crate) fn is_fully_merged(&self) -> bool {
         self.all_trees().all(|tree| {
             level_0_runs(tree) < usize::from(RUNS_TO_MERGE) && !has_multi_run_level(tree)
         })
@@ -89,13 +89,13 @@ impl Tables {
     ) -> Result<(), String> {
         let mut let_go = self.merge(capacity, stop)?;
         for space in Space::ALL {
-            let is_due = self.is_stalled(space)
+            let is_due = self.is_merge_stalled(space)
                 || self.is_worth_rewriting(space, 0, capacity(), busy())
-                || self.tombstones_slow_reads(space);
+                || self.is_slowed_by_tombstones(space);
             let mut goes_on =
                 self.is_copying(space) || is_due && self.has_space_to_copy(space, capacity());
             while goes_on && !stop() {
-                if self.readers_hold_space(capacity()) {
+                if self.readers_pin_needed_space(capacity()) {
                     let_go = true;
                     break;
                 }
@@ -113,13 +113,13 @@ impl Tables {
         }
     }
 
-    fn readers_hold_space(&self, capacity: DiskCapacity) -> bool {
+    fn readers_pin_needed_space(&self, capacity: DiskCapacity) -> bool {
         self.kept_for_readers.load(Ordering::Relaxed)
             && capacity.is_nearly_full()
             && capacity.free < MIN_FREE_BYTES_WHILE_PINNED
     }
 
-    fn is_stalled(&self, space: Space) -> bool {
+    fn is_merge_stalled(&self, space: Space) -> bool {
         self.stalled[space as usize].load(Ordering::Relaxed)
             || self.has_met_damage.load(Ordering::Relaxed)
     }
@@ -175,10 +175,13 @@ impl Tables {
             capacity.free
         };
         let merged = self.steps.measure_step(|| {
-            if !has_multi_run_level(tree) && self.space_to_merge(tree, capacity) <= available {
+            if !has_multi_run_level(tree) && self.disk_bytes_for_merge(tree, capacity) <= available
+            {
                 let unseen = self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-                tree.tree
-                    .compact(leveled(self.table_size(tree, capacity)), unseen)?;
+                tree.tree.compact(
+                    leveled_strategy(self.target_table_bytes(tree, capacity)),
+                    unseen,
+                )?;
             }
             // Small keyspaces have no second LSM tree to copy their live rows into, so fall back to a major compaction.
             if is_due && !changed() && !uses_copying_compaction(space) && bytes <= capacity.free / 2
@@ -196,9 +199,9 @@ impl Tables {
     /// Estimates the temporary disk space that the next compaction needs. This is the sum of all level 0 tables, the tables that
     /// they are merged with, and an allowance for deeper levels: the larger of 12 times the target table size and twice the
     /// largest merged table.
-    pub(super) fn space_to_merge(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
+    pub(super) fn disk_bytes_for_merge(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let version = tree.tree.current_version();
-        let table = self.table_size(tree, capacity);
+        let table = self.target_table_bytes(tree, capacity);
         let mut levels = version.iter_levels().enumerate().skip(1);
         let next = levels.find(|(_, level)| !level.is_empty());
         let merged_with = next.map_or(0, |(number, level)| {
@@ -220,7 +223,7 @@ impl Tables {
 
     /// Returns the target size of the tables that compaction writes. A compaction's input is limited to 50 times this size, so
     /// the target is raised if the largest existing table could otherwise not be compacted.
-    fn table_size(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
+    fn target_table_bytes(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let largest = largest_merged_table(tree);
         // Level 1 holds `UNMERGED` tables, and each merge of level 0 rewrites all of it. So tables should be no larger than flushes.
         let wanted = self
@@ -253,7 +256,7 @@ fn largest_merged_table(tree: &Keyspace) -> u64 {
     sizes.max().unwrap_or_default()
 }
 
-pub(super) fn leveled(table_bytes: u64) -> Arc<Leveled> {
+pub(super) fn leveled_strategy(table_bytes: u64) -> Arc<Leveled> {
     Arc::new(
         Leveled::default()
             .with_l0_threshold(RUNS_TO_MERGE)

@@ -195,7 +195,8 @@ impl Tables {
                     drop_tables(self.tree(space, tree), copies, Bound::Unbounded)?;
                 }
             }
-            *self.stale[space as usize].lock() = StaleEstimate::of(self.trees_of(space));
+            *self.stale[space as usize].lock() =
+                StaleEstimate::from_table_metadata(self.trees_of(space));
         }
         Ok(())
     }
@@ -257,7 +258,7 @@ impl Tables {
         let mut cuts = TreeSplits::clone(&self.cuts.read());
         let mut cut = cuts.0[space as usize].clone();
         if cut.until.is_empty() {
-            cut.into = self.next_tree(space, cut.from);
+            cut.into = self.copy_target_tree(space, cut.from);
             self.open_tree(space, cut.into)?;
         }
         let (from, into) = (self.tree(space, cut.from), self.tree(space, cut.into));
@@ -284,7 +285,7 @@ impl Tables {
             let ingestion = match &mut ingestion {
                 Some(ingestion) => ingestion,
                 None => {
-                    manifest::check_runs(into)?;
+                    manifest::check_run_limit(into)?;
                     ingestion.insert(into.start_ingestion()?)
                 }
             };
@@ -464,7 +465,7 @@ mod tests {
             tables.copy_live_rows(Space::Data, LITTLE).unwrap() && tables.is_copying(Space::Data)
         );
         let source = tables.tree(Space::Data, 0);
-        let needed = tables.space_to_merge(source, LITTLE);
+        let needed = tables.disk_bytes_for_merge(source, LITTLE);
         let is_merged_with = |free| {
             tables
                 .merge(&|| DiskCapacity { free, ..LITTLE }, &|| false)

@@ -45,7 +45,7 @@ pub(super) fn is_outdated(tree: &Keyspace) -> bool {
 }
 
 /// Atomically replaces the policies of 0.2 in all keyspaces. The database in `rows` must be closed.
-pub(super) fn update(rows: &Path) -> Result<(), Error> {
+pub(super) fn upgrade_policies(rows: &Path) -> Result<(), Error> {
     // Returns the default value of the type that an accessor returns. fjall does not export the tree's configuration type, so it
     // cannot be named directly.
     fn default_of<T: Default>(_: fn(&AnyTree) -> &T) -> T {

@@ -12,16 +12,16 @@ use rustix::time::{ClockId, clock_gettime};
 const SLOW_ADVANCE_TIME: Duration = Duration::from_micros(250);
 
 /// An iterator over rows that adds the CPU time of its slow calls, in microseconds, to a counter.
-pub(super) struct SkipTimer<I> {
+pub(super) struct SlowScanTimer<I> {
     rows: I,
     micros: Arc<AtomicU64>,
     /// The thread's CPU time when the iterator was created or last found slow.
     cpu: Duration,
 }
 
-impl<I> SkipTimer<I> {
+impl<I> SlowScanTimer<I> {
     pub(super) fn new(rows: I, micros: Arc<AtomicU64>) -> Self {
-        SkipTimer {
+        SlowScanTimer {
             rows,
             micros,
             cpu: cpu_time(),
@@ -44,7 +44,7 @@ impl<I> SkipTimer<I> {
     }
 }
 
-impl<I: Iterator> Iterator for SkipTimer<I> {
+impl<I: Iterator> Iterator for SlowScanTimer<I> {
     type Item = I::Item;
 
     fn next(&mut self) -> Option<I::Item> {
@@ -52,7 +52,7 @@ impl<I: Iterator> Iterator for SkipTimer<I> {
     }
 }
 
-impl<I: DoubleEndedIterator> DoubleEndedIterator for SkipTimer<I> {
+impl<I: DoubleEndedIterator> DoubleEndedIterator for SlowScanTimer<I> {
     fn next_back(&mut self) -> Option<I::Item> {
         self.time(I::next_back)
     }

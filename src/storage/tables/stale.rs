@@ -39,7 +39,9 @@ pub(super) struct StaleEstimate {
 
 impl StaleEstimate {
     /// Estimates stale data from table metadata, assuming that each tombstone deletes a row of average size.
-    pub(crate) fn of<'a>(trees: impl Iterator<Item = &'a Keyspace>) -> StaleEstimate {
+    pub(crate) fn from_table_metadata<'a>(
+        trees: impl Iterator<Item = &'a Keyspace>,
+    ) -> StaleEstimate {
         let (mut stale, mut removals, mut items) = (StaleEstimate::default(), 0, 0);
         for tree in trees {
             let block = u64::from(tree.config.data_block_size_policy[0]);
@@ -157,11 +159,11 @@ impl Tables {
 
     /// Returns whether reads have lost as much CPU time to tombstones as a rewrite of the keyspace would take. Waiting that long
     /// keeps the total cost within twice the minimum, however many such reads follow.
-    pub(super) fn tombstones_slow_reads(&self, space: Space) -> bool {
+    pub(super) fn is_slowed_by_tombstones(&self, space: Space) -> bool {
         if space != Space::Data {
             return false;
         }
-        if self.is_copying(space) || self.tombstones(space) < MIN_TOMBSTONES_TO_COMPACT {
+        if self.is_copying(space) || self.tombstone_count(space) < MIN_TOMBSTONES_TO_COMPACT {
             self.skipped_micros.store(0, Ordering::Relaxed);
             return false;
         }
@@ -178,10 +180,11 @@ impl Tables {
     /// Returns whether there are tombstones for more than half of the rows in a keyspace's tables.
     fn is_mostly_deleted(&self, space: Space) -> bool {
         let entries: usize = self.trees_of(space).map(Keyspace::approximate_len).sum();
-        self.stored_bytes(space) > MIN_STALE_BYTES && self.tombstones(space) * 3 > entries as u64
+        self.stored_bytes(space) > MIN_STALE_BYTES
+            && self.tombstone_count(space) * 3 > entries as u64
     }
 
-    pub(super) fn tombstones(&self, space: Space) -> u64 {
+    pub(super) fn tombstone_count(&self, space: Space) -> u64 {
         self.trees_of(space)
             .map(|tree| tree.tree.tombstone_count())
             .sum()

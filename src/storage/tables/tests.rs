@@ -37,7 +37,7 @@ pub(crate) fn open_with(path: &Path, index_bytes: u64) -> (DataDir, Tables) {
         },
     )
     .unwrap();
-    dir.finish().unwrap();
+    dir.install_format_file().unwrap();
     (dir, tables)
 }
 
@@ -184,7 +184,7 @@ fn with_documents(path: &Path) -> (DataDir, Tables) {
     let (db, trees) = make_former_database(&dir.tables_dir(), &Space::ALL);
     add_run(&trees[0], (0..DOCUMENTS).map(|n| (key(n), document(n))));
     trees[0].tree.major_compact(256 << 10, 0).unwrap();
-    dir.finish().unwrap();
+    dir.install_format_file().unwrap();
     drop((trees, db, dir));
     open(path)
 }
@@ -241,7 +241,7 @@ fn merging_new_rows_into_compressed_tables_keeps_them_compressed() {
     tidy(&tables, plenty);
     let after = tables.usage(LITTLE).disk_bytes;
     assert!(
-        tables.are_merged() && after < before / 10 * 11,
+        tables.is_fully_merged() && after < before / 10 * 11,
         "{before} bytes became {after}"
     );
 }
@@ -321,7 +321,9 @@ fn memtable_flushes_stop_at_the_level_0_run_limit_until_compaction_has_disk_spac
     let (_dir, tables) = open(tmp.path());
     tidy(&tables, LITTLE);
     assert!(
-        !tables.is_merging_behind() && !tables.usage(LITTLE).is_congested && tables.are_merged()
+        !tables.is_merging_behind()
+            && !tables.usage(LITTLE).is_congested
+            && tables.is_fully_merged()
     );
     assert_eq!(all(&tables)[&key(0)], key(flushes as u64 - 1));
 }
@@ -335,11 +337,11 @@ fn rows_are_compacted_incrementally_when_a_leveled_merge_lacks_disk_space() {
     let data = tables.tree(Space::Data, 0);
     data.tree.major_compact(256 << 10, 0).unwrap();
     for _ in 0..RUNS_BEHIND {
-        assert!(tables.space_to_merge(data, ROOM_TO_MOVE) > ROOM_TO_MOVE.free);
+        assert!(tables.disk_bytes_for_merge(data, ROOM_TO_MOVE) > ROOM_TO_MOVE.free);
         flush(&tables, rows(0..1));
         tidy(&tables, ROOM_TO_MOVE);
     }
-    assert!(tables.are_merged());
+    assert!(tables.is_fully_merged());
     assert_eq!(all(&tables).len(), 6_000);
 }
 
@@ -376,9 +378,9 @@ fn manifest_with_too_many_runs_is_repaired_without_losing_rows() {
     };
     check(&open(tmp.path()).1);
     let (dir, tables) = open(tmp.path());
-    assert!(!tables.are_merged());
+    assert!(!tables.is_fully_merged());
     tidy(&tables, ROOM_TO_MOVE);
-    assert!(tables.are_merged());
+    assert!(tables.is_fully_merged());
     drop((tables, dir));
     check(&open(tmp.path()).1);
 }
@@ -414,7 +416,7 @@ fn tombstones_that_take_little_space_are_compacted_once_reads_keep_meeting_them(
     };
     let tombstones_after_tidying = || {
         tables.compact(&capacity, &|| false, &|| false).unwrap();
-        tables.tombstones(Space::Data)
+        tables.tombstone_count(Space::Data)
     };
     flush((1..30_000).map(|at| (key(at), Some(vec![1]))).collect());
     flush((1..=20_000).map(|at| (key(at), None)).collect());

@@ -21,7 +21,7 @@ impl Place {
     }
 
     fn begin(&self, found: &RecoveredWal) -> Wal {
-        Wal::begin(&self.dir(), BOOT, found).unwrap()
+        Wal::open(&self.dir(), BOOT, found).unwrap()
     }
 
     fn recover(&self) -> Result<RecoveredWal, OpenError> {
@@ -95,7 +95,7 @@ fn appended_frames_are_recovered_across_segments_and_restarts() {
         ((0..5).collect(), 2, true)
     );
     let wal = place.begin(&found);
-    found.clean_up().unwrap();
+    found.remove_obsolete_files().unwrap();
     append(&wal, 5..7);
     let again = place.recover().unwrap();
     assert_eq!((rows(&again), again.last), ((0..7).collect(), 7));
@@ -119,7 +119,7 @@ fn rotation_works_with_and_without_a_precreated_segment() {
 
     // Simulate a race: the WAL switches to a new segment while a spare segment file is still being created. The late spare must
     // be discarded.
-    let late = wal.reserve_spare().unwrap();
+    let late = wal.reserve_spare_number().unwrap();
     rotate(&wal);
     wal.create_spare(late).unwrap();
     assert!(!wal.writer().has_spare());
@@ -280,7 +280,7 @@ fn recovery_skips_flushed_segments_even_if_they_are_corrupt() {
     assert!(is_damage(place.recover()));
     let found = recover(&place.dir(), marker, BOOT).unwrap();
     assert_eq!(rows(&found), [2]);
-    found.clean_up().unwrap();
+    found.remove_obsolete_files().unwrap();
     assert!(!place.segment(1).exists());
     assert!(
         is_damage(recover(
@@ -301,7 +301,7 @@ fn recovery_discards_a_partially_written_frame() {
     let wal = place.begin(&RecoveredWal::none());
     append(&wal, 0..2);
     wal.writer()
-        .break_with(File::options().write(true).open("/dev/full").unwrap());
+        .redirect_writes_to(File::options().write(true).open("/dev/full").unwrap());
     assert!(append_one(&wal, 2).is_err());
     assert!(wal.sync().is_err());
     let whole = fs::read(place.segment(1)).unwrap();

@@ -317,8 +317,9 @@ impl World {
                 Some(self.replace(me, set.then(|| 1000 + i128::from(rng.below(8000)))))
             }
             45..47 => {
-                self.contexts
-                    .push(Context::of(self.replicas[me].visible(ROW).versions()));
+                self.contexts.push(Context::from_versions(
+                    self.replicas[me].visible(ROW).versions(),
+                ));
                 None
             }
             47..49 => self.put(rng, me),
@@ -391,7 +392,7 @@ impl World {
             .collect();
         let delta = replica.commit(
             ROW,
-            Payload::Share(CounterShare::of(first, sum + i128::from(by))),
+            Payload::Share(CounterShare::new(first, sum + i128::from(by))),
             superseded,
         );
         self.holds
@@ -412,7 +413,7 @@ impl World {
                 let dot = replica.next_dot();
                 replica.commit_at(
                     ROW,
-                    Stamp::at(dot.counter),
+                    Stamp::first_in_ms(dot.counter),
                     Payload::CounterTombstone(seen),
                     Vec::new(),
                     dot,

@@ -7,7 +7,7 @@ use redynamo::base::rng::Rng;
 use redynamo::causality::counter::{
     cancelled_by_replacing, cancelled_by_versions, net_total, share_of,
 };
-use redynamo::causality::expiry::{Deadline, generation, latest_deadline, value_deadline};
+use redynamo::causality::expiry::{Deadline, latest_deadline, ttl_generation, value_deadline};
 use redynamo::causality::{Cell, CounterShare, Dot, Expiry, Payload, Stamp, Value, Version};
 
 use super::seeds::{Outcome, holds, is_caught};
@@ -166,11 +166,11 @@ fn in_order(commands: impl Iterator<Item = Command>) -> Reading {
 
 /// Runs a command on a replica at time `at`.
 fn run(me: &mut Replica, rule: Rule, command: Command, at: u64) {
-    let (cell, stamp) = (me.visible(ROW), Stamp::at(at));
+    let (cell, stamp) = (me.visible(ROW), Stamp::first_in_ms(at));
     let all: Vec<Dot> = cell.dots().collect();
     let values: Vec<Dot> = values(&cell).map(|(version, _)| version.dot).collect();
     let generations = self::values(&cell)
-        .map(|(version, value)| generation(version, value))
+        .map(|(version, value)| ttl_generation(version, value))
         .collect();
     let old = winner(&cell);
     match command {
@@ -242,7 +242,7 @@ fn carry_on(
                 std::str::from_utf8(value.data.inline_bytes()).unwrap(),
             ))
             .into(),
-            generation: Some(generation(version, value)),
+            generation: Some(ttl_generation(version, value)),
             ..value.clone()
         },
     };
@@ -341,7 +341,7 @@ fn increment(me: &mut Replica, by: i128, also_superseded: Vec<Dot>, at: u64) -> 
     let own = own
         .filter_map(|version| Some((share_of(version)?, version.dot)))
         .find(|((run, _), _)| run.actor == me.actor);
-    let run = CounterShare::of(
+    let run = CounterShare::new(
         own.map(|((run, _), _)| run),
         by + own.map_or(0, |((_, run), _)| run.sum),
     );
@@ -350,7 +350,7 @@ fn increment(me: &mut Replica, by: i128, also_superseded: Vec<Dot>, at: u64) -> 
         .into_iter()
         .chain(also_superseded)
         .collect();
-    commit(me, Payload::Share(run), superseded, Stamp::at(at))
+    commit(me, Payload::Share(run), superseded, Stamp::first_in_ms(at))
 }
 
 fn expire_key(me: &mut Replica, deadline: Option<u64>, at: u64) -> Delta {
@@ -364,7 +364,7 @@ fn expire_key(me: &mut Replica, deadline: Option<u64>, at: u64) -> Delta {
             generations: Vec::new(),
         }),
         old,
-        Stamp::at(at),
+        Stamp::first_in_ms(at),
     )
 }
 
@@ -384,7 +384,7 @@ fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
             me,
             Payload::CounterTombstone(seen),
             gone.iter().map(|version| version.dot).collect(),
-            Stamp::at(now),
+            Stamp::first_in_ms(now),
         )
     })
 }
@@ -422,9 +422,15 @@ fn the_latest_concurrent_deadline_wins_and_persist_overrides_all() {
             for (side, deadline) in [&mut one, &mut other].into_iter().zip(commands) {
                 let cell = side.visible(ROW);
                 let generations = values(&cell)
-                    .map(|(version, value)| generation(version, value))
+                    .map(|(version, value)| ttl_generation(version, value))
                     .collect();
-                expire(side, Rule::Bound, deadline, generations, Stamp::at(2));
+                expire(
+                    side,
+                    Rule::Bound,
+                    deadline,
+                    generations,
+                    Stamp::first_in_ms(2),
+                );
             }
             one.sync_from(&other);
             assert_eq!(
@@ -479,7 +485,7 @@ fn a_recreated_counter_does_not_inherit_the_ttl_of_the_deleted_one() {
         &mut one,
         Payload::CounterTombstone(cancelled_by_replacing(cell.versions().iter())),
         cell.dots().collect(),
-        Stamp::at(2),
+        Stamp::first_in_ms(2),
     );
     expire_key(&mut other, Some(20), 2);
     one.sync_from(&other);
@@ -557,8 +563,8 @@ fn a_write_after_the_deadline_survives_deletion_of_the_expired_key() {
 #[test]
 fn an_elapsed_ttl_does_not_hide_later_writes_to_the_key() {
     for now in 90..110 {
-        let (deadline, written) = (Deadline::At(100), Stamp::at(now));
-        let has_passed = deadline.hides(Stamp::at(50), &[], now);
+        let (deadline, written) = (Deadline::At(100), Stamp::first_in_ms(now));
+        let has_passed = deadline.hides(Stamp::first_in_ms(50), &[], now);
         assert_eq!(
             has_passed,
             now > 100,

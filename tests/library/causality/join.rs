@@ -227,9 +227,10 @@ fn join(seed: u64, rules: Rules) -> Outcome {
                     }
                 }
             }
-            300..330 => {
-                contexts.push((row, Context::of(replicas[me].visible(row).versions()).dots))
-            }
+            300..330 => contexts.push((
+                row,
+                Context::from_versions(replicas[me].visible(row).versions()).dots,
+            )),
             330..650 => {
                 if let Some((to, delta)) = take(&mut rng, &mut network)
                     && rng.chance(0.75)

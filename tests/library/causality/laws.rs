@@ -7,7 +7,7 @@ use redynamo::base::codec::Reader;
 use redynamo::base::rng::Rng;
 use redynamo::causality::context::Context;
 use redynamo::causality::counter::{cancelled_by_replacing, share_of};
-use redynamo::causality::expiry::generation;
+use redynamo::causality::expiry::ttl_generation;
 use redynamo::causality::{
     Cell, Clock, CounterShare, Dot, Expiry, Payload, RowChange, Stamp, Value,
 };
@@ -75,7 +75,9 @@ fn deltas(history: &[Step]) -> Vec<Delta> {
                 let (me, peer) = pair(&mut replicas, *at, (at + 1 + which) % 3);
                 me.sync_from(peer);
             }
-            Event::Read => contexts.push((*row, Context::of(me.visible(*row).versions()))),
+            Event::Read => {
+                contexts.push((*row, Context::from_versions(me.visible(*row).versions())))
+            }
             Event::Put(which) => made.extend(put(me, &contexts, *which)),
             _ => made.extend(change(me, *row, event)),
         }
@@ -117,7 +119,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
                         _ => None,
                     })?;
             let value = Value {
-                generation: Some(generation(version, value)),
+                generation: Some(ttl_generation(version, value)),
                 ..value.clone()
             };
             me.commit(row, Payload::Value(value), vec![version.dot])
@@ -131,7 +133,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
                 .filter(|((run, _), _)| run.actor == me.actor)
                 .max_by_key(|(_, dot)| dot.counter);
             let sum = i128::from(*by) + own.map_or(0, |((_, run), _)| run.sum);
-            let run = CounterShare::of(own.map(|((run, _), _)| run), sum);
+            let run = CounterShare::new(own.map(|((run, _), _)| run), sum);
             me.commit(
                 row,
                 Payload::Share(run),
@@ -144,7 +146,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
                 .versions()
                 .iter()
                 .filter_map(|version| match &version.payload {
-                    Payload::Value(value) => Some(generation(version, value)),
+                    Payload::Value(value) => Some(ttl_generation(version, value)),
                     _ => None,
                 });
             let expiry = Expiry {
@@ -172,7 +174,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
             };
             me.commit_at(
                 row,
-                Stamp::at(dot.counter),
+                Stamp::first_in_ms(dot.counter),
                 Payload::Value(value),
                 Vec::new(),
                 dot,

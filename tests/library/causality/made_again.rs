@@ -8,9 +8,9 @@ use std::ops::Range;
 
 use redynamo::base::kind::{Kind, Tag};
 use redynamo::causality::expiry::Deadline;
-use redynamo::model::name::name_of;
+use redynamo::model::name::with_hash_prefix;
 use redynamo::model::score::to_value;
-use redynamo::model::{Draft, Fault, KeyReader, Span, Ttl};
+use redynamo::model::{Draft, ElementRange, Fault, KeyReader, Ttl};
 
 use super::real::{Machine, REGION};
 
@@ -19,7 +19,7 @@ const MEMBERS: u64 = 100_000;
 fn add(draft: &mut Draft, members: Range<u64>) -> Result<(), Fault> {
     draft.prepare_write(b"z", Kind::Zset)?;
     for member in members {
-        let name = name_of(format!("e{member}").as_bytes());
+        let name = with_hash_prefix(format!("e{member}").as_bytes());
         let score = to_value(member as f64);
         draft.put_element(b"z", Kind::Zset, &name, score, Ttl::Set(Deadline::Never))?;
     }
@@ -30,7 +30,7 @@ fn add(draft: &mut Draft, members: Range<u64>) -> Result<(), Fault> {
 fn sizes(machine: &Machine) -> (u64, u64) {
     machine.replica.view(REGION, 0, |view| {
         let held = view.open_collection(b"z", Kind::Zset).unwrap().unwrap();
-        let index = view.scroll(b"z", held, Tag::ZSET_INDEX, Span::default());
+        let index = view.iter_elements(b"z", held, Tag::ZSET_INDEX, ElementRange::default());
         (held.count, index.unwrap().count() as u64)
     })
 }

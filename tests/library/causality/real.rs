@@ -13,8 +13,8 @@ use redynamo::cluster::FEATURES;
 use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
 use redynamo::peer::{Request, Response, SyncRequest};
 use redynamo::replica::{
-    Applied, Commit, Comparison, ComparisonAction, DescribedRange, LeafRows, Options, PullGuard,
-    RangeFindings, Replica, Snapshot, described_row_count,
+    Applied, Commit, ComparisonAction, DescribedRange, LeafRows, Options, PullGuard,
+    RangeComparison, RangeFindings, Replica, Snapshot, described_row_count,
 };
 use redynamo::ring::Partitions;
 use redynamo::storage::tree::{LEAVES, LEAVES_PER_BRANCH};
@@ -282,7 +282,7 @@ pub struct Sync {
     /// The fault to inject at random, if any.
     pub flaw: Option<(Flaw, Rng)>,
     mine: u64,
-    comparison: Comparison,
+    comparison: RangeComparison,
     /// The maximum bytes of rows in one response.
     pub page: usize,
     /// Deliberate bug: the sync continues after either replica has dropped its data.
@@ -327,7 +327,7 @@ impl Sync {
         let key_ranges = differed
             .iter()
             .map(|(leaf, _)| me.replica.anti_entropy().key_range_of_leaf(REGION, *leaf));
-        let comparison = Comparison::of(key_ranges);
+        let comparison = RangeComparison::from_ranges(key_ranges);
         let peer = Arc::new(snapshot);
         let pulling = me.replica.begin_pull(REGION, &peer);
         Ok(Sync {
@@ -357,7 +357,7 @@ impl Sync {
                 let mut found =
                     peer.replica
                         .anti_entropy()
-                        .compare(REGION, &key_ranges, self.page)?;
+                        .compare_ranges(REGION, &key_ranges, self.page)?;
                 if found.incarnation != self.peer.incarnation && !self.blind {
                     return Ok(false);
                 }
@@ -372,7 +372,7 @@ impl Sync {
                     found.reached = None;
                 }
                 self.comparison
-                    .receive(found)
+                    .handle_findings(found)
                     .expect("each page is about something")
             }
             ComparisonAction::Merge(rows) => rows,

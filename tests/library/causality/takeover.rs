@@ -162,7 +162,7 @@ fn hop(seed: u64, rule: Takeover) -> Outcome {
                 .map_err(refused)?;
             let outcome = all.machines[me]
                 .replica
-                .write_outcome(REGION, &told.delta, 0)
+                .outcome_of_attempt(REGION, &told.delta, 0)
                 .map_err(refused)?;
             if rule != Takeover::TermsUnlessItStands || outcome != WriteOutcome::Stands {
                 let again = all.machines[me]
@@ -314,7 +314,7 @@ fn step(
     all.ask(rng, me, rule)?;
     let outcome = all.machines[me]
         .replica
-        .write_outcome(REGION, &told.delta, 0)?;
+        .outcome_of_attempt(REGION, &told.delta, 0)?;
     match outcome {
         WriteOutcome::Replaced if rule.replaced_is_won => one.answer = Some(true),
         WriteOutcome::Stands => one.tell(me, (true, Some(told.clone()))),

@@ -159,7 +159,14 @@ impl Replica {
     /// Writes `payload` as a new version with the next dot.
     pub fn commit(&mut self, row: Row, payload: Payload, superseded: Vec<Dot>) -> Delta {
         let dot = self.next_dot();
-        self.commit_at(row, Stamp::at(dot.counter), payload, superseded, dot, None)
+        self.commit_at(
+            row,
+            Stamp::first_in_ms(dot.counter),
+            payload,
+            superseded,
+            dot,
+            None,
+        )
     }
 
     /// Like `commit`, with every parameter explicit. The change is applied here as it is anywhere

@@ -131,7 +131,7 @@ fn fuzzed_client_contexts_round_trip_or_are_rejected() {
         clear: Some([Dot::new(ActorId(7), 8)].into_iter().collect()),
         ..context.clone()
     };
-    let seeds = [context, cleared].map(|context| context.body());
+    let seeds = [context, cleared].map(|context| context.encode_without_mac());
     target("contexts").fuzz(seeds.to_vec(), |input| {
         match Context::read(Bytes::copy_from_slice(input)) {
             Ok(context) => {

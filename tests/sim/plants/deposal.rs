@@ -257,7 +257,12 @@ pub fn a_node_coordinates_a_region_that_it_does_not_own(trial: Trial) -> Verdict
 async fn read_until_leased(cluster: &Cluster) {
     for _ in 0..1_000 {
         assert_eq!(cluster.ask(FIRST, STRICT, "GET k").await, bulk("old"));
-        if cluster.node(FIRST).coordinator.leases().has_enough(REGION) {
+        if cluster
+            .node(FIRST)
+            .coordinator
+            .leases()
+            .has_lease_quorum(REGION)
+        {
             return;
         }
         sleep(Duration::from_millis(10)).await;

@@ -200,7 +200,7 @@ impl Dialler {
         loop {
             sleep(SEARCH_PAUSE).await;
             let join = self.net.addresses.lock().join.clone();
-            let addresses = self.node.members.addresses_to_search(&join);
+            let addresses = self.node.members.rediscovery_addresses(&join);
             join_all(addresses.iter().map(|address| self.dial(address))).await;
         }
     }
@@ -232,7 +232,7 @@ impl Dialler {
                         .lock()
                         .violate(format!("member {me} is dismissed: {why}"));
                 }
-                self.node.members.dismiss(&why);
+                self.node.members.dismiss_self(&why);
                 return None;
             }
         };

@@ -17,7 +17,7 @@ use redynamo::causality::{Cell, Clock};
 use redynamo::model::ReadText;
 use redynamo::model::RowKey;
 use redynamo::node::Node;
-use redynamo::replica::load_stored;
+use redynamo::replica::load_paged_values;
 use redynamo::replica::{KeyCounts, Replica};
 use redynamo::resp::Reply;
 use redynamo::storage::Space;
@@ -364,7 +364,7 @@ fn held_by(replica: &Replica, region: Region) -> Result<Held, String> {
     } = replica.key_counts(region);
     let digests = replica
         .anti_entropy()
-        .digests(u16::from(region.db.0) + 1, region.partition);
+        .region_digests(u16::from(region.db.0) + 1, region.partition);
     let (root, clock) = digests
         .iter()
         .find(|(at, ..)| *at == region)
@@ -419,7 +419,7 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
 /// Re-encodes a stored row without its replica-local metadata. The result is empty if the row has no versions.
 fn replicated_part(replica: &Replica, raw: Bytes) -> Result<Bytes, String> {
     let mut cell = Cell::read_stored(&mut Reader::new(raw)).map_err(|error| error.to_string())?;
-    load_stored(&**replica.store(), &mut cell).map_err(|fault| fault.to_string())?;
+    load_paged_values(&**replica.store(), &mut cell).map_err(|fault| fault.to_string())?;
     let mut out = Vec::new();
     if !cell.is_empty() {
         cell.put(&mut out);

@@ -343,7 +343,7 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
                 let task = Task::new(spec, args.iter().cloned().collect(), db, quorum);
                 let mode = ClientMode::Standalone;
                 let started = coordinator.start_cluster_call(mode, asked, task, wrote.into());
-                coordinator.finish(started).await
+                coordinator.await_finished(started).await
             }
             Err(error) => error.into_reply().into(),
         },
@@ -356,7 +356,9 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
             match timeout {
                 Some(BlockTimeout::For(time)) if waiting::found_no_data(&finished.reply) => {
                     let task = waiting::task_for_retry(task, finished.reply);
-                    let waited = waiting::wait(|| coordinator.clone(), task, sleep(time)).await;
+                    let waited =
+                        waiting::run_blocking_command(|| coordinator.clone(), task, sleep(time))
+                            .await;
                     waited.unwrap_or_else(|()| Reply::NilArray.into())
                 }
                 _ => finished,

@@ -27,7 +27,7 @@ use redynamo::base::kind::{Kind, Tag};
 use redynamo::commands::elements::member_of;
 use redynamo::commands::stream::fields;
 use redynamo::model::key_reader::PAGE_ROWS;
-use redynamo::model::{Element, Fault, KeyReader, Span, Visible};
+use redynamo::model::{Element, ElementRange, Fault, KeyReader, VisibleRow};
 use redynamo::node::Node;
 use redynamo::resp::Reply;
 
@@ -193,7 +193,7 @@ pub fn check(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
 /// Returns the first field's value from each sibling of a stream entry. Concurrent `XADD`s that choose the same id create
 /// siblings.
 fn values_of(entry: &Element) -> Vec<Bytes> {
-    let values = Visible::of(entry.cell.versions(), 0)
+    let values = VisibleRow::from_versions(entry.cell.versions(), 0)
         .into_iter()
         .flat_map(|visible| visible.values().collect::<Vec<_>>());
     let values =
@@ -296,7 +296,7 @@ pub(super) fn elements_of(
                 key,
                 held,
                 tag,
-                Span {
+                ElementRange {
                     from: &first,
                     to: None,
                 },

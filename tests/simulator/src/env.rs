@@ -1,6 +1,6 @@
 //! The simulated environment of one node incarnation: wall clock, random numbers, tasks and network access.
 //!
-//! A pause acts like SIGSTOP. Every task of a paused node blocks at a [`Gate`], even if a timer woke it. The tasks resume in
+//! A pause acts like SIGSTOP. Every task of a paused node blocks at a [`WriteGate`], even if a timer woke it. The tasks resume in
 //! arrival order when the gate opens.
 
 use std::pin::Pin;

@@ -25,7 +25,7 @@ pub(crate) fn holders_have(world: &World, region: Region, dot: Dot) -> Result<()
                     .any(|part| (part.region, part.dot) == (region, dot))
                     && node.coordinator.steps().awaits_outcome_of(intent)
             });
-            node.coordinator.leases().has_enough(region)
+            node.coordinator.leases().has_lease_quorum(region)
                 && !node.replica().clock(region).contains(dot)
                 && !is_locked
         })
@@ -49,7 +49,7 @@ pub(super) async fn keep_over_layouts(node: Arc<Node>) {
     }
     loop {
         for peer in view.load_full().nodes.keys() {
-            let asked = leases.request(*peer);
+            let asked = leases.build_request(*peer);
             let partitions = asked.terms.iter().map(|(at, _)| *at).collect();
             leases.record_grants(&asked, &GrantedLeases { ms, partitions });
         }

@@ -31,7 +31,7 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
     {
         for mut delta in stored.deltas().unwrap_or_default() {
             let whole = |_: &_, piece: &Text| Ok(piece.read(0..piece.len()).ok().map(Text::from));
-            let _ = redynamo::model::intent::replace_pieces(&mut delta, whole);
+            let _ = redynamo::model::intent::replace_value_data(&mut delta, whole);
             oracle
                 .lock()
                 .sees_delta(at_ms, node.replica().actor(), &delta, false);

@@ -107,7 +107,7 @@ impl World {
         let (node, _) = self.node(at)?;
         let replica = node.replica();
         let committer = replica.committer();
-        if committer.committed() != committer.last() {
+        if committer.committed() != committer.last_submitted() {
             return None;
         }
         replica

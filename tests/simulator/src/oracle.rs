@@ -13,7 +13,7 @@ use redynamo::base::kind::RowRole;
 use redynamo::causality::cell::put_versions;
 use redynamo::causality::{Cell, Dot, Payload, Text, Version};
 use redynamo::model::{Delta, RowKey};
-use redynamo::replica::load_stored;
+use redynamo::replica::load_paged_values;
 use redynamo::ring::Partitions;
 use redynamo::storage::{Change, Space, Store};
 
@@ -197,7 +197,7 @@ impl Oracle {
                 db: Db(change.key[0]),
                 partition: self.partitions.of_token(token),
             };
-            if let Some(Err(fault)) = store.map(|store| load_stored(store, &mut cell)) {
+            if let Some(Err(fault)) = store.map(|store| load_paged_values(store, &mut cell)) {
                 self.violate(format!("a value on disk cannot be read: {fault}"));
             }
             cell.retain(|version| version.payload.text().and_then(Text::large).is_none());

@@ -31,7 +31,7 @@ use redynamo::base::rng::Rng;
 use redynamo::causality::{Cell, Payload};
 use redynamo::commands::core::session::Quorum;
 use redynamo::model::TextSizes;
-use redynamo::model::Visible;
+use redynamo::model::VisibleRow;
 
 /// The time allowed for recovery after all faults have ended.
 const HEALING: Duration = Duration::from_secs(60);
@@ -401,8 +401,8 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
         Some(b'b') => old::check_prolonged(ops, &last),
         Some(b'a') => {
             check_appends(ops, &last, config.is_calm())?;
-            let shown = Visible::of(cell.versions(), 0)
-                .map(|visible| visible.text())
+            let shown = VisibleRow::from_versions(cell.versions(), 0)
+                .map(|visible| visible.resolved_value())
                 .unwrap_or_default();
             // Check the value that `GET` shows only if no node crashes. After a crash, an `APPEND` with an unknown outcome may
             // survive as a sibling.
@@ -451,10 +451,10 @@ fn values_of(cell: &Cell) -> BTreeSet<Bytes> {
 }
 
 fn number_of(cell: &Cell) -> Result<i64, String> {
-    let Some(visible) = Visible::of(cell.versions(), 0) else {
+    let Some(visible) = VisibleRow::from_versions(cell.versions(), 0) else {
         return Ok(0);
     };
-    let text = visible.text();
+    let text = visible.resolved_value();
     std::str::from_utf8(text.inline_bytes())
         .ok()
         .and_then(|text| text.parse().ok())

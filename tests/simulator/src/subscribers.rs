@@ -10,7 +10,7 @@ use redynamo::base::id::Db;
 use redynamo::commands::Call;
 use redynamo::commands::core::session::Subscription;
 use redynamo::commands::node::pubsub::{Listening, News};
-use redynamo::coordinator::pubsub::publish::Audience;
+use redynamo::coordinator::pubsub::publish::LocalSubscribers;
 use redynamo::coordinator::pubsub::subscriber_counts::{SubscriberCounts, topic};
 use redynamo::peer::CountUpdate;
 use redynamo::resp::Reply;
@@ -35,7 +35,7 @@ pub fn subscribe_everywhere(world: &World) -> Vec<Arc<Subscriber>> {
                 number: 0,
                 counts: vec![(topic(Subscription::Channel, &CHANNEL), 1)],
             };
-            subscriber.counts.receive(world.id(peer), update);
+            subscriber.counts.apply_update(world.id(peer), update);
         }
         let (node, _) = world.node(at)?;
         let publisher = node.coordinator.publisher();
@@ -61,7 +61,7 @@ pub fn publish(world: &World, at: usize, text: impl Into<Bytes>) {
     }
 }
 
-impl Audience for Subscriber {
+impl LocalSubscribers for Subscriber {
     fn deliver(&self, news: &News) -> usize {
         self.received.lock().push(Some(news.message.clone()));
         1

@@ -276,7 +276,7 @@ impl World {
         node.coordinator.throttle().set_settings(rules);
         if self.config.unbatched {
             node.coordinator.disable_batches();
-            node.coordinator.leases().set_on(false);
+            node.coordinator.leases().set_enabled(false);
         }
         running.up = Some((node.clone(), env.clone()));
         if self.plant == Some(Plant::ReapedUnasked) {

@@ -12,7 +12,7 @@ use crate::commands::stream::group::{
     pending_rows,
 };
 use crate::commands::stream::id::Id;
-use crate::model::key_reader::{PAGE_ROWS, Span};
+use crate::model::key_reader::{ElementRange, PAGE_ROWS};
 use crate::model::{Draft, Fault, KeyReader};
 
 impl Opened<'_> {
@@ -193,7 +193,7 @@ impl Opened<'_> {
             Some(Bytes::from(behind(&pending_rows(&group.name)))),
         );
         while let Some(end) = to {
-            let span = Span::new(&from, Some(&end));
+            let span = ElementRange::new(&from, Some(&end));
             let (page, next) =
                 reader.tagged_page_back(self.key, self.held, Tag::STREAM_SIDE, span, 1)?;
             if let Some(last) = page.first() {

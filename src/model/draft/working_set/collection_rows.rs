@@ -6,7 +6,7 @@ use crate::base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
 use crate::causality::{Clock, KindSummary};
 use crate::model::draft::collections::kind_summary_mut;
 use crate::model::key_reader::{ExportedElement, HeadFacts, PAGE_ROWS};
-use crate::model::summarize::count_row_change;
+use crate::model::summarize::summarize_row_change;
 
 /// Collections of up to this many rows are deleted row by row, which leaves no range tombstone to clean up.
 const ROW_BY_ROW_DELETE_MAX_ROWS: u64 = if cfg!(test) { 4 } else { 32 };
@@ -19,7 +19,7 @@ impl RowEditor<'_> {
         exported_elements: Vec<ExportedElement>,
     ) -> Result<(), Fault> {
         for ExportedElement { tag, name, image } in exported_elements {
-            self.change_element(key, tag, &name, |edit| edit.put_image(&image))?;
+            self.change_element(key, tag, &name, |edit| edit.put_visible_values(&image))?;
         }
         Ok(())
     }
@@ -34,7 +34,7 @@ impl RowEditor<'_> {
     ) -> Result<T, Fault> {
         let head_at = self.locate_head(key)?;
         let head = &self.set.rows[head_at].key;
-        let row = long_member::row_of(head, tag, name);
+        let row = long_member::element_row_key(head, tag, name);
         let long = long_member::member_if_long(head, tag, name);
         let is_refused = |member: &[u8]| {
             member.len() > MAX_SCORED_MEMBER_BYTES || !self.row_source.shared_features().new_rows
@@ -45,7 +45,7 @@ impl RowEditor<'_> {
         self.change_row(head_at, tag, row, |edit| {
             let changed = change(edit);
             if let Some(member) = long {
-                long_member::attach(Arc::make_mut(&mut edit.row.cell), member);
+                long_member::attach_member(Arc::make_mut(&mut edit.row.cell), member);
             }
             changed
         })
@@ -82,7 +82,7 @@ impl RowEditor<'_> {
             && let Some((kind, (_, name))) = tag.kind().zip(RowKey::tag_and_element(&row.key))
         {
             let part = kind_summary_mut(&mut collections.parts, kind);
-            count_row_change(part, tag, name, &before, &row.cell);
+            summarize_row_change(part, tag, name, &before, &row.cell);
         }
         Ok(changed)
     }
@@ -106,11 +106,11 @@ impl RowEditor<'_> {
             return self.delete_collections(key);
         }
         // Delete only the versions that the client had read (`clear`), so that later writes survive.
-        self.clear_rows(key, None, clear)
+        self.remove_versions_in_clock(key, None, clear)
     }
 
     /// Removes the versions that `clear` contains from a key's rows, optionally only for one type.
-    pub(in crate::model::draft) fn clear_rows(
+    pub(in crate::model::draft) fn remove_versions_in_clock(
         &mut self,
         key: &[u8],
         kind: Option<Kind>,
@@ -120,7 +120,7 @@ impl RowEditor<'_> {
             let wanted = kind.is_none() || tag.kind() == kind;
             let named = wanted && cell.dots().any(|dot| clear.contains(dot));
             named.then_some(|edit: &mut Edit| {
-                edit.clear_where(|version| clear.contains(version.dot))
+                edit.remove_versions_where(|version| clear.contains(version.dot))
             })
         })
     }
@@ -178,7 +178,7 @@ impl RowEditor<'_> {
         let head_at = self.locate_head(key)?;
         self.set.collections_mut(head_at);
         let by_row = rows <= ROW_BY_ROW_DELETE_MAX_ROWS;
-        let DraftContext { actor, forgot, .. } = self.context_of(key)?;
+        let DraftContext { actor, forgot, .. } = self.draft_context_for(key)?;
         if by_row
             || (rows <= EAGER_COUNTER_DELETE_MAX_ROWS
                 && parts
@@ -233,11 +233,11 @@ impl RowEditor<'_> {
         *self.has_read = true;
         let (head_at, known) = (self.locate_head(key)?, self.set.rows.len());
         let head = self.set.rows[head_at].key.clone();
-        let own = self.set.live_positions_of(&head).into_iter();
+        let own = self.set.live_key_row_positions(&head).into_iter();
         let own = own.map(|at| &self.set.rows[at]);
         let mut page: Vec<(Bytes, Arc<Cell>)> =
             own.map(|row| (row.key.clone(), row.cell.clone())).collect();
-        let mut from = Some(head.clone()).filter(|_| !self.set.is_cleared(&head));
+        let mut from = Some(head.clone()).filter(|_| !self.set.is_range_deleted(&head));
         let end = RowKey::key_upper_bound(&head);
         loop {
             for (row, cell) in page {
@@ -259,7 +259,7 @@ impl RowEditor<'_> {
     /// enough, because it cannot record how much of a counter was deleted. These are the counters that may have increments
     /// unknown to this node, and the rows that record previously deleted amounts.
     fn delete_rows_singly(&mut self, key: &[u8], all: bool) -> Result<(), Fault> {
-        let DraftContext { actor, forgot, .. } = self.context_of(key)?;
+        let DraftContext { actor, forgot, .. } = self.draft_context_for(key)?;
         let runs_elsewhere = |share: Dot| share.actor != actor || share.counter <= forgot;
         let foreign = |version: &Version| {
             share_of(version).is_some_and(|(share, _)| runs_elsewhere(share))
@@ -280,7 +280,7 @@ impl RowEditor<'_> {
             .edit(head_at, self.scope)
             .write(Payload::RangeTombstone(clear));
         let mut parts = KindSummaries::new();
-        for at in self.set.live_positions_of(&head) {
+        for at in self.set.live_key_row_positions(&head) {
             self.set.save_row(at);
             // Only counter tombstones survive the deletion. They stay counted, because the draft may change their rows again.
             let row = &mut self.set.rows[at];
@@ -289,7 +289,7 @@ impl RowEditor<'_> {
                 && let Some(kind) = tag.kind().filter(|_| !row.cell.is_empty())
             {
                 let part = kind_summary_mut(&mut parts, kind);
-                count_row_change(part, tag, name, &Cell::default(), &row.cell);
+                summarize_row_change(part, tag, name, &Cell::default(), &row.cell);
             }
         }
         self.set.has_cleared = true;
@@ -303,12 +303,12 @@ impl Edit<'_> {
     /// Removes the versions written at or before `until`, which have expired with the key, and stamps new versions after it.
     fn remove_expired_until(&mut self, until: u64) {
         if until >= self.context.moment.now {
-            self.earliest = Stamp::at(until.saturating_add(1));
+            self.earliest = Stamp::first_in_ms(until.saturating_add(1));
         }
-        self.clear_where(|version| version.stamp.ms() <= until);
+        self.remove_versions_where(|version| version.stamp.ms() <= until);
     }
 
-    fn clear_where(&mut self, ended: impl Fn(&Version) -> bool) {
+    fn remove_versions_where(&mut self, ended: impl Fn(&Version) -> bool) {
         let going: SmallVec<[Version; 2]> = self
             .row
             .cell

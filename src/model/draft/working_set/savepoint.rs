@@ -10,9 +10,9 @@ use super::{Collections, RowEditor, WorkingSet};
 use crate::base::kind::{Kind, Tag};
 use crate::causality::Cell;
 use crate::model::key_reader::is_expired_key;
-use crate::model::name::member_of;
+use crate::model::name::strip_hash_prefix;
 use crate::model::row::RowKey;
-use crate::model::visible::Visible;
+use crate::model::visible::VisibleRow;
 
 /// The previous state of each row changed since the savepoint.
 pub(super) struct Savepoint {
@@ -51,7 +51,9 @@ impl KeyTransition {
 
     /// Returns whether the visible elements of the key are unchanged.
     pub(crate) fn is_unchanged_for_readers(&self, now: u64) -> bool {
-        let text = |cell: &Cell| Visible::of(cell.versions(), now).map(|visible| visible.text());
+        let text = |cell: &Cell| {
+            VisibleRow::from_versions(cell.versions(), now).map(|visible| visible.resolved_value())
+        };
         !is_expired_key(&self.before, now)
             && self
                 .rows
@@ -61,9 +63,11 @@ impl KeyTransition {
 
     /// Returns the expired hash fields that were removed or overwritten, sorted by deadline.
     pub(crate) fn expired_fields(&self, now: u64) -> Vec<Bytes> {
-        let end = |cell: &Cell| Visible::of(cell.versions(), 0).map(|it| it.deadline());
-        let has_expired =
-            |cell: &Cell| end(cell).is_some() && Visible::of(cell.versions(), now).is_none();
+        let end =
+            |cell: &Cell| VisibleRow::from_versions(cell.versions(), 0).map(|it| it.deadline());
+        let has_expired = |cell: &Cell| {
+            end(cell).is_some() && VisibleRow::from_versions(cell.versions(), now).is_none()
+        };
         let mut rows: Vec<_> = self
             .rows
             .iter()
@@ -78,7 +82,7 @@ impl KeyTransition {
         let rows = self
             .rows
             .iter()
-            .filter(|(_, before, _)| Visible::of(before.versions(), now).is_some());
+            .filter(|(_, before, _)| VisibleRow::from_versions(before.versions(), now).is_some());
         rows.filter_map(|(row, ..)| field_of(row)).collect()
     }
 
@@ -89,7 +93,7 @@ impl KeyTransition {
         came: bool,
         is_meant: impl Fn(Tag, &[u8]) -> bool,
     ) -> usize {
-        let shows = |cell: &Cell| Visible::of(cell.versions(), now).is_some();
+        let shows = |cell: &Cell| VisibleRow::from_versions(cell.versions(), now).is_some();
         let meant = self.rows.iter().filter(|(row, ..)| {
             RowKey::tag_and_element(row).is_some_and(|(tag, name)| is_meant(tag, name))
         });
@@ -102,7 +106,7 @@ impl KeyTransition {
 /// Returns the field name if `row` belongs to a hash.
 fn field_of(row: &Bytes) -> Option<Bytes> {
     let (tag, _) = RowKey::tag_and_element(row)?;
-    (tag == Kind::Hash.tag()).then(|| member_of(&RowKey::element_of(row)))
+    (tag == Kind::Hash.tag()).then(|| strip_hash_prefix(&RowKey::element_of(row)))
 }
 
 impl RowEditor<'_> {

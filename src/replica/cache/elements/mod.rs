@@ -41,7 +41,7 @@ pub(super) struct CachedRows {
 struct LowerBound(u64, u64, SmallVec<[u8; 32]>);
 
 impl LowerBound {
-    fn of(name: &[u8]) -> LowerBound {
+    fn from_name(name: &[u8]) -> LowerBound {
         let (mut first, len) = ([0; 16], name.len().min(16));
         first[..len].copy_from_slice(&name[..len]);
         let number = u128::from_be_bytes(first);
@@ -87,7 +87,7 @@ impl CachedRows {
 
     /// Returns the encoded row, an empty slice if the row is known to be absent, or `None` on a cache miss.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
-        let piece = self.blocks_down_from(&LowerBound::of(name)).next()?;
+        let piece = self.blocks_down_from(&LowerBound::from_name(name)).next()?;
         let (at, is_there) = piece.find(name);
         let entry = piece.entry(at);
         entry.is_known.then(|| {
@@ -128,7 +128,7 @@ impl CachedRows {
         to: &[u8],
         mut each: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> WalkEnd {
-        let bound = LowerBound::of(from);
+        let bound = LowerBound::from_name(from);
         let later =
             std::iter::once_with(|| self.others.range((Excluded(&bound), Unbounded))).flatten();
         let first = self
@@ -161,7 +161,7 @@ impl CachedRows {
         mut each: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> WalkEnd {
         let mut reached = to;
-        for piece in self.blocks_down_from(&LowerBound::of(to)) {
+        for piece in self.blocks_down_from(&LowerBound::from_name(to)) {
             piece.mark_used();
             let (at, is_bound) = piece.find(to);
             for entry in (0..at + usize::from(!is_bound))
@@ -187,7 +187,7 @@ impl CachedRows {
     /// Evicts the next block of rows, unless it was used since the previous eviction pass. Returns false at the end of a pass.
     pub(crate) fn evict_next(&mut self) -> bool {
         let next = match self.hand.take() {
-            None => Some(LowerBound::of(b"")),
+            None => Some(LowerBound::from_name(b"")),
             Some(last) => self
                 .others
                 .range((Excluded(*last), Unbounded))
@@ -205,7 +205,7 @@ impl CachedRows {
     }
 
     fn mark_range_cached(&mut self, from: &[u8], to: &[u8]) {
-        let mut next = Some(LowerBound::of(from));
+        let mut next = Some(LowerBound::from_name(from));
         while let Some(bound) = next.filter(|bound| &bound.2[..] < to) {
             let mut later = self.others.range((Excluded(&bound), Unbounded));
             next = later
@@ -231,7 +231,7 @@ impl CachedRows {
 
     /// Modifies the block of cached rows that covers `name`, then splits the block if too large or drops it if redundant.
     fn modify_block<T>(&mut self, name: &[u8], change: impl FnOnce(&mut RowBlock) -> T) -> T {
-        let name = LowerBound::of(name);
+        let name = LowerBound::from_name(name);
         let piece = self
             .others
             .range_mut(..=&name)
@@ -244,9 +244,12 @@ impl CachedRows {
         if let Some(upper) = upper {
             self.weight += upper.memory_bytes();
             self.others
-                .insert(LowerBound::of(upper.entry(0).name), upper);
+                .insert(LowerBound::from_name(upper.entry(0).name), upper);
         } else if piece.has_no_rows() {
-            let (bound, is_known) = (LowerBound::of(piece.entry(0).name), piece.entry(0).is_known);
+            let (bound, is_known) = (
+                LowerBound::from_name(piece.entry(0).name),
+                piece.entry(0).is_known,
+            );
             let before = self.blocks_down_from(&bound).nth(1);
             if before.is_some_and(|it| it.entry(it.len() - 1).is_known == is_known) {
                 self.weight -= self

@@ -14,7 +14,7 @@ use crate::model::row::next_row_key;
 use crate::model::view::CellScroll;
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::elements::{MAX_NAME_BYTES, WalkEnd};
-use crate::replica::cache::row_cache::{decode_shared, without_hidden};
+use crate::replica::cache::row_cache::{decode_zero_copy, without_hidden};
 use crate::storage::{MAX_PAGE_BYTES, Space, StoreError};
 
 /// The minimum number of rows read from the store at once, so that a queue's next pops hit the cache.
@@ -81,7 +81,7 @@ impl Scan {
 
 impl RegionRows<'_> {
     /// Returns up to `limit` visible rows of a range, and the bound at which to resume if there may be more.
-    pub(super) fn page(&self, mut scan: Scan, limit: usize) -> Result<RowPage, Fault> {
+    pub(super) fn scan_visible_rows(&self, mut scan: Scan, limit: usize) -> Result<RowPage, Fault> {
         let (head, limit) = (self.head_of_range(&scan)?, limit.max(1));
         let (mut rows, end) = self.read_cached(&mut scan, (limit, MAX_PAGE_BYTES));
         let mut next = None;
@@ -99,7 +99,7 @@ impl RegionRows<'_> {
 
     /// Returns the first row whose key starts with `kin`, or the last one if `descends` is set. Returns `None` if that row is not
     /// cached.
-    pub(super) fn end_row_from_cache(
+    pub(super) fn cached_first_or_last_row(
         &self,
         kin: &[u8],
         descends: bool,
@@ -116,7 +116,7 @@ impl RegionRows<'_> {
     }
 
     /// Returns an iterator over a snapshot of the rows in a range.
-    pub(super) fn scroll_range(&self, mut scan: Scan) -> Result<CellScroll, Fault> {
+    pub(super) fn iter_range_snapshot(&self, mut scan: Scan) -> Result<CellScroll, Fault> {
         let head = self.head_of_range(&scan)?;
         let (cached, end) = self.read_cached(&mut scan, CACHE_COPY_MAX_ROWS_AND_BYTES);
         match (&end, cached.last()) {
@@ -146,7 +146,7 @@ impl RegionRows<'_> {
             .transpose()?;
         let show = move |read: Result<StoredRow, Fault>| {
             let (row, stored) = read?;
-            let cell = without_hidden(decode_shared(stored)?, clear.as_ref());
+            let cell = without_hidden(decode_zero_copy(stored)?, clear.as_ref());
             let mut cell = without_hidden(cell, hides.as_ref());
             if let Some(pages) = pages.as_ref().filter(|_| cell.has_large_value()) {
                 pages.load_or_open_values(Arc::make_mut(&mut cell), usize::MAX)?;
@@ -228,7 +228,7 @@ impl RegionRows<'_> {
         if let Some(next) = &next {
             read.end_at(next.clone());
         }
-        self.cache.change_rows(&scan.from[..=len], |cached| {
+        self.cache.modify_elements(&scan.from[..=len], |cached| {
             let rows = rows.iter().map(|(row, value)| (&row[len..], &value[..]));
             cached.cache_range(&read.from[len..], &read.to[len..], rows);
         });
@@ -282,7 +282,7 @@ impl RegionRows<'_> {
     ) -> Result<Vec<(Bytes, Arc<Cell>)>, Fault> {
         let (hides, mut shown) = (head.hidden_dots(), Vec::with_capacity(rows.len()));
         for (row, stored) in rows {
-            let cell = without_hidden(decode_shared(stored)?, self.state.clear.as_ref());
+            let cell = without_hidden(decode_zero_copy(stored)?, self.state.clear.as_ref());
             let cell = without_hidden(cell, hides.as_deref());
             if !cell.is_empty() {
                 shown.push((row, cell));

@@ -12,7 +12,7 @@ use crate::base::kind::Kind;
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::causality::expiry::Deadline;
-use crate::model::{Delta, Draft, KeyReader, RowKey, Span, TextSizes, Ttl, View};
+use crate::model::{Delta, Draft, ElementRange, KeyReader, RowKey, TextSizes, Ttl, View};
 use crate::replica::tests::{REGION, options};
 use crate::replica::{Options, Replica};
 use crate::ring::Token;
@@ -71,7 +71,7 @@ fn count(view: &mut View, key: &str) -> Result<usize, Fault> {
     let Some(held) = view.open_collection(key.as_bytes(), SET)? else {
         return Ok(0);
     };
-    let members = view.scroll(key.as_bytes(), held, SET.tag(), Span::default())?;
+    let members = view.iter_elements(key.as_bytes(), held, SET.tag(), ElementRange::default())?;
     Ok(members.count())
 }
 
@@ -181,7 +181,7 @@ fn applying_a_large_delta_does_not_block_other_keys() {
     let large = command(&writer, "large", |it| add(it, "large", 0..9_000), || ());
     let small = command(&writer, "a", |it| add(it, "a", 0..1), || ()).unwrap();
     let weak = Arc::downgrade(&replica);
-    replica.long_work().on_begin(Box::new(move |_| {
+    replica.long_work().set_begin_callback(Box::new(move |_| {
         let replica = weak.upgrade().unwrap();
         assert!(is_reserved(&replica, "large"));
         replica.apply(&small, 0, false).unwrap();

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::length_ms;
+use super::lease_duration_ms;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::invariant::check;
 use crate::peer::{GrantedLeases, Request, Response, TermRequest};
@@ -36,10 +36,10 @@ struct GivenLease {
 impl GivenLeases {
     pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<GivenLeases> {
         let view = core.view.load();
-        let until_ms = if view.is_alone() {
+        let until_ms = if view.is_sole_member() {
             0
         } else {
-            core.env.uptime_ms() + length_ms(core.timeout)
+            core.env.uptime_ms() + lease_duration_ms(core.timeout)
         };
         let partitions = core.replica.partitions().count();
         Arc::new(GivenLeases {
@@ -50,13 +50,13 @@ impl GivenLeases {
         })
     }
 
-    pub(crate) fn set_on(&self, is_on: bool) {
+    pub(crate) fn set_enabled(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
     /// Grants `holder` a lease on each partition for which its term is the latest.
     pub(crate) fn grant(&self, holder: NodeId, terms: &[(Partition, Term)]) -> GrantedLeases {
-        let ms = length_ms(self.core.timeout);
+        let ms = lease_duration_ms(self.core.timeout);
         let is_on = self.is_on.load(Ordering::Relaxed);
         let gives = |(partition, term): &&(Partition, Term)| {
             is_on && self.grant_one(holder, *partition, *term, ms)

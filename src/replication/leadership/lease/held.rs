@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
-use super::length_ms;
+use super::lease_duration_ms;
 use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::base::invariant::check;
 use crate::cluster::ClusterView;
 use crate::peer::GrantedLeases;
 use crate::replication::CoordinatorCore;
 use crate::replication::leadership::term::HeldTerms;
-use crate::replication::shared::quorum::owners_to_meet_write_quorums;
+use crate::replication::shared::quorum::min_overlapping_owners;
 
 /// The leases of each partition, by owner.
 pub struct HeldLeases {
@@ -78,11 +78,11 @@ impl HeldLeases {
     }
 
     /// Enables or disables requesting and using leases.
-    pub fn set_on(&self, is_on: bool) {
+    pub fn set_enabled(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_on(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
 
@@ -96,8 +96,7 @@ impl HeldLeases {
     ) -> bool {
         // Leases can replace a quorum read only up to R = N − W + 1. A client that sets a higher R also wants to see writes with
         // fewer than W acknowledgements, which the lease holder may lack.
-        let most =
-            owners_to_meet_write_quorums(view.ring.owner_count(region), self.write_quorum(region));
+        let most = min_overlapping_owners(view.ring.owner_count(region), self.write_quorum(region));
         (2..=most).contains(&replicas) && self.check_and_renew(view, region)
     }
 
@@ -111,7 +110,10 @@ impl HeldLeases {
         if !self.is_on.load(Ordering::Relaxed) {
             return false;
         }
-        let (now_ms, length_ms) = (self.core.env.uptime_ms(), length_ms(self.core.timeout));
+        let (now_ms, length_ms) = (
+            self.core.env.uptime_ms(),
+            lease_duration_ms(self.core.timeout),
+        );
         let until_ms = self.valid_until_ms(view, region);
         if self.wanted_ms.load(Ordering::Relaxed) != now_ms {
             self.wanted_ms.store(now_ms, Ordering::Relaxed);
@@ -126,7 +128,7 @@ impl HeldLeases {
     }
 
     /// Returns whether this node holds enough unexpired read leases to serve reads of a region without querying peers.
-    pub fn has_enough(&self, region: Region) -> bool {
+    pub fn has_lease_quorum(&self, region: Region) -> bool {
         self.core.env.uptime_ms() < self.valid_until_ms(&self.core.view.load(), region)
     }
 
@@ -182,7 +184,7 @@ impl HeldLeases {
     }
 
     /// Builds the lease request for a ping to `peer`. It is empty unless there were recent reads.
-    pub fn request(&self, peer: NodeId) -> LeaseRequest {
+    pub fn build_request(&self, peer: NodeId) -> LeaseRequest {
         let (mark, asked_ms) = (self.generation(), self.core.env.uptime_ms());
         let (view, wanted_ms) = (self.core.view.load(), &self.wanted_ms);
         let since_ms = asked_ms.saturating_sub(wanted_ms.load(Ordering::Relaxed));
@@ -228,7 +230,7 @@ impl HeldLeases {
 
     /// Records that these partitions were synced from a voting peer, which may then be asked for leases. Does nothing if leases
     /// were invalidated after `mark`, which the caller obtains before the sync.
-    pub(crate) fn note_pulled(
+    pub(crate) fn record_synced_from(
         &self,
         node: NodeId,
         partitions: &[Partition],

@@ -22,6 +22,6 @@ const MAX_LEASE_MS: u64 = 250;
 
 /// Returns the duration of a read lease: at most a quarter of the peer timeout `timeout`. A new coordinator that must wait for a
 /// lease to expire thus has most of the timeout left.
-fn length_ms(timeout: Duration) -> u64 {
+fn lease_duration_ms(timeout: Duration) -> u64 {
     MAX_LEASE_MS.min(timeout.as_millis() as u64 / 4)
 }

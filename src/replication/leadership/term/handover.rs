@@ -73,7 +73,7 @@ impl HeldTerms {
             && !busy.is_empty()
         {
             let busy = busy.into_iter().map(|(at, _)| any_region(at));
-            self.core.progress.note_remote(busy);
+            self.core.progress.note_remote_progress(busy);
             sleep(HANDOVER_POLL).await;
         }
     }

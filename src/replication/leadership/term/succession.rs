@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::HeldTerms;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::peer::{Request, Response, TermRequest};
-use crate::replication::shared::quorum::owners_to_meet_write_quorums;
+use crate::replication::shared::quorum::min_overlapping_owners;
 
 impl HeldTerms {
     /// Fetches and stores a peer's latest terms. Returns `Some(false)` if the peer is recovering from data loss, and `None` on
@@ -85,7 +85,7 @@ impl HeldTerms {
             let pending = view.pending_owners(region).iter();
             let present = pending.filter(|id| view.nodes.contains_key(id));
             present.clone().filter(has_granted).count()
-                >= owners_to_meet_write_quorums(present.count(), write)
+                >= min_overlapping_owners(present.count(), write)
         };
         !view.is_changing(partition)
             || self

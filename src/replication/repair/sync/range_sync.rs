@@ -1,4 +1,4 @@
-//! The requesting side of a range comparison: sends the queries of a [`Comparison`] to a peer, and merges the rows that differ.
+//! The requesting side of a range comparison: sends the queries of a [`RangeComparison`] to a peer, and merges the rows that differ.
 //!
 //! A comparison that a client command is waiting for does not queue behind background repairs. Otherwise writes to large
 //! collections would time out after a failover.
@@ -9,23 +9,23 @@ use super::{SyncError, SyncVolume, Syncs};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::peer::{Request, Response, SyncRequest};
-use crate::replica::{Comparison, ComparisonAction, Snapshot, described_row_count};
-use crate::replication::shared::throttle::{Work, read_cost_bytes};
+use crate::replica::{ComparisonAction, RangeComparison, Snapshot, described_row_count};
+use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
 
 impl Syncs {
     /// Runs `comparison` against a peer, and merges all differing rows.
     pub(super) async fn merge_key_ranges(
         &self,
-        (peer, work): (NodeId, Work),
+        (peer, work): (NodeId, WorkPriority),
         region: Region,
-        mut comparison: Comparison,
+        mut comparison: RangeComparison,
         theirs: &Arc<Snapshot>,
     ) -> Result<SyncVolume, SyncError> {
         let mut changed = SyncVolume::default();
         loop {
             let replica = self.core.replica.clone();
             let known = theirs.clone();
-            let permit = self.core.throttle.permit(work).await;
+            let permit = self.core.throttle.acquire_permit(work).await;
             let read = blocking(&*self.core.env, move || {
                 let next = comparison.next_action(&replica, region, &known);
                 (comparison, next)
@@ -37,7 +37,9 @@ impl Syncs {
                 ComparisonAction::Ask(key_ranges) => key_ranges,
                 ComparisonAction::Merge(rows) => {
                     self.core.throttle.acquire_rows(work, rows.len(), 0).await;
-                    changed.rows += self.merge((peer, region, work), rows, theirs).await?;
+                    changed.rows += self
+                        .merge_peer_rows((peer, region, work), rows, theirs)
+                        .await?;
                     continue;
                 }
                 ComparisonAction::Done => return Ok(changed),
@@ -46,7 +48,7 @@ impl Syncs {
             let request = Request::Sync(SyncRequest::Compare {
                 region,
                 key_ranges,
-                catch_up: work == Work::CatchUp,
+                catch_up: work == WorkPriority::CatchUp,
             });
             let Response::Compared(found) = self.ask_peer(peer, &request).await? else {
                 return Err(SyncError::Away);
@@ -59,9 +61,11 @@ impl Syncs {
                 .throttle
                 .acquire_rows(work, rows, bytes + read)
                 .await;
-            let rows = comparison.receive(found).ok_or(SyncError::Away)?;
+            let rows = comparison.handle_findings(found).ok_or(SyncError::Away)?;
             changed += SyncVolume {
-                rows: self.merge((peer, region, work), rows, theirs).await?,
+                rows: self
+                    .merge_peer_rows((peer, region, work), rows, theirs)
+                    .await?,
                 bytes: bytes as u64,
             };
         }

@@ -14,28 +14,32 @@ use crate::commands::core::notify::Events;
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::{Answer, Call, hyperloglog};
 use crate::model::key_reader::ExportedElement;
-use crate::model::{Draft, Image, KeyReader, View};
+use crate::model::{Draft, KeyReader, View, VisibleValues};
 use crate::replication::WriteCommand;
 use crate::replication::read::ReadCommand;
 use crate::resp::Reply;
 
 static INTERNAL_COMMANDS: [Spec; 6] = [
-    read_spec(".IMAGE", "key", key_outline).arity(2),
-    read_spec(".PARCELS", "key from", exported_elements).arity(3),
-    write_spec(".PUT", "key nx [value deadline ...]", put_string).arity(-3),
-    write_spec(".FILL", "key over deadline text [parcel ...]", put_elements)
+    read_command_spec(".IMAGE", "key", key_outline).arity(2),
+    read_command_spec(".PARCELS", "key from", exported_elements).arity(3),
+    write_command_spec(".PUT", "key nx [value deadline ...]", put_string).arity(-3),
+    write_command_spec(".FILL", "key over deadline text [parcel ...]", put_elements)
         .arity(-5)
         .events(Events::StoringInner),
     // Sent only by 0.3.0.
-    write_spec(".PFMERGE", "key value", hyperloglog::merge_given).arity(3),
-    write_spec(".REMOVE", "key context", remove).arity(3),
+    write_command_spec(".PFMERGE", "key value", hyperloglog::merge_given).arity(3),
+    write_command_spec(".REMOVE", "key context", remove_versions).arity(3),
 ];
 
-pub(crate) const fn read_spec(name: &'static str, syntax: &'static str, run: ReadCommand) -> Spec {
+pub(crate) const fn read_command_spec(
+    name: &'static str,
+    syntax: &'static str,
+    run: ReadCommand,
+) -> Spec {
     Spec::new(name, syntax, Group::Dynamo, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-pub(crate) const fn write_spec(
+pub(crate) const fn write_command_spec(
     name: &'static str,
     syntax: &'static str,
     run: WriteCommand,
@@ -58,7 +62,7 @@ pub(crate) struct KeyOutline {
     /// The causal context of the read.
     pub(crate) context: Bytes,
     /// The key's string value and its siblings.
-    pub(crate) image: Option<Image>,
+    pub(crate) image: Option<VisibleValues>,
     /// Whether the key holds collections.
     pub(crate) more: bool,
     /// The expiry time of the key's collections.
@@ -73,7 +77,7 @@ fn key_outline(call: &Call, view: &mut View) -> Answer {
     if holds.kind().is_none() {
         return Ok(Reply::Nil);
     }
-    let image = view.image(key)?;
+    let image = view.visible_values(key)?;
     let cell = view.cell(key)?;
     let context = view.seal_context(key, &cell);
     let head = [
@@ -101,7 +105,7 @@ pub(crate) fn parse_key_outline(parts: Vec<Reply>) -> Option<KeyOutline> {
     while let (Some(Reply::Bulk(data)), Some(Reply::Int(deadline))) = (parts.next(), parts.next()) {
         values.push((data, deadline_of(deadline)));
     }
-    let image = image_of(values);
+    let image = group_siblings(values);
     Some(KeyOutline {
         context,
         image,
@@ -140,8 +144,8 @@ fn put_string(call: &Call, draft: &mut Draft) -> Answer {
             let deadline = parse_i64(&pair[1]).and_then(|ms| u64::try_from(ms).ok());
             (pair[0].clone(), Deadline::from(deadline))
         });
-    match image_of(values) {
-        Some(image) => draft.put_image(key, &image)?,
+    match group_siblings(values) {
+        Some(image) => draft.put_string_siblings(key, &image)?,
         None => drop(draft.remove(key)?),
     }
     Ok(Reply::Int(1))
@@ -176,7 +180,7 @@ fn put_elements(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// `.REMOVE key context`: deletes only the versions in the causal context.
-fn remove(call: &Call, draft: &mut Draft) -> Answer {
+fn remove_versions(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let context = draft
         .open_context(key, call.arg(2))
@@ -213,7 +217,7 @@ pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
         })
         .collect::<Decoded<_>>()?;
     reader.finish()?;
-    let image = image_of(values).ok_or(Unknown("parcel"))?;
+    let image = group_siblings(values).ok_or(Unknown("parcel"))?;
     Ok(ExportedElement { tag, name, image })
 }
 
@@ -238,10 +242,10 @@ fn deadline_of(ms: i64) -> Deadline {
 }
 
 /// Groups a value and its siblings, given with the visible value first; `None` if there are no values.
-fn image_of(values: impl IntoIterator<Item = (Bytes, Deadline)>) -> Option<Image> {
+fn group_siblings(values: impl IntoIterator<Item = (Bytes, Deadline)>) -> Option<VisibleValues> {
     let mut values = values.into_iter();
     let (winner, siblings) = (values.next()?, values.collect());
-    Some(Image { winner, siblings })
+    Some(VisibleValues { winner, siblings })
 }
 
 #[cfg(test)]
@@ -259,7 +263,7 @@ mod tests {
             siblings in proptest::collection::vec((any::<Vec<u8>>(), proptest::option::of(0u64..99)), 0..3),
         ) {
             let siblings = siblings.into_iter().map(|(data, end)| (data.into(), Deadline::from(end))).collect();
-            let image = Image { winner: (winner.into(), Deadline::Never), siblings };
+            let image = VisibleValues { winner: (winner.into(), Deadline::Never), siblings };
             let exported = ExportedElement { tag: Kind::Set.tag(), name: name.into(), image };
             prop_assert_eq!(decode(&encode(&exported)), Ok(exported));
         }

@@ -4,10 +4,10 @@
 
 use bytes::Bytes;
 
-use super::Fallback;
+use super::KeyByKeyRunner;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
-use crate::model::name::member_of;
+use crate::model::name::strip_hash_prefix;
 use crate::replication::Finished;
 use crate::resp::Reply;
 
@@ -18,11 +18,11 @@ struct Input<'a> {
     count: i64,
 }
 
-impl Fallback<'_> {
+impl KeyByKeyRunner<'_> {
     /// Counts the members common to all keys. Also accepts sorted sets if `kind` is `Zset`.
-    pub(super) async fn count_common(self, kind: Kind) -> Result<Finished, Finished> {
+    pub(super) async fn count_intersection(self, kind: Kind) -> Result<Finished, Finished> {
         let keys: Vec<&Bytes> = self.task.call().keys().collect();
-        let limit = limit_of(&self.task.args, keys.len());
+        let limit = parse_limit(&self.task.args, keys.len());
         let mut inputs = Vec::with_capacity(keys.len());
         for key in keys {
             inputs.push(self.read_kind_and_size(key, kind).await?);
@@ -38,7 +38,7 @@ impl Fallback<'_> {
             let mut members: Vec<Bytes> = page
                 .iter()
                 .filter(|element| element.tag == smallest.kind.tag())
-                .map(|element| member_of(&element.name))
+                .map(|element| strip_hash_prefix(&element.name))
                 .collect();
             for other in others {
                 members = self.members_among(other, members).await?;
@@ -64,7 +64,7 @@ impl Fallback<'_> {
         };
         match self.run_command(name, [key.clone()]).await?.reply {
             Reply::Int(count) => Ok(Input { key, kind, count }),
-            _ => Err(Finished::not_done(
+            _ => Err(Finished::too_few_replicas(
                 "unexpected internal reply: a member count was expected",
             )),
         }
@@ -86,7 +86,7 @@ impl Fallback<'_> {
         };
         let args = [std::slice::from_ref(set.key), &members].concat();
         let Reply::Array(answers) = self.run_command(name, args).await?.reply else {
-            return Err(Finished::not_done(
+            return Err(Finished::too_few_replicas(
                 "unexpected internal reply: one result per member was expected",
             ));
         };
@@ -99,7 +99,7 @@ impl Fallback<'_> {
 }
 
 /// Returns the `LIMIT` of validated arguments. Only `LIMIT` options can follow the keys, and the last one wins.
-fn limit_of(args: &[Bytes], keys: usize) -> i64 {
+fn parse_limit(args: &[Bytes], keys: usize) -> i64 {
     let given = args.get(2 + keys..).and_then(<[Bytes]>::last);
     given
         .and_then(|limit| parse_i64(limit))

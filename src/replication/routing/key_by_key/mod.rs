@@ -23,14 +23,14 @@ use crate::commands::core::errors::NO_SUCH_KEY;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::generic::copy::CopyTarget;
 use crate::memory::NoHeadroom;
-use crate::model::Image;
+use crate::model::VisibleValues;
 use crate::model::key_reader::ExportedElements;
 use crate::replication::shared::hooks::Subscribers;
 use crate::replication::{Finished, Started, Task, arguments};
 use crate::resp::Reply;
 
 /// Returns whether a step that ended with `outcome` may succeed key by key.
-pub(super) fn may_succeed_in_pieces(task: &Task, outcome: CommandOutcome) -> bool {
+pub(super) fn may_succeed_key_by_key(task: &Task, outcome: CommandOutcome) -> bool {
     outcome == CommandOutcome::NotDone(Obstacle::NoMemory) && task.spec.key_by_key != KeyByKey::None
 }
 
@@ -50,14 +50,14 @@ impl Router {
                 KeyByKey::Rename => fallback.rename(false).await,
                 KeyByKey::RenameIfAbsent => fallback.rename(true).await,
                 KeyByKey::Copy => fallback.copy_or_move().await,
-                KeyByKey::CountCommon(kind) => fallback.count_common(kind).await,
+                KeyByKey::CountCommon(kind) => fallback.count_intersection(kind).await,
             };
             done.unwrap_or_else(|failed| failed)
         }))
     }
 
-    pub(crate) fn key_by_key<'a>(self: &'a Arc<Self>, task: &'a Task) -> Fallback<'a> {
-        Fallback {
+    pub(crate) fn key_by_key<'a>(self: &'a Arc<Self>, task: &'a Task) -> KeyByKeyRunner<'a> {
+        KeyByKeyRunner {
             router: self,
             publisher: &self.publisher,
             task,
@@ -67,13 +67,13 @@ impl Router {
 
 /// Runs a command whose keys span regions as several single-region commands, without atomicity.
 #[derive(Clone, Copy)]
-pub(crate) struct Fallback<'a> {
+pub(crate) struct KeyByKeyRunner<'a> {
     router: &'a Arc<Router>,
     publisher: &'a Arc<dyn Subscribers>,
     task: &'a Task,
 }
 
-impl Fallback<'_> {
+impl KeyByKeyRunner<'_> {
     async fn rename(self, only_new: bool) -> Result<Finished, Finished> {
         let source = self.arg(1);
         let target = self.arg(2);
@@ -129,8 +129,11 @@ impl Fallback<'_> {
         let done = self
             .run_internal(self.task.db, ".PARCELS", vec![key.clone(), from])
             .await?;
-        let odd =
-            || Finished::not_done("unexpected internal reply: rows of a collection were expected");
+        let odd = || {
+            Finished::too_few_replicas(
+                "unexpected internal reply: rows of a collection were expected",
+            )
+        };
         let Reply::Array(parts) = done.reply else {
             return Err(odd());
         };
@@ -159,7 +162,7 @@ impl Fallback<'_> {
         only_new: bool,
     ) -> Result<Finished, Finished> {
         let mut put = self
-            .put_image(db, target, read.image.as_ref(), only_new)
+            .put_value_and_siblings(db, target, read.image.as_ref(), only_new)
             .await?;
         if put.reply == Reply::Int(0) {
             return Ok(put);
@@ -181,7 +184,7 @@ impl Fallback<'_> {
                 .collect();
             let filled = self.run_internal(db, ".FILL", args).await;
             let filled = filled.map_err(|_| {
-                Finished::unknown("the key was only partly written under its new name")
+                Finished::unknown_outcome("the key was only partly written under its new name")
             })?;
             put.wrote.append(&filled.wrote);
             from = next;
@@ -197,18 +200,18 @@ impl Fallback<'_> {
             Reply::Nil => Ok(None),
             Reply::Array(parts) => parse_key_outline(parts)
                 .map(Some)
-                .ok_or_else(|| Finished::not_done("a serialized key has no value")),
-            _ => Err(Finished::not_done(
+                .ok_or_else(|| Finished::too_few_replicas("a serialized key has no value")),
+            _ => Err(Finished::too_few_replicas(
                 "unexpected internal reply: a serialized key was expected",
             )),
         }
     }
 
-    pub(crate) async fn put_image(
+    pub(crate) async fn put_value_and_siblings(
         self,
         db: Db,
         key: &Bytes,
-        image: Option<&Image>,
+        image: Option<&VisibleValues>,
         only_new: bool,
     ) -> Result<Finished, Finished> {
         let mut args = vec![
@@ -238,7 +241,7 @@ impl Fallback<'_> {
             )
             .await;
         removed.map_err(|_| {
-            Finished::unknown(
+            Finished::unknown_outcome(
                 "the key exists under its new name and may still exist under the old name",
             )
         })
@@ -251,7 +254,9 @@ impl Fallback<'_> {
         args: impl IntoIterator<Item = Bytes>,
     ) -> Result<Finished, Finished> {
         let spec = crate::commands::find(name.as_bytes()).ok_or_else(|| {
-            Finished::not_done("internal error: a command is missing from the command table")
+            Finished::too_few_replicas(
+                "internal error: a command is missing from the command table",
+            )
         })?;
         self.run_spec(self.task.db, spec, args).await
     }
@@ -264,7 +269,7 @@ impl Fallback<'_> {
         args: Vec<Bytes>,
     ) -> Result<Finished, Finished> {
         let spec = internal_spec(name.as_bytes()).ok_or_else(|| {
-            Finished::not_done(
+            Finished::too_few_replicas(
                 "an internal command is missing from the command table; this is a bug in redynamo",
             )
         })?;

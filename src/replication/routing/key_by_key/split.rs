@@ -111,7 +111,7 @@ fn split_by_region(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<S
 fn combined_failure(parts: &[Finished], writes: bool) -> Option<Finished> {
     let failed = parts.iter().find(|part| part.reply.is_error())?;
     if writes && parts.iter().any(|part| part.outcome.may_be_done()) {
-        Some(Finished::unknown(
+        Some(Finished::unknown_outcome(
             "the replicas of some keys did not respond as expected",
         ))
     } else {

@@ -53,7 +53,7 @@ impl PartReader {
     }
 
     /// Fetches one chunk. If the connection breaks, a read of a loan is retried once, since it is idempotent.
-    pub(crate) async fn next(&self, request: FetchRequest) -> Result<Response, PartError> {
+    pub(crate) async fn fetch_chunk(&self, request: FetchRequest) -> Result<Response, PartError> {
         let may_repeat = matches!(request, FetchRequest::Read(..));
         let request = Request::Fetch(request);
         let call = async {
@@ -70,29 +70,29 @@ impl PartReader {
     }
 
     /// Returns a handle to the data that the peer holds under id `number`. Dropping the handle releases that data.
-    pub(in crate::replication) fn open(self, number: u64) -> OpenSource {
+    pub(in crate::replication) fn into_source(self, number: u64) -> RemoteSource {
         let reader = self;
-        OpenSource { reader, number }
+        RemoteSource { reader, number }
     }
 }
 
 /// A handle to data that a peer holds for this node to fetch. Dropping it makes the peer release the data.
-pub(in crate::replication) struct OpenSource {
+pub(in crate::replication) struct RemoteSource {
     reader: PartReader,
     number: u64,
 }
 
-impl OpenSource {
+impl RemoteSource {
     /// Fetches one chunk from the peer. `request` builds the request from the transfer's id.
-    pub(crate) async fn next(
+    pub(crate) async fn fetch_chunk(
         &self,
         request: impl FnOnce(u64) -> FetchRequest,
     ) -> Result<Response, PartError> {
-        self.reader.next(request(self.number)).await
+        self.reader.fetch_chunk(request(self.number)).await
     }
 }
 
-impl Drop for OpenSource {
+impl Drop for RemoteSource {
     fn drop(&mut self) {
         let enough = Request::Fetch(FetchRequest::Enough(self.number));
         drop(self.reader.env.call(self.reader.peer, &enough));

@@ -32,14 +32,14 @@ struct Chain {
 }
 
 /// Joins buffers into one value without copying them.
-pub(super) fn chain(pieces: Vec<Bytes>) -> Text {
+pub(super) fn chain_buffers(pieces: Vec<Bytes>) -> Text {
     let mut len = 0;
     let place = |piece: Bytes| {
         len += piece.len();
         (len - piece.len(), piece)
     };
     let pieces = pieces.into_iter().map(place).collect();
-    Text::open(Arc::new(Chain { pieces, len }))
+    Text::from_source(Arc::new(Chain { pieces, len }))
 }
 
 impl TextSource for Chain {

@@ -16,7 +16,7 @@ use crate::base::limits::PART_TAKEN_WITHIN;
 use crate::base::timeouts;
 use crate::env::{Env, blocking};
 use crate::peer::{FetchRequest, PeerRefusal, Response};
-use crate::replication::shared::fetch::{OpenSource, PartError, PartReader, SourceTable};
+use crate::replication::shared::fetch::{PartError, PartReader, RemoteSource, SourceTable};
 use crate::replication::{CoordinatorCore, Finished};
 use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
 
@@ -43,7 +43,7 @@ impl LongReplies {
     }
 
     /// Builds the response to a forwarded command: the reply itself, or ids with which the peer fetches long replies in parts.
-    pub(crate) fn answer(&self, asker: NodeId, finished: Finished) -> Response {
+    pub(crate) fn build_response(&self, asker: NodeId, finished: Finished) -> Response {
         let view = self.core.view.load();
         // Only members may fetch a reply in chunks. A removed node can still forward commands, but its fetches are refused.
         let has_long = finished.reply.has_long() && view.is_member(asker);
@@ -151,8 +151,8 @@ impl LongReplies {
         shape: ReplyShape,
         number: u64,
     ) -> Finished {
-        let source = Arc::new(Source {
-            parts: PartReader::new(&self.core.env, node, PART_TAKEN_WITHIN).open(number),
+        let source = Arc::new(RemoteLongReply {
+            parts: PartReader::new(&self.core.env, node, PART_TAKEN_WITHIN).into_source(number),
             transfers: self.transfers.clone(),
             node,
         });
@@ -171,7 +171,7 @@ impl LongReplies {
                 };
                 Reply::Long(Long::elsewhere(shape, left, first, more)).into()
             }
-            Err(broken) => Finished::not_done(broken),
+            Err(broken) => Finished::too_few_replicas(broken),
         }
     }
 }
@@ -196,20 +196,20 @@ impl Finished {
 }
 
 /// A long reply that is being fetched from a peer.
-struct Source {
-    parts: OpenSource,
+struct RemoteLongReply {
+    parts: RemoteSource,
     transfers: Arc<Transfers>,
     node: NodeId,
 }
 
-impl Source {
+impl RemoteLongReply {
     async fn fetch_part(&self) -> Result<(u64, Vec<Reply>), Broken> {
-        let answer = self.parts.next(FetchRequest::Part).await;
+        let answer = self.parts.fetch_chunk(FetchRequest::Part).await;
         let answer = answer.map_err(|error| match error {
             PartError::Silent(_) => Broken("the node that holds the reply does not answer".into()),
             PartError::Refused(why) => Broken(why.to_string()),
         })?;
-        match self.transfers.fetch_answer(self.node, answer).await {
+        match self.transfers.fetch_lent_response(self.node, answer).await {
             Ok(Response::Part { left, items }) => {
                 let items = decode_replies(items).map_err(|error| Broken(error.to_string()))?;
                 Ok((left, items))

@@ -56,13 +56,13 @@ impl Transfers {
 
     /// Waits asynchronously while a long-running command holds any of these keys. Stops waiting if a slow script holds the
     /// region, since requests are then refused.
-    pub(crate) async fn await_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) {
+    pub(crate) async fn await_keys_released(&self, region: Region, keys: impl FnOnce() -> KeySet) {
         let long_work = self.core.replica.long_work();
         if !long_work.holds_keys(region, KeySet::all) {
             return;
         }
         let keys = keys();
-        while long_work.wait(region, &keys).await
+        while long_work.wait_if_held(region, &keys).await
             && self
                 .core
                 .running_scripts

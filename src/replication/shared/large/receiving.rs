@@ -22,8 +22,8 @@ use crate::model::text::split_range;
 use crate::model::{Delta, Fault};
 use crate::peer::{FetchRequest, Response};
 use crate::replica::LeafRows;
-use crate::replication::shared::fetch::{OpenSource, PartReader};
-use crate::replication::shared::throttle::Work;
+use crate::replication::shared::fetch::{PartReader, RemoteSource};
+use crate::replication::shared::throttle::WorkPriority;
 
 /// The number of chunks of a large value that are requested concurrently.
 const MAX_CHUNKS_IN_FLIGHT: usize = 4;
@@ -66,7 +66,7 @@ impl Versions for LeafRows {
 
 /// A value that a peer holds for this node to fetch. Dropping it releases the value on the peer.
 struct BorrowedValue {
-    source: OpenSource,
+    source: RemoteSource,
     loan: Loan,
     part_bytes: usize,
 }
@@ -78,7 +78,7 @@ impl Transfers {
         &self,
         (peer, region): (NodeId, Region),
         rows: &mut impl Versions,
-        work: Option<Work>,
+        work: Option<WorkPriority>,
     ) -> Result<Option<QueuePosition>, TransferError> {
         let loans = self.borrow_all(peer, rows);
         let is_new = |(_, dot, _): &(_, Dot, _)| !self.core.replica.has_seen_dot(region, *dot);
@@ -96,7 +96,7 @@ impl Transfers {
 
     /// Fetches the large values of `rows` into blobs. Unless `all` is set, skips the versions that this replica has seen, since
     /// applying ignores them.
-    pub(crate) async fn fetch_texts(
+    pub(crate) async fn fetch_large_values(
         &self,
         (peer, region): (NodeId, Region),
         rows: &mut impl Versions,
@@ -108,7 +108,7 @@ impl Transfers {
 
     /// Fetches an intent's large values (`pieces`) from `peer` into local blob files. Values that this node already has are taken
     /// from `known`, at the same index.
-    pub(crate) async fn fetch_pieces(
+    pub(crate) async fn fetch_intent_values(
         &self,
         (peer, region): (NodeId, Region),
         pieces: &mut [Text],
@@ -133,7 +133,7 @@ impl Transfers {
 
     /// If a peer's response was too large to send directly ([`Response::Lent`]), fetches and decodes it. Returns other responses
     /// unchanged. Large values in rows are fetched separately.
-    pub(crate) async fn fetch_answer(
+    pub(crate) async fn fetch_lent_response(
         &self,
         peer: NodeId,
         answer: Response,
@@ -187,7 +187,7 @@ impl Transfers {
     fn borrow(&self, peer: NodeId, loan: Loan) -> BorrowedValue {
         let limit = timeouts::node::loan_part(self.core.timeout);
         BorrowedValue {
-            source: PartReader::new(&self.core.env, peer, limit).open(loan.number),
+            source: PartReader::new(&self.core.env, peer, limit).into_source(loan.number),
             loan,
             part_bytes: self.core.replica.pages().sizes().part,
         }
@@ -214,7 +214,7 @@ impl Transfers {
         region: Region,
         rows: &mut impl Versions,
         loans: Vec<(Bytes, Dot, BorrowedValue)>,
-        (work, all): (Option<Work>, bool),
+        (work, all): (Option<WorkPriority>, bool),
     ) -> Result<(), TransferError> {
         let mut fetched = BTreeMap::new();
         for (_, dot, borrowed) in loans {
@@ -237,7 +237,7 @@ impl Transfers {
         &self,
         region: Region,
         borrowed: &BorrowedValue,
-        work: Option<Work>,
+        work: Option<WorkPriority>,
     ) -> Result<Text, TransferError> {
         let (env, progress) = (&*self.core.env, &self.core.progress);
         let (pages, len) = (self.core.replica.pages().clone(), borrowed.loan.len);
@@ -272,7 +272,7 @@ impl BorrowedValue {
     async fn part(&self, range: Range<usize>) -> Result<Bytes, TransferError> {
         let len = range.len();
         let request = move |number| FetchRequest::Read(number, range);
-        match self.source.next(request).await {
+        match self.source.fetch_chunk(request).await {
             Ok(Response::Bytes(bytes)) if bytes.len() == len => Ok(bytes),
             _ => Err(TransferError::Broken),
         }

@@ -17,7 +17,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use tokio::time::Instant;
 
-use super::loans::{LentValue, chain};
+use super::loans::{LentValue, chain_buffers};
 use super::{Transfers, Versions};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
@@ -43,7 +43,7 @@ pub(in crate::replication) struct LentCommand<'a> {
 impl Transfers {
     /// Whether a delta is too large for one message, or has values that the peer must fetch separately.
     pub(crate) fn is_large(&self, delta: &Delta) -> bool {
-        delta.approx_bytes() > self.message_bytes() || has_open_large_value(delta)
+        delta.approx_bytes() > self.max_message_bytes() || has_open_large_value(delta)
     }
 
     /// Sends a request like [`Env::call`](crate::env::Env::call), but lets the peer fetch a large delta or value in parts.
@@ -67,20 +67,20 @@ impl Transfers {
                 _ => not_sent(),
             };
         }
-        if delta.approx_bytes() <= self.message_bytes() || !self.can_lend_to(peer) {
+        if delta.approx_bytes() <= self.max_message_bytes() || !self.can_lend_to(peer) {
             return self.core.env.call(peer, request);
         }
         self.call_with_loan(peer, delta.region, request).0
     }
 
-    /// Forwards a command to `peer`. A large response must then be [fetched](Transfers::fetch_answer) separately.
+    /// Forwards a command to `peer`. A large response must then be [fetched](Transfers::fetch_lent_response) separately.
     pub(in crate::replication) fn forward(
         &self,
         peer: NodeId,
         region: Region,
         request: &Request,
     ) -> (Call, Option<LentCommand<'_>>) {
-        if request.approximate_bytes() <= self.message_bytes() || !self.can_lend_to(peer) {
+        if request.approximate_bytes() <= self.max_message_bytes() || !self.can_lend_to(peer) {
             return (self.core.env.call(peer, request), None);
         }
         let (call, loan) = self.call_with_loan(peer, region, request);
@@ -110,7 +110,7 @@ impl Transfers {
         if let Err(fault) = lent {
             return failure_response(fault);
         }
-        if answer.approximate_bytes() <= self.message_bytes() || !self.can_lend_to(peer) {
+        if answer.approximate_bytes() <= self.max_message_bytes() || !self.can_lend_to(peer) {
             return answer;
         }
         self.core.env.step_aside();
@@ -176,9 +176,12 @@ impl Transfers {
         request: &Request,
     ) -> (Call, Option<Loan>) {
         self.core.env.step_aside();
-        let (own, shared) = (|bytes| self.charge_to_budget(bytes), self.message_bytes());
+        let (own, shared) = (
+            |bytes| self.charge_to_budget(bytes),
+            self.max_message_bytes(),
+        );
         let Some(loan) = self.lend(
-            chain(request.encode_as_buffers(FEATURES, shared, own)),
+            chain_buffers(request.encode_as_buffers(FEATURES, shared, own)),
             Some(region),
         ) else {
             return (ready(Err(CallError::NotSent)).boxed(), None);
@@ -226,7 +229,7 @@ impl Transfers {
         budget.force(bytes.len()).attach(bytes)
     }
 
-    fn message_bytes(&self) -> usize {
+    fn max_message_bytes(&self) -> usize {
         self.core.replica.pages().sizes().message
     }
 
@@ -240,7 +243,7 @@ impl Transfers {
 
 impl LentCommand<'_> {
     /// Returns when the peer last fetched a chunk of this large forwarded command.
-    pub(crate) fn last_read(&self) -> Option<Instant> {
+    pub(crate) fn last_fetched_at(&self) -> Option<Instant> {
         self.transfers.loans.last_used(self.number)
     }
 }

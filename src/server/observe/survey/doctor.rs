@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::verdict::served_keys;
 use super::{NoReport, Own, Survey, SurveyedNode};
-use crate::replication::routing::availability::KeyShare;
+use crate::replication::routing::availability::KeyspaceCoverage;
 use crate::storage::DAMAGE_HELP;
 
 /// Settings that have to be the same on every node.
@@ -193,7 +193,8 @@ fn answers(survey: &Survey) -> Vec<Finding> {
 fn quorums(survey: &Survey) -> Vec<Finding> {
     let finding = |(node, own): (&SurveyedNode, &Own)| {
         let available = own.availability()?;
-        if available.readable.min(available.writable) == KeyShare::All && !available.needs_stand_ins
+        if available.readable.min(available.writable) == KeyspaceCoverage::All
+            && !available.needs_stand_ins
         {
             return None;
         }

@@ -1,15 +1,15 @@
 //! The first line of `status` and `doctor`: whether keys can be read and written, and how many more nodes may fail.
 
 use super::{Own, Survey};
-use crate::replication::routing::availability::{Availability, KeyShare};
+use crate::replication::routing::availability::{Availability, KeyspaceCoverage};
 
 impl Own {
     /// Returns the availability that the node reports, if its report has one.
     pub(crate) fn availability(&self) -> Option<Availability> {
         Some(Availability {
             serves: self.text("not_serving").is_empty(),
-            readable: KeyShare::from_name(self.text("keys_readable"))?,
-            writable: KeyShare::from_name(self.text("keys_writable"))?,
+            readable: KeyspaceCoverage::from_name(self.text("keys_readable"))?,
+            writable: KeyspaceCoverage::from_name(self.text("keys_writable"))?,
             needs_stand_ins: self.is("stand_ins_needed"),
             failures_tolerated: self.number("failures_tolerated") as usize,
         })
@@ -60,13 +60,13 @@ impl Survey {
 /// Returns a phrase that says whether all, some or no keys can be read and written.
 pub(super) fn served_keys(available: Availability) -> String {
     let keys = |share| match share {
-        KeyShare::No => "NO keys",
-        KeyShare::Some => "ONLY SOME keys",
-        KeyShare::All => "all keys",
+        KeyspaceCoverage::No => "NO keys",
+        KeyspaceCoverage::Some => "ONLY SOME keys",
+        KeyspaceCoverage::All => "all keys",
     };
     match (available.readable, available.writable) {
-        (KeyShare::No, KeyShare::No) => "NO keys can be read or written".to_owned(),
-        (KeyShare::All, KeyShare::All) if available.needs_stand_ins => {
+        (KeyspaceCoverage::No, KeyspaceCoverage::No) => "NO keys can be read or written".to_owned(),
+        (KeyspaceCoverage::All, KeyspaceCoverage::All) if available.needs_stand_ins => {
             "all keys can be written, but reads MAY MISS earlier writes".to_owned()
         }
         (read, written) if read == written => format!("{} can be read and written", keys(read)),

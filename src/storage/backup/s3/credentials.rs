@@ -29,12 +29,12 @@ pub(crate) enum RoleError {
     TokenFile { path: PathBuf, error: io::Error },
 }
 
-pub(super) enum Provider {
+pub(super) enum CredentialsProvider {
     Fixed(Credentials),
-    Role(Box<Role>),
+    Role(Box<IamRole>),
 }
 
-pub(super) struct Role {
+pub(super) struct IamRole {
     source: RoleSource,
     agent: Agent,
     cached: Mutex<Option<TemporaryCredentials>>,
@@ -45,11 +45,11 @@ struct TemporaryCredentials {
     renew_at: Instant,
 }
 
-impl Provider {
-    pub(super) fn new(config: &BucketConfig) -> Result<Provider, S3Error> {
+impl CredentialsProvider {
+    pub(super) fn new(config: &BucketConfig) -> Result<CredentialsProvider, S3Error> {
         if let (Some(key), Some(secret)) = (&config.access_key, &config.secret_key) {
             let (key, secret) = (key.as_str(), secret.as_str());
-            return Ok(Provider::Fixed(match &config.session_token {
+            return Ok(CredentialsProvider::Fixed(match &config.session_token {
                 Some(token) => Credentials::new_with_token(key, secret, token.as_str()),
                 None => Credentials::new(key, secret),
             }));
@@ -64,7 +64,7 @@ impl Provider {
             RoleSource::Container { url, .. } => (url, None, CREDENTIAL_SERVICE_TIMEOUT),
             RoleSource::Instance { endpoint } => (endpoint, None, METADATA_TIMEOUT),
         };
-        Ok(Provider::Role(Box::new(Role {
+        Ok(CredentialsProvider::Role(Box::new(IamRole {
             agent: agent::for_server(url, config, proxies, timeout)?,
             source,
             cached: Mutex::default(),
@@ -73,14 +73,14 @@ impl Provider {
 
     pub(super) fn current(&self) -> Result<Credentials, S3Error> {
         match self {
-            Provider::Fixed(credentials) => Ok(credentials.clone()),
-            Provider::Role(role) => role.current(),
+            CredentialsProvider::Fixed(credentials) => Ok(credentials.clone()),
+            CredentialsProvider::Role(role) => role.credentials(),
         }
     }
 
     /// Discards credentials that the bucket has refused. Returns whether new ones can be fetched.
     pub(super) fn discard(&self) -> bool {
-        let Provider::Role(role) = self else {
+        let CredentialsProvider::Role(role) = self else {
             return false;
         };
         *role.cached.lock() = None;
@@ -88,11 +88,11 @@ impl Provider {
     }
 }
 
-impl Role {
-    fn current(&self) -> Result<Credentials, S3Error> {
+impl IamRole {
+    fn credentials(&self) -> Result<Credentials, S3Error> {
         let mut cached = self.cached.lock();
         let issued = match cached.take() {
-            None => self.fetch().map_err(|why| self.failure(why))?,
+            None => self.fetch().map_err(|why| self.to_s3_error(why))?,
             Some(issued) if Instant::now() < issued.renew_at => issued,
             // If renewal fails, keep using the old credentials, which may still be valid.
             Some(old) => self.fetch().unwrap_or_else(|_| TemporaryCredentials {
@@ -103,7 +103,7 @@ impl Role {
         Ok(cached.insert(issued).credentials.clone())
     }
 
-    fn failure(&self, why: RoleError) -> S3Error {
+    fn to_s3_error(&self, why: RoleError) -> S3Error {
         let (service, is_expected) = match self.source {
             RoleSource::WebIdentity { .. } => ("STS", true),
             RoleSource::Container { .. } => ("the container's credential service", true),
@@ -130,14 +130,14 @@ impl Role {
                 session,
                 token_file,
             } => {
-                let body = text_of(self.agent.post(endpoint).send_form([
+                let body = response_text(self.agent.post(endpoint).send_form([
                     ("Action", "AssumeRoleWithWebIdentity"),
                     ("Version", "2011-06-15"),
                     ("RoleArn", arn.as_str()),
                     ("RoleSessionName", session.as_str()),
                     ("WebIdentityToken", read_token(token_file)?.as_str()),
                 ]))?;
-                TemporaryCredentials::of(|name| xml::text(body.as_bytes(), name))
+                TemporaryCredentials::from_fields(|name| xml::element_text(body.as_bytes(), name))
             }
             RoleSource::Container {
                 url,
@@ -148,12 +148,16 @@ impl Role {
                     Some(file) => Some(read_token(file)?),
                     None => token.as_ref().map(|token| token.as_str().to_owned()),
                 };
-                TemporaryCredentials::of_json(&self.get(url, "authorization", token.as_deref())?)
+                TemporaryCredentials::from_json(&self.get(
+                    url,
+                    "authorization",
+                    token.as_deref(),
+                )?)
             }
             RoleSource::Instance { endpoint } => {
                 let request = self.agent.put(format!("{endpoint}/latest/api/token"));
                 let request = request.header("x-aws-ec2-metadata-token-ttl-seconds", "60");
-                let token = match text_of(request.send("")) {
+                let token = match response_text(request.send("")) {
                     // Without an IMDSv2 token, fall back to IMDSv1. In a container, the hop limit may drop the token response.
                     Err(
                         RoleError::Refused {
@@ -168,7 +172,7 @@ impl Role {
                         format!("{endpoint}/latest/meta-data/iam/security-credentials/{role}");
                     self.get(&url, "x-aws-ec2-metadata-token", token.as_deref())
                 };
-                TemporaryCredentials::of_json(&get(get("")?.trim())?)
+                TemporaryCredentials::from_json(&get(get("")?.trim())?)
             }
         };
         issued.ok_or(RoleError::Malformed)
@@ -179,17 +183,17 @@ impl Role {
         if let Some(token) = token {
             request = request.header(header, token);
         }
-        text_of(request.call())
+        response_text(request.call())
     }
 }
 
 impl TemporaryCredentials {
-    fn of_json(body: &str) -> Option<TemporaryCredentials> {
+    fn from_json(body: &str) -> Option<TemporaryCredentials> {
         let fields: serde_json::Value = serde_json::from_str(body).ok()?;
-        TemporaryCredentials::of(|name| fields.get(name)?.as_str().map(str::to_owned))
+        TemporaryCredentials::from_fields(|name| fields.get(name)?.as_str().map(str::to_owned))
     }
 
-    fn of(field: impl Fn(&str) -> Option<String>) -> Option<TemporaryCredentials> {
+    fn from_fields(field: impl Fn(&str) -> Option<String>) -> Option<TemporaryCredentials> {
         let expires: Timestamp = field("Expiration")?.parse().ok()?;
         let seconds =
             u64::try_from(expires.as_second() - Timestamp::now().as_second()).unwrap_or(0);
@@ -214,7 +218,7 @@ fn read_token(path: &Path) -> Result<String, RoleError> {
     }
 }
 
-fn text_of(response: Result<Response<Body>, ureq::Error>) -> Result<String, RoleError> {
+fn response_text(response: Result<Response<Body>, ureq::Error>) -> Result<String, RoleError> {
     let (head, mut body) = response?.into_parts();
     let text = body.read_to_string()?;
     if head.status.is_success() {

@@ -39,7 +39,7 @@ pub(super) fn parse_listing_page(body: &[u8]) -> Option<(BucketListing, Option<S
 }
 
 /// Returns the text of the element with this name, at any depth.
-pub(super) fn text(body: &[u8], name: &str) -> Option<String> {
+pub(super) fn element_text(body: &[u8], name: &str) -> Option<String> {
     let mut found = None;
     each_element(body, |path, text| {
         if path.last() == Some(&name) {

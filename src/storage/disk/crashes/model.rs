@@ -104,7 +104,7 @@ impl ModelFile {
     }
 
     /// Returns the contents after a power cut in which each unsynced change survives with probability `chance`.
-    fn on_disk(&self, chance: f64, rng: &mut Rng) -> Content {
+    fn after_power_cut(&self, chance: f64, rng: &mut Rng) -> Content {
         let mut content = self.safe.clone();
         if rng.chance(chance) {
             content.set_len(self.shortest);
@@ -124,7 +124,7 @@ impl ModelFile {
     }
 
     fn sync(&mut self) {
-        self.safe = self.on_disk(1.0, &mut Rng::new(0));
+        self.safe = self.after_power_cut(1.0, &mut Rng::new(0));
         self.dirty.clear();
         self.shortest = self.seen.len;
     }
@@ -136,7 +136,7 @@ impl ModelDir {
         self.pending.push(change);
     }
 
-    fn on_disk(&self, chance: f64, rng: &mut Rng) -> Names {
+    fn after_power_cut(&self, chance: f64, rng: &mut Rng) -> Names {
         let mut names = self.safe.clone();
         let kept = self.pending.iter().filter(|_| rng.chance(chance));
         kept.for_each(|change| rename(&mut names, change));
@@ -160,7 +160,7 @@ fn rename(names: &mut Names, change: &NameChange) {
 
 impl ModelDisk {
     /// Loads the tree below `root` and treats all of it as synced.
-    pub(crate) fn of(root: &Path) -> ModelDisk {
+    pub(crate) fn from_dir(root: &Path) -> ModelDisk {
         let mut disk = ModelDisk {
             root: root.to_owned(),
             nodes: Vec::new(),
@@ -220,13 +220,14 @@ impl ModelDisk {
             },
             Call::Failed { sync_of } => self.file((*sync_of)?)?.dirty.clear(),
             Call::Rename(from, to) => {
-                let ((dir, from), (other, to)) = (self.place(from)?, self.place(to)?);
+                let ((dir, from), (other, to)) =
+                    (self.parent_and_name(from)?, self.parent_and_name(to)?);
                 assert_eq!(dir, other, "the model renames only within a directory");
                 let inode = self.dir(dir).seen[&from];
                 self.dir(dir).change(vec![(from, None), (to, Some(inode))]);
             }
             Call::Remove(name) => {
-                let (dir, name) = self.place(name)?;
+                let (dir, name) = self.parent_and_name(name)?;
                 let inode = self.dir(dir).seen[&name];
                 self.dir(dir).change(vec![(name, None)]);
                 let holders = self.open.values_mut().filter(|it| it.inode == inode);
@@ -239,7 +240,7 @@ impl ModelDisk {
     }
 
     fn open(&mut self, name: &Name, fd: u64, creates: bool, truncates: bool) -> Option<bool> {
-        let (from, path) = self.below_root(name)?;
+        let (from, path) = self.base_and_relative_path(name)?;
         let found = self.find(from, path);
         assert!(found.is_some() || creates, "the model lacks {name:?}");
         let descriptor = Descriptor {
@@ -256,7 +257,7 @@ impl ModelDisk {
     }
 
     fn create(&mut self, name: &Name, node: Node) -> Option<Inode> {
-        let (dir, name) = self.place(name)?;
+        let (dir, name) = self.parent_and_name(name)?;
         let inode = self.add(node);
         self.dir(dir).change(vec![(name, Some(inode))]);
         Some(inode)
@@ -268,7 +269,7 @@ impl ModelDisk {
     }
 
     /// Resolves a name to a starting directory and a path relative to it.
-    fn below_root<'a>(&self, Name(fd, path): &'a Name) -> Option<(Inode, &'a Path)> {
+    fn base_and_relative_path<'a>(&self, Name(fd, path): &'a Name) -> Option<(Inode, &'a Path)> {
         match Path::new(path).strip_prefix(&self.root) {
             Ok(rest) => Some((0, rest)),
             Err(_) => Some((self.open.get(fd.as_ref()?)?.inode, Path::new(path))),
@@ -283,8 +284,8 @@ impl ModelDisk {
     }
 
     /// Resolves a path to its parent directory and file name.
-    fn place(&mut self, name: &Name) -> Option<(Inode, String)> {
-        let (from, path) = self.below_root(name)?;
+    fn parent_and_name(&mut self, name: &Name) -> Option<(Inode, String)> {
+        let (from, path) = self.base_and_relative_path(name)?;
         let dir = self.find(from, path.parent()?)?;
         Some((dir, path.file_name()?.to_str()?.to_owned()))
     }
@@ -329,7 +330,7 @@ impl ModelDisk {
     fn write_out(&self, inode: Inode, to: &Path, chances: (f64, f64), rng: &mut Rng) {
         match &self.nodes[inode] {
             Node::File(file) => {
-                let content = file.on_disk(chances.1, rng);
+                let content = file.after_power_cut(chances.1, rng);
                 let mut file = fs::File::create(to).unwrap();
                 file.write_all(&content.bytes).unwrap();
                 file.set_len(content.len as u64).unwrap();
@@ -337,7 +338,7 @@ impl ModelDisk {
             Node::Dir(dir) => {
                 fs::create_dir(to).unwrap();
                 // Sort by creation order to stay deterministic, since some file names are random.
-                let mut names = Vec::from_iter(dir.on_disk(chances.0, rng));
+                let mut names = Vec::from_iter(dir.after_power_cut(chances.0, rng));
                 names.sort_by_key(|(_, inode)| *inode);
                 for (name, inode) in names {
                     self.write_out(inode, &to.join(name), chances, rng);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::CHILD;
-use super::workload::{Note, Plan};
+use super::workload::{Plan, WorkloadReport};
 use crate::base::rng::Rng;
 
 /// The system calls to record. A question mark denotes a call that some architectures lack.
@@ -39,7 +39,7 @@ pub(super) enum Call {
     Failed {
         sync_of: Option<u64>,
     },
-    Note(Note),
+    Note(WorkloadReport),
 }
 
 /// A path, and the descriptor of the directory that it is relative to.
@@ -48,7 +48,7 @@ pub(super) struct Name(pub Option<u64>, pub String);
 
 /// The recorded system calls of one process.
 #[derive(Debug, Default)]
-pub(super) struct Record {
+pub(super) struct SyscallTrace {
     pub(crate) calls: Vec<Call>,
     /// How often each system call was made.
     counts: BTreeMap<String, u64>,
@@ -61,7 +61,7 @@ pub(super) struct Fault(String);
 impl Fault {
     /// Picks a random system call failure to inject, or none. `last`, the previous process's trace, indicates how many calls
     /// there are to choose from.
-    pub fn draw(rng: &mut Rng, last: &Record) -> Option<Fault> {
+    pub fn pick_random(rng: &mut Rng, last: &SyscallTrace) -> Option<Fault> {
         let (calls, effect, times) = match rng.below(10) {
             0 => return None,
             1 | 2 => ("fsync", "error=EIO:signal=SIGKILL", 1),
@@ -93,9 +93,9 @@ impl Fault {
     }
 }
 
-impl Record {
+impl SyscallTrace {
     /// Runs a child process to completion and parses its strace output, which is written to `file`.
-    pub(crate) fn of_child(plan: &Plan, fault: Option<&Fault>, file: &Path) -> Record {
+    pub(crate) fn trace_child(plan: &Plan, fault: Option<&Fault>, file: &Path) -> SyscallTrace {
         let mut strace = Command::new("strace");
         strace.args([
             "-f",
@@ -117,7 +117,7 @@ impl Record {
         strace.args(["--exact", CHILD, "--ignored", "--nocapture"]);
         plan.put_into_environment(&mut strace);
         strace.stdout(Stdio::null()).status().expect("strace runs");
-        let mut record = Record::default();
+        let mut record = SyscallTrace::default();
         let text = fs::read_to_string(file).unwrap();
         // strace counts calls per thread, so keep only the workload thread, which is identified by its progress notes.
         let lines = text.lines().filter_map(|line| line.split_once(' '));
@@ -152,7 +152,7 @@ fn parse(line: &str) -> Option<(&str, Option<Call>)> {
     let name_at = |at: usize| Name(arguments[at].parse().ok(), text(at + 1));
     let written = |len: u64| unhex(arguments[1])[..len as usize].to_vec();
     let call = match (name, result.parse::<u64>()) {
-        ("readlink" | "readlinkat", _) => Note::parse(&text(1)).map(Call::Note),
+        ("readlink" | "readlinkat", _) => WorkloadReport::parse(&text(1)).map(Call::Note),
         _ if result.ends_with("(INJECTED)") => Some(Call::Failed {
             sync_of: name.ends_with("sync").then(fd),
         }),

@@ -68,7 +68,7 @@ pub(super) struct Plan {
 
 /// A progress report that the child emits between system calls. The numbers identify commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Note {
+pub(super) enum WorkloadReport {
     Step(String),
     Opened(u64),
     Writing(u64),
@@ -114,33 +114,33 @@ impl Plan {
     }
 }
 
-impl Note {
+impl WorkloadReport {
     /// Makes this progress report appear in the strace output, by passing it as the path of a `readlink` call. That call changes
     /// nothing, and no faults are injected into it.
-    fn say(&self) {
+    fn emit_to_trace(&self) {
         let _ = fs::read_link(format!("{NOTE}{self:?}"));
     }
 
-    pub fn parse(path: &str) -> Option<Note> {
+    pub fn parse(path: &str) -> Option<WorkloadReport> {
         let note = path.strip_prefix(NOTE)?;
         let (kind, rest) = note.split_once('(').unwrap_or((note, ""));
         let text = rest.trim_end_matches(')').trim_matches('"').to_owned();
         Some(match kind {
-            "Step" => Note::Step(text),
-            "Opened" => Note::Opened(text.parse().ok()?),
-            "Writing" => Note::Writing(text.parse().ok()?),
-            "Written" => Note::Written(text.parse().ok()?),
-            "Synced" => Note::Synced(text.parse().ok()?),
-            "Marking" => Note::Marking(text.parse().ok()?),
-            "Marked" => Note::Marked(text.parse().ok()?),
-            "Failed" => Note::Failed(text),
-            "Wrong" => Note::Wrong(text),
-            _ => Note::Done,
+            "Step" => WorkloadReport::Step(text),
+            "Opened" => WorkloadReport::Opened(text.parse().ok()?),
+            "Writing" => WorkloadReport::Writing(text.parse().ok()?),
+            "Written" => WorkloadReport::Written(text.parse().ok()?),
+            "Synced" => WorkloadReport::Synced(text.parse().ok()?),
+            "Marking" => WorkloadReport::Marking(text.parse().ok()?),
+            "Marked" => WorkloadReport::Marked(text.parse().ok()?),
+            "Failed" => WorkloadReport::Failed(text),
+            "Wrong" => WorkloadReport::Wrong(text),
+            _ => WorkloadReport::Done,
         })
     }
 }
 
-fn commit(seed: u64, number: u64) -> Batch {
+fn generate_batch(seed: u64, number: u64) -> Batch {
     let mut rng = Rng::new((seed << 32) | number);
     let spaces = [
         Space::Data,
@@ -165,7 +165,9 @@ fn commit(seed: u64, number: u64) -> Batch {
 
 fn rows_after(seed: u64, commits: u64) -> BTreeMap<(Space, Bytes), Bytes> {
     let mut rows = BTreeMap::new();
-    for Change { space, key, value } in (1..=commits).flat_map(|number| commit(seed, number)) {
+    for Change { space, key, value } in
+        (1..=commits).flat_map(|number| generate_batch(seed, number))
+    {
         match value {
             Some(value) => rows.insert((space, key), value),
             None => rows.remove(&(space, key)),
@@ -175,17 +177,17 @@ fn rows_after(seed: u64, commits: u64) -> BTreeMap<(Space, Bytes), Bytes> {
 }
 
 /// Returns the id of the blob in use after `commits` commits, or 0 if there is none.
-fn blob_after(commits: u64) -> u64 {
+fn blob_id_after(commits: u64) -> u64 {
     commits - commits % BLOB_EVERY
 }
 
-fn number(raw: Bytes) -> u64 {
+fn decode_u64(raw: Bytes) -> u64 {
     u64::from_be_bytes(raw[..].try_into().unwrap())
 }
 
 /// Checks that the store holds exactly a prefix of the commits, and returns its length.
 fn verify(store: &DiskStore, seed: u64) -> Result<u64, Trouble> {
-    let commits = store.get(Space::Node, COUNT)?.map_or(0, number);
+    let commits = store.get(Space::Node, COUNT)?.map_or(0, decode_u64);
     let mut rows = BTreeMap::new();
     for space in Space::ALL {
         for (key, value) in store.range(space, b"", b"", usize::MAX)? {
@@ -202,7 +204,7 @@ fn verify(store: &DiskStore, seed: u64) -> Result<u64, Trouble> {
             "rows differ from those of {commits} commits"
         )));
     }
-    let blob = blob_after(commits);
+    let blob = blob_id_after(commits);
     if blob > 0 && store.blobs().read(blob, 0..BLOB_BYTES)? != noise(blob, BLOB_BYTES) {
         return Err(Trouble::Wrong(format!("blob {blob} differs")));
     }
@@ -226,7 +228,7 @@ pub(crate) fn recover(
                 return Err(Trouble::Wrong("flushing has changed the rows".into()));
             }
         }
-        Ok((commits, store.mark()?.map(number)))
+        Ok((commits, store.mark()?.map(decode_u64)))
     };
     recover().map_err(|(Trouble::Error(what) | Trouble::Wrong(what))| what)
 }
@@ -251,15 +253,15 @@ fn flush_without_sync(store: &DiskStore) -> Result<(), Trouble> {
 }
 
 /// Creates a format 2 directory with commits in both its tables and its WAL. Returns the number of commits.
-pub(crate) fn make_format_2(dir: &Path, seed: u64) -> u64 {
+pub(crate) fn create_format_2_dir(dir: &Path, seed: u64) -> u64 {
     let (_db, trees) = make_former_database(&dir.join("rows"), &Space::ALL[..4]);
     for ((space, key), value) in rows_after(seed, FORMER_COMMITS / 2) {
         add_run(&trees[space as usize], [(key.to_vec(), value.to_vec())]);
     }
     fs::create_dir(dir.join("journal")).unwrap();
-    let wal = Wal::begin(&dir.join("journal"), 0, &RecoveredWal::none()).unwrap();
+    let wal = Wal::open(&dir.join("journal"), 0, &RecoveredWal::none()).unwrap();
     for number in FORMER_COMMITS / 2 + 1..=FORMER_COMMITS {
-        wal.append(&mut wal.writer(), &commit(seed, number))
+        wal.append(&mut wal.writer(), &generate_batch(seed, number))
             .unwrap();
     }
     let format = "redynamo data directory\nformat 2\ncreated by 0.1.0\n";
@@ -288,10 +290,10 @@ pub(super) fn run(plan: &Plan) {
         } else {
             rng.pick(&steps).unwrap()
         };
-        Note::Step(step.into()).say();
+        WorkloadReport::Step(step.into()).emit_to_trace();
         steps_until_reopening = steps_until_reopening.saturating_sub(1);
         let done = match &mut open {
-            Some(open) if step != "open" => Session::take(open, step, &mut rng),
+            Some(open) if step != "open" => Session::run_step(open, step, &mut rng),
             _ => {
                 (open, steps_until_reopening) = (None, u64::MAX);
                 Session::open(plan).map(|session| open = Some(session))
@@ -300,14 +302,14 @@ pub(super) fn run(plan: &Plan) {
         match done {
             Ok(()) => {}
             Err(Trouble::Error(why)) => {
-                Note::Failed(why).say();
+                WorkloadReport::Failed(why).emit_to_trace();
                 steps_until_reopening = steps_until_reopening.min(rng.below(8));
             }
-            Err(Trouble::Wrong(what)) => Note::Wrong(what).say(),
+            Err(Trouble::Wrong(what)) => WorkloadReport::Wrong(what).emit_to_trace(),
         }
     }
     drop(open);
-    Note::Done.say();
+    WorkloadReport::Done.emit_to_trace();
 }
 
 struct Session<'a> {
@@ -328,16 +330,16 @@ impl Session<'_> {
         };
         let store = DiskStore::open_without_threads(&plan.dir, options, plan.boot.into())?;
         let commits = verify(&store, plan.seed)?;
-        Note::Opened(commits).say();
+        WorkloadReport::Opened(commits).emit_to_trace();
         Ok(Session {
             plan,
             store,
             commits,
-            named_blob: blob_after(commits),
+            named_blob: blob_id_after(commits),
         })
     }
 
-    fn take(&mut self, step: &str, rng: &mut Rng) -> Result<(), Trouble> {
+    fn run_step(&mut self, step: &str, rng: &mut Rng) -> Result<(), Trouble> {
         let tables = &self.store.shared.tables;
         match step {
             "commit" => self.commit(rng)?,
@@ -354,9 +356,9 @@ impl Session<'_> {
             }
             "let go" => tables.delete_obsolete_files()?,
             _ => {
-                Note::Marking(self.commits).say();
+                WorkloadReport::Marking(self.commits).emit_to_trace();
                 self.store.set_mark(&key(self.commits))?;
-                Note::Marked(self.commits).say();
+                WorkloadReport::Marked(self.commits).emit_to_trace();
             }
         }
         Ok(())
@@ -364,20 +366,20 @@ impl Session<'_> {
 
     fn commit(&mut self, rng: &mut Rng) -> Result<(), Trouble> {
         let (store, number) = (&self.store, self.commits + 1);
-        if blob_after(number) > self.named_blob {
+        if blob_id_after(number) > self.named_blob {
             store.blobs().remove(number)?;
             let mut blob = store.blobs().create(number, BLOB_BYTES)?;
             blob.write(&noise(number, BLOB_BYTES))?;
             blob.finish()?;
             self.named_blob = number;
         }
-        let (mut batch, is_synced) = (commit(self.plan.seed, number), rng.chance(0.05));
+        let (mut batch, is_synced) = (generate_batch(self.plan.seed, number), rng.chance(0.05));
         let durability = if is_synced {
             Durability::Synced
         } else {
             Durability::Buffered
         };
-        Note::Writing(number).say();
+        WorkloadReport::Writing(number).emit_to_trace();
         if rng.chance(0.1) {
             let rest = batch.split_off(3);
             store.write_staged(store.stage(batch)?, rest, durability)?;
@@ -385,7 +387,7 @@ impl Session<'_> {
             store.write(batch, durability)?;
         }
         self.commits = number;
-        Note::Written(number).say();
+        WorkloadReport::Written(number).emit_to_trace();
         if is_synced {
             self.note_synced()
         } else {
@@ -395,11 +397,14 @@ impl Session<'_> {
 
     /// Reports that all commits are synced, and deletes the blobs that recovery cannot need any more.
     fn note_synced(&self) -> Result<(), Trouble> {
-        Note::Synced(self.commits).say();
+        WorkloadReport::Synced(self.commits).emit_to_trace();
         let blobs = self.store.blobs();
         let mut ids = blobs.list()?;
         ids.sort_unstable();
-        for id in ids.into_iter().filter(|id| *id < blob_after(self.commits)) {
+        for id in ids
+            .into_iter()
+            .filter(|id| *id < blob_id_after(self.commits))
+        {
             blobs.remove(id)?;
         }
         Ok(())

@@ -14,9 +14,11 @@ impl HeldLeases {
         held: &[(Region, Term)],
     ) -> Vec<Region> {
         let to_ask = |&(region, term): &(Region, Term)| {
-            let others = self.terms.others_to_read(region, self.write_quorum(region));
+            let others = self
+                .terms
+                .peers_needed_for_takeover(region, self.write_quorum(region));
             let is_certain = self.terms.authoritative_term(region.partition) == Some(term)
-                && (others == 0 || self.has_enough(region));
+                && (others == 0 || self.has_lease_quorum(region));
             (!is_certain).then_some((region, term, others))
         };
         let asked: Vec<_> = held.iter().filter_map(to_ask).collect();
@@ -59,7 +61,10 @@ impl HeldLeases {
             return false;
         };
         !view.joint_owners(region).contains(&peer)
-            || self.has_enough(region)
-            || self.terms.is_latest_at(peer, region.partition, term).await
+            || self.has_lease_quorum(region)
+            || self
+                .terms
+                .peer_confirms_term(peer, region.partition, term)
+                .await
     }
 }

@@ -25,7 +25,7 @@ pub(crate) struct Watchdog {
 impl Watchdog {
     /// Returns how long work has been pending (`goal` ahead of `reached`) without progress. `now`
     /// comes from any monotonic clock.
-    pub(crate) fn check(&mut self, now: Duration, goal: u64, reached: u64) -> Duration {
+    pub(crate) fn measure_stall(&mut self, now: Duration, goal: u64, reached: u64) -> Duration {
         let since = self
             .checked
             .map_or(Duration::ZERO, |last| now.saturating_sub(last))
@@ -62,7 +62,7 @@ pub(crate) struct DiskNeeds {
 
 impl DiskNeeds {
     /// Computes the requirements from `disk-free-min` (`set`), the disk's `size` and the store's `usage`.
-    pub(crate) fn of(set: u64, size: u64, usage: &StoreUsage) -> DiskNeeds {
+    pub(crate) fn from_usage(set: u64, size: u64, usage: &StoreUsage) -> DiskNeeds {
         let least = if set == DEFAULT_MIN_FREE_BYTES {
             set.min(size / 8)
         } else {
@@ -95,13 +95,13 @@ impl DiskNeeds {
     }
 
     /// Returns the disk space requirements, excluding the space for the next compaction.
-    pub(crate) fn without_merge(self) -> DiskNeeds {
+    pub(crate) fn without_merge_space(self) -> DiskNeeds {
         DiskNeeds { merging: 0, ..self }
     }
 
     /// Which changes to accept with `free` bytes left, given the previous level `before`. A
     /// restriction is lifted only with some margin, so that it does not flap.
-    pub(crate) fn intake(&self, free: u64, before: Intake) -> Intake {
+    pub(crate) fn allowed_intake(&self, free: u64, before: Intake) -> Intake {
         let spare = |given_up: bool| if given_up { self.least / 4 } else { 0 };
         if self.is_congested || free < self.least / 2 + spare(before == Intake::Nothing) / 2 {
             Intake::Nothing
@@ -160,7 +160,7 @@ pub(crate) struct IndexMemory {
 }
 
 impl IndexMemory {
-    pub(crate) fn of(maxmemory: Option<u64>, usage: &StoreUsage) -> IndexMemory {
+    pub(crate) fn from_usage(maxmemory: Option<u64>, usage: &StoreUsage) -> IndexMemory {
         IndexMemory {
             used: usage.index_bytes,
             limit: index_limit(maxmemory, usage.index_limit_bytes).unwrap_or(u64::MAX),
@@ -208,7 +208,7 @@ mod tests {
                 index_limit_bytes: 32 << 20,
                 ..StoreUsage::default()
             };
-            IndexMemory::of(maxmemory.map(|it| it << 20), &usage)
+            IndexMemory::from_usage(maxmemory.map(|it| it << 20), &usage)
                 .restriction_message(before)
                 .is_some()
         };
@@ -225,37 +225,37 @@ mod tests {
     fn stall_time_grows_only_while_pending_work_makes_no_progress() {
         let mut dog = Watchdog::default();
         assert_eq!(
-            dog.check(ms(0), 5, 3),
+            dog.measure_stall(ms(0), 5, 3),
             ms(0),
             "it may have come this far just now"
         );
-        assert_eq!(dog.check(ms(200), 5, 3), ms(200));
+        assert_eq!(dog.measure_stall(ms(200), 5, 3), ms(200));
         assert_eq!(
-            dog.check(ms(400), 9, 3),
+            dog.measure_stall(ms(400), 9, 3),
             ms(400),
             "more to do is no progress"
         );
         assert_eq!(
-            dog.check(ms(600), 9, 4),
+            dog.measure_stall(ms(600), 9, 4),
             ms(0),
             "a little progress is enough"
         );
-        assert_eq!(dog.check(ms(800), 9, 4), ms(200));
-        assert_eq!(dog.check(ms(1_000), 9, 9), ms(0));
+        assert_eq!(dog.measure_stall(ms(800), 9, 4), ms(200));
+        assert_eq!(dog.measure_stall(ms(1_000), 9, 9), ms(0));
         assert_eq!(
-            dog.check(ms(9_000), 9, 9),
+            dog.measure_stall(ms(9_000), 9, 9),
             ms(0),
             "nothing to do is no standstill"
         );
-        assert_eq!(dog.check(ms(9_100), 10, 9), ms(100));
+        assert_eq!(dog.measure_stall(ms(9_100), 10, 9), ms(100));
     }
 
     #[test]
     fn the_watchdog_counts_a_long_process_suspension_as_only_a_one_second_stall() {
         let mut dog = Watchdog::default();
-        dog.check(ms(0), 5, 3);
-        assert_eq!(dog.check(ms(600_000), 5, 3), MAX_CHECK_GAP);
-        assert_eq!(dog.check(ms(600_100), 5, 5), ms(0));
+        dog.measure_stall(ms(0), 5, 3);
+        assert_eq!(dog.measure_stall(ms(600_000), 5, 3), MAX_CHECK_GAP);
+        assert_eq!(dog.measure_stall(ms(600_100), 5, 5), ms(0));
     }
 
     const MIB: u64 = 1 << 20;
@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn low_disk_space_restricts_writes_with_hysteresis() {
         use Intake::{All, Leaving, Nothing, Removals};
-        let needs = DiskNeeds::of(
+        let needs = DiskNeeds::from_usage(
             800,
             1 << 40,
             &StoreUsage {
@@ -292,12 +292,12 @@ mod tests {
         ];
         for (free, before, after) in cases {
             assert_eq!(
-                needs.intake(free, before),
+                needs.allowed_intake(free, before),
                 after,
                 "{free} free, {before:?} before"
             );
         }
-        let none = DiskNeeds::of(
+        let none = DiskNeeds::from_usage(
             0,
             1 << 40,
             &StoreUsage {
@@ -306,7 +306,7 @@ mod tests {
             },
         );
         for before in [All, Removals, Nothing] {
-            assert_eq!(none.intake(0, before), All, "no margin, no limit");
+            assert_eq!(none.allowed_intake(0, before), All, "no margin, no limit");
         }
     }
 
@@ -318,8 +318,11 @@ mod tests {
             ..StoreUsage::default()
         };
         for set in [0, DEFAULT_MIN_FREE_BYTES] {
-            let needs = DiskNeeds::of(set, 1 << 40, &usage);
-            assert_eq!(needs.intake(60 * MIB, Intake::Removals), Intake::Nothing);
+            let needs = DiskNeeds::from_usage(set, 1 << 40, &usage);
+            assert_eq!(
+                needs.allowed_intake(60 * MIB, Intake::Removals),
+                Intake::Nothing
+            );
             let message = needs.restriction_message(60 * MIB);
             assert!(
                 message.contains("merged, which needs up to 90.0 MB"),
@@ -330,7 +333,7 @@ mod tests {
 
     #[test]
     fn free_disk_space_counts_as_low_near_the_reserve_and_critical_below_half_of_it() {
-        let needs = DiskNeeds::of(
+        let needs = DiskNeeds::from_usage(
             12 * MIB,
             100 * MIB,
             &StoreUsage {
@@ -349,7 +352,7 @@ mod tests {
             [(false, false), (true, false), (true, false), (true, true)]
         );
         assert!(
-            !DiskNeeds::of(0, 100 * MIB, &StoreUsage::default()).is_near_limit(0),
+            !DiskNeeds::from_usage(0, 100 * MIB, &StoreUsage::default()).is_near_limit(0),
             "no margin, no limit"
         );
     }
@@ -361,7 +364,8 @@ mod tests {
             merge_bytes: 2 * MIB,
             ..StoreUsage::default()
         };
-        let message = DiskNeeds::of(32 * MIB, 100 * MIB, &usage).restriction_message(30 * MIB);
+        let message =
+            DiskNeeds::from_usage(32 * MIB, 100 * MIB, &usage).restriction_message(30 * MIB);
         assert!(
             message.starts_with("only 30.0 MB of the disk are free, and 43.0 MB are required"),
             "{message}"
@@ -370,7 +374,7 @@ mod tests {
             message.contains("'disk-free-min' is 32.0 MB, and 3.0 MB are for"),
             "{message}"
         );
-        let small = DiskNeeds::of(DEFAULT_MIN_FREE_BYTES, 80 * MIB, &usage);
+        let small = DiskNeeds::from_usage(DEFAULT_MIN_FREE_BYTES, 80 * MIB, &usage);
         assert_eq!(small.min_free_bytes(), 13 * MIB);
         let message = small.restriction_message(MIB);
         assert!(
