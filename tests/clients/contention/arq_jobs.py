@@ -75,6 +75,8 @@ async def produce(jobs):
         if await pools[number % len(pools)].enqueue_job("run", name, _job_id=name):
             say("given", f"{name} 1")
         else:
+            # arq reports a lost connection in the same way. This raises an error if the server is gone.
+            await pools[number % len(pools)].ping()
             say("broken", f"{name} was refused as a duplicate")
     pool = pools[0]
     while await pool.zcard("arq:queue") or await pool.keys("arq:in-progress:*"):
