@@ -359,9 +359,8 @@ fn tracking_that_begins_in_a_transaction_does_not_change_the_replies_of_its_scri
 }
 
 #[test]
-fn a_script_with_a_report_may_use_undeclared_keys_of_its_coordinator() {
-    for nodes in [1, 3] {
-        let cluster = Cluster::of(nodes, &[]);
+fn a_script_with_a_report_may_use_undeclared_keys() {
+    on_each_cluster(|cluster| {
         let mut wire = cluster.nodes[0].wire();
         let reply = wire.call(&[
             "DYNAMO.WITH",
@@ -372,7 +371,7 @@ fn a_script_with_a_report_may_use_undeclared_keys_of_its_coordinator() {
             "a",
         ]);
         assert_eq!(reply.items()[..2], ["reply".into(), Value::Int(1)]);
-    }
+    });
 }
 
 #[test]

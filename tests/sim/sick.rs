@@ -274,6 +274,18 @@ fn clients_are_served_while_a_node_responds_but_cannot_connect() {
     check(Sickness::CannotConnect);
 }
 
+/// With this seed the coordinator finds both other owners down while it still takes a stand-in for reachable.
+#[test]
+fn a_coordinator_that_cannot_connect_gives_no_forwarded_write_to_stand_ins() {
+    let found = violations(
+        Shape::FiveSloppy.config(),
+        Sickness::CannotConnect,
+        4,
+        179_870_737,
+    );
+    assert!(found.is_empty(), "{found:?}");
+}
+
 #[test]
 fn clients_are_served_while_a_node_connects_but_cannot_be_reached() {
     check(Sickness::CannotBeReached);

@@ -124,6 +124,9 @@ pub(super) fn start_after_takeover(
             Err(TakeoverError::Late) if !may_go_on || task.until_ms.is_some() => {
                 return timeout_error(&task, NO_TAKEOVER_ERROR);
             }
+            Err(_) if may_go_on && task.step_options().attempt.is_some() => {
+                return resend::owners_unreachable_error();
+            }
             Err(_)
                 if may_go_on
                     && entered.is_some()

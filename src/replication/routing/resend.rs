@@ -13,14 +13,14 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Router;
 use crate::base::id::{Region, Term};
-use crate::base::timeouts::replication::{NESTED_CALL, STEP_POLL};
+use crate::base::timeouts::replication::{AWAIT_SUCCESSOR, NESTED_CALL, STEP_POLL};
 use crate::cluster::{ClusterView, Health};
 use crate::commands::CommandError;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use crate::commands::core::spec::{Flags, Handler};
 use crate::metrics;
 use crate::peer::Attempt;
-use crate::replication::step::resend::{agree_on_term, recover_outcome};
+use crate::replication::step::resend::{OWNERS_UNREACHABLE, agree_on_term, recover_outcome};
 use crate::replication::step::runner::LockDeadline;
 use crate::replication::step::{across, entry};
 use crate::replication::{Finished, Task};
@@ -80,6 +80,10 @@ pub(crate) async fn forward_with_retries(
                 Reply::Bulk(term) => {
                     learned = Box::pin(agree_on_term(&router.steps, region, attempt, term)).await
                 }
+                // Stand-ins are not for a coordinator whose own links have failed: see rule 25 (leadership).
+                Reply::Int(OWNERS_UNREACHABLE)
+                    if is_failover_due()
+                        && began.elapsed() < AWAIT_SUCCESSOR.of(router.timeout) => {}
                 _ => is_fenced = false,
             },
             (CommandOutcome::NotDone(Obstacle::TooLate), _) => was_late = true,

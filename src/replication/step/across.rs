@@ -27,9 +27,10 @@ use crate::base::id::{Db, NodeId, Region, Term};
 use crate::base::invariant::check;
 use crate::base::timeouts::replication::REMOTE_READS;
 use crate::causality::{Dot, Moment};
-use crate::commands::Answer;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
+use crate::commands::core::session::Quorum;
+use crate::commands::{Answer, Prefixed};
 use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::model::draft::RegionChanges;
@@ -161,7 +162,13 @@ async fn run_step_with_retries(steps: &Arc<StepEngine>, home: Region, task: &Tas
             noted: PendingEffects::default(),
         };
         let why = match run.evaluate_and_commit().await {
-            Ok(finished) => {
+            Ok(mut finished) => {
+                // A report lists the replicas of one partition, so here only its form remains.
+                let form = Quorum {
+                    trace: false,
+                    ..task.quorum
+                };
+                finished.reply = Prefixed::reply_within_step(form, finished.reply);
                 metrics::SPANNING_STEPS.increment();
                 steps.spanning_scripts.count_run(task);
                 return finished;

@@ -167,6 +167,17 @@ pub(in crate::replication) fn wrong_term_error(term: Option<Term>) -> Finished {
     }
 }
 
+/// Refuses a forwarded write that would run unfenced because this node reaches no majority of the owners. Its sender may.
+pub(in crate::replication) fn owners_unreachable_error() -> Finished {
+    Finished {
+        reply: Reply::Int(OWNERS_UNREACHABLE),
+        ..wrong_term_error(None)
+    }
+}
+
+/// The reply of [`owners_unreachable_error`]. A node of 0.3.0 takes it for "no term".
+pub(in crate::replication) const OWNERS_UNREACHABLE: i64 = 0;
+
 /// Reports what this node knows of a forwarded write whose response was lost ([`StepRequest::Recall`]).
 pub(super) fn local_attempt_outcome(steps: &StepEngine, attempt: u64) -> StepResponse {
     let intents = steps.replica.intents().all().into_iter();
