@@ -249,6 +249,9 @@ impl Nemesis {
         );
         self.book
             .line(format_args!("FAULT {fault:?} {told} for {time:?}"));
+        if let (Fault::Sick(Sickness::HungDisk), [Undo::Cure(sick)]) = (fault, &undo[..]) {
+            cluster.nodes[sick.node].note_hung_disk(time);
+        }
         *self.counts.entry(fault).or_default() += 1;
         self.book.fault();
         self.active.extend(undo.into_iter().map(|undo| Active {
@@ -537,7 +540,7 @@ impl Nemesis {
         for node in &mut cluster.nodes {
             if let Some(status) = node.ended() {
                 let left = self.leaver == Some(node.number) && node.has_left();
-                if !left && !node.found_no_room_to_start() {
+                if !left && !node.found_no_room_to_start() && !node.gave_up_hung_disk() {
                     self.book
                         .violation(format!("{} ended by itself with {status}", node.name));
                 }

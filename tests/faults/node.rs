@@ -12,6 +12,10 @@ use super::net::{ADMIN_PORT, PEER_PORT, PORT, address, ip};
 use super::program::{binary, locate, with_test_settings};
 use super::wire::{Wire, page};
 
+/// The default of `disk-stall-timeout`.
+const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const LONG_HANG: &str = "its disk will hang for longer than disk-stall-timeout";
+
 /// The tmpfs size for nodes whose disk can be filled.
 const SMALL_DISK: &str = "size=160m";
 
@@ -117,6 +121,19 @@ impl Node {
         let life = log.rsplit("---- started").next().unwrap_or_default();
         life.ends_with("No space left on device (os error 28)\n")
             && !life.contains("Ready to accept connections")
+    }
+
+    pub fn note_hung_disk(&self, time: Duration) {
+        if time > DISK_STALL_TIMEOUT {
+            self.note(LONG_HANG);
+        }
+    }
+
+    /// Returns whether the process exited as it should, after its disk was made to hang for longer than `disk-stall-timeout`.
+    pub fn gave_up_hung_disk(&self) -> bool {
+        let log = self.log();
+        let life = log.rsplit("---- started").next().unwrap_or_default();
+        life.contains(LONG_HANG) && life.contains("a write to the store is hanging")
     }
 
     /// Returns whether the process last exited because the node had left or been removed from the cluster.
