@@ -132,6 +132,8 @@ fn a_script_lists_and_flushes_while_stand_ins_serve_a_part_of_the_database() {
     let mut cluster = Cluster::of(5, &[]);
     let mut wire = cluster.nodes[0].wire();
     (0..40).for_each(|n| run(&mut wire, &[&format!("DYNAMO.WITH W 3 SET key:{n} 1")]));
+    // A lone owner cannot apply a step whose outcome it has not learned. These reads follow the outcomes to all owners.
+    (0..40).for_each(|n| run(&mut wire, &[&format!("DYNAMO.WITH R 3 GET key:{n}")]));
     cluster.nodes[3..].iter_mut().for_each(|node| node.kill());
     eventually("all keys are listed", || {
         eval(&mut wire, "return #redis.call('KEYS', '*')") == Value::Int(40)
