@@ -417,11 +417,15 @@ impl Round {
         trace::note(TraceEvent::Locked);
         self.in_progress = report_progress_if_large(&steps, &self.jobs);
         let (mut noted, mut turn) = (Vec::new(), None);
+        let is_slow = |job: &Job| !steps.script_turns.may_share_round(&job.task);
         if let [job] = &mut self.jobs[..]
-            && !steps.script_turns.may_share_round(&job.task)
+            && is_slow(job)
         {
             job.is_in_time = steps.evaluator.check_deadline(&job.task).is_ok();
             turn = Box::pin(steps.script_turns.acquire_permit(&steps.core, job.home)).await;
+        } else if self.has_script && self.jobs.iter().any(|job| is_slow(job)) {
+            // A script has proved slow while it waited. In a shared round it would run without a permit.
+            return requeue(&steps, self.jobs);
         }
         while !self.jobs.is_empty() {
             let dropped = match self.evaluate(&steps, &mut noted) {
