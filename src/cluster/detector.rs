@@ -299,6 +299,19 @@ impl Detector {
             .is_some_and(|at| at > since)
     }
 
+    /// Returns whether `node`, which this node does not reach, has given a sign of life since: it pings, or a third node reaches it
+    /// (`is_relayed`). The last signs of a node that has just died do not count.
+    pub(crate) fn runs_out_of_reach(&self, node: NodeId, is_relayed: bool, now: Duration) -> bool {
+        let refused = self.peers.get(&node).and_then(|peer| peer.refused);
+        let recently = now.saturating_sub(timeouts::node::recent_ping(self.timeout));
+        // A ping that was sent before the refusal may be read after it.
+        let since = refused.map_or(recently, |at| recently.max(at + self.ping_interval()));
+        // Other nodes may need the whole timeout to notice a silent death.
+        let silence = self.time_since_reply(node, now);
+        self.saw_me_live_since(node, since)
+            || is_relayed && silence.is_none_or(|it| it > self.timeout)
+    }
+
     /// Records a failed call to `node`.
     ///
     /// Returns whether this is the first failure since the last reply from `node`.

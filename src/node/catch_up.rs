@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
@@ -79,6 +80,8 @@ pub struct CatchUp {
     members: Arc<Members>,
     gossip: Arc<Gossip>,
     sync_schedule: Arc<SyncSchedule>,
+    /// Whether this node has been ready since it started.
+    was_ready: AtomicBool,
 }
 
 impl CatchUp {
@@ -95,6 +98,7 @@ impl CatchUp {
             members: members.clone(),
             gossip: gossip.clone(),
             sync_schedule: sync_schedule.clone(),
+            was_ready: AtomicBool::new(false),
         })
     }
 
@@ -497,13 +501,18 @@ impl CatchUp {
     }
 
     fn become_ready(self: &Arc<Self>) {
+        let (view, behind) = (self.core.view(), self.partitions_to_catch_up().0);
+        // A partition that has lost its other owners must not keep a returning node from the rest of its partitions.
+        let is_orphaned = |at: &Partition| {
+            let mut others = view.ring.owners(*at).iter().filter(|id| **id != view.me);
+            others.all(|id| !view.reaches(*id))
+        };
+        let has_returned = self.was_ready.load(Ordering::Relaxed) && view.reaches_most_members();
+        let leases = self.core.coordinator.given_leases();
         let is_whole = self.is_recovered()
-            && self.partitions_to_catch_up().0.is_empty()
-            && !self
-                .core
-                .coordinator
-                .given_leases()
-                .may_have_pre_restart_leases();
+            && behind.iter().all(|at| has_returned && is_orphaned(at))
+            && !leases.may_have_pre_restart_leases();
+        self.was_ready.fetch_or(is_whole, Ordering::Relaxed);
         if is_whole && !self.core.set_ready(true) {
             tracing::info!("This node has caught up and may coordinate its partitions");
             // Ping all peers, so that they agree at once on who coordinates.

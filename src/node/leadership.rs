@@ -43,7 +43,7 @@ struct State {
     /// The last committed ticket, while later ones wait.
     stall: ConditionTimer<Ticket>,
     cut_off: ConditionTimer<()>,
-    /// The number of this node's demotion, while it is recovered.
+    /// The number of this node's demotion, while it is well.
     recovery: ConditionTimer<u64>,
     /// The number of the last demotion after which this node began to catch up.
     caught_up_for: u64,
@@ -370,14 +370,10 @@ impl DemotionReview<'_> {
         if self.live.len() + 1 == view.nodes.len() || !self.state.was_ready {
             return false;
         }
-        let recent = timeouts::node::recent_ping(self.core.options.failure_timeout);
         let is_reached = |node: &NodeId| *node == me || self.live.contains(node);
         let is_running = |node: &NodeId| {
-            is_reached(node)
-                || view.next_hop(*node) != *node
-                || self
-                    .detector
-                    .saw_me_live_since(*node, self.now.saturating_sub(recent))
+            let is_relayed = view.next_hop(*node) != *node;
+            is_reached(node) || self.detector.runs_out_of_reach(*node, is_relayed, self.now)
         };
         let owners = view.ring.partitions().iter().map(|at| view.ring.owners(at));
         owners.filter(|it| it.contains(&me)).any(|owners| {
@@ -406,7 +402,15 @@ impl DemotionReview<'_> {
         let complaints = self
             .count_unavailable_reports(me)
             .max(self.count_slow_reports(me));
-        if self.core.is_ready() && self.is_majority(1 + self.live.len() - complaints) {
+        let is_well = self.core.is_ready() && self.is_majority(1 + self.live.len() - complaints);
+        let well_for = self
+            .state
+            .recovery
+            .track_duration(is_well.then_some(number), self.now);
+        // The demotion of a slow node can reach it before the complaints that caused it.
+        let is_settled =
+            reason != DemotionReason::Slow || well_for >= Some(self.core.options.failure_timeout);
+        if is_well && is_settled {
             tracing::info!("This node is well again");
             self.state.demotions.advance(me, DemotionPhase::Recovered);
         }

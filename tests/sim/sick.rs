@@ -482,3 +482,69 @@ fn a_node_that_returns_link_by_link_uses_no_stand_in_for_owners_that_run() {
         });
     }
 }
+
+/// Returns the faults that nodes 0 to 2 ascribe to themselves.
+fn own_faults(world: &World) -> Vec<DemotionReason> {
+    let fault = |at| {
+        let view = world.node(at).unwrap().0.coordinator.view().load_full();
+        view.active_fault(view.me)
+    };
+    (0..3).filter_map(fault).collect()
+}
+
+#[test]
+fn the_survivors_of_two_deaths_do_not_take_themselves_for_cut_off() {
+    for seed in 0..12 {
+        simulate(async {
+            let world = in_use(Shape::FiveSloppy.config(), seed).await;
+            sleep(Duration::from_millis(world.below(250))).await;
+            for at in 3..5 {
+                match seed % 2 {
+                    0 => world.crash(at, Crash::Kill),
+                    _ => world.set_paused(at, true),
+                }
+            }
+            for _ in 0..250 {
+                sleep(Duration::from_millis(20)).await;
+                assert_eq!(own_faults(&world), [], "seed {seed}");
+            }
+            world.end();
+        });
+    }
+}
+
+#[test]
+fn a_node_that_returns_while_two_others_are_dead_becomes_well() {
+    for sick in 0..3 {
+        simulate(async {
+            let world = in_use(Shape::FiveSloppy.config(), 1).await;
+            world.set_paused(sick, true);
+            sleep(seconds(4)).await;
+            (3..5).for_each(|at| world.crash(at, Crash::Kill));
+            world.set_paused(sick, false);
+            sleep(seconds(10)).await;
+            assert_eq!(own_faults(&world), [], "node {sick}");
+            world.end();
+        });
+    }
+}
+
+#[test]
+fn reads_are_served_while_their_coordinator_cannot_connect() {
+    for seed in 0..30 {
+        simulate(async {
+            let shape = Shape::ALL[seed as usize % 3];
+            let world = &in_use(shape.config(), seed).await;
+            let read = |key| async move {
+                for _ in 0..60 {
+                    let reply = send(world, 1, &format!("GET counter:{key}")).await;
+                    assert_eq!(reply, Reply::bulk("0"), "seed {seed}, {shape:?}");
+                    sleep(Duration::from_millis(50)).await;
+                }
+            };
+            let fault = Sickness::CannotConnect.befall(world, 0, seconds(6), 1);
+            join(join_all((0..KEYS).map(read)), fault).await;
+            world.end();
+        });
+    }
+}

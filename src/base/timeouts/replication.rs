@@ -110,7 +110,7 @@ pub(crate) const NESTED_CALL: PeerTimeouts = times(2);
 /// After an attempt at a database-wide command such as `FLUSHDB` is aborted, how long it keeps retrying without a reachable
 /// majority of owners. An overloaded owner may be marked as down only briefly.
 pub(crate) const STALLED_OWNERS: PeerTimeouts = times(2);
-/// How long a node that reaches the owners holds back a write from a coordinator that does not, and would use stand-ins.
+/// How long a node that reaches the owners retries a command whose coordinator does not, and would refuse it or use stand-ins.
 pub(crate) const AWAIT_SUCCESSOR: PeerTimeouts = times(3);
 /// How long a step may keep fetching remote rows and re-evaluating. A script that picks new keys each time would never end.
 pub(crate) const REMOTE_READS: PeerTimeouts = times(120);

@@ -71,6 +71,8 @@ pub(crate) async fn forward_with_retries(
         );
         // A coordinator that has lost its majority cannot learn the outcome, but its successor can.
         let is_failover_due = || has_majority_without_coordinator(router, &view, region, task);
+        let awaits_successor =
+            || is_failover_due() && began.elapsed() < AWAIT_SUCCESSOR.of(router.timeout);
         let outcome = match finished.outcome {
             CommandOutcome::Unknown(_) if attempt.is_some() && is_failover_due() => SILENT,
             outcome => outcome,
@@ -81,12 +83,12 @@ pub(crate) async fn forward_with_retries(
                     learned = Box::pin(agree_on_term(&router.steps, region, attempt, term)).await
                 }
                 // Stand-ins are not for a coordinator whose own links have failed: see rule 25 (leadership).
-                Reply::Int(OWNERS_UNREACHABLE)
-                    if is_failover_due()
-                        && began.elapsed() < AWAIT_SUCCESSOR.of(router.timeout) => {}
+                Reply::Int(OWNERS_UNREACHABLE) if awaits_successor() => {}
                 _ => is_fenced = false,
             },
             (CommandOutcome::NotDone(Obstacle::TooLate), _) => was_late = true,
+            (CommandOutcome::NotDone(Obstacle::NoReplicas), _)
+                if awaits_successor() && !router.must_query_replicas(&view, region, task) => {}
             (SILENT, Some(attempt)) => {
                 match Box::pin(recover_outcome(&router.steps, &view, region, attempt, sent)).await {
                     Some(Some((dots, reply)))
