@@ -107,10 +107,8 @@ fn with_engine(work: impl FnOnce(&mut Engine) -> Reply) -> Reply {
 /// Converts an internal interpreter error to an error reply.
 fn failed(error: &mlua::Error) -> Reply {
     let text = error.to_string();
-    Reply::error(format!(
-        "ERR Error running script: {}",
-        text.lines().next().unwrap_or_default()
-    ))
+    let line = text.lines().next().unwrap_or_default();
+    Reply::error(format!("ERR Error running script: {line}"))
 }
 
 /// Why a script is aborted.
@@ -143,13 +141,9 @@ impl Watch {
 
     fn must_end(&self) -> bool {
         if self.ended.get().is_none() && !self.has_outgrown() {
-            self.ended.set(
-                self.overseer
-                    .borrow()
-                    .as_ref()
-                    .and_then(|overseer| overseer.must_end())
-                    .map(Ending::ByOverseer),
-            );
+            let overseer = self.overseer.borrow();
+            let why = overseer.as_ref().and_then(|it| it.must_end());
+            self.ended.set(why.map(Ending::ByOverseer));
         }
         self.has_ended()
     }
@@ -208,18 +202,16 @@ impl Engine {
         let (launch, load_library): (Function, Function) = prelude.call(&native)?;
         check_every(&lua, &watch, PACE)?;
         lua.set_memory_limit(MEMORY)?;
-        let compiled = Cache::with_weighter(500, COMPILED, BySize);
-        let many = native.raw_get("many")?;
         Ok(Engine {
             lua,
             launch,
             load_library,
-            compiled,
+            compiled: Cache::with_weighter(500, COMPILED, BySize),
             watch,
             json,
             protocol,
+            many: native.raw_get("many")?,
             native,
-            many,
         })
     }
 
@@ -240,13 +232,11 @@ impl Engine {
                     .map_err(|why| format!("ERR Error compiling script (new function): {why}"))?,
             )
         };
-        self.compiled.insert(
-            program.sha.clone(),
-            Compiled {
-                made: made.clone(),
-                size: program.text.len(),
-            },
-        );
+        let compiled = Compiled {
+            made: made.clone(),
+            size: program.text.len(),
+        };
+        self.compiled.insert(program.sha.clone(), compiled);
         Ok(made)
     }
 
@@ -254,31 +244,23 @@ impl Engine {
         let body = compile(&self.lua, code, "@user_function")
             .map_err(|why| format!("ERR Error compiling function: {why}"))?;
         let loaded: mlua::Result<(Option<Table>, Option<String>)> = self.load_library.call(body);
-        match loaded {
-            _ if self.watch.has_ended() => {
-                Err("ERR Error registering functions: ERR FUNCTION LOAD timeout".into())
-            }
-            Ok((Some(registered), _)) => Ok(registered),
-            Ok((None, why)) => Err(format!(
-                "ERR Error registering functions: {}",
-                why.unwrap_or_default()
-            )),
-            Err(error) => Err(format!("ERR Error registering functions: {error}")),
-        }
+        let why = match loaded {
+            _ if self.watch.has_ended() => "ERR FUNCTION LOAD timeout".into(),
+            Ok((Some(registered), _)) => return Ok(registered),
+            Ok((None, why)) => why.unwrap_or_default(),
+            Err(error) => error.to_string(),
+        };
+        Err(format!("ERR Error registering functions: {why}"))
     }
 
     /// Returns the Lua function to call: the script body, or the named library function.
     fn called(&mut self, run: &ScriptInput) -> Result<Function, String> {
-        match (
-            self.made(run.program, run.function.is_some())?,
-            run.function,
-        ) {
+        let made = self.made(run.program, run.function.is_some())?;
+        match (made, run.function) {
             (Made::Script(body), None) => Ok(body),
             (Made::Library(registered), Some(name)) => {
-                let found = self
-                    .lua
-                    .create_string(name)
-                    .and_then(|name| registered.raw_get(name));
+                let name = self.lua.create_string(name);
+                let found = name.and_then(|name| registered.raw_get(name));
                 found.map_err(|_| "ERR Function not found".to_owned())
             }
             _ => Err("ERR Function not found".into()),
@@ -344,14 +326,9 @@ impl Engine {
             })?;
             lua.set_memory_limit(most_memory(lua))?;
             let may_give_many = memchr::memmem::find(&run.program.text, SPREADS).is_some();
-            self.launch.call((
-                body,
-                call,
-                keys,
-                args,
-                run.function.is_some(),
-                may_give_many,
-            ))
+            let is_function = run.function.is_some();
+            self.launch
+                .call((body, call, keys, args, is_function, may_give_many))
         })?;
         if done {
             to_reply(&value, self.protocol.get())
@@ -367,11 +344,7 @@ impl Engine {
         host: &mut dyn ScriptHost,
         mut args: MultiValue,
     ) -> mlua::Result<Option<Value>> {
-        let refused = |text: &'static str| {
-            Err(mlua::Error::external(Raised::Command(Bytes::from_static(
-                text.as_bytes(),
-            ))))
-        };
+        let refused = |text: &'static str| Err(mlua::Error::external(Raised::Command(text.into())));
         // Detect the sentinel arguments that only `prelude.lua` can pass: `native` requests an ACL check, and `many` means that
         // the arguments come in a table.
         let is =
@@ -406,34 +379,29 @@ impl Engine {
                 None => refused("ERR Invalid command passed to redis.acl_check_cmd()"),
             };
         }
-        let called = match host.call(args) {
+        let reply = match host.call(args) {
             // Pick the reply for the script's protocol first, because it may be an error that must be raised.
             Called::Answered(Reply::ByProtocol(both)) => {
                 let [resp2, resp3] = *both;
-                Called::Answered(if self.protocol.get() == Protocol::Resp3 {
-                    resp3
-                } else {
-                    resp2
-                })
+                match self.protocol.get() {
+                    Protocol::Resp2 => resp2,
+                    Protocol::Resp3 => resp3,
+                }
             }
-            called => called,
+            Called::Answered(reply) => reply,
+            Called::Ended => return Ok(None),
         };
-        match called {
-            Called::Answered(Reply::Error(text)) => {
-                Err(mlua::Error::external(Raised::Command(text)))
-            }
-            Called::Answered(reply) => {
-                // Lift Lua's memory limit while converting a reply that is certain to fit. This is faster, because under a limit
-                // mlua wraps each allocation in a `pcall`.
-                let most = most_memory(lua);
-                let fits = most_taken(&reply) < most.saturating_sub(lua.used_memory());
-                lua.set_memory_limit(if fits { 0 } else { most })?;
-                let value = from_reply(lua, &reply, self.protocol.get());
-                lua.set_memory_limit(most_memory(lua))?;
-                value.map(Some)
-            }
-            Called::Ended => Ok(None),
+        if let Reply::Error(text) = reply {
+            return Err(mlua::Error::external(Raised::Command(text)));
         }
+        // Lift Lua's memory limit while converting a reply that is certain to fit. This is faster, because under a limit
+        // mlua wraps each allocation in a `pcall`.
+        let most = most_memory(lua);
+        let fits = most_taken(&reply) < most.saturating_sub(lua.used_memory());
+        lua.set_memory_limit(if fits { 0 } else { most })?;
+        let value = from_reply(lua, &reply, self.protocol.get());
+        lua.set_memory_limit(most_memory(lua))?;
+        value.map(Some)
     }
 
     /// Returns whether the interpreter can be reused for the next script.
@@ -635,10 +603,7 @@ fn place(lua: &Lua) -> (Option<String>, Option<i64>) {
     for level in 1..LEVELS {
         let found = lua.inspect_stack(level, |debug| {
             let source = debug.source();
-            let name = source
-                .source
-                .map(|name| name.into_owned())
-                .unwrap_or_default();
+            let name = source.source.unwrap_or_default().into_owned();
             (name, source.what, debug.current_line())
         });
         match found {

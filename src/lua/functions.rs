@@ -44,20 +44,15 @@ pub(crate) fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
     let engine = first.strip_prefix(b"#!").unwrap_or_default();
     let mut name = None;
     for option in options {
-        match option.split_at_checked(5) {
-            Some((key, value)) if key.eq_ignore_ascii_case(b"name=") => {
-                if name.replace(Bytes::copy_from_slice(value)).is_some() {
-                    return Err(
-                        "ERR Invalid metadata value, name argument was given multiple times".into(),
-                    );
-                }
-            }
-            _ => {
-                return Err(format!(
-                    "ERR Invalid metadata value given: {}",
-                    String::from_utf8_lossy(option)
-                ));
-            }
+        let parts = option.split_at_checked(5);
+        let Some((_, value)) = parts.filter(|(key, _)| key.eq_ignore_ascii_case(b"name=")) else {
+            let option = String::from_utf8_lossy(option);
+            return Err(format!("ERR Invalid metadata value given: {option}"));
+        };
+        if name.replace(Bytes::copy_from_slice(value)).is_some() {
+            return Err(
+                "ERR Invalid metadata value, name argument was given multiple times".into(),
+            );
         }
     }
     let name = name.ok_or("ERR Library name was not given")?;
@@ -65,32 +60,22 @@ pub(crate) fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
         return Err(BAD_NAME.into());
     }
     if !engine.eq_ignore_ascii_case(b"lua") {
-        return Err(format!(
-            "ERR Engine '{}' not found",
-            String::from_utf8_lossy(engine)
-        ));
+        let engine = String::from_utf8_lossy(engine);
+        return Err(format!("ERR Engine '{engine}' not found"));
     }
-    let permissions = Permissions {
-        declared: true,
-        ..Permissions::default()
+    let program = Program {
+        sha: sha1_hex(text).into(),
+        text: Bytes::copy_from_slice(text),
+        code: end,
+        permissions: Permissions::declared(),
     };
-    Ok((
-        name,
-        Program {
-            sha: sha1_hex(text).into(),
-            text: Bytes::copy_from_slice(text),
-            code: end,
-            permissions,
-        },
-    ))
+    Ok((name, program))
 }
 
 /// Returns whether `name` is valid for a library or a function.
 pub(crate) fn is_name(name: &[u8]) -> bool {
-    !name.is_empty()
-        && name
-            .iter()
-            .all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
+    let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+    !name.is_empty() && name.iter().all(is_letter)
 }
 
 /// Reads the name, description and flags of each registered function from a Lua table.
@@ -102,15 +87,10 @@ pub(super) fn read_functions(registered: &Table) -> mlua::Result<Vec<Function>> 
     let mut functions = Vec::new();
     for entry in registered.sequence_values::<Table>() {
         let entry = entry?;
-        let mut permissions = Permissions {
-            declared: true,
-            ..Permissions::default()
-        };
+        let mut permissions = Permissions::declared();
         let mut given = Vec::new();
-        for flag in entry
-            .raw_get::<Table>("flags")?
-            .sequence_values::<mlua::LuaString>()
-        {
+        let flags: Table = entry.raw_get("flags")?;
+        for flag in flags.sequence_values::<mlua::LuaString>() {
             let flag = flag?.as_bytes().to_ascii_lowercase();
             permissions.take(&flag);
             given.push(flag);

@@ -10,7 +10,7 @@ use mlua::{Lua, MultiValue, Table, Value};
 
 use super::number::put_number;
 use super::parameters::{expected, string, whole};
-use super::{Failure, is_too_long, library};
+use super::{Failure, is_too_long, library, values};
 use crate::base::num::parse_f64;
 
 /// The `cjson` options that a script can change. They last until the script ends.
@@ -285,7 +285,7 @@ impl Writer {
             Value::String(text) => self.string(&text.as_bytes()),
             Value::Integer(_) | Value::Number(_) => {
                 self.out.push(b'"');
-                self.number(super::values::number(key).unwrap_or_default())?;
+                self.number(values::number(key).unwrap_or_default())?;
                 self.out.push(b'"');
             }
             other => return Err(cannot(other, "table key must be a number or string")),
@@ -310,15 +310,10 @@ impl Writer {
             highest = highest.max(at as i64);
             count += 1;
         }
-        let Settings {
-            sparse_ratio,
-            sparse_safe,
-            sparse_convert,
-            ..
-        } = self.settings;
-        if sparse_ratio > 0 && highest > count.saturating_mul(sparse_ratio) && highest > sparse_safe
-        {
-            return if sparse_convert {
+        let ratio = self.settings.sparse_ratio;
+        let is_sparse = ratio > 0 && highest > count.saturating_mul(ratio);
+        if is_sparse && highest > self.settings.sparse_safe {
+            return if self.settings.sparse_convert {
                 Ok(None)
             } else {
                 Err("Cannot serialise table: excessively sparse array".into())
@@ -335,9 +330,8 @@ impl Writer {
             Invalid::Refuse => return Err("Cannot serialise number: must not be NaN or Inf".into()),
             Invalid::Null => self.out.extend(b"null"),
             Invalid::Write if number.is_nan() => self.out.extend(b"nan"),
-            Invalid::Write => self
-                .out
-                .extend(if number > 0.0 { &b"inf"[..] } else { b"-inf" }),
+            Invalid::Write if number > 0.0 => self.out.extend(b"inf"),
+            Invalid::Write => self.out.extend(b"-inf"),
         }
         Ok(())
     }
@@ -361,11 +355,7 @@ impl Writer {
 }
 
 fn cannot(value: &Value, why: &str) -> Failure {
-    format!(
-        "Cannot serialise {}: {why}",
-        super::values::type_name(value)
-    )
-    .into()
+    format!("Cannot serialise {}: {why}", values::type_name(value)).into()
 }
 
 enum Token {
@@ -436,13 +426,8 @@ impl Reader<'_> {
                 return token;
             }
         }
-        let starts = |word: &[u8]| {
-            rest.get(..word.len())
-                .is_some_and(|start| start.eq_ignore_ascii_case(word))
-        };
-        if self.settings.decode_invalid
-            && (starts(b"inf") || starts(b"nan") || rest.starts_with(b"+"))
-        {
+        let is_number = |word| begins_with(rest, word);
+        if self.settings.decode_invalid && ["inf", "nan", "+"].into_iter().any(is_number) {
             return self.number();
         }
         Token::Wrong("invalid token")
@@ -537,14 +522,11 @@ impl Reader<'_> {
     fn descend(&mut self) -> Result<(), Failure> {
         self.depth += 1;
         if self.depth > self.settings.decode_depth.min(MAX_DEPTH) {
-            Err(format!(
-                "Found too many nested data structures ({}) at character {}",
-                self.depth, self.at
-            )
-            .into())
-        } else {
-            Ok(())
+            let Reader { depth, at, .. } = self;
+            let why = format!("Found too many nested data structures ({depth}) at character {at}");
+            return Err(why.into());
         }
+        Ok(())
     }
 
     fn object(&mut self) -> Result<Table, Failure> {
@@ -562,8 +544,7 @@ impl Reader<'_> {
                     other => return Err(self.unexpected("colon", other)),
                 }
                 token = self.token();
-                let value = self.value(token)?;
-                table.raw_set(key, value)?;
+                table.raw_set(key, self.value(token)?)?;
                 match self.token() {
                     (_, Token::ObjectEnd) => break,
                     (_, Token::Comma) => token = self.token(),
@@ -584,8 +565,7 @@ impl Reader<'_> {
         let mut token = self.token();
         if !matches!(token.1, Token::ArrayEnd) {
             for at in 1.. {
-                let value = self.value(token)?;
-                table.raw_set(at, value)?;
+                table.raw_set(at, self.value(token)?)?;
                 match self.token() {
                     (_, Token::ArrayEnd) => break,
                     (_, Token::Comma) => token = self.token(),
@@ -612,11 +592,8 @@ impl Reader<'_> {
             Token::End => "T_END",
             Token::Wrong(why) => why,
         };
-        format!(
-            "Expected {wanted} but found {found} at character {}",
-            at + 1
-        )
-        .into()
+        let place = at + 1;
+        format!("Expected {wanted} but found {found} at character {place}").into()
     }
 }
 
@@ -630,6 +607,12 @@ fn is_no_json(text: &[u8]) -> bool {
     }
 }
 
+/// Returns whether `text` begins with `word`, in either case.
+fn begins_with(text: &[u8], word: &str) -> bool {
+    text.get(..word.len())
+        .is_some_and(|start| start.eq_ignore_ascii_case(word.as_bytes()))
+}
+
 /// Parses the longest numeric prefix of `text` like C's `strtod`, and returns its value and length.
 fn longest_number(text: &[u8]) -> Option<(f64, usize)> {
     let signed = usize::from(matches!(text.first(), Some(b'-' | b'+')));
@@ -637,18 +620,15 @@ fn longest_number(text: &[u8]) -> Option<(f64, usize)> {
     let negative = text.first() == Some(&b'-');
     let with_sign = |value: f64| if negative { -value } else { value };
     for (word, value) in [
-        (&b"infinity"[..], f64::INFINITY),
-        (b"inf", f64::INFINITY),
-        (b"nan", f64::NAN),
+        ("infinity", f64::INFINITY),
+        ("inf", f64::INFINITY),
+        ("nan", f64::NAN),
     ] {
-        if rest
-            .get(..word.len())
-            .is_some_and(|start| start.eq_ignore_ascii_case(word))
-        {
+        if begins_with(rest, word) {
             return Some((with_sign(value), signed + word.len()));
         }
     }
-    if rest.len() > 2 && rest[0] == b'0' && rest[1] | 32 == b'x' {
+    if rest.len() > 2 && begins_with(rest, "0x") {
         let most = rest
             .iter()
             .take_while(|byte| byte.is_ascii_hexdigit() || b"xXpP.+-".contains(byte))
@@ -656,18 +636,12 @@ fn longest_number(text: &[u8]) -> Option<(f64, usize)> {
         let read = (3..=most)
             .rev()
             .find_map(|length| Some((parse_f64(&rest[..length])?, signed + length)));
-        return Some(
-            read.map_or((with_sign(0.0), signed + 1), |(value, length)| {
-                (with_sign(value), length)
-            }),
-        );
+        let (value, length) = read.unwrap_or((0.0, signed + 1));
+        return Some((with_sign(value), length));
     }
     let digits = |from: usize| {
-        rest.get(from..)
-            .unwrap_or_default()
-            .iter()
-            .take_while(|b| b.is_ascii_digit())
-            .count()
+        let tail = rest.get(from..).unwrap_or_default();
+        tail.iter().take_while(|b| b.is_ascii_digit()).count()
     };
     let whole = digits(0);
     let fraction = if rest.get(whole) == Some(&b'.') {
@@ -684,9 +658,6 @@ fn longest_number(text: &[u8]) -> Option<(f64, usize)> {
         let exponent = digits(length + 1 + sign);
         length += if exponent > 0 { 1 + sign + exponent } else { 0 };
     }
-    let value: f64 = std::str::from_utf8(rest.get(..length)?)
-        .ok()?
-        .parse()
-        .ok()?;
+    let value: f64 = str::from_utf8(rest.get(..length)?).ok()?.parse().ok()?;
     Some((with_sign(value), signed + length))
 }

@@ -33,6 +33,8 @@ use crate::resp::{Arguments, Reply};
 /// The maximum output of a library function, equal to the maximum length of a string value.
 const MAX_TEXT: usize = 512 * 1024 * 1024;
 
+const TOO_MUCH: &str = "too much data to pack: the result would exceed the size limit";
+
 /// The reply of a script that was aborted for using too much memory.
 pub(crate) const OUTGROWN: &str = "OOM Script ended: it needs more memory than 'maxmemory' leaves.";
 

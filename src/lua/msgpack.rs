@@ -3,7 +3,8 @@
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::parameters::{string, whole};
-use super::{Failure, is_too_long, library};
+use super::structs::unsigned;
+use super::{Failure, TOO_MUCH, is_too_long, library};
 
 /// Tables nested deeper than this are packed as nil, so that packing a cyclic table terminates.
 const MAX_NESTING: usize = 16;
@@ -25,13 +26,8 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     })?;
     library(lua, &table, "unpack", |lua, args| {
         let text = string(lua, "unpack", &args, 0)?;
-        unpack_all(
-            lua,
-            &text.as_bytes(),
-            MAX_RESULTS,
-            "too many return values at once; use unpack_one or unpack_limit instead.",
-        )
-        .map(|(values, _)| values)
+        let too_many = "too many return values at once; use unpack_one or unpack_limit instead.";
+        unpack_all(lua, &text.as_bytes(), MAX_RESULTS, too_many).map(|(values, _)| values)
     })?;
     library(lua, &table, "unpack_one", |lua, args| {
         let offset = whole("unpack_one", &args, 1)?.unwrap_or(0);
@@ -57,19 +53,14 @@ fn unpack_some(
 ) -> Result<Vec<Value>, Failure> {
     let text = string(lua, name, args, 0)?;
     let text = text.as_bytes();
+    let length = text.len();
     let (Ok(most), Ok(from)) = (usize::try_from(limit), usize::try_from(offset)) else {
-        return Err(format!(
-            "Invalid request to unpack with offset of {offset} and limit of {}.",
-            text.len()
-        )
-        .into());
+        let why =
+            format!("Invalid request to unpack with offset of {offset} and limit of {length}.");
+        return Err(why.into());
     };
     let Some(rest) = text.get(from..) else {
-        return Err(format!(
-            "Start offset {offset} greater than input length {}.",
-            text.len()
-        )
-        .into());
+        return Err(format!("Start offset {offset} greater than input length {length}.").into());
     };
     if most == 0 && from == 0 {
         return unpack_all(lua, rest, MAX_RESULTS, "too many results").map(|(values, _)| values);
@@ -121,7 +112,7 @@ fn pack(value: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
         _ => out.push(0xc0),
     }
     if is_too_long(out.len()) {
-        Err("too much data to pack: the result would exceed the size limit".into())
+        Err(TOO_MUCH.into())
     } else {
         Ok(())
     }
@@ -167,8 +158,7 @@ fn pack_length(
     marks: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), Failure> {
-    let long = u32::try_from(length)
-        .map_err(|_| "too much data to pack: the result would exceed the size limit")?;
+    let long = u32::try_from(length).map_err(|_| TOO_MUCH)?;
     match *marks {
         _ if length < below => out.push(mark | length as u8),
         [byte, ..] if marks.len() == 3 && length <= 0xff => out.extend([byte, length as u8]),
@@ -233,10 +223,7 @@ impl Reader<'_> {
 
     /// Reads a big-endian length that is `bytes` bytes wide.
     fn length(&mut self, bytes: usize) -> Result<usize, Failure> {
-        Ok(self
-            .take(bytes)?
-            .iter()
-            .fold(0, |length, &byte| length << 8 | usize::from(byte)))
+        Ok(unsigned(self.take(bytes)?, true) as usize)
     }
 
     fn string(&mut self, length: usize) -> Result<Value, Failure> {
@@ -288,8 +275,7 @@ impl Reader<'_> {
     fn array(&mut self, length: usize, depth: usize) -> Result<Value, Failure> {
         let table = self.lua.create_table()?;
         for at in 1..=length {
-            let value = self.value(depth + 1)?;
-            table.raw_set(at, value)?;
+            table.raw_set(at, self.value(depth + 1)?)?;
         }
         Ok(Value::Table(table))
     }

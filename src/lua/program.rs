@@ -17,6 +17,14 @@ pub struct Permissions {
 }
 
 impl Permissions {
+    /// Returns the permissions of a shebang line without flags.
+    pub(super) fn declared() -> Permissions {
+        Permissions {
+            declared: true,
+            ..Permissions::default()
+        }
+    }
+
     /// Sets a flag by name. Returns false for an unknown flag.
     pub fn take(&mut self, flag: &[u8]) -> bool {
         match flag {
@@ -80,28 +88,18 @@ fn read_shebang(text: &[u8]) -> Result<(usize, Permissions), String> {
         .split_first()
         .ok_or("ERR Invalid engine in script shebang")?;
     if engine != "#!lua" {
-        return Err(format!(
-            "ERR Unexpected engine in script shebang: {}",
-            shown(engine)
-        ));
+        let engine = shown(engine);
+        return Err(format!("ERR Unexpected engine in script shebang: {engine}"));
     }
-    let mut permissions = Permissions {
-        declared: true,
-        ..Permissions::default()
-    };
+    let mut permissions = Permissions::declared();
     for option in options {
         let flags = option.strip_prefix(b"flags=");
         let flags =
             flags.ok_or_else(|| format!("ERR Unknown lua shebang option: {}", shown(option)))?;
-        for flag in flags
-            .split(|&byte| byte == b',')
-            .filter(|_| !flags.is_empty())
-        {
-            if !permissions.take(flag) {
-                return Err(format!(
-                    "ERR Unexpected flag in script shebang: {}",
-                    shown(flag)
-                ));
+        for flag in flags.split(|&byte| byte == b',') {
+            if !flags.is_empty() && !permissions.take(flag) {
+                let flag = shown(flag);
+                return Err(format!("ERR Unexpected flag in script shebang: {flag}"));
             }
         }
     }

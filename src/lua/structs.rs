@@ -3,19 +3,12 @@
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::parameters::{number, string, whole};
-use super::{Failure, is_too_long, library};
+use super::{Failure, TOO_MUCH, is_too_long, library};
 
 /// The maximum integer width in bytes. Bytes beyond the eighth are zero.
 const MAX_INTEGER: usize = 32;
 /// The maximum number of values that one call returns. They must fit on the Lua stack.
 const MAX_RESULTS: usize = 7_000;
-
-/// The byte order and alignment of the following fields.
-#[derive(Clone, Copy)]
-struct Layout {
-    big: bool,
-    align: usize,
-}
 
 /// The field type that a format character selects.
 enum Field {
@@ -35,7 +28,9 @@ enum Field {
 struct Format<'a> {
     text: &'a [u8],
     at: usize,
-    layout: Layout,
+    /// The byte order and alignment of the following fields.
+    big: bool,
+    align: usize,
 }
 
 impl Format<'_> {
@@ -44,10 +39,8 @@ impl Format<'_> {
         Format {
             text: text.get(..end).unwrap_or_default(),
             at: 0,
-            layout: Layout {
-                big: false,
-                align: 1,
-            },
+            big: false,
+            align: 1,
         }
     }
 
@@ -85,10 +78,8 @@ impl Format<'_> {
             b'i' | b'I' => {
                 let size = self.number(4)?;
                 if size > MAX_INTEGER {
-                    return Err(format!(
-                        "integral size {size} is larger than limit of {MAX_INTEGER}"
-                    )
-                    .into());
+                    let why = format!("integral size {size} is larger than limit of {MAX_INTEGER}");
+                    return Err(why.into());
                 }
                 (Field::Integer { signed }, size)
             }
@@ -102,7 +93,7 @@ impl Format<'_> {
                 (Field::Nothing, 0)
             }
         };
-        let bound = size.min(self.layout.align);
+        let bound = size.min(self.align);
         let skipped = match field {
             Field::Chars => 0,
             _ if bound == 0 => 0,
@@ -115,21 +106,19 @@ impl Format<'_> {
     fn control(&mut self, letter: u8, name: &str) -> Result<(), Failure> {
         match letter {
             b' ' => {}
-            b'>' => self.layout.big = true,
-            b'<' => self.layout.big = false,
+            b'>' => self.big = true,
+            b'<' => self.big = false,
             b'!' => {
                 let align = self.number(8)?;
                 if !align.is_power_of_two() {
                     return Err(format!("alignment {align} is not a power of 2").into());
                 }
-                self.layout.align = align;
+                self.align = align;
             }
             other => {
                 let other = char::from(other);
-                return Err(format!(
-                    "bad argument #1 to '{name}' (invalid format option '{other}')"
-                )
-                .into());
+                let why = format!("bad argument #1 to '{name}' (invalid format option '{other}')");
+                return Err(why.into());
             }
         }
         Ok(())
@@ -170,10 +159,10 @@ fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
     let mut at = 1;
     while let Some((field, size, skipped)) = format.next("pack", out.len())? {
         if is_too_long(out.len().saturating_add(size)) {
-            return Err("too much data to pack: the result would exceed the size limit".into());
+            return Err(TOO_MUCH.into());
         }
         out.resize(out.len() + skipped, 0);
-        let big = format.layout.big;
+        let big = format.big;
         let mut put = |bytes: &[u8]| {
             if big {
                 out.extend(bytes.iter().rev())
@@ -231,7 +220,7 @@ fn unpack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
     while let Some((field, mut size, skipped)) = format.next("unpack", at)? {
         at = at.saturating_add(skipped);
         let mut taken = data.get(at..at.saturating_add(size)).ok_or(SHORT)?;
-        let big = format.layout.big;
+        let big = format.big;
         match field {
             Field::Nothing | Field::Skip => {}
             Field::Integer { signed } => values.push(Value::Number(integer(taken, big, signed))),
@@ -280,7 +269,7 @@ fn integer(bytes: &[u8], big: bool, signed: bool) -> f64 {
 }
 
 /// Reads the low 64 bits of a big-endian or little-endian number.
-fn unsigned(bytes: &[u8], big: bool) -> u64 {
+pub(super) fn unsigned(bytes: &[u8], big: bool) -> u64 {
     let join = |value: u64, byte: &u8| value << 8 | u64::from(*byte);
     if big {
         bytes.iter().fold(0, join)

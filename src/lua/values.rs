@@ -43,14 +43,13 @@ pub(super) fn number(value: &Value) -> Option<f64> {
 
 /// Converts Lua values to command arguments. Returns `None` if one is neither a string nor a number.
 pub(super) fn arguments(values: impl IntoIterator<Item = Value>) -> Option<Arguments> {
+    let decimal = |whole: i64| Bytes::copy_from_slice(itoa::Buffer::new().format(whole).as_bytes());
     let text = |value| match value {
         Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
-        Value::Integer(whole) => Some(Bytes::copy_from_slice(
-            itoa::Buffer::new().format(whole).as_bytes(),
-        )),
-        Value::Number(number) if number.fract() == 0.0 && number.abs() <= MAX_WHOLE => Some(
-            Bytes::copy_from_slice(itoa::Buffer::new().format(number as i64).as_bytes()),
-        ),
+        Value::Integer(whole) => Some(decimal(whole)),
+        Value::Number(number) if number.fract() == 0.0 && number.abs() <= MAX_WHOLE => {
+            Some(decimal(number as i64))
+        }
         Value::Number(number) => Some(Bytes::copy_from_slice(format_f64(number).as_bytes())),
         _ => None,
     };
@@ -108,9 +107,6 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
         Reply::Error(text) => error(lua, text),
         Reply::Nil | Reply::NilArray | Reply::NotYet(_) if rich => Ok(Value::Nil),
         Reply::Nil | Reply::NilArray | Reply::NotYet(_) => Ok(Value::Boolean(false)),
-        Reply::Array(items) | Reply::Several(items) | Reply::Push(items) => {
-            list(lua, items.iter(), protocol)
-        }
         Reply::Set(items) if rich => {
             let set = lua.create_table()?;
             for item in items {
@@ -118,17 +114,16 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
             }
             single(lua, "set", Value::Table(set))
         }
-        Reply::Set(items) => list(lua, items.iter(), protocol),
+        Reply::Array(items) | Reply::Several(items) | Reply::Push(items) | Reply::Set(items) => {
+            list(lua, items, protocol)
+        }
         Reply::ByProtocol(both) => from_reply(lua, &both[usize::from(rich)], protocol),
         Reply::Long(long) => from_reply(lua, &long.whole(), protocol),
         Reply::Map(pairs) | Reply::Named(pairs) if rich => {
             let map = lua.create_table()?;
             for (key, value) in pairs {
-                put(
-                    &map,
-                    from_reply(lua, key, protocol)?,
-                    from_reply(lua, value, protocol)?,
-                )?;
+                let key = from_reply(lua, key, protocol)?;
+                put(&map, key, from_reply(lua, value, protocol)?)?;
             }
             single(lua, "map", Value::Table(map))
         }
@@ -150,11 +145,10 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
             "double",
             Value::Number(parse_f64(digits).unwrap_or_default()),
         ),
-        Reply::Decimal(digits) => string(digits),
         Reply::Bool(truth) if rich => Ok(Value::Boolean(*truth)),
         Reply::Bool(truth) => Ok(Value::Number(f64::from(u8::from(*truth)))),
         Reply::BigNumber(digits) if rich => single(lua, "big_number", string(digits)?),
-        Reply::BigNumber(digits) => string(digits),
+        Reply::Decimal(digits) | Reply::BigNumber(digits) => string(digits),
         Reply::Verbatim { format, text } if rich => {
             let table = lua.create_table_with_capacity(0, 2)?;
             table.raw_set("string", string(text)?)?;
@@ -250,10 +244,9 @@ fn table_to_reply(
             (verbatim.raw_get("format")?, verbatim.raw_get("string")?)
     {
         let mut letters = [b' '; 3];
-        letters
-            .iter_mut()
-            .zip(format.as_bytes().iter())
-            .for_each(|(letter, given)| *letter = *given);
+        for (letter, given) in letters.iter_mut().zip(format.as_bytes().iter()) {
+            *letter = *given;
+        }
         return Ok(Reply::Verbatim {
             format: letters,
             text: Bytes::copy_from_slice(&text.as_bytes()),

@@ -5,7 +5,7 @@ use std::io::Read;
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 
 use super::input::Input;
-use super::{Item, RdbError};
+use super::{Item, RdbError, Result};
 
 const DAMAGED: RdbError = RdbError::Damaged("Bloom filter");
 
@@ -86,11 +86,9 @@ impl BloomLayer {
     pub(crate) fn new(capacity: u64, error: f64) -> Option<BloomLayer> {
         // The constant is (ln 2)², rounded so that the sizes match RedisBloom's.
         let bits_per_item = -error.ln() / 0.480_453_013_918_201;
+        let bits = (capacity as f64 * bits_per_item) as u64;
         let layer = BloomLayer {
-            bytes: ((capacity as f64 * bits_per_item) as u64)
-                .max(1)
-                .div_ceil(64)
-                * 8,
+            bytes: bits.max(1).div_ceil(64) * 8,
             items: 0,
             error,
             bits_per_item,
@@ -197,17 +195,12 @@ impl BloomHeader {
 
 /// Reads a Bloom filter as chunks, or returns `None` for an unsupported version or hash. The whole filter is buffered, because
 /// the first chunk describes all layers.
-pub(super) fn read(
-    input: &mut Input<impl Read>,
-    version: u64,
-) -> Result<Option<Vec<Item>>, RdbError> {
+pub(super) fn read(input: &mut Input<impl Read>, version: u64) -> Result<Option<Vec<Item>>> {
     if !(2..=4).contains(&version) {
         return Ok(None);
     }
-    let (_items, count) = (
-        input.integer_field()?,
-        narrow::<usize>(input.integer_field()?)?,
-    );
+    let _items = input.integer_field()?;
+    let count = narrow::<usize>(input.integer_field()?)?;
     let scaling = BloomScaling {
         options: narrow(input.integer_field()?)?,
         expansion: if version < 4 {
@@ -240,23 +233,16 @@ pub(super) fn read(
         });
         for part in array.chunks(CHUNK_BYTES) {
             cursor += part.len() as u64;
-            chunks.push(Item::Chunk {
-                cursor,
-                data: array.slice_ref(part),
-            });
+            let data = array.slice_ref(part);
+            chunks.push(Item::Chunk { cursor, data });
         }
     }
     let header = Some(BloomHeader { scaling, layers }).filter(BloomHeader::is_valid);
-    chunks.insert(
-        0,
-        Item::Chunk {
-            cursor: 1,
-            data: header.ok_or(DAMAGED)?.encode(),
-        },
-    );
+    let data = header.ok_or(DAMAGED)?.encode();
+    chunks.insert(0, Item::Chunk { cursor: 1, data });
     Ok(Some(chunks))
 }
 
-fn narrow<T: TryFrom<u64>>(number: u64) -> Result<T, RdbError> {
+fn narrow<T: TryFrom<u64>>(number: u64) -> Result<T> {
     T::try_from(number).map_err(|_| DAMAGED)
 }

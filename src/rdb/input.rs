@@ -4,7 +4,7 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 
-use super::{RdbError, lzf};
+use super::{RdbError, Result, lzf};
 use crate::base::crc64;
 use crate::base::limits::MAX_STRING_BYTES;
 
@@ -56,17 +56,17 @@ impl<R: Read> Input<R> {
         }
     }
 
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], RdbError> {
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let mut bytes = [0; N];
         self.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
-    pub(super) fn byte(&mut self) -> Result<u8, RdbError> {
+    pub(super) fn byte(&mut self) -> Result<u8> {
         Ok(self.array::<1>()?[0])
     }
 
-    pub(super) fn bytes(&mut self, count: u64) -> Result<Vec<u8>, RdbError> {
+    pub(super) fn bytes(&mut self, count: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; count.min(TRUSTED) as usize];
         self.read_exact(&mut bytes)?;
         if count > TRUSTED {
@@ -80,20 +80,20 @@ impl<R: Read> Input<R> {
     }
 
     /// Reads a time in Unix milliseconds. Returns `None` for a negative time.
-    pub(super) fn time(&mut self) -> Result<Option<u64>, RdbError> {
+    pub(super) fn time(&mut self) -> Result<Option<u64>> {
         Ok(u64::try_from(i64::from_le_bytes(self.array()?)).ok())
     }
 
-    pub(super) fn length(&mut self) -> Result<u64, RdbError> {
+    pub(super) fn length(&mut self) -> Result<u64> {
         let first = self.byte()?;
         self.length_from(first)
     }
 
-    pub(super) fn skip_lengths(&mut self, count: usize) -> Result<(), RdbError> {
+    pub(super) fn skip_lengths(&mut self, count: usize) -> Result<()> {
         (0..count).try_for_each(|_| self.length().map(drop))
     }
 
-    fn length_from(&mut self, first: u8) -> Result<u64, RdbError> {
+    fn length_from(&mut self, first: u8) -> Result<u64> {
         match first {
             0..0x40 => Ok(first.into()),
             0x40..0x80 => Ok(u64::from(first & 63) << 8 | u64::from(self.byte()?)),
@@ -103,33 +103,26 @@ impl<R: Read> Input<R> {
         }
     }
 
-    pub(super) fn begin_string(&mut self) -> Result<Text, RdbError> {
-        let number = match self.byte()? {
-            0xC0 => decimal(i8::from_le_bytes(self.array()?).into()),
-            0xC1 => decimal(i16::from_le_bytes(self.array()?).into()),
-            0xC2 => decimal(i32::from_le_bytes(self.array()?).into()),
-            0xC3 => {
-                let form = Form::Compressed(lzf::Decoder::new(self.length()?));
-                return Ok(Text {
-                    left: self.length()?,
-                    form,
-                });
-            }
-            first => {
-                return Ok(Text {
-                    left: self.length_from(first)?,
-                    form: Form::Plain,
-                });
-            }
+    pub(super) fn begin_string(&mut self) -> Result<Text> {
+        let number = |value: i64| {
+            let digits = decimal(value);
+            (digits.len() as u64, Form::Number(digits))
         };
-        Ok(Text {
-            left: number.len() as u64,
-            form: Form::Number(number),
-        })
+        let (left, form) = match self.byte()? {
+            0xC0 => number(i8::from_le_bytes(self.array()?).into()),
+            0xC1 => number(i16::from_le_bytes(self.array()?).into()),
+            0xC2 => number(i32::from_le_bytes(self.array()?).into()),
+            0xC3 => {
+                let decoder = lzf::Decoder::new(self.length()?);
+                (self.length()?, Form::Compressed(decoder))
+            }
+            first => (self.length_from(first)?, Form::Plain),
+        };
+        Ok(Text { left, form })
     }
 
     /// Reads about `most` further bytes of `text`, or the remainder if that is shorter.
-    pub(super) fn part(&mut self, text: &mut Text, most: u64) -> Result<Bytes, RdbError> {
+    pub(super) fn part(&mut self, text: &mut Text, most: u64) -> Result<Bytes> {
         let wanted = text.left.min(most);
         if wanted > self.longest {
             return Err(RdbError::Damaged("length"));
@@ -143,12 +136,12 @@ impl<R: Read> Input<R> {
         Ok(part)
     }
 
-    pub(super) fn string(&mut self) -> Result<Bytes, RdbError> {
+    pub(super) fn string(&mut self) -> Result<Bytes> {
         let mut text = self.begin_string()?;
         self.part(&mut text, u64::MAX)
     }
 
-    pub(super) fn skip_string(&mut self) -> Result<(), RdbError> {
+    pub(super) fn skip_string(&mut self) -> Result<()> {
         let mut text = self.begin_string()?;
         while text.left > 0 {
             self.part(&mut text, TRUSTED)?;

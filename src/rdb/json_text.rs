@@ -7,15 +7,15 @@ use std::io::Read;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::RdbError;
 use super::input::Input;
+use super::{RdbError, Result};
 use crate::base::limits::MAX_JSON_DEPTH;
 use crate::base::narrow_float::FloatFormat;
 
 const DAMAGED: RdbError = RdbError::Damaged("JSON document");
 
 /// Reads a document as JSON text. Returns `None` for an unknown encoding version.
-pub(super) fn read(input: &mut Input<impl Read>, version: u64) -> Result<Option<Bytes>, RdbError> {
+pub(super) fn read(input: &mut Input<impl Read>, version: u64) -> Result<Option<Bytes>> {
     let mut out = Vec::new();
     match version {
         0 => from_fields(input, 0, &mut out)?,
@@ -26,11 +26,7 @@ pub(super) fn read(input: &mut Input<impl Read>, version: u64) -> Result<Option<
     Ok(Some(out.into()))
 }
 
-fn from_fields<R: Read>(
-    input: &mut Input<R>,
-    depth: usize,
-    out: &mut Vec<u8>,
-) -> Result<(), RdbError> {
+fn from_fields<R: Read>(input: &mut Input<R>, depth: usize, out: &mut Vec<u8>) -> Result<()> {
     match input.integer_field()? {
         _ if depth > MAX_JSON_DEPTH => Err(DAMAGED),
         0x01 => put(None::<bool>, out),
@@ -51,7 +47,7 @@ fn from_fields<R: Read>(
     }
 }
 
-fn from_cbor(input: &mut &[u8], depth: usize, out: &mut Vec<u8>) -> Result<(), RdbError> {
+fn from_cbor(input: &mut &[u8], depth: usize, out: &mut Vec<u8>) -> Result<()> {
     let (first, argument) = cbor_head(input)?;
     match first {
         _ if depth > MAX_JSON_DEPTH => Err(DAMAGED),
@@ -77,7 +73,7 @@ fn from_cbor(input: &mut &[u8], depth: usize, out: &mut Vec<u8>) -> Result<(), R
 }
 
 /// Reads the initial byte of a CBOR item and its argument (a value or a length).
-fn cbor_head(input: &mut &[u8]) -> Result<(u8, u64), RdbError> {
+fn cbor_head(input: &mut &[u8]) -> Result<(u8, u64)> {
     let first = *input.split_off_first().ok_or(DAMAGED)?;
     match first & 31 {
         small @ 0..24 => Ok((first, small.into())),
@@ -90,7 +86,7 @@ fn cbor_head(input: &mut &[u8]) -> Result<(u8, u64), RdbError> {
 ///
 /// Floats keep all their digits: Redis packs an array into the narrowest format that holds its numbers exactly, and shortens only
 /// the text of the whole array.
-fn typed_array(input: &mut &[u8], tag: u64, out: &mut Vec<u8>) -> Result<(), RdbError> {
+fn typed_array(input: &mut &[u8], tag: u64, out: &mut Vec<u8>) -> Result<()> {
     let (width, format): (u64, _) = match tag {
         64 | 69..=72 | 77..=79 => (1 << (tag & 3), None),
         84 => (2, Some(FloatFormat::F16)),
@@ -114,7 +110,7 @@ fn typed_array(input: &mut &[u8], tag: u64, out: &mut Vec<u8>) -> Result<(), Rdb
     })
 }
 
-fn take<'a>(input: &mut &'a [u8], count: u64) -> Result<&'a [u8], RdbError> {
+fn take<'a>(input: &mut &'a [u8], count: u64) -> Result<&'a [u8]> {
     let count = usize::try_from(count).map_err(|_| DAMAGED)?;
     input.split_off(..count).ok_or(DAMAGED)
 }
@@ -123,11 +119,11 @@ fn big_endian<'a>(bytes: impl Iterator<Item = &'a u8>) -> u64 {
     bytes.fold(0, |number, byte| (number << 8) | u64::from(*byte))
 }
 
-fn put(scalar: impl Serialize, out: &mut Vec<u8>) -> Result<(), RdbError> {
+fn put(scalar: impl Serialize, out: &mut Vec<u8>) -> Result<()> {
     serde_json::to_writer(out, &scalar).map_err(|_| DAMAGED)
 }
 
-fn put_string(text: &[u8], out: &mut Vec<u8>) -> Result<(), RdbError> {
+fn put_string(text: &[u8], out: &mut Vec<u8>) -> Result<()> {
     put(str::from_utf8(text).map_err(|_| DAMAGED)?, out)
 }
 
@@ -135,8 +131,8 @@ fn put_each(
     [open, close]: [u8; 2],
     count: u64,
     out: &mut Vec<u8>,
-    mut item: impl FnMut(&mut Vec<u8>) -> Result<(), RdbError>,
-) -> Result<(), RdbError> {
+    mut item: impl FnMut(&mut Vec<u8>) -> Result<()>,
+) -> Result<()> {
     out.push(open);
     for at in 0..count {
         out.extend((at > 0).then_some(b','));

@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use super::RdbError;
+use super::{RdbError, Result};
 
 /// How far back a reference can point.
 const WINDOW: usize = 8192;
@@ -32,7 +32,7 @@ impl Decoder {
         input: &mut impl Read,
         wanted: u64,
         left: u64,
-    ) -> Result<Vec<u8>, RdbError> {
+    ) -> Result<Vec<u8>> {
         let mut out = std::mem::take(&mut self.window);
         let start = out.len();
         while ((out.len() - start) as u64) < wanted {
@@ -50,7 +50,7 @@ impl Decoder {
     }
 
     /// Appends one run of literals or one back reference.
-    fn step(&mut self, input: &mut impl Read, out: &mut Vec<u8>) -> Result<(), RdbError> {
+    fn step(&mut self, input: &mut impl Read, out: &mut Vec<u8>) -> Result<()> {
         let control = self.byte(input)?;
         let end = out.len();
         if control < 32 {
@@ -73,13 +73,13 @@ impl Decoder {
         Ok(())
     }
 
-    fn byte(&mut self, input: &mut impl Read) -> Result<usize, RdbError> {
+    fn byte(&mut self, input: &mut impl Read) -> Result<usize> {
         let mut byte = [0];
         self.fill(input, &mut byte)?;
         Ok(byte[0].into())
     }
 
-    fn fill(&mut self, input: &mut impl Read, bytes: &mut [u8]) -> Result<(), RdbError> {
+    fn fill(&mut self, input: &mut impl Read, bytes: &mut [u8]) -> Result<()> {
         self.packed = self.packed.checked_sub(bytes.len() as u64).ok_or(DAMAGED)?;
         Ok(input.read_exact(bytes)?)
     }

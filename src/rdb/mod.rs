@@ -33,6 +33,8 @@ pub(crate) use reader::{SnapshotKey, SnapshotRecord, is_snapshot};
 use crate::base::kind::Kind;
 use crate::base::type_settings::IdempotencyWindow;
 
+type Result<T, E = RdbError> = std::result::Result<T, E>;
+
 /// Why a snapshot or payload cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum RdbError {
@@ -74,7 +76,7 @@ enum Dialect {
 impl Dialect {
     /// Returns the dialect of an RDB version. All types of Redis 8.8 (RDB 14) and Valkey 9.1 (RDB 80) are known. A few later
     /// versions are accepted, so that their unchanged types can be read.
-    fn of(version: u16) -> Result<Dialect, RdbError> {
+    fn of(version: u16) -> Result<Dialect> {
         match version {
             0..=17 => Ok(Dialect::Redis),
             80..=81 => Ok(Dialect::Valkey),

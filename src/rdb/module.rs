@@ -4,8 +4,8 @@ use std::io::Read;
 
 use bytes::Bytes;
 
-use super::RdbError;
 use super::input::Input;
+use super::{RdbError, Result};
 
 pub(super) const END: u8 = 0;
 pub(super) const SIGNED: u8 = 1;
@@ -34,21 +34,21 @@ pub(super) fn id_of(name: &str, version: u64) -> u64 {
 
 impl<R: Read> Input<R> {
     /// Reads an integer field. Accepts both opcodes, because servers have written signed numbers with either.
-    pub(super) fn integer_field(&mut self) -> Result<u64, RdbError> {
+    pub(super) fn integer_field(&mut self) -> Result<u64> {
         match self.byte()? {
             SIGNED | UNSIGNED => self.length(),
             _ => Err(DAMAGED),
         }
     }
 
-    pub(super) fn double_field(&mut self) -> Result<f64, RdbError> {
+    pub(super) fn double_field(&mut self) -> Result<f64> {
         match self.byte()? {
             DOUBLE => Ok(f64::from_le_bytes(self.array()?)),
             _ => Err(DAMAGED),
         }
     }
 
-    pub(super) fn string_field(&mut self) -> Result<Bytes, RdbError> {
+    pub(super) fn string_field(&mut self) -> Result<Bytes> {
         match self.byte()? {
             STRING => self.string(),
             _ => Err(DAMAGED),
@@ -56,7 +56,7 @@ impl<R: Read> Input<R> {
     }
 
     /// Skips to the end of the value. Returns whether it skipped any field but the integer 0.
-    pub(super) fn skip_fields(&mut self) -> Result<bool, RdbError> {
+    pub(super) fn skip_fields(&mut self) -> Result<bool> {
         let mut has_data = false;
         loop {
             match self.byte()? {

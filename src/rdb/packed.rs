@@ -2,8 +2,8 @@
 
 use bytes::{Buf, Bytes};
 
-use super::RdbError;
 use super::input::decimal;
+use super::{RdbError, Result};
 use crate::base::num::parse_i64;
 
 const END: u8 = 0xFF;
@@ -40,7 +40,7 @@ pub(super) struct Packed {
 }
 
 impl Packed {
-    pub(super) fn open(encoding: Encoding, bytes: Bytes) -> Result<Packed, RdbError> {
+    pub(super) fn open(encoding: Encoding, bytes: Bytes) -> Result<Packed> {
         let mut packed = Packed {
             encoding,
             rest: bytes,
@@ -53,14 +53,14 @@ impl Packed {
     }
 
     /// Returns whether another element follows.
-    pub(super) fn has_more(&self) -> Result<bool, RdbError> {
+    pub(super) fn has_more(&self) -> Result<bool> {
         if self.rest.is_empty() && self.announced.is_some_and(|count| count != self.taken) {
             return Err(self.encoding.damaged());
         }
         Ok(!self.rest.is_empty())
     }
 
-    pub(super) fn element(&mut self) -> Result<Bytes, RdbError> {
+    pub(super) fn element(&mut self) -> Result<Bytes> {
         let element = match self.encoding {
             Encoding::Listpack => self.listpack_element(),
             Encoding::Ziplist => self.ziplist_element(),
@@ -71,11 +71,11 @@ impl Packed {
         element.ok_or(self.encoding.damaged())
     }
 
-    pub(super) fn integer(&mut self) -> Result<i64, RdbError> {
+    pub(super) fn integer(&mut self) -> Result<i64> {
         parse_i64(&self.element()?).ok_or(self.encoding.damaged())
     }
 
-    pub(super) fn natural(&mut self) -> Result<u64, RdbError> {
+    pub(super) fn natural(&mut self) -> Result<u64> {
         u64::try_from(self.integer()?).map_err(|_| self.encoding.damaged())
     }
 
@@ -112,11 +112,8 @@ impl Packed {
             first @ 0x80..0xC0 => self.take(first & 0x3F),
             first @ 0xC0..0xE0 => {
                 let bits = ((first & 0x1F) << 8 | self.unsigned(1)?) as i64;
-                Some(decimal(if bits < 1 << 12 {
-                    bits
-                } else {
-                    bits - (1 << 13)
-                }))
+                let sign = bits & (1 << 12);
+                Some(decimal(bits - 2 * sign))
             }
             first @ 0xE0..0xF0 => self
                 .unsigned(1)

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::input::Input;
 use super::value::Value;
-use super::{Dialect, Item, RdbError, Type, foreign};
+use super::{Dialect, Item, RdbError, Result, Type, foreign};
 
 pub(super) const KEY_METADATA: u8 = 243;
 /// Valkey uses opcode 243 for slot imports, where Redis uses it for key metadata.
@@ -66,7 +66,7 @@ pub struct SnapshotReader<R> {
 
 impl<R: Read> SnapshotReader<R> {
     /// Reads the header.
-    pub fn open(input: R) -> Result<SnapshotReader<R>, RdbError> {
+    pub fn open(input: R) -> Result<SnapshotReader<R>> {
         let mut input = Input::new(input, u32::MAX.into());
         let header = input.array::<9>()?;
         let digits = header
@@ -90,12 +90,12 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     /// Returns the next item of the current key's value.
-    pub(crate) fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
+    pub(crate) fn next_item(&mut self) -> Result<Option<Item>> {
         self.value.next(&mut self.input, PART)
     }
 
     /// Returns the next record, skipping the rest of the current key. At the end, verifies the checksum and returns `None`.
-    pub fn next_record(&mut self) -> Result<Option<SnapshotRecord>, RdbError> {
+    pub fn next_record(&mut self) -> Result<Option<SnapshotRecord>> {
         while self.next_item()?.is_some() {}
         let input = &mut self.input;
         let record = loop {
@@ -147,14 +147,9 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     /// Verifies the snapshot's checksum, if any: there is none before RDB 5, and `rdbchecksum no` writes 0.
-    fn check_sum(&mut self) -> Result<(), RdbError> {
+    fn check_sum(&mut self) -> Result<()> {
         let computed = self.input.checksum;
-        let stated = if self.version >= 5 {
-            u64::from_le_bytes(self.input.array()?)
-        } else {
-            0
-        };
-        if stated == 0 || stated == computed {
+        if self.version < 5 || [0, computed].contains(&u64::from_le_bytes(self.input.array()?)) {
             Ok(())
         } else {
             Err(RdbError::Checksum)

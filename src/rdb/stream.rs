@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::input::Input;
 use super::packed::{Encoding, Packed};
-use super::{Item, RdbError, StreamId};
+use super::{Item, RdbError, Result, StreamId};
 use crate::base::type_settings::IdempotencyWindow;
 
 const DAMAGED: RdbError = RdbError::Damaged("stream");
@@ -66,7 +66,7 @@ impl Stream {
         }
     }
 
-    pub(super) fn next(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, RdbError> {
+    pub(super) fn next(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>> {
         loop {
             let item = match self.stage {
                 _ if self.owned > 0 => Some(self.pending(input)?),
@@ -85,11 +85,7 @@ impl Stream {
         }
     }
 
-    fn entry(
-        &mut self,
-        input: &mut Input<impl Read>,
-        nodes: u64,
-    ) -> Result<Option<Item>, RdbError> {
+    fn entry(&mut self, input: &mut Input<impl Read>, nodes: u64) -> Result<Option<Item>> {
         if let Some(node) = &mut self.node
             && let Some((id, fields)) = node.next()?
         {
@@ -108,7 +104,7 @@ impl Stream {
         Ok(None)
     }
 
-    fn state(&mut self, input: &mut Input<impl Read>) -> Result<Item, RdbError> {
+    fn state(&mut self, input: &mut Input<impl Read>) -> Result<Item> {
         let length = input.length()?;
         let last_id = read_id(input)?;
         if length != self.entries || last_id < self.highest {
@@ -129,28 +125,20 @@ impl Stream {
         })
     }
 
-    fn group(&mut self, input: &mut Input<impl Read>) -> Result<Item, RdbError> {
+    fn group(&mut self, input: &mut Input<impl Read>) -> Result<Item> {
         self.groups -= 1;
         let name = input.string()?;
         let last_id = read_id(input)?;
-        let entries_read = if self.revision >= 2 {
-            Some(input.length()?)
-        } else {
-            None
-        };
+        let entries_read = (self.revision >= 2).then(|| input.length()).transpose()?;
         for _ in 0..input.length()? {
             let id = raw_id(input.array()?);
-            if self
-                .unclaimed
-                .insert(id, (input.time()?.unwrap_or(0), input.length()?))
-                .is_some()
-            {
+            let delivery = (input.time()?.unwrap_or(0), input.length()?);
+            if self.unclaimed.insert(id, delivery).is_some() {
                 return Err(DAMAGED);
             }
         }
-        self.stage = Stage::Consumers {
-            left: input.length()?,
-        };
+        let left = input.length()?;
+        self.stage = Stage::Consumers { left };
         // An unknown count is written as -1.
         Ok(Item::Group {
             name,
@@ -159,7 +147,7 @@ impl Stream {
         })
     }
 
-    fn consumer(&mut self, input: &mut Input<impl Read>, left: u64) -> Result<Item, RdbError> {
+    fn consumer(&mut self, input: &mut Input<impl Read>, left: u64) -> Result<Item> {
         self.stage = Stage::Consumers { left: left - 1 };
         let name = input.string()?;
         let seen = input.time()?.unwrap_or(0);
@@ -172,7 +160,7 @@ impl Stream {
         Ok(Item::Consumer { name, seen, active })
     }
 
-    fn released(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, RdbError> {
+    fn released(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>> {
         self.stage = Stage::Group;
         if self.revision >= 5 {
             self.owned = input.length()?;
@@ -180,7 +168,7 @@ impl Stream {
         Ok((self.owned > 0).then_some(Item::Released))
     }
 
-    fn pending(&mut self, input: &mut Input<impl Read>) -> Result<Item, RdbError> {
+    fn pending(&mut self, input: &mut Input<impl Read>) -> Result<Item> {
         self.owned -= 1;
         let id = raw_id(input.array()?);
         let (delivered, deliveries) = self.unclaimed.remove(&id).ok_or(DAMAGED)?;
@@ -191,7 +179,7 @@ impl Stream {
         })
     }
 
-    fn window(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, RdbError> {
+    fn window(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>> {
         if self.revision < 4 {
             self.stage = Stage::Done;
             return Ok(None);
@@ -202,10 +190,8 @@ impl Stream {
         {
             return Err(DAMAGED);
         }
-        self.stage = Stage::Producers {
-            left: input.length()?,
-            messages: 0,
-        };
+        let left = input.length()?;
+        self.stage = Stage::Producers { left, messages: 0 };
         Ok(Some(Item::Window(IdempotencyWindow { seconds, size })))
     }
 
@@ -216,7 +202,7 @@ impl Stream {
         input: &mut Input<impl Read>,
         left: u64,
         messages: u64,
-    ) -> Result<Option<Item>, RdbError> {
+    ) -> Result<Option<Item>> {
         if let Some(messages) = messages.checked_sub(1) {
             self.stage = Stage::Producers { left, messages };
             Ok(Some(Item::Message {
@@ -226,10 +212,8 @@ impl Stream {
             }))
         } else if let Some(left) = left.checked_sub(1) {
             self.producer = input.string()?;
-            self.stage = Stage::Producers {
-                left,
-                messages: input.length()?,
-            };
+            let messages = input.length()?;
+            self.stage = Stage::Producers { left, messages };
             Ok(None)
         } else {
             self.stage = Stage::Done;
@@ -242,7 +226,7 @@ impl Stream {
 }
 
 impl Node {
-    fn read(input: &mut Input<impl Read>) -> Result<Node, RdbError> {
+    fn read(input: &mut Input<impl Read>) -> Result<Node> {
         let base = raw_id(input.string()?[..].try_into().map_err(|_| DAMAGED)?);
         let mut packed = Packed::open(Encoding::Listpack, input.string()?)?;
         let (_live, _deleted) = (packed.natural()?, packed.natural()?);
@@ -259,7 +243,7 @@ impl Node {
         })
     }
 
-    fn next(&mut self) -> Result<Option<(StreamId, Vec<Bytes>)>, RdbError> {
+    fn next(&mut self) -> Result<Option<(StreamId, Vec<Bytes>)>> {
         let packed = &mut self.packed;
         while packed.has_more()? {
             let flags = packed.natural()?;
@@ -287,7 +271,7 @@ impl Node {
     }
 }
 
-fn read_id(input: &mut Input<impl Read>) -> Result<StreamId, RdbError> {
+fn read_id(input: &mut Input<impl Read>) -> Result<StreamId> {
     Ok(StreamId {
         ms: input.length()?,
         seq: input.length()?,

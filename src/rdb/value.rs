@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::input::{Input, Text};
 use super::packed::{Encoding, Packed};
 use super::stream::Stream;
-use super::{Dialect, Item, RdbError, Type, bloom, foreign, json_text, module};
+use super::{Dialect, Item, RdbError, Result, Type, bloom, foreign, json_text, module};
 use crate::base::kind::Kind;
 use crate::base::num::parse_loose_f64;
 
@@ -59,7 +59,7 @@ impl Value {
         input: &mut Input<R>,
         code: u8,
         dialect: Dialect,
-    ) -> Result<(Type, Value), RdbError> {
+    ) -> Result<(Type, Value)> {
         use Encoding::{Intset, Listpack, Ziplist, Zipmap};
         let plain = |shape, left| Value::Plain { shape, left };
         let nodes = |shape, encoding, left, tagged| {
@@ -72,11 +72,11 @@ impl Value {
             })
         };
         let packed = |shape, encoding| nodes(shape, encoding, 1, false);
+        let quicklist = |encoding, left, tagged| nodes(Shape::Element, encoding, left, tagged);
+        let expiring = |base, left| plain(Shape::ExpiryThenField { base }, left);
         let stream = |revision, nodes| {
-            (
-                Kind::Stream,
-                Value::Stream(Box::new(Stream::new(revision, nodes))),
-            )
+            let stream = Box::new(Stream::new(revision, nodes));
+            (Kind::Stream, Value::Stream(stream))
         };
         let (kind, value) = match (code, dialect) {
             (0, _) => (Kind::Text, Value::Text(input.begin_string()?)),
@@ -91,32 +91,20 @@ impl Value {
             (11, _) => (Kind::Set, packed(Shape::Element, Intset)),
             (12, _) => (Kind::Zset, packed(Shape::TextScore, Ziplist)),
             (13, _) => (Kind::Hash, packed(Shape::Field, Ziplist)),
-            (14, _) => (
-                Kind::List,
-                nodes(Shape::Element, Ziplist, input.length()?, false),
-            ),
+            (14, _) => (Kind::List, quicklist(Ziplist, input.length()?, false)),
             (15, _) => stream(1, input.length()?),
             (16, _) => (Kind::Hash, packed(Shape::Field, Listpack)),
             (17, _) => (Kind::Zset, packed(Shape::TextScore, Listpack)),
-            (18, _) => (
-                Kind::List,
-                nodes(Shape::Element, Listpack, input.length()?, true),
-            ),
+            (18, _) => (Kind::List, quicklist(Listpack, input.length()?, true)),
             (19, _) => stream(2, input.length()?),
             (20, _) => (Kind::Set, packed(Shape::Element, Listpack)),
             (21, _) => stream(3, input.length()?),
             (22, Dialect::Valkey) => (Kind::Hash, plain(Shape::FieldThenExpiry, input.length()?)),
-            (22, Dialect::Redis) => (
-                Kind::Hash,
-                plain(Shape::ExpiryThenField { base: 1 }, input.length()?),
-            ),
+            (22, Dialect::Redis) => (Kind::Hash, expiring(1, input.length()?)),
             (23, Dialect::Redis) => (Kind::Hash, packed(Shape::FieldThenExpiry, Listpack)),
             (24, Dialect::Redis) => {
                 let base = input.time()?.ok_or(RdbError::Damaged("field expiry"))?;
-                (
-                    Kind::Hash,
-                    plain(Shape::ExpiryThenField { base }, input.length()?),
-                )
+                (Kind::Hash, expiring(base, input.length()?))
             }
             (25, Dialect::Redis) => {
                 let _earliest_expiry = input.time()?;
@@ -134,11 +122,7 @@ impl Value {
     }
 
     /// Returns the next item. A string comes in parts of about `part` bytes.
-    pub(super) fn next(
-        &mut self,
-        input: &mut Input<impl Read>,
-        part: u64,
-    ) -> Result<Option<Item>, RdbError> {
+    pub(super) fn next(&mut self, input: &mut Input<impl Read>, part: u64) -> Result<Option<Item>> {
         match self {
             Value::Done | Value::Plain { left: 0, .. } => Ok(None),
             Value::Text(text) => {
@@ -160,7 +144,7 @@ impl Value {
 }
 
 impl Nodes {
-    fn next(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, RdbError> {
+    fn next(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>> {
         const SINGLE: u64 = 1;
         const PACKED: u64 = 2;
         loop {
@@ -183,7 +167,7 @@ impl Nodes {
     }
 }
 
-fn module_value(input: &mut Input<impl Read>) -> Result<(Type, Value), RdbError> {
+fn module_value(input: &mut Input<impl Read>) -> Result<(Type, Value)> {
     let (name, version) = module::split_id(input.length()?);
     let kind = Kind::COLLECTIONS
         .into_iter()
@@ -200,7 +184,7 @@ fn module_value(input: &mut Input<impl Read>) -> Result<(Type, Value), RdbError>
     })
 }
 
-fn plain_item(input: &mut Input<impl Read>, shape: Shape) -> Result<Item, RdbError> {
+fn plain_item(input: &mut Input<impl Read>, shape: Shape) -> Result<Item> {
     Ok(match shape {
         Shape::Element => Item::Element(input.string()?),
         Shape::TextScore => {
@@ -216,17 +200,15 @@ fn plain_item(input: &mut Input<impl Read>, shape: Shape) -> Result<Item, RdbErr
         Shape::BinaryScore => scored(input.string()?, Some(f64::from_le_bytes(input.array()?)))?,
         Shape::Field => field(input.string()?, input.string()?, None),
         Shape::ExpiryThenField { base } => {
-            let expires = input
-                .length()?
-                .checked_sub(1)
-                .map(|after| base.saturating_add(after));
+            let after = input.length()?.checked_sub(1);
+            let expires = after.map(|after| base.saturating_add(after));
             field(input.string()?, input.string()?, expires)
         }
         Shape::FieldThenExpiry => field(input.string()?, input.string()?, input.time()?),
     })
 }
 
-fn packed_item(packed: &mut Packed, shape: Shape) -> Result<Item, RdbError> {
+fn packed_item(packed: &mut Packed, shape: Shape) -> Result<Item> {
     let first = packed.element()?;
     Ok(match shape {
         Shape::Element => Item::Element(first),
@@ -249,7 +231,7 @@ fn field(name: Bytes, value: Bytes, expires: Option<u64>) -> Item {
     }
 }
 
-fn scored(member: Bytes, score: Option<f64>) -> Result<Item, RdbError> {
+fn scored(member: Bytes, score: Option<f64>) -> Result<Item> {
     match score {
         Some(score) if !score.is_nan() => Ok(Item::Scored { member, score }),
         _ => Err(RdbError::Damaged("score")),

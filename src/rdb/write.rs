@@ -63,9 +63,7 @@ impl RdbVersion {
     };
 
     pub(crate) fn from_number(number: u64) -> Option<RdbVersion> {
-        RdbVersion::ALL
-            .into_iter()
-            .find(|version| *version as u64 == number)
+        Self::ALL.into_iter().find(|it| *it as u64 == number)
     }
 
     pub fn named(name: &[u8]) -> Option<RdbVersion> {
@@ -132,10 +130,8 @@ impl EncodedValue {
 
     /// Returns the value as `DUMP` returns it.
     pub(crate) fn payload(&self) -> Bytes {
-        seal(
-            [&[self.encoding], &self.prefix[..], &self.body].concat(),
-            self.version,
-        )
+        let value = [&[self.encoding], &self.prefix[..], &self.body].concat();
+        seal(value, self.version)
     }
 
     /// Appends the header of a key's RDB record to `out`. Returns the value's body, which the caller must write next.
@@ -183,18 +179,13 @@ impl CollectionWriter {
         let start = self.body.len();
         self.element(name);
         put_string(&mut self.body, value);
-        self.fields.push((
-            self.body.len() - start,
-            expires_ms.map(|ms| ms.min(LATEST_FIELD_EXPIRY)),
-        ));
+        let expiry = expires_ms.map(|ms| ms.min(LATEST_FIELD_EXPIRY));
+        self.fields.push((self.body.len() - start, expiry));
     }
 
     /// Returns how many fields expire.
     pub(crate) fn expiring_fields(&self) -> u64 {
-        self.fields
-            .iter()
-            .filter(|(_, expiry)| expiry.is_some())
-            .count() as u64
+        self.fields.iter().filter_map(|(_, at)| *at).count() as u64
     }
 
     /// Returns the encoded collection. Field expiries are dropped if version `newest` does not support them.
@@ -243,12 +234,8 @@ impl CollectionWriter {
             body.put_slice(field);
             body.put_i64_le(expiry.map_or(-1, u64::cast_signed));
         }
-        EncodedValue::new(
-            VALKEY_EXPIRING_HASH,
-            RdbVersion::Valkey9,
-            self.count,
-            body.into(),
-        )
+        let body = body.into();
+        EncodedValue::new(VALKEY_EXPIRING_HASH, RdbVersion::Valkey9, self.count, body)
     }
 }
 

@@ -12,7 +12,7 @@ use redis_protocol::resp3::decode::complete::decode_range;
 use redis_protocol::resp3::types::{FrameKind, RangeFrame};
 use smallvec::SmallVec;
 
-use super::Reply;
+use super::{Reply, ReplyShape};
 use crate::base::num::parse_i64;
 
 const MAX_DEPTH: usize = 16;
@@ -22,11 +22,8 @@ const MAX_LINE_BYTES: usize = 64 << 20;
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
 pub(crate) fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
-    let frames: SmallVec<[_; 8]> = words
-        .iter()
-        .copied()
-        .map(BorrowedFrame::BulkString)
-        .collect();
+    let frames = words.iter().copied().map(BorrowedFrame::BulkString);
+    let frames: SmallVec<[_; 8]> = frames.collect();
     let encoded = extend_encode_borrowed(out, &BorrowedFrame::Array(&frames), false);
     debug_assert!(
         encoded.is_ok(),
@@ -81,10 +78,7 @@ fn read_nested(input: &mut impl BufRead, longest: usize, depth: usize) -> io::Re
     match (FrameKind::from_byte(*mark), parse_i64(rest)) {
         (Some(FrameKind::Array | FrameKind::Set), Some(count)) => items(count).map(Reply::Array),
         (Some(FrameKind::Map), Some(count)) => {
-            let mut items = items(count.saturating_mul(2))?.into_iter();
-            Ok(Reply::Map(
-                std::iter::from_fn(|| items.next().zip(items.next())).collect(),
-            ))
+            Ok(ReplyShape::Map.reply(items(count.saturating_mul(2))?))
         }
         (Some(FrameKind::BlobString), Some(-1)) => Ok(Reply::Nil),
         (Some(FrameKind::BlobString | FrameKind::VerbatimString), Some(length)) => {

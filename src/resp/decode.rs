@@ -115,13 +115,10 @@ impl ProtocolError {
     pub fn reply(&self) -> Bytes {
         match self {
             ProtocolError::ExpectedBulk(b'\r' | b'\n') => ProtocolError::ExpectedBulk(b' ').reply(),
-            ProtocolError::ExpectedBulk(byte) => [
-                b"ERR Protocol error: expected '$', got '".as_slice(),
-                &[*byte],
-                b"'",
-            ]
-            .concat()
-            .into(),
+            ProtocolError::ExpectedBulk(byte) => {
+                let start: &[u8] = b"ERR Protocol error: expected '$', got '";
+                [start, &[*byte, b'\'']].concat().into()
+            }
             ProtocolError::NoMemory => NO_MEMORY.into(),
             other => format!("ERR {other}").into(),
         }
@@ -129,7 +126,7 @@ impl ProtocolError {
 }
 
 /// Decodes the requests of one connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Decoder {
     limits: Limits,
     /// The number of arguments still missing from the current request; 0 between requests.
@@ -148,16 +145,9 @@ pub struct Decoder {
 
 impl Decoder {
     pub fn new(limits: Limits) -> Self {
-        let arguments = Arguments::new();
         Decoder {
             limits,
-            missing: 0,
-            bulk: None,
-            searched: 0,
-            arguments,
-            held: 0,
-            counting: Counting::default(),
-            failed: None,
+            ..Decoder::default()
         }
     }
 
@@ -389,10 +379,8 @@ impl Decoder {
             return Ok(None);
         }
         self.searched = 0;
-        Ok(Some((
-            buffer.get(1..end).and_then(parse_i64),
-            end.saturating_add(2),
-        )))
+        let number = buffer.get(1..end).and_then(parse_i64);
+        Ok(Some((number, end.saturating_add(2))))
     }
 
     fn inline(&mut self, buffer: &mut BytesMut) -> Result<Option<Arguments>, ProtocolError> {
@@ -435,11 +423,8 @@ impl Decoder {
 /// fall back to the slow path.
 #[inline]
 fn short_header(buffer: &[u8]) -> Option<(u8, usize, usize)> {
-    let digits = |digits: [u8; 3]| {
-        digits
-            .iter()
-            .fold(0, |value, &byte| value * 10 + usize::from(byte & 0x0f))
-    };
+    let append = |value, byte: &u8| value * 10 + usize::from(byte & 0x0f);
+    let digits = |digits: [u8; 3]| digits.iter().fold(0, append);
     match *buffer {
         [mark, a @ b'0'..=b'9', b'\r', _, ..] => Some((mark, digits([0, 0, a]), 4)),
         [mark, a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _, ..] => {

@@ -75,10 +75,9 @@ pub(super) fn encode_head(shape: ReplyShape, count: u64, protocol: Protocol, out
 
 /// Appends a two-element array header if `protocol` encodes the pairs of this reply type as nested arrays.
 pub(super) fn encode_pair(shape: ReplyShape, protocol: Protocol, out: &mut BytesMut) {
-    if matches!(
-        (shape, protocol),
-        (ReplyShape::Pairs, Protocol::Resp3) | (ReplyShape::Named, Protocol::Resp2)
-    ) {
+    if let (ReplyShape::Pairs, Protocol::Resp3) | (ReplyShape::Named, Protocol::Resp2) =
+        (shape, protocol)
+    {
         header(b'*', 2, out);
     }
 }
@@ -120,12 +119,11 @@ fn integer(value: i64, out: &mut BytesMut) {
     }
 }
 
-fn line(mark: u8, text: &[u8], out: &mut BytesMut) {
+fn line(mark: u8, mut text: &[u8], out: &mut BytesMut) {
     // Fast path for `+OK`, the reply to most writes: skip the check for CR and LF in the text.
     if (mark, text) == (b'+', b"OK") {
         return out.extend_from_slice(b"+OK\r\n");
     }
-    let mut text = text;
     while let Some((b'\r' | b'\n', rest)) = text.split_last().filter(|_| mark == b'-') {
         text = rest;
     }
@@ -133,12 +131,9 @@ fn line(mark: u8, text: &[u8], out: &mut BytesMut) {
     out.put_u8(mark);
     match memchr2(b'\r', b'\n', text) {
         None => out.extend_from_slice(text),
-        Some(_) => out.extend(text.iter().map(|&byte| {
-            if matches!(byte, b'\r' | b'\n') {
-                b' '
-            } else {
-                byte
-            }
+        Some(_) => out.extend(text.iter().map(|&byte| match byte {
+            b'\r' | b'\n' => b' ',
+            _ => byte,
         })),
     }
     out.extend_from_slice(b"\r\n");
@@ -186,15 +181,8 @@ fn array_of_pairs(
     if depth.saturating_add(1) >= MAX_DEPTH {
         return line(b'-', TOO_DEEP, out);
     }
-    header(
-        b'*',
-        if nested {
-            pairs.len()
-        } else {
-            pairs.len().saturating_mul(2)
-        },
-        out,
-    );
+    let per_pair = if nested { 1 } else { 2 };
+    header(b'*', pairs.len().saturating_mul(per_pair), out);
     for (first, second) in pairs {
         if nested {
             header(b'*', 2, out);

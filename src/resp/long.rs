@@ -127,11 +127,7 @@ impl ReplyShape {
 
 fn paired(items: Vec<Reply>) -> Vec<(Reply, Reply)> {
     let mut items = items.into_iter();
-    let mut pairs = Vec::new();
-    while let (Some(one), Some(other)) = (items.next(), items.next()) {
-        pairs.push((one, other));
-    }
-    pairs
+    std::iter::from_fn(|| items.next().zip(items.next())).collect()
 }
 
 impl Long {
@@ -158,16 +154,14 @@ impl Long {
         count: impl FnOnce() -> u64 + Send + 'static,
         items: impl Iterator<Item = Reply> + Send + 'static,
     ) -> Long {
-        Long::over(
-            shape,
-            Rest {
-                count: Some(Box::new(count)),
-                left: 0,
-                items: Box::new(items),
-                more: None,
-                resume: None,
-            },
-        )
+        let rest = Rest {
+            count: Some(Box::new(count)),
+            left: 0,
+            items: Box::new(items),
+            more: None,
+            resume: None,
+        };
+        Long::over(shape, rest)
     }
 
     /// Creates a reply of `count` items that starts with `first` and fetches the rest with `more`.
@@ -177,24 +171,19 @@ impl Long {
         first: Vec<Reply>,
         more: impl FnMut() -> BoxFuture<'static, Vec<Reply>> + Send + 'static,
     ) -> Long {
-        let items = Box::new(first.into_iter());
-        Long::over(
-            shape,
-            Rest {
-                count: None,
-                left: count,
-                items,
-                more: Some(Box::new(more)),
-                resume: None,
-            },
-        )
+        let rest = Rest {
+            count: None,
+            left: count,
+            items: Box::new(first.into_iter()),
+            more: Some(Box::new(more)),
+            resume: None,
+        };
+        Long::over(shape, rest)
     }
 
     fn over(shape: ReplyShape, rest: Rest) -> Long {
-        Long {
-            shape,
-            rest: Arc::new(Mutex::new(rest)),
-        }
+        let rest = Arc::new(Mutex::new(rest));
+        Long { shape, rest }
     }
 
     pub fn shape(&self) -> ReplyShape {
@@ -284,12 +273,8 @@ impl Long {
                     let wanted = take(item, left);
                     left = after;
                     rest.left = left;
-                    if !wanted {
-                        return Ok(if left > 0 {
-                            ReadProgress::Enough
-                        } else {
-                            ReadProgress::All
-                        });
+                    if !wanted && left > 0 {
+                        return Ok(ReadProgress::Enough);
                     }
                 }
                 (None, Some(more)) => return Ok(ReadProgress::Here(more())),

@@ -101,12 +101,8 @@ impl Reply {
     }
 
     pub fn map(pairs: impl IntoIterator<Item = (&'static str, Reply)>) -> Self {
-        Reply::Map(
-            pairs
-                .into_iter()
-                .map(|(name, value)| (Reply::bulk_static(name), value))
-                .collect(),
-        )
+        let named = |(name, value)| (Reply::bulk_static(name), value);
+        Reply::Map(pairs.into_iter().map(named).collect())
     }
 
     pub(crate) fn by_protocol(resp2: Reply, resp3: Reply) -> Self {
@@ -308,10 +304,8 @@ fn read_items(reader: &mut Reader, depth: usize) -> Decoded<Vec<Reply>> {
 
 fn read_pairs(reader: &mut Reader, depth: usize) -> Decoded<Vec<(Reply, Reply)>> {
     read_many(reader, depth, |reader, depth| {
-        Ok((
-            Reply::read_at(reader, depth)?,
-            Reply::read_at(reader, depth)?,
-        ))
+        let key = Reply::read_at(reader, depth)?;
+        Ok((key, Reply::read_at(reader, depth)?))
     })
 }
 

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::commands::core::call::int_reply;
 use crate::commands::core::denial::{CallSite, Denial};
 use crate::commands::core::facts::ClientFacts;
 use crate::commands::node::client_list::line;
@@ -57,38 +58,27 @@ impl DenialLog {
             Bytes::copy_from_slice(user),
         ];
         let client = line(client).trim_end_matches('\n').to_owned();
-        let Entries {
-            latest_first,
-            next_id,
-        } = &mut *self.0.lock();
+        let entries = &mut *self.0.lock();
+        let latest_first = &mut entries.latest_first;
         let joins = |entry: &Entry| {
             entry.what == what && entry.last_ms.abs_diff(now_ms) <= JOINED_WITHIN_MS
         };
-        let entry = match latest_first
-            .iter()
-            .take(JOINED_AMONG)
-            .position(joins)
-            .and_then(|at| latest_first.remove(at))
-        {
-            Some(earlier) => Entry {
-                count: earlier.count + 1,
-                client,
-                last_ms: now_ms,
-                ..earlier
-            },
+        let joined = latest_first.iter().take(JOINED_AMONG).position(joins);
+        let (id, count, first_ms) = match joined.and_then(|at| latest_first.remove(at)) {
+            Some(earlier) => (earlier.id, earlier.count + 1, earlier.first_ms),
             None => {
-                *next_id += 1;
-                Entry {
-                    what,
-                    id: *next_id - 1,
-                    count: 1,
-                    client,
-                    first_ms: now_ms,
-                    last_ms: now_ms,
-                }
+                entries.next_id += 1;
+                (entries.next_id - 1, 1, now_ms)
             }
         };
-        latest_first.push_front(entry);
+        latest_first.push_front(Entry {
+            what,
+            id,
+            count,
+            client,
+            first_ms,
+            last_ms: now_ms,
+        });
         latest_first.truncate(limit);
     }
 
@@ -99,26 +89,18 @@ impl DenialLog {
     pub(super) fn latest(&self, count: usize, now_ms: u64) -> Reply {
         Reply::array(self.0.lock().latest_first.iter().take(count).map(|entry| {
             let [reason, context, object, user] = entry.what.clone().map(Reply::Bulk);
+            let age_ms = now_ms.saturating_sub(entry.last_ms);
             Reply::map([
-                ("count", Reply::Int(entry.count.cast_signed())),
+                ("count", int_reply(entry.count)),
                 ("reason", reason),
                 ("context", context),
                 ("object", object),
                 ("username", user),
-                (
-                    "age-seconds",
-                    Reply::Double(now_ms.saturating_sub(entry.last_ms) as f64 / 1000.0),
-                ),
+                ("age-seconds", Reply::Double(age_ms as f64 / 1000.0)),
                 ("client-info", Reply::bulk(entry.client.clone())),
-                ("entry-id", Reply::Int(entry.id.cast_signed())),
-                (
-                    "timestamp-created",
-                    Reply::Int(entry.first_ms.cast_signed()),
-                ),
-                (
-                    "timestamp-last-updated",
-                    Reply::Int(entry.last_ms.cast_signed()),
-                ),
+                ("entry-id", int_reply(entry.id)),
+                ("timestamp-created", int_reply(entry.first_ms)),
+                ("timestamp-last-updated", int_reply(entry.last_ms)),
             ])
         }))
     }

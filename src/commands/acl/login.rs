@@ -84,16 +84,9 @@ impl Session {
     pub(crate) fn caller(&self, command: &[u8]) -> Option<Bytes> {
         self.restricted()?;
         let client = format!("{} {} {} ", self.login.removals, self.id, self.addr);
-        Some(
-            [
-                client.as_bytes(),
-                &command.to_ascii_lowercase(),
-                b" ",
-                &self.user,
-            ]
-            .concat()
-            .into(),
-        )
+        let command = command.to_ascii_lowercase();
+        let parts = [client.as_bytes(), &command, b" ", &self.user];
+        Some(parts.concat().into())
     }
 
     /// Decodes a script's caller, sent by another node, into a session and a command name. The user's rights are looked up on

@@ -30,7 +30,7 @@ pub(crate) use self::rule::{BadRule, RuleError, is_word};
 pub(crate) use self::user::User;
 pub(crate) use self::users::Declared;
 pub use self::users::Users;
-use super::core::call::Call;
+use super::core::call::{Call, int_reply, is_one_of};
 pub(crate) use super::core::credential::Login;
 pub use super::core::credential::{Credential, PasswordHash};
 use super::core::errors::{Answer, CommandError, miscounted, misused};
@@ -64,44 +64,28 @@ pub fn run(
 }
 
 fn cat(call: &Call) -> Answer {
-    let names = |names: Vec<String>| Ok(Reply::array(names.into_iter().map(Reply::bulk)));
     match call.args {
         [_, _] => Ok(Reply::array(CATEGORIES.map(Reply::bulk_static))),
         [_, _, category] => {
-            let Some(category) = CATEGORIES
-                .into_iter()
-                .find(|name| category.eq_ignore_ascii_case(name.as_bytes()))
-            else {
-                return Err(format!(
-                    "ERR Unknown category '{}'",
-                    String::from_utf8_lossy(category)
-                )
-                .into());
+            let Some(category) = CATEGORIES.iter().find(|name| is_one_of(category, &[name])) else {
+                let category = String::from_utf8_lossy(category);
+                return Err(format!("ERR Unknown category '{category}'").into());
             };
-            names(
-                everything()
-                    .filter(|spec| categories(spec).contains(&category))
-                    .map(Spec::full_name)
-                    .collect(),
-            )
+            let specs = everything().filter(|spec| categories(spec).contains(category));
+            Ok(Reply::array(specs.map(Spec::full_name).map(Reply::bulk)))
         }
         _ => Err(misused(call)),
     }
 }
 
 fn names(users: &Users) -> Answer {
-    Ok(Reply::array(
-        users.all().into_iter().map(|(name, _)| Reply::Bulk(name)),
-    ))
+    let names = users.all().into_iter().map(|(name, _)| name);
+    Ok(Reply::array(names.map(Reply::Bulk)))
 }
 
 fn list(users: &Users) -> Answer {
-    Ok(Reply::array(
-        users
-            .all()
-            .iter()
-            .map(|(name, user)| Reply::bulk(user.line(name))),
-    ))
+    let lines = users.all().into_iter().map(|(name, user)| user.line(&name));
+    Ok(Reply::array(lines.map(Reply::bulk)))
 }
 
 fn get_user(call: &Call, users: &Users) -> Answer {
@@ -124,18 +108,13 @@ fn set_user(call: &Call, users: &Users, host: &dyn Host) -> Answer {
             .unwrap_or_else(|| User::new(all_channels))
             .with(call.cursor(3).rest(), all_channels)
     });
-    match changed {
-        Ok(()) => Ok(Reply::ok()),
-        Err(BadRule {
-            rule,
-            why: RuleError::Unmatched,
-        }) => {
-            Err(format!("ERR Unmatched parenthesis in acl selector starting at '{rule}'.").into())
+    changed.map_err(|BadRule { rule, why }| match why {
+        RuleError::Unmatched => {
+            format!("ERR Unmatched parenthesis in acl selector starting at '{rule}'.")
         }
-        Err(BadRule { rule, why }) => {
-            Err(format!("ERR Error in ACL SETUSER modifier '{rule}': {why}").into())
-        }
-    }
+        _ => format!("ERR Error in ACL SETUSER modifier '{rule}': {why}"),
+    })?;
+    Ok(Reply::ok())
 }
 
 /// Checks that the new rules fit within `maxmemory`. Revoking rights is always allowed.
@@ -154,9 +133,8 @@ fn del_user(call: &Call, users: &Users) -> Answer {
     if names.iter().any(|name| name == DEFAULT_USER) {
         return Err("ERR The 'default' user cannot be removed".into());
     }
-    Ok(Reply::Int(
-        names.iter().map(|name| i64::from(users.remove(name))).sum(),
-    ))
+    let removed = names.iter().filter(|name| users.remove(name)).count();
+    Ok(int_reply(removed))
 }
 
 fn dry_run(call: &Call, session: &Session, users: &Users) -> Answer {
@@ -174,12 +152,10 @@ fn dry_run(call: &Call, session: &Session, users: &Users) -> Answer {
     match user.check(&Call { spec, args }, session.db) {
         // `ACL DRYRUN` ignores a denial of the keys that `SORT` reads through `BY` or `GET` patterns, because Redis checks those
         // only when the command runs.
-        Ok(())
-        | Err(Denial {
-            reason: DenialReason::UnnamedKeys,
-            ..
-        }) => Ok(Reply::ok()),
-        Err(denial) => Ok(Reply::bulk(denial.explanation(call.arg(2)))),
+        Err(denial) if denial.reason != DenialReason::UnnamedKeys => {
+            Ok(Reply::bulk(denial.explanation(call.arg(2))))
+        }
+        _ => Ok(Reply::ok()),
     }
 }
 

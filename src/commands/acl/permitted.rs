@@ -28,11 +28,10 @@ pub(super) struct Permitted {
 impl Permitted {
     /// Creates a set of all commands, or an empty set.
     pub(crate) fn new(all: bool) -> Permitted {
-        let whole = everything().map(|_| all).collect();
         Permitted {
             from_all: all,
             rules: Vec::new(),
-            whole,
+            whole: everything().map(|_| all).collect(),
             first_arguments: BTreeSet::new(),
         }
     }
@@ -92,11 +91,8 @@ impl Permitted {
     }
 
     fn add_first_argument(&mut self, permits: bool, name: &[u8]) -> Result<(), RuleError> {
-        let bar = name
-            .iter()
-            .rposition(|byte| *byte == b'|')
-            .filter(|_| permits)
-            .ok_or(RuleError::Unknown)?;
+        let bar = memchr::memrchr(b'|', name);
+        let bar = bar.filter(|_| permits).ok_or(RuleError::Unknown)?;
         let spec = named(&name[..bar]).ok_or(RuleError::Unknown)?;
         let first = &name[bar + 1..];
         if !spec.container.is_empty() {
@@ -128,13 +124,11 @@ impl Permitted {
     /// Returns the ACL rules that define this set.
     pub(crate) fn words(&self) -> Vec<Vec<u8>> {
         let word = |permits: bool, name: &[u8]| [if permits { b"+" } else { b"-" }, name].concat();
-        let rules = self
-            .rules
-            .iter()
-            .map(|(permits, name)| word(*permits, name));
-        std::iter::once(word(self.from_all, b"@all"))
-            .chain(rules)
-            .collect()
+        let mut words = vec![word(self.from_all, b"@all")];
+        for (permits, name) in &self.rules {
+            words.push(word(*permits, name));
+        }
+        words
     }
 
     pub(crate) fn intersection(&self, other: &Permitted) -> Permitted {
@@ -184,12 +178,8 @@ fn named(name: &[u8]) -> Option<&'static Spec> {
 }
 
 pub(super) fn is_foreign(name: &[u8]) -> bool {
-    let is_name = |rest: &[u8]| {
-        !rest.is_empty()
-            && rest
-                .iter()
-                .all(|byte| matches!(byte, b'a'..=b'z' | b'_' | b'|'))
-    };
+    let is_letter = |byte: &u8| matches!(byte, b'a'..=b'z' | b'_' | b'|');
+    let is_name = |rest: &[u8]| !rest.is_empty() && rest.iter().all(is_letter);
     FOREIGN
         .split_whitespace()
         .any(|foreign| match foreign.strip_suffix('*') {

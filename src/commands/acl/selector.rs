@@ -112,13 +112,8 @@ impl Selector {
     }
 
     pub(crate) fn rule_count(&self) -> usize {
-        1 + self.commands.rule_count()
-            + self
-                .keys
-                .iter()
-                .chain(&self.channels)
-                .map(Vec::len)
-                .sum::<usize>()
+        let patterns = self.keys.iter().chain(&self.channels);
+        1 + self.commands.rule_count() + patterns.map(Vec::len).sum::<usize>()
     }
 
     pub(crate) fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
@@ -140,10 +135,7 @@ impl Selector {
             )?,
             lower @ [b'~' | b'%', ..] => {
                 let keys = self.keys.as_mut().ok_or(RuleError::AfterAllKeys)?;
-                let tilde = lower
-                    .iter()
-                    .position(|byte| *byte == b'~')
-                    .unwrap_or(lower.len());
+                let tilde = memchr::memchr(b'~', lower).unwrap_or(lower.len());
                 let rights = match &lower[..tilde] {
                     b"" | b"%rw" | b"%wr" => READ | WRITE,
                     b"%r" => READ,
@@ -160,16 +152,12 @@ impl Selector {
     /// Checks a single-key call on a fast path. True means permitted; false means that the full ACL check is needed.
     #[inline]
     pub(crate) fn clearly_permits(&self, call: &Call, needs: &Needs, db: Db) -> bool {
+        let keys = self.keys.as_ref();
+        let databases = self.databases.as_ref();
         needs.one_key.is_some_and(|(at, rights)| {
             self.commands.has_whole(needs.place)
-                && self
-                    .databases
-                    .as_ref()
-                    .is_none_or(|databases| databases.contains(&db.0.into()))
-                && self
-                    .keys
-                    .as_ref()
-                    .is_none_or(|patterns| any_fits(patterns, call.arg(at), rights))
+                && databases.is_none_or(|databases| databases.contains(&db.0.into()))
+                && keys.is_none_or(|patterns| any_fits(patterns, call.arg(at), rights))
         })
     }
 
@@ -189,25 +177,10 @@ impl Selector {
         }
         if let Some(patterns) = self.keys.as_ref().filter(|_| needs.has_keys && !is_prefix) {
             check_keys(patterns, call).map_err(|at| denied(DenialReason::Key, at))?;
-            let reads_all = || {
-                patterns
-                    .iter()
-                    .any(|pattern| pattern.text == b"*" && pattern.rights & READ != 0)
-            };
-            if call
-                .spec
-                .reads_undeclared_keys
-                .is_some_and(|reads_undeclared_keys| reads_undeclared_keys(call) && !reads_all())
-            {
-                let option = call
-                    .args
-                    .windows(2)
-                    .skip(2)
-                    .position(|pair| pair[1].contains(&b'*'));
-                return Err(denied(
-                    DenialReason::UnnamedKeys,
-                    option.map_or(0, |at| at + 2),
-                ));
+            let reads_all = |pattern: &Pattern| pattern.text == b"*" && pattern.rights & READ != 0;
+            if call.reads_undeclared_keys() && !patterns.iter().any(reads_all) {
+                let option = (2..call.args.len()).find(|at| call.arg(at + 1).contains(&b'*'));
+                return Err(denied(DenialReason::UnnamedKeys, option.unwrap_or(0)));
             }
         }
         let (mut named, are_patterns) = match call.spec.reach {
@@ -222,13 +195,10 @@ impl Selector {
 
     /// Returns whether a channel is permitted. A subscription pattern must equal one of the selector's patterns exactly.
     pub(crate) fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
-        let Some(patterns) = &self.channels else {
-            return true;
-        };
-        if is_pattern {
-            patterns.iter().any(|pattern| pattern.text == name)
-        } else {
-            any_fits(patterns, name, 0)
+        match &self.channels {
+            None => true,
+            Some(patterns) if is_pattern => patterns.iter().any(|pattern| pattern.text == name),
+            Some(patterns) => any_fits(patterns, name, 0),
         }
     }
 
@@ -253,21 +223,15 @@ impl Selector {
         let Some(patterns) = &self.channels else {
             return vec![b"&*".to_vec()];
         };
-        patterns
-            .iter()
-            .map(|pattern| [b"&", &pattern.text[..]].concat())
-            .collect()
+        let word = |pattern: &Pattern| [b"&", &pattern.text[..]].concat();
+        patterns.iter().map(word).collect()
     }
 
     /// Formats the ACL rule that restricts databases (`db=...` or `resetdbs`). Returns `None` if all are permitted, so that
     /// Redis, which has no such rule, can read the saved ACL file.
     pub(crate) fn database_word(&self) -> Option<Vec<u8>> {
-        let numbers: Vec<String> = self
-            .databases
-            .as_ref()?
-            .iter()
-            .map(i64::to_string)
-            .collect();
+        let databases = self.databases.as_ref()?;
+        let numbers: Vec<String> = databases.iter().map(i64::to_string).collect();
         Some(if numbers.is_empty() {
             b"resetdbs".to_vec()
         } else {
@@ -290,11 +254,8 @@ impl Selector {
     pub(crate) fn intersection(&self, other: &Selector) -> Selector {
         let patterns = |mine: &Vec<Pattern>, theirs: &Vec<Pattern>| {
             let common = |pattern: &Pattern| {
-                let rights = pattern.rights
-                    & theirs
-                        .iter()
-                        .find(|their| their.text == pattern.text)?
-                        .rights;
+                let same = theirs.iter().find(|their| their.text == pattern.text)?;
+                let rights = pattern.rights & same.rights;
                 (rights != 0).then(|| Pattern::new(&pattern.text, rights))
             };
             mine.iter().filter_map(common).collect()
@@ -303,9 +264,7 @@ impl Selector {
             commands: self.commands.intersection(&other.commands),
             keys: narrower(&self.keys, &other.keys, patterns),
             channels: narrower(&self.channels, &other.channels, patterns),
-            databases: narrower(&self.databases, &other.databases, |mine, theirs| {
-                mine & theirs
-            }),
+            databases: narrower(&self.databases, &other.databases, |a, b| a & b),
         }
     }
 }

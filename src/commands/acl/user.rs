@@ -26,12 +26,11 @@ pub struct User {
 impl User {
     /// Creates a disabled user without permitted commands. `all_channels` comes from `acl-pubsub-default`.
     pub fn new(all_channels: bool) -> User {
-        let root = Selector::new(all_channels);
         User {
             enabled: false,
             sanitizes: true,
             passwords: Some(Vec::new()),
-            root,
+            root: Selector::new(all_channels),
             selectors: Vec::new(),
         }
     }
@@ -105,11 +104,8 @@ impl User {
     }
 
     fn remove_password(&mut self, hash: PasswordHash) -> Result<(), RuleError> {
-        let at = self
-            .hashes()
-            .iter()
-            .position(|known| *known == hash)
-            .ok_or(RuleError::NoSuchPassword)?;
+        let at = self.hashes().iter().position(|known| *known == hash);
+        let at = at.ok_or(RuleError::NoSuchPassword)?;
         self.passwords.get_or_insert_default().remove(at);
         Ok(())
     }
@@ -185,9 +181,7 @@ impl User {
         User {
             enabled: self.enabled && other.enabled,
             sanitizes: self.sanitizes || other.sanitizes,
-            passwords: narrower(&self.passwords, &other.passwords, |mine, theirs| {
-                common(mine, theirs)
-            }),
+            passwords: narrower(&self.passwords, &other.passwords, |a, b| common(a, b)),
             root: if self.root == other.root {
                 self.root.clone()
             } else {
@@ -204,41 +198,25 @@ impl User {
         } else {
             "skip-sanitize-payload"
         };
-        [
-            Some(state),
-            self.has_no_password().then_some("nopass"),
-            Some(payload),
-        ]
-        .into_iter()
-        .flatten()
+        let nopass = self.has_no_password().then_some("nopass");
+        [state].into_iter().chain(nopass).chain([payload])
     }
 
     fn login_text(&self) -> Vec<u8> {
-        let hashes = self
-            .hashes()
-            .iter()
-            .map(|hash| [b"#", hash.as_bytes()].concat());
-        self.flags()
-            .map(Vec::from)
-            .chain(hashes)
-            .collect::<Vec<_>>()
-            .join(&b' ')
+        let mut words: Vec<_> = self.flags().map(Vec::from).collect();
+        for hash in self.hashes() {
+            words.push([b"#", hash.as_bytes()].concat());
+        }
+        words.join(&b' ')
     }
 
     /// Returns the user's line for `ACL LIST` and the ACL file.
     pub fn line(&self, name: &[u8]) -> Vec<u8> {
-        let mut words = vec![
-            b"user".to_vec(),
-            name.to_vec(),
-            self.login_text(),
-            self.root.text(),
-        ];
-        words.extend(
-            self.selectors
-                .iter()
-                .map(|selector| [b"(", &selector.text()[..], b")"].concat()),
-        );
-        words.join(&b' ')
+        let mut line = [b"user", name, &self.login_text(), &self.root.text()].join(&b' ');
+        for selector in &self.selectors {
+            line.extend([b" (", &selector.text()[..], b")"].concat());
+        }
+        line
     }
 
     /// Encodes the user for storage and replication: one line of flags and passwords, then one line per selector. Unlike in
@@ -253,16 +231,13 @@ impl User {
             }
             _ => rule.to_vec(),
         };
-        let line = |selector: &Selector| {
+        let mut lines = vec![self.login_text()];
+        for selector in self.all() {
             let text = selector.text();
             let rules: Vec<_> = text.split(|byte| *byte == b' ').map(tolerable).collect();
-            rules.join(&b' ')
-        };
-        std::iter::once(self.login_text())
-            .chain(self.all().map(line))
-            .collect::<Vec<_>>()
-            .join(&b'\n')
-            .into()
+            lines.push(rules.join(&b' '));
+        }
+        lines.join(&b'\n').into()
     }
 
     /// Decodes the output of [`User::encode`], tolerating commands that only a later version knows.
@@ -271,11 +246,9 @@ impl User {
             .split(|byte| *byte == b'\n')
             .map(|line| line.split(|byte| *byte == b' '));
         let mut user = User::new(false);
-        lines
-            .next()
-            .into_iter()
-            .flatten()
-            .try_for_each(|rule| user.apply(rule, false))?;
+        for rule in lines.next().into_iter().flatten() {
+            user.apply(rule, false)?;
+        }
         let mut selectors = lines.map(|rules| {
             let mut selector = Selector::new(false);
             for rule in rules {
@@ -307,51 +280,26 @@ impl User {
                 ("keys", selector.key_words()),
                 ("channels", selector.channel_words()),
             ];
-            let lists = lists.into_iter().chain(
-                selector
-                    .database_word()
-                    .map(|word| ("databases", vec![word])),
-            );
+            let databases = selector.database_word().map(|it| ("databases", vec![it]));
+            let lists = lists.into_iter().chain(databases);
             lists.map(|(name, words)| (name, Reply::bulk(words.join(&b' '))))
         };
-        let login = [
-            (
-                "flags",
-                Reply::Set(self.flags().map(Reply::bulk_static).collect()),
-            ),
-            (
-                "passwords",
-                Reply::array(
-                    self.hashes()
-                        .iter()
-                        .map(|hash| Reply::bulk(hash.0.to_vec())),
-                ),
-            ),
-        ];
-        let selectors = Reply::array(
-            self.selectors
-                .iter()
-                .map(|selector| Reply::map(fields(selector))),
-        );
-        Reply::map(
-            login
-                .into_iter()
-                .chain(fields(&self.root))
-                .chain([("selectors", selectors)]),
-        )
+        let flags = Reply::Set(self.flags().map(Reply::bulk_static).collect());
+        let hashes = self.hashes().iter().map(|it| Reply::bulk(it.0.to_vec()));
+        let selectors = self.selectors.iter().map(|it| Reply::map(fields(it)));
+        let mut all = vec![("flags", flags), ("passwords", Reply::array(hashes))];
+        all.extend(fields(&self.root));
+        all.push(("selectors", Reply::array(selectors)));
+        Reply::map(all)
     }
 }
 
 impl PasswordHash {
     fn parse(digits: &[u8]) -> Result<PasswordHash, RuleError> {
-        let is_hex = digits
-            .iter()
-            .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-        digits
-            .try_into()
-            .ok()
-            .filter(|_| is_hex)
-            .map(PasswordHash)
-            .ok_or(RuleError::Hash)
+        let is_hex = |digit: &u8| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
+        match digits.try_into() {
+            Ok(hash) if digits.iter().all(is_hex) => Ok(PasswordHash(hash)),
+            _ => Err(RuleError::Hash),
+        }
     }
 }

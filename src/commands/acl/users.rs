@@ -33,6 +33,7 @@ pub struct Users {
     table: Mutex<Table>,
 }
 
+#[derive(Default)]
 struct Table {
     records: BTreeMap<Bytes, UserRecord>,
     /// The effective users, decoded from the replicated records. Always includes `default`.
@@ -57,13 +58,8 @@ impl Users {
     /// Creates a registry that holds only the user `default`.
     pub fn new(actor: u64, requirepass: Option<PasswordHash>) -> Users {
         let mut table = Table {
-            records: BTreeMap::new(),
-            accounts: BTreeMap::new(),
             requirepass,
-            digest: 0,
-            bytes: 0,
-            unstored: BTreeSet::new(),
-            unsent: BTreeSet::new(),
+            ..Table::default()
         };
         table.resolve(DEFAULT);
         Users {
@@ -89,12 +85,8 @@ impl Users {
 
     /// All users in the order of their names.
     pub fn all(&self) -> Vec<(Bytes, Arc<User>)> {
-        self.table
-            .lock()
-            .accounts
-            .iter()
-            .map(|(name, (user, _))| (name.clone(), user.clone()))
-            .collect()
+        let named = |(name, (user, _)): (&Bytes, &Account)| (name.clone(), user.clone());
+        self.table.lock().accounts.iter().map(named).collect()
     }
 
     /// Returns whether new connections are logged in as `default` automatically.
@@ -133,11 +125,8 @@ impl Users {
         let mut table = self.table.lock();
         let exists = table.accounts.contains_key(name) && table.records.contains_key(name);
         if exists {
-            self.write(
-                &mut table,
-                name,
-                (name == DEFAULT).then(User::unrestricted).as_ref(),
-            );
+            let initial = (name == DEFAULT).then(User::unrestricted);
+            self.write(&mut table, name, initial.as_ref());
         }
         exists
     }
@@ -147,12 +136,7 @@ impl Users {
     pub(crate) fn set_requirepass(&self, password: Option<PasswordHash>) {
         let mut table = self.table.lock();
         table.requirepass = password;
-        match table
-            .records
-            .get(DEFAULT)
-            .and_then(UserRecord::user)
-            .filter(|user| !user.has_no_password())
-        {
+        match table.user(DEFAULT).filter(|user| !user.has_no_password()) {
             Some(user) => self.write(&mut table, DEFAULT, Some(&user.with_password(password))),
             None => {
                 table.resolve(DEFAULT);
@@ -194,26 +178,20 @@ impl Users {
         let mut table = self.table.lock();
         let mut restored = RestoredNames::default();
         for (name, record) in saved {
-            let present = |table: &Table| table.records.get(name).and_then(UserRecord::user);
-            let before = present(&table);
-            let merges = *name != DEFAULT
-                && table
-                    .records
-                    .get(name)
-                    .is_none_or(|mine| mine.is_related_to(&record));
+            let before = table.user(name);
+            let mine = table.records.get(name);
+            let merges = *name != DEFAULT && mine.is_none_or(|mine| mine.is_related_to(&record));
             if merges && table.change(name, |mine| mine.merge(&record)).is_some() {
                 table.unsent.insert(name.clone());
                 self.touch();
             }
-            match record
-                .user()
-                .filter(|user| present(&table).as_ref() != Some(user))
-            {
+            let user = record.user();
+            match user.filter(|user| table.user(name).as_ref() != Some(user)) {
                 Some(user) if replace => self.write(&mut table, name, Some(&user)),
                 Some(_) => restored.skipped.push(name.clone()),
                 None => {}
             }
-            restored.written += u64::from(present(&table) != before);
+            restored.written += u64::from(table.user(name) != before);
         }
         restored
     }
@@ -251,19 +229,19 @@ impl Users {
         if all {
             table.unstored = table.records.keys().cloned().collect();
         }
-        let stored = store(
-            table
-                .unstored
-                .iter()
-                .filter_map(|name| table.records.get(name))
-                .collect(),
-        )?;
+        let names = table.unstored.iter();
+        let stored = store(names.filter_map(|name| table.records.get(name)).collect())?;
         table.unstored.clear();
         Ok(stored)
     }
 }
 
 impl Table {
+    /// Decodes a user from its replicated record.
+    fn user(&self, name: &[u8]) -> Option<User> {
+        self.records.get(name)?.user()
+    }
+
     /// Applies `change` to a user's record. Returns the record if it changed.
     fn change(&mut self, name: &[u8], change: impl FnOnce(&mut UserRecord)) -> Option<UserRecord> {
         let old = self.records.get(name);
@@ -285,12 +263,9 @@ impl Table {
         let record = self.records.get(name);
         let mut user = record.and_then(UserRecord::user);
         if name == DEFAULT {
-            let shared = user.unwrap_or_else(|| {
-                if record.is_some() {
-                    User::new(false)
-                } else {
-                    User::unrestricted()
-                }
+            let shared = user.unwrap_or_else(|| match record {
+                Some(_) => User::new(false),
+                None => User::unrestricted(),
             });
             user = Some(if shared.has_no_password() {
                 shared.with_password(self.requirepass)

@@ -67,11 +67,8 @@ impl Layer {
             items: 0,
             ..self.shape
         }];
-        BloomHeader {
-            scaling: self.scaling,
-            layers,
-        }
-        .encode()
+        let scaling = self.scaling;
+        BloomHeader { scaling, layers }.encode()
     }
 
     pub(crate) fn name(&self) -> Vec<u8> {
@@ -98,9 +95,8 @@ pub(super) fn read_layer(layers: &mut Vec<Layer>, row: &Element, now: u64) -> Re
             })
         });
         layers.push(layer.ok_or_else(|| Fault::Store("a damaged layer of a Bloom filter".into()))?);
-    } else if let Some(layer) = layers
-        .last_mut()
-        .filter(|layer| row.name == layer.counter_name())
+    } else if let Some(layer) = layers.last_mut()
+        && row.name == layer.counter_name()
     {
         layer.shape.items = parse_u64(&row.text(now)).unwrap_or(0);
     }
@@ -137,10 +133,8 @@ pub(in crate::commands) struct BloomEncoder {
 impl BloomEncoder {
     pub(crate) fn add(&mut self, row: &Element, now: u64) -> Result<(), Fault> {
         if let Some(name) = row.name.strip_prefix(BLOCKS) {
-            if let Some(array) = name
-                .first_chunk::<ID_BYTES>()
-                .and_then(|id| self.arrays.get_mut(id))
-            {
+            let id = name.first_chunk::<ID_BYTES>();
+            if let Some(array) = id.and_then(|id| self.arrays.get_mut(id)) {
                 read_block(row, now, 0, array);
             }
             return Ok(());
@@ -162,9 +156,7 @@ impl BloomEncoder {
 
     /// Returns the Bloom filter as an RDB value, or `None` if it has no sub-filter.
     pub(crate) fn finish(self) -> Option<EncodedValue> {
-        Some(EncodedValue::bloom(
-            &header_of(&self.layers)?,
-            self.arrays.into_values(),
-        ))
+        let header = header_of(&self.layers)?;
+        Some(EncodedValue::bloom(&header, self.arrays.into_values()))
     }
 }

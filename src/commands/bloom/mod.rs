@@ -9,14 +9,13 @@ use bytes::Bytes;
 
 pub(super) use self::layers::BloomEncoder;
 use self::scalable::{Filter, Insertion, NOT_FOUND};
-use super::core::call::Call;
+use super::core::call::{Call, int_reply};
 use super::core::errors::{Answer, BAD_FORMAT, CommandError, wrong_arity};
 use super::core::handling::Mark;
 use super::core::notify::{EventNames, Events};
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
 use crate::base::num::{parse_f64, parse_i64};
-use crate::commands::core::call::int_reply;
 use crate::model::{Draft, Fault, View};
 use crate::rdb::Item;
 use crate::rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
@@ -162,16 +161,17 @@ fn reserve(call: &Call, draft: &mut Draft) -> Answer {
     }
     let find =
         |word: &[u8]| (4..call.args.len()).find(|at| call.arg(*at).eq_ignore_ascii_case(word));
-    let defaults = Parameters::defaults(draft);
-    let is_fixed = defaults.is_fixed || find(b"NONSCALING").is_some();
-    let mut expansion = defaults.expansion;
+    let mut parameters = Parameters::defaults(draft);
+    parameters.error = error;
+    parameters.capacity = capacity;
+    parameters.is_fixed |= find(b"NONSCALING").is_some();
     if let Some(at) = find(b"EXPANSION") {
-        expansion = parse_i64(call.args.get(at + 1).ok_or("ERR no expansion")?)
-            .ok_or("ERR bad expansion")?;
-        if is_fixed && expansion != 0 {
+        let given = call.args.get(at + 1).ok_or("ERR no expansion")?;
+        parameters.expansion = parse_i64(given).ok_or("ERR bad expansion")?;
+        if parameters.is_fixed && parameters.expansion != 0 {
             return Err("Nonscaling filters cannot expand".into());
         }
-        if !EXPANSIONS.contains(&expansion) {
+        if !EXPANSIONS.contains(&parameters.expansion) {
             return Err("ERR expansion must be in the range [0, 32768]".into());
         }
     }
@@ -179,15 +179,7 @@ fn reserve(call: &Call, draft: &mut Draft) -> Answer {
     if filter.exists() {
         return Err("ERR item exists".into());
     }
-    filter.create(
-        &Parameters {
-            error,
-            capacity,
-            expansion,
-            is_fixed,
-        }
-        .header()?,
-    )?;
+    filter.create(&parameters.header()?)?;
     filter.save()?;
     Ok(Reply::ok())
 }
@@ -233,13 +225,8 @@ fn insert(call: &Call, draft: &mut Draft) -> Answer {
     if rest.rest().is_empty() {
         return Err(wrong_arity(call.spec.name));
     }
-    insert_all(
-        draft,
-        call.arg(1),
-        rest.rest(),
-        may_create.then_some(parameters),
-    )
-    .map(listed)
+    let if_absent = may_create.then_some(parameters);
+    insert_all(draft, call.arg(1), rest.rest(), if_absent).map(listed)
 }
 
 fn insert_all(
@@ -269,11 +256,8 @@ fn insert_all(
 }
 
 fn listed(results: Vec<Answer>) -> Reply {
-    Reply::array(
-        results
-            .into_iter()
-            .map(|result| result.unwrap_or_else(CommandError::into_reply)),
-    )
+    let reply = |result: Answer| result.unwrap_or_else(CommandError::into_reply);
+    Reply::array(results.into_iter().map(reply))
 }
 
 fn exists(call: &Call, view: &mut View) -> Answer {
@@ -328,11 +312,8 @@ fn info(call: &Call, view: &mut View) -> Answer {
     ]
     .into_iter();
     let Some(wanted) = call.args.get(2) else {
-        return Ok(Reply::Map(
-            figures
-                .map(|(_, name, value)| (Reply::status(name), value))
-                .collect(),
-        ));
+        let all = figures.map(|(_, name, value)| (Reply::status(name), value));
+        return Ok(Reply::Map(all.collect()));
     };
     let found = figures.find(|(option, ..)| wanted.eq_ignore_ascii_case(option.as_bytes()));
     let (_, name, value) = found.ok_or("Invalid information value")?;
@@ -345,18 +326,11 @@ fn info(call: &Call, view: &mut View) -> Answer {
 fn debug(call: &Call, view: &mut View) -> Answer {
     let header = Filter::open(view, call.arg(1))?.header().ok_or(NOT_FOUND)?;
     let mut lines = vec![format!("size:{}", header.total(|layer| layer.items))];
-    for BloomLayer {
-        bytes,
-        hashes,
-        capacity,
-        items,
-        error,
-        ..
-    } in header.layers
-    {
-        let (bits, ratio) = (bytes * 8, six_digits(error));
+    for layer in header.layers {
+        let (bits, ratio) = (layer.bytes * 8, six_digits(layer.error));
         lines.push(format!(
-            "bytes:{bytes} bits:{bits} hashes:{hashes} hashwidth:64 capacity:{capacity} size:{items} ratio:{ratio}"
+            "bytes:{} bits:{bits} hashes:{} hashwidth:64 capacity:{} size:{} ratio:{ratio}",
+            layer.bytes, layer.hashes, layer.capacity, layer.items
         ));
     }
     Ok(Reply::array(lines.into_iter().map(Reply::bulk)))

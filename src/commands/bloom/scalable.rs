@@ -61,11 +61,9 @@ fn bits_of(shape: BloomLayer, [first, step]: [u64; 2]) -> impl Iterator<Item = (
 
 impl<'a, L: KeyReader> Filter<'a, L> {
     pub(crate) fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Self, Fault> {
-        let (held, now, mut layers) = (
-            reader.open_collection(key, Kind::Bloom)?,
-            reader.now(),
-            Vec::new(),
-        );
+        let held = reader.open_collection(key, Kind::Bloom)?;
+        let now = reader.now();
+        let mut layers = Vec::new();
         if let Some(held) = held {
             let span = ElementRange::new(b"", Some(BLOCKS));
             reader.for_each_in_span(key, held, span, |row| read_layer(&mut layers, &row, now))?;
@@ -100,25 +98,17 @@ impl<'a, L: KeyReader> Filter<'a, L> {
             return Ok(None);
         };
         let (layer, now) = (&self.layers[at], self.reader.now());
-        let (first, end) = (
-            start / BLOCK_BYTES,
-            (layer.shape.bytes as usize).min(start + CHUNK_BYTES),
-        );
+        let first = start / BLOCK_BYTES;
+        let end = (layer.shape.bytes as usize).min(start + CHUNK_BYTES);
         self.growth.keep(end - start)?;
         let mut bits = vec![0; end - first * BLOCK_BYTES];
-        let (from, to) = (
-            layer.block_name(first),
-            layer.block_name(end.div_ceil(BLOCK_BYTES)),
-        );
-        self.reader.for_each_in_span(
-            self.key,
-            held,
-            ElementRange::new(&from, Some(&to)),
-            |row| {
-                read_block(&row, now, first, &mut bits);
-                Ok::<(), Fault>(())
-            },
-        )?;
+        let from = layer.block_name(first);
+        let to = layer.block_name(end.div_ceil(BLOCK_BYTES));
+        let span = ElementRange::new(&from, Some(&to));
+        self.reader.for_each_in_span(self.key, held, span, |row| {
+            read_block(&row, now, first, &mut bits);
+            Ok::<(), Fault>(())
+        })?;
         Ok(Some(Bytes::from(bits).slice(start % BLOCK_BYTES..)))
     }
 
@@ -212,10 +202,8 @@ impl Filter<'_, Draft<'_>> {
 
     fn next_layer(&self) -> Option<Layer> {
         let last = self.layers.last()?;
-        let capacity = last
-            .shape
-            .capacity
-            .checked_mul(last.scaling.expansion.into())?;
+        let expansion = last.scaling.expansion.into();
+        let capacity = last.shape.capacity.checked_mul(expansion)?;
         let shape = BloomLayer::new(capacity, last.shape.error / 2.0)?;
         let space_left = MAX_BLOOM_BYTES.checked_sub(self.header()?.total(|layer| layer.bytes))?;
         Layer::after(Some(last), last.scaling, shape).filter(|_| shape.bytes <= space_left)
@@ -255,20 +243,15 @@ impl Filter<'_, Draft<'_>> {
             let layer = self.layers[at].clone();
             self.put(&layer.name(), layer.parameters())?;
             if added > 0 {
-                self.reader.increment_element(
-                    self.key,
-                    Kind::Bloom,
-                    &layer.counter_name(),
-                    added,
-                )?;
+                let counter = layer.counter_name();
+                self.reader
+                    .increment_element(self.key, Kind::Bloom, &counter, added)?;
             }
         }
         for ((at, number), block) in std::mem::take(&mut self.blocks) {
             if self.changed_blocks.contains(&(at, number)) {
-                let used = block
-                    .iter()
-                    .rposition(|byte| *byte != 0)
-                    .map_or(0, |last| last + 1);
+                let last = block.iter().rposition(|byte| *byte != 0);
+                let used = last.map_or(0, |last| last + 1);
                 let name = self.layers[at].block_name(number);
                 self.put(&name, Bytes::copy_from_slice(&block[..used]))?;
             }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::conventions::{NO_KEY, count, json, option_value, path_at, utf8};
+use super::conventions::{NO_KEY, json, option_value, path_at, utf8};
 use super::document::{Node, Result};
 use super::editor::{Editor, TOO_DEEP, fits_at};
 use super::json_value::{Json, Narrowing, ParseError};
 use super::jsonpath::{Path, Selector};
 use crate::base::narrow_float::FloatFormat;
-use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::call::{Call, Cursor, int_reply};
 use crate::commands::core::errors::{Answer, BAD_FORMAT, SYNTAX, wrong_arity};
 use crate::model::Draft;
 use crate::rdb::Item;
@@ -46,16 +46,12 @@ fn target(editor: &mut Editor, path: Path, when: When) -> Result<Target> {
     Ok(match selectors.pop() {
         _ if !nodes.is_empty() => Target::Nowhere,
         Some(Selector::Members(mut names)) => {
-            let object = editor
-                .document
-                .follow(&selectors)?
-                .pop()
-                .filter(|node| node.shallow().is_object());
-            object
-                .zip(names.pop())
-                .map_or(Target::Nowhere, |(object, name)| {
-                    Target::NewMember(object, name)
-                })
+            match (editor.document.follow(&selectors)?.pop(), names.pop()) {
+                (Some(node), Some(name)) if node.shallow().is_object() => {
+                    Target::NewMember(node, name)
+                }
+                _ => Target::Nowhere,
+            }
         }
         _ => Target::Invalid("ERR array index out of range"),
     })
@@ -75,15 +71,12 @@ fn assign(editor: &mut Editor, target: Target, value: &Json) -> Result<bool> {
     match target {
         Target::Invalid(error) => Err(error.into()),
         Target::Existing(nodes) => {
-            let mut is_written = false;
-            for node in outermost(nodes)
-                .iter()
-                .filter(|node| fits_at(node.address.depth(), value))
-            {
+            let mut nodes = outermost(nodes);
+            nodes.retain(|node| fits_at(node.address.depth(), value));
+            for node in &nodes {
                 editor.replace(node, value)?;
-                is_written = true;
             }
-            Ok(is_written)
+            Ok(!nodes.is_empty())
         }
         Target::NewMember(object, name) if fits_at(object.address.depth() + 1, value) => {
             editor.add_member(&object, &name, value).map(|()| true)
@@ -124,11 +117,8 @@ pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
             when = When::Present;
         } else if options.take("FPHA") {
             let format = FloatFormat::named(option_value(call, &mut options)?.as_bytes());
-            let narrowing: Narrowing = (
-                format.ok_or("ERR invalid FPHA type")?,
-                FloatFormat::shortest,
-            );
-            floats = Some(narrowing);
+            let format = format.ok_or("ERR invalid FPHA type")?;
+            floats = Some::<Narrowing>((format, FloatFormat::shortest));
         } else {
             skip_format(call, &mut options)?;
         }
@@ -192,11 +182,10 @@ pub(super) fn merge(call: &Call, draft: &mut Draft) -> Answer {
         target => return assign(&mut editor, target, &patch).map(ok_if),
     };
     let mut is_written = false;
-    for node in nodes
-        .iter()
-        .filter(|node| fits_at(node.address.depth(), &patch))
-    {
-        if let Some(node) = editor.document.current(node)? {
+    for node in &nodes {
+        if fits_at(node.address.depth(), &patch)
+            && let Some(node) = editor.document.current(node)?
+        {
             apply_patch(&mut editor, &node, &patch)?;
             is_written = true;
         }
@@ -226,10 +215,8 @@ fn without_nulls(patch: &Json) -> Json {
         return patch.clone();
     };
     let kept = members.iter().filter(|(_, value)| **value != Json::Null);
-    Json::Object(Box::new(
-        kept.map(|(name, value)| (name.clone(), without_nulls(value)))
-            .collect(),
-    ))
+    let kept = kept.map(|(name, value)| (name.clone(), without_nulls(value)));
+    Json::Object(Box::new(kept.collect()))
 }
 
 /// Runs `JSON.DEL`. As in Redis, deleting the root's last member or element deletes the key.
@@ -239,19 +226,14 @@ pub(super) fn del(call: &Call, draft: &mut Draft) -> Answer {
         return Ok(Reply::Int(0));
     };
     let nodes = outermost(editor.document.select(path)?);
-    let (root, on_top) = (
-        editor.document.root()?,
-        nodes
-            .iter()
-            .filter(|node| node.address.depth() == 1)
-            .count(),
-    );
+    let root = editor.document.root()?;
+    let on_top = nodes.iter().filter(|it| it.address.depth() == 1).count();
     if path.is_root() || (on_top > 0 && editor.document.length(&root)? == on_top as u64) {
         editor.document.reader.remove(key)?;
     } else {
         nodes.iter().try_for_each(|node| editor.remove(node))?;
     }
-    Ok(count(nodes.len()))
+    Ok(int_reply(nodes.len()))
 }
 
 pub(super) fn clear(call: &Call, draft: &mut Draft) -> Answer {

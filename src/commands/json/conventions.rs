@@ -4,7 +4,7 @@ use super::document::Result;
 use super::json_value::{Json, ParseError, Spacing};
 use super::jsonpath::Path;
 use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, Cursor, int_reply};
+use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
 use crate::resp::Reply;
 
@@ -31,11 +31,8 @@ pub(super) fn path_at<'a>(call: &Call<'a>, at: usize) -> Result<Path<'a>> {
 }
 
 pub(super) fn option_value<'a>(call: &Call, options: &mut Cursor<'a>) -> Result<&'a str> {
-    utf8(
-        options
-            .next_arg()
-            .ok_or_else(|| wrong_arity(call.spec.name))?,
-    )
+    let value = options.next_arg();
+    utf8(value.ok_or_else(|| wrong_arity(call.spec.name))?)
 }
 
 /// Parses a JSON value for storing.
@@ -51,17 +48,9 @@ pub(super) fn operand(arg: &[u8]) -> Result<Json> {
     })
 }
 
-pub(super) fn count(number: impl TryInto<i64>) -> Reply {
-    int_reply(number)
-}
-
 /// Builds the array reply for a JSONPath, with nil for each match of the wrong type.
 pub(super) fn listed(results: Vec<Option<Reply>>) -> Reply {
-    Reply::array(
-        results
-            .into_iter()
-            .map(|result| result.unwrap_or(Reply::Nil)),
-    )
+    Reply::array(results.into_iter().map(|it| it.unwrap_or(Reply::Nil)))
 }
 
 /// The reply format that the `FORMAT` option of a JSON command selects.
@@ -108,11 +97,9 @@ pub(super) fn expanded(value: Json) -> Reply {
         Json::Float(number) => Reply::Double(number),
         Json::String(text) => Reply::bulk(text),
         Json::Array(items) => Reply::array(items.into_iter().map(expanded)),
-        Json::Object(members) => Reply::Map(
-            members
-                .into_iter()
-                .map(|(name, item)| (Reply::bulk(name), expanded(item)))
-                .collect(),
-        ),
+        Json::Object(members) => {
+            let member = |(name, item)| (Reply::bulk(name), expanded(item));
+            Reply::Map(members.into_iter().map(member).collect())
+        }
     }
 }

@@ -156,33 +156,22 @@ impl<'a, L: KeyReader> Document<'a, L> {
         }
         let (range, now) = (array.children(), self.reader.now());
         let rows = if let Some(rows) = self.few(&range)? {
-            let wanted = rows
-                .into_iter()
+            rows.into_iter()
                 .take(indexes.end as usize)
-                .skip(indexes.start as usize);
-            wanted
+                .skip(indexes.start as usize)
                 .map(|row| self.effort.read(row, now))
                 .collect::<Result<_>>()?
         } else {
             // Reopen the key for a current row count, because this command may have added or removed rows.
-            let held = self
-                .reader
-                .open_collection(self.key, Kind::Json)?
-                .unwrap_or(self.held);
-            let first = self
-                .reader
-                .rank(self.key, held, Kind::Json.tag(), &range.start.0)?;
+            let reader = &mut *self.reader;
+            let held = reader.open_collection(self.key, Kind::Json)?;
+            let held = held.unwrap_or(self.held);
+            let first = reader.rank(self.key, held, Kind::Json.tag(), &range.start.0)?;
             let mut bound = |index: u64| -> Result<Address> {
-                let name = self.reader.at_rank(
-                    self.key,
-                    held,
-                    Kind::Json.tag(),
-                    first.saturating_add(index),
-                )?;
-                Ok(name
-                    .map(Address)
-                    .filter(|it| *it < range.end)
-                    .unwrap_or_else(|| range.end.clone()))
+                let rank = first.saturating_add(index);
+                let name = reader.at_rank(self.key, held, Kind::Json.tag(), rank)?;
+                let within = name.map(Address).filter(|it| *it < range.end);
+                Ok(within.unwrap_or_else(|| range.end.clone()))
             };
             let wanted = bound(indexes.start)?..bound(indexes.end)?;
             self.rows(&wanted)?
@@ -265,12 +254,8 @@ impl<'a, L: KeyReader> Document<'a, L> {
     /// Returns all rows in `range`, or `None` if there are so many that a lookup by rank is cheaper than reading them.
     fn few(&mut self, range: &Range<Address>) -> Result<Option<Vec<Element>>> {
         self.effort.spend(range.start.0.len())?;
-        let (rows, next) = self.reader.page(
-            self.key,
-            self.held,
-            span(range),
-            MAX_ROWS_SCANNED_FROM_END as usize,
-        )?;
+        let most = MAX_ROWS_SCANNED_FROM_END as usize;
+        let (rows, next) = self.reader.page(self.key, self.held, span(range), most)?;
         Ok(next.is_none().then_some(rows))
     }
 }

@@ -36,7 +36,7 @@ pub(super) struct Editor<'a, 'd> {
 impl<'a, 'd> Editor<'a, 'd> {
     /// Opens the JSON document at `key` for writing. Returns `None` if the key does not exist.
     pub(crate) fn open(draft: &'a mut Draft<'d>, key: &'a [u8]) -> Result<Option<Self>> {
-        Document::open(draft, key)?.map(Editor::new).transpose()
+        Ok(Document::open(draft, key)?.map(Editor::new))
     }
 
     /// Writes a document to an absent key.
@@ -47,15 +47,15 @@ impl<'a, 'd> Editor<'a, 'd> {
             count: 0,
             hidden_until: None,
         };
-        Editor::new(Document::new(draft, key, held))?.write(Address::root(), 0, value, 0)
+        Editor::new(Document::new(draft, key, held)).write(Address::root(), 0, value, 0)
     }
 
-    fn new(document: Document<'a, Draft<'d>>) -> Result<Self> {
-        Ok(Editor {
+    fn new(document: Document<'a, Draft<'d>>) -> Self {
+        Editor {
             document,
             renewed: BTreeSet::new(),
             space_left: MAX_STRING_BYTES,
-        })
+        }
     }
 
     pub(crate) fn replace(&mut self, node: &Node, value: &Json) -> Result<()> {
@@ -68,29 +68,18 @@ impl<'a, 'd> Editor<'a, 'd> {
 
     /// Appends a member that the object does not have.
     pub(crate) fn add_member(&mut self, object: &Node, name: &str, value: &Json) -> Result<()> {
-        let object = self
-            .document
-            .current(object)?
-            .unwrap_or_else(|| object.clone());
+        let current = self.document.current(object)?;
+        let object = current.as_ref().unwrap_or(object);
         let ordinal = object.record.next_ordinal;
-        self.renew(&object)?;
-        self.put(
-            &object.address,
-            encode(
-                object.shallow(),
-                object.record.ordinal,
-                ordinal.saturating_add(1),
-            ),
-        )?;
+        self.renew(object)?;
+        self.rewrite(object, ordinal.saturating_add(1))?;
         self.write(object.address.member(name), ordinal, value, value.depth())
     }
 
     /// Inserts `values` into a JSON array before `index`, which is at most the array's length.
     pub(crate) fn insert(&mut self, array: &Node, index: u64, values: &[Json]) -> Result<()> {
-        if !values
-            .iter()
-            .all(|value| fits_at(array.address.depth() + 1, value))
-        {
+        let depth = array.address.depth() + 1;
+        if !values.iter().all(|value| fits_at(depth, value)) {
             return Err(TOO_DEEP.into());
         }
         let neighbours = self
@@ -125,17 +114,16 @@ impl<'a, 'd> Editor<'a, 'd> {
                 break;
             }
             if let Some(node) = self.document.current(node)? {
-                self.put(
-                    &node.address,
-                    encode(
-                        node.shallow(),
-                        node.record.ordinal,
-                        node.record.next_ordinal,
-                    ),
-                )?;
+                self.rewrite(&node, node.record.next_ordinal)?;
             }
         }
         Ok(())
+    }
+
+    /// Writes a new version of the row of an array or object.
+    fn rewrite(&mut self, node: &Node, next_ordinal: u64) -> Result<()> {
+        let data = encode(node.shallow(), node.record.ordinal, next_ordinal);
+        self.put(&node.address, data)
     }
 
     /// Writes a JSON value at `address`. First deletes the rows nested there, at least `levels` deep, so that rows left over from
@@ -173,13 +161,9 @@ impl<'a, 'd> Editor<'a, 'd> {
             Json::Array(items) => (0..).zip(items).try_for_each(|(at, item)| {
                 self.flatten(address.initial_element(at), 0, item, rows)
             }),
-            Json::Object(members) => {
-                (0..)
-                    .zip(members.iter())
-                    .try_for_each(|(at, (name, item))| {
-                        self.flatten(address.member(name), at, item, rows)
-                    })
-            }
+            Json::Object(members) => (0..).zip(&**members).try_for_each(|(at, (name, item))| {
+                self.flatten(address.member(name), at, item, rows)
+            }),
             _ => Ok(()),
         }
     }
@@ -191,20 +175,14 @@ impl<'a, 'd> Editor<'a, 'd> {
     }
 
     fn remove_row(&mut self, address: &Address) -> Result<()> {
-        self.document
-            .reader
-            .remove_element(self.document.key, Kind::Json, &address.0)?;
+        let Document { reader, key, .. } = &mut self.document;
+        reader.remove_element(key, Kind::Json, &address.0)?;
         Ok(self.document.effort.growth.measure()?)
     }
 
     fn put(&mut self, address: &Address, data: Bytes) -> Result<()> {
-        self.document.reader.put_element(
-            self.document.key,
-            Kind::Json,
-            &address.0,
-            data,
-            Ttl::Set(Deadline::Never),
-        )?;
+        let Document { reader, key, .. } = &mut self.document;
+        reader.put_element(key, Kind::Json, &address.0, data, Ttl::Set(Deadline::Never))?;
         Ok(self.document.effort.growth.measure()?)
     }
 }

@@ -103,10 +103,12 @@ impl Json {
     }
 
     pub(crate) fn compact(&self) -> Vec<u8> {
-        let mut printer = Printer {
-            out: Vec::new(),
-            spacing: &Spacing::default(),
-        };
+        self.print(&Spacing::default())
+    }
+
+    fn print(&self, spacing: &Spacing) -> Vec<u8> {
+        let out = Vec::new();
+        let mut printer = Printer { out, spacing };
         printer.value(self, 0);
         printer.out
     }
@@ -120,12 +122,7 @@ impl Json {
             return Err(TOO_LONG.into());
         }
         HEADROOM.growth().keep(white)?;
-        let mut printer = Printer {
-            out: Vec::new(),
-            spacing,
-        };
-        printer.value(self, 0);
-        Ok(printer.out)
+        Ok(self.print(spacing))
     }
 
     /// Returns an upper bound for the bytes of whitespace in the output.
@@ -274,12 +271,9 @@ impl<'de> Visitor<'de> for &mut Builder<'_> {
     }
 
     fn visit_f64<E>(self, number: f64) -> Result<Json, E> {
-        let exact = self
-            .next_number()
-            .and_then(|digits| digits.parse::<f64>().ok());
-        Ok(Json::Float(
-            exact.filter(|exact| exact.is_finite()).unwrap_or(number),
-        ))
+        let exact = self.next_number().and_then(|it| it.parse::<f64>().ok());
+        let exact = exact.filter(|it| it.is_finite());
+        Ok(Json::Float(exact.unwrap_or(number)))
     }
 
     fn visit_str<E>(self, text: &str) -> Result<Json, E> {
@@ -290,12 +284,9 @@ impl<'de> Visitor<'de> for &mut Builder<'_> {
         let (mut items, mut floats) = (Vec::new(), self.floats);
         while let Some(mut item) = source.next_element_seed(&mut *self)? {
             if let Some(((format, round), number)) = floats.zip(item.as_f64()) {
-                let Some(rounded) = round(format, number) else {
-                    return Err(de::Error::custom(format!(
-                        "value out of range for {format:?}"
-                    )));
-                };
-                item = Json::Float(rounded);
+                let out_of_range =
+                    || de::Error::custom(format!("value out of range for {format:?}"));
+                item = Json::Float(round(format, number).ok_or_else(out_of_range)?);
             } else {
                 floats = None;
             }

@@ -137,10 +137,8 @@ impl<'a> Parser<'a> {
                 selectors.push(self.bracketed()?);
                 self.expect("]")?;
             } else {
-                selectors.push(
-                    self.shorthand()
-                        .ok_or_else(|| self.error("a name, * or ["))?,
-                );
+                let selector = self.shorthand();
+                selectors.push(selector.ok_or_else(|| self.error("a name, * or ["))?);
             }
         }
     }
@@ -294,10 +292,8 @@ impl<'a> Parser<'a> {
     }
 
     fn take(&mut self, sign: &str) -> bool {
-        self.rest
-            .strip_prefix(sign)
-            .map(|rest| self.advance(rest))
-            .is_some()
+        let rest = self.rest.strip_prefix(sign);
+        rest.map(|rest| self.advance(rest)).is_some()
     }
 
     fn expect(&mut self, sign: &'static str) -> Result<(), PathError> {

@@ -27,7 +27,7 @@ pub static TABLE: &[Spec] = &[
         "key path value [value ...]",
         updates::arrappend,
     )
-    .doc("Appends values to JSON arrays.", SINCE, BY_VALUES)
+    .json_doc("Appends values to JSON arrays.")
     .flags(Flags::DENYOOM)
     .events(Events::Edits("json.arrappend")),
     read(
@@ -35,40 +35,25 @@ pub static TABLE: &[Spec] = &[
         "key path value [start [stop]]",
         queries::arrindex,
     )
-    .doc("Finds a value in JSON arrays.", SINCE, BY_VALUES),
+    .json_doc("Finds a value in JSON arrays."),
     write(
         "JSON.ARRINSERT",
         "key path index value [value ...]",
         updates::arrinsert,
     )
-    .doc("Inserts values into JSON arrays.", SINCE, BY_VALUES)
+    .json_doc("Inserts values into JSON arrays.")
     .flags(Flags::DENYOOM)
     .events(Events::Edits("json.arrinsert")),
-    read("JSON.ARRLEN", "key [path]", queries::arrlen).doc(
-        "Returns the lengths of JSON arrays.",
-        SINCE,
-        BY_VALUES,
-    ),
+    read("JSON.ARRLEN", "key [path]", queries::arrlen)
+        .json_doc("Returns the lengths of JSON arrays."),
     write("JSON.ARRPOP", "key [path [index]]", updates::arrpop)
-        .doc(
-            "Removes and returns an element of JSON arrays.",
-            SINCE,
-            BY_VALUES,
-        )
+        .json_doc("Removes and returns an element of JSON arrays.")
         .events(Events::Edits("json.arrpop")),
     write("JSON.ARRTRIM", "key path start stop", updates::arrtrim)
-        .doc(
-            "Trims JSON arrays to the elements within a range of indexes.",
-            SINCE,
-            BY_VALUES,
-        )
+        .json_doc("Trims JSON arrays to the elements within a range of indexes.")
         .events(Events::Edits("json.arrtrim")),
     write("JSON.CLEAR", "key [path]", assignments::clear)
-        .doc(
-            "Empties JSON arrays and objects, and sets numbers to 0.",
-            SINCE,
-            BY_VALUES,
-        )
+        .json_doc("Empties JSON arrays and objects, and sets numbers to 0.")
         .events(Events::Edits("json.clear")),
     Spec::new("JSON.DEBUG", "", Group::Json, Handler::Container)
         .doc(
@@ -78,38 +63,34 @@ pub static TABLE: &[Spec] = &[
         )
         .children(DEBUG),
     write("JSON.DEL", "key [path]", assignments::del)
-        .doc("Deletes JSON values.", SINCE, BY_VALUES)
+        .json_doc("Deletes JSON values.")
         .events(Events::Edits("json.del")),
     write("JSON.FORGET", "key [path]", assignments::del)
-        .doc("An alias of JSON.DEL.", SINCE, BY_VALUES)
+        .json_doc("An alias of JSON.DEL.")
         .events(Events::Edits("json.del")),
     read(
         "JSON.GET",
         "key [INDENT indent] [NEWLINE newline] [SPACE space] [path [path ...]]",
         queries::get,
     )
-    .doc("Returns JSON values as text.", SINCE, BY_VALUES),
+    .json_doc("Returns JSON values as text."),
     write(
         "JSON.MERGE",
         "key path value [FORMAT format]",
         assignments::merge,
     )
-    .doc("Applies a merge patch to JSON values.", SINCE, BY_VALUES)
+    .json_doc("Applies a merge patch to JSON values.")
     .flags(Flags::DENYOOM)
     .events(Events::Edits("json.merge")),
     read("JSON.MGET", "key [key ...] path", queries::mget)
-        .doc(
-            "Returns the values at a path in several JSON documents.",
-            SINCE,
-            BY_VALUES,
-        )
+        .json_doc("Returns the values at a path in several JSON documents.")
         .keys(Keys::between(1, -2)),
     write(
         "JSON.MSET",
         "key path value [key path value ...]",
         assignments::mset,
     )
-    .doc("Sets values in several JSON documents.", SINCE, BY_VALUES)
+    .json_doc("Sets values in several JSON documents.")
     .flags(Flags::DENYOOM)
     .keys(Keys::Range {
         first: 1,
@@ -119,67 +100,54 @@ pub static TABLE: &[Spec] = &[
     .split(Combine::AllOk)
     .events(Events::Edits("json.mset")),
     write("JSON.NUMINCRBY", "key path value", updates::numincrby)
-        .doc("Increments JSON numbers.", SINCE, BY_VALUES)
+        .json_doc("Increments JSON numbers.")
         .events(Events::Edits("json.numincrby")),
     write("JSON.NUMMULTBY", "key path value", updates::nummultby)
-        .doc("Multiplies JSON numbers.", SINCE, BY_VALUES)
+        .json_doc("Multiplies JSON numbers.")
         .events(Events::Edits("json.nummultby")),
     write("JSON.NUMPOWBY", "key path value", updates::numpowby)
-        .doc("Raises JSON numbers to a power.", SINCE, BY_VALUES)
+        .json_doc("Raises JSON numbers to a power.")
         .events(Events::Edits("json.numpowby")),
-    read("JSON.OBJKEYS", "key [path]", queries::objkeys).doc(
-        "Returns the member names of JSON objects.",
-        SINCE,
-        BY_VALUES,
-    ),
-    read("JSON.OBJLEN", "key [path]", queries::objlen).doc(
-        "Counts the members of JSON objects.",
-        SINCE,
-        BY_VALUES,
-    ),
-    read("JSON.RESP", "key [path]", queries::resp).doc(
-        "Returns JSON values as nested replies.",
-        SINCE,
-        BY_VALUES,
-    ),
+    read("JSON.OBJKEYS", "key [path]", queries::objkeys)
+        .json_doc("Returns the member names of JSON objects."),
+    read("JSON.OBJLEN", "key [path]", queries::objlen)
+        .json_doc("Counts the members of JSON objects."),
+    read("JSON.RESP", "key [path]", queries::resp)
+        .json_doc("Returns JSON values as nested replies."),
     write(
         "JSON.SET",
         "key path value [NX | XX] [FPHA <BF16 | FP16 | FP32 | FP64>]",
         assignments::set,
     )
-    .doc("Sets a JSON document, or values in it.", SINCE, BY_VALUES)
+    .json_doc("Sets a JSON document, or values in it.")
     .flags(Flags::DENYOOM)
     .events(Events::Edits("json.set")),
     write("JSON.STRAPPEND", "key [path] value", updates::strappend)
-        .doc("Appends to JSON strings.", SINCE, BY_VALUES)
+        .json_doc("Appends to JSON strings.")
         .flags(Flags::DENYOOM)
         .events(Events::Edits("json.strappend")),
-    read("JSON.STRLEN", "key [path]", queries::strlen).doc(
-        "Returns the lengths of JSON strings.",
-        SINCE,
-        BY_VALUES,
-    ),
+    read("JSON.STRLEN", "key [path]", queries::strlen)
+        .json_doc("Returns the lengths of JSON strings."),
     write("JSON.TOGGLE", "key path", updates::toggle)
-        .doc("Negates JSON booleans.", SINCE, BY_VALUES)
+        .json_doc("Negates JSON booleans.")
         .events(Events::Edits("json.toggle")),
-    read("JSON.TYPE", "key [path]", queries::type_of).doc(
-        "Returns the types of JSON values.",
-        SINCE,
-        BY_VALUES,
-    ),
+    read("JSON.TYPE", "key [path]", queries::type_of).json_doc("Returns the types of JSON values."),
 ];
 
 static DEBUG: &[Spec] = &[
     help::spec("JSON.DEBUG", Group::Json, SINCE),
     read("MEMORY", "key [path]", queries::memory)
         .of("JSON.DEBUG")
-        .doc(
-            "Returns the stored size of JSON values in bytes.",
-            SINCE,
-            BY_VALUES,
-        )
+        .json_doc("Returns the stored size of JSON values in bytes.")
         .keys(Keys::at(2)),
 ];
+
+impl Spec {
+    /// Documents a JSON command. All have the same version and complexity.
+    const fn json_doc(self, summary: &'static str) -> Spec {
+        self.doc(summary, SINCE, BY_VALUES)
+    }
+}
 
 const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Json, Handler::Read(run)).keys(Keys::FIRST)

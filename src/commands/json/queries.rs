@@ -3,7 +3,7 @@
 use indexmap::IndexMap;
 
 use super::conventions::{
-    NO_ARRAY, NO_KEY, NO_OBJECT, NO_PATH, ReplyFormat, count, expanded, expected, integer, listed,
+    NO_ARRAY, NO_KEY, NO_OBJECT, NO_PATH, ReplyFormat, expanded, expected, integer, listed,
     operand, option_value, path_at, utf8,
 };
 use super::document::{Document, Node, Result};
@@ -12,7 +12,7 @@ use super::jsonpath::Path;
 use super::selection::clamped;
 use super::stored_form::{Address, Record, encode};
 use crate::base::kind::Kind;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
 use crate::memory::HEADROOM;
 use crate::model::View;
@@ -62,14 +62,11 @@ pub(super) fn get(call: &Call, view: &mut View) -> Answer {
             }
         }
     };
-    Ok(if needs_resp3 {
-        Reply::by_protocol(
-            Reply::error("ERR FORMAT argument is not supported on RESP2"),
-            reply,
-        )
-    } else {
-        reply
-    })
+    if !needs_resp3 {
+        return Ok(reply);
+    }
+    let refusal = Reply::error("ERR FORMAT argument is not supported on RESP2");
+    Ok(Reply::by_protocol(refusal, reply))
 }
 
 fn formatted(document: &mut Viewed, path: Path, format: ReplyFormat, spacing: &Spacing) -> Answer {
@@ -92,10 +89,8 @@ fn gather(document: &mut Viewed, paths: &[Path]) -> Result<Json> {
     let mut members = IndexMap::new();
     for path in paths {
         if let Some(nodes) = document.select_if_valid(*path)? {
-            members.insert(
-                path.0.to_owned(),
-                selected(document, &nodes, is_legacy)?.ok_or(NO_PATH)?,
-            );
+            let value = selected(document, &nodes, is_legacy)?.ok_or(NO_PATH)?;
+            members.insert(path.0.to_owned(), value);
         }
     }
     Ok(Json::Object(members.into()))
@@ -190,7 +185,7 @@ pub(super) fn strlen(call: &Call, view: &mut View) -> Answer {
     };
     let reply = inspect(document, path, IfAbsent::Error, |_, node| {
         match node.shallow() {
-            Json::String(text) => Ok(Some(count(text.len()))),
+            Json::String(text) => Ok(Some(int_reply(text.len()))),
             _ => Ok(None),
         }
     });
@@ -203,10 +198,8 @@ pub(super) fn arrlen(call: &Call, view: &mut View) -> Answer {
         return absent_key(path, NO_KEY);
     };
     let reply = inspect(document, path, IfAbsent::Error, |document, node| {
-        node.shallow()
-            .is_array()
-            .then(|| document.length(node).map(count))
-            .transpose()
+        let length = node.shallow().is_array().then(|| document.length(node));
+        Ok(length.transpose()?.map(int_reply))
     });
     Ok(reply?.ok_or(NO_ARRAY)?)
 }
@@ -217,10 +210,8 @@ pub(super) fn objlen(call: &Call, view: &mut View) -> Answer {
         return absent_key(path, NO_OBJECT);
     };
     let reply = inspect(document, path, IfAbsent::Nil, |document, node| {
-        node.shallow()
-            .is_object()
-            .then(|| document.length(node).map(count))
-            .transpose()
+        let length = node.shallow().is_object().then(|| document.length(node));
+        Ok(length.transpose()?.map(int_reply))
     });
     reply?.ok_or_else(|| expected("object"))
 }
@@ -265,7 +256,7 @@ pub(super) fn arrindex(call: &Call, view: &mut View) -> Answer {
             if element.shallow().is_container() == wanted.is_container()
                 && document.value(&element)? == wanted
             {
-                return Ok(Some(count(index)));
+                return Ok(Some(int_reply(index)));
             }
         }
         Ok(Some(Reply::Int(-1)))
@@ -277,12 +268,10 @@ pub(super) fn resp(call: &Call, view: &mut View) -> Answer {
     let Some(document) = Document::open(view, call.arg(1))? else {
         return Ok(Reply::Nil);
     };
-    let reply = inspect(
-        document,
-        path_at(call, 2)?,
-        IfAbsent::Error,
-        |document, node| Ok(Some(bracketed(document.value(node)?))),
-    );
+    let path = path_at(call, 2)?;
+    let reply = inspect(document, path, IfAbsent::Error, |document, node| {
+        Ok(Some(bracketed(document.value(node)?)))
+    });
     Ok(reply?.unwrap_or(Reply::Nil))
 }
 
@@ -292,13 +281,10 @@ fn bracketed(value: Json) -> Reply {
     match value {
         Json::Bool(truth) => Reply::status(if truth { "true" } else { "false" }),
         Json::Array(items) => Reply::array(open("[").chain(items.into_iter().map(bracketed))),
-        Json::Object(members) => Reply::array(
-            open("{").chain(
-                members
-                    .into_iter()
-                    .flat_map(|(name, item)| [Reply::bulk(name), bracketed(item)]),
-            ),
-        ),
+        Json::Object(members) => {
+            let member = |(name, item)| [Reply::bulk(name), bracketed(item)];
+            Reply::array(open("{").chain(members.into_iter().flat_map(member)))
+        }
         scalar => expanded(scalar),
     }
 }
@@ -316,12 +302,9 @@ pub(super) fn memory(call: &Call, view: &mut View) -> Answer {
         address.0.len() + encode(&record.value, record.ordinal, record.next_ordinal).len()
     };
     let reply = inspect(document, path, IfAbsent::Error, |document, node| {
-        let below: usize = document
-            .descendants(node)?
-            .iter()
-            .map(|(address, record)| size(address, record))
-            .sum();
-        Ok(Some(count(size(&node.address, &node.record) + below)))
+        let rows = document.descendants(node)?;
+        let below: usize = rows.iter().map(|(at, record)| size(at, record)).sum();
+        Ok(Some(int_reply(size(&node.address, &node.record) + below)))
     });
     Ok(reply?.unwrap_or(Reply::Nil))
 }

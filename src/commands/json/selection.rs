@@ -23,10 +23,7 @@ impl<L: KeyReader> Document<'_, L> {
 
     /// Returns the JSON values that `path` matches, or `None` for a malformed path, which some commands treat as no match.
     pub(crate) fn select_if_valid(&mut self, path: Path) -> Result<Option<Vec<Node>>> {
-        path.parse()
-            .ok()
-            .map(|selectors| self.follow(&selectors))
-            .transpose()
+        path.parse().ok().map(|it| self.follow(&it)).transpose()
     }
 
     pub(crate) fn follow(&mut self, selectors: &[Selector]) -> Result<Vec<Node>> {
@@ -102,12 +99,8 @@ impl<L: KeyReader> Search<'_, '_, L> {
                 // Skip scalars: another selector always follows `..`, and it cannot match inside a scalar.
                 let mut stack = vec![node];
                 while let Some(node) = stack.pop() {
-                    let children = self.document.children(&node)?.into_iter();
-                    stack.extend(
-                        children
-                            .filter(|child| child.shallow().is_container())
-                            .rev(),
-                    );
+                    let children = self.document.children(&node)?.into_iter().rev();
+                    stack.extend(children.filter(|child| child.shallow().is_container()));
                     found.push(node);
                 }
             }
@@ -139,10 +132,8 @@ impl<L: KeyReader> Search<'_, '_, L> {
                 let whole = ![left, right]
                     .iter()
                     .any(|it| matches!(it, Operand::Literal(_)));
-                let (left, right) = (
-                    self.values(left, node, whole)?,
-                    self.values(right, node, whole)?,
-                );
+                let left = self.values(left, node, whole)?;
+                let right = self.values(right, node, whole)?;
                 Ok(self.any_pair(&left, *comparison, &right)?
                     != (*comparison == Comparison::Unequal))
             }
@@ -170,13 +161,10 @@ impl<L: KeyReader> Search<'_, '_, L> {
             .iter()
             .flat_map(|one| right.iter().map(move |other| (one, other)))
         {
-            self.document
-                .effort
-                .spend(if let Json::String(text) = one {
-                    text.len()
-                } else {
-                    0
-                })?;
+            self.document.effort.spend(match one {
+                Json::String(text) => text.len(),
+                _ => 0,
+            })?;
             let order = order(one, other);
             let holds = match comparison {
                 Comparison::Equal | Comparison::Unequal => {

@@ -52,11 +52,8 @@ impl Address {
     /// Returns an element's address in an array that is written whole. All nodes choose the same positions; otherwise concurrent
     /// writes of one document would duplicate its array elements.
     pub(crate) fn initial_element(&self, index: u64) -> Address {
-        self.element(&Position::between(
-            None,
-            None,
-            Dot::new(ActorId(0), index + 1),
-        ))
+        let dot = Dot::new(ActorId(0), index + 1);
+        self.element(&Position::between(None, None, dot))
     }
 
     /// Returns the row range of the children of `container`, the array or object at this address.
@@ -155,9 +152,8 @@ impl Record {
         if row.cell.versions().len() > 1 {
             record.may_have_children = true;
             for sibling in row.cell.texts() {
-                record.next_ordinal = record
-                    .next_ordinal
-                    .max(decode(sibling.inline_bytes().clone())?.next_ordinal);
+                let sibling = decode(sibling.inline_bytes().clone())?;
+                record.next_ordinal = record.next_ordinal.max(sibling.next_ordinal);
             }
         }
         Ok(record)
@@ -208,10 +204,8 @@ impl JsonRows {
 
     /// The whole document as an RDB value.
     pub(crate) fn finish(mut self) -> EncodedValue {
-        let root = self
-            .0
-            .remove(&Address::root())
-            .unwrap_or_else(Record::missing_root);
+        let root = self.0.remove(&Address::root());
+        let root = root.unwrap_or_else(Record::missing_root);
         EncodedValue::json(&self.assemble(&Address::root(), root.value).compact())
     }
 
@@ -220,28 +214,19 @@ impl JsonRows {
         if !value.is_container() {
             return value;
         }
-        let take = |(child, record): (&Address, &mut Record)| {
-            (
-                record.ordinal,
-                child.clone(),
-                std::mem::replace(&mut record.value, Json::Null),
-            )
-        };
-        let mut children: Vec<_> = self
-            .0
-            .range_mut(address.children(&value))
-            .map(take)
-            .collect();
+        let mut children = Vec::new();
+        for (child, record) in self.0.range_mut(address.children(&value)) {
+            let content = std::mem::replace(&mut record.value, Json::Null);
+            children.push((record.ordinal, child.clone(), content));
+        }
         children.sort_by_key(|(ordinal, ..)| *ordinal);
         for (_, child, content) in children {
             let content = self.assemble(&child, content);
             if let Json::Array(items) = &mut value {
                 items.push(content);
             } else if let Json::Object(members) = &mut value {
-                members.insert(
-                    String::from_utf8_lossy(child.step_from(address)).into_owned(),
-                    content,
-                );
+                let name = String::from_utf8_lossy(child.step_from(address));
+                members.insert(name.into_owned(), content);
             }
         }
         value

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::conventions::{
-    NO_ARRAY, NO_KEY, ReplyFormat, count, expanded, expected, integer, json, listed, operand,
+    NO_ARRAY, NO_KEY, ReplyFormat, expanded, expected, integer, json, listed, operand,
     option_value, path_at,
 };
 use super::document::{Node, Result};
@@ -12,7 +12,7 @@ use super::json_value::{Json, Spacing};
 use super::jsonpath::Path;
 use super::selection::clamped;
 use super::stored_form::Address;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::Answer;
 use crate::model::Draft;
 use crate::resp::Reply;
@@ -26,13 +26,11 @@ fn update<T>(
 ) -> Result<Vec<Option<T>>> {
     let mut editor = Editor::open(draft, call.arg(1))?.ok_or(NO_KEY)?;
     let mut results = Vec::new();
-    for node in editor.document.select(path)? {
+    for mut node in editor.document.select(path)? {
         // Read the value again, because a path can match it twice and the first update may have changed it.
-        let node = if results.is_empty() {
-            node
-        } else {
-            editor.document.current(&node)?.unwrap_or(node)
-        };
+        if !results.is_empty() {
+            node = editor.document.current(&node)?.unwrap_or(node);
+        }
         results.push(change(&mut editor, &node)?);
     }
     Ok(results)
@@ -56,12 +54,8 @@ pub(super) fn nummultby(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 pub(super) fn numpowby(call: &Call, draft: &mut Draft) -> Answer {
-    calculate(
-        call,
-        draft,
-        |a, b| a.checked_pow(b.try_into().ok()?),
-        f64::powf,
-    )
+    let power = |a: i128, b: i128| a.checked_pow(b.try_into().ok()?);
+    calculate(call, draft, power, f64::powf)
 }
 
 fn calculate(
@@ -77,10 +71,7 @@ fn calculate(
             return Ok(None);
         };
         // Redis uses unsigned 64-bit arithmetic only for numbers that are array elements.
-        let in_array = node
-            .parent
-            .as_ref()
-            .is_some_and(|it| it.shallow().is_array());
+        let in_array = matches!(&node.parent, Some(parent) if parent.shallow().is_array());
         let integer = |value: &Json| match *value {
             Json::Int(number) => Some(i128::from(number)),
             Json::Unsigned(number) if in_array => Some(i128::from(number)),
@@ -88,10 +79,8 @@ fn calculate(
         };
         let narrowed = |wide: i128| match i64::try_from(wide) {
             Ok(number) => Some(Json::Int(number)),
-            Err(_) => u64::try_from(wide)
-                .ok()
-                .filter(|_| in_array)
-                .map(Json::Unsigned),
+            Err(_) if in_array => u64::try_from(wide).ok().map(Json::Unsigned),
+            Err(_) => None,
         };
         let by = by.clone()?;
         let result = if let Some((number, by)) = integer(node.shallow()).zip(integer(&by)) {
@@ -109,12 +98,8 @@ fn calculate(
         Ok(Some(result))
     })?;
     let last = results.iter().flatten().next_back().cloned();
-    let all = Json::Array(
-        results
-            .into_iter()
-            .map(|result| result.unwrap_or(Json::Null))
-            .collect(),
-    );
+    let all = results.into_iter().map(|it| it.unwrap_or(Json::Null));
+    let all = Json::Array(all.collect());
     let text = match last {
         _ if !path.is_legacy() => Reply::bulk(all.compact()),
         Some(last) => Reply::bulk(last.compact()),
@@ -153,7 +138,7 @@ pub(super) fn strappend(call: &Call, draft: &mut Draft) -> Answer {
             return Err(expected("string"));
         };
         editor.replace(node, &Json::String(format!("{text}{suffix}")))?;
-        Ok(Some(count(text.len() + suffix.len())))
+        Ok(Some(int_reply(text.len() + suffix.len())))
     })?;
     reply_to(path, results, "ERR Path does not exist or not a string")
 }
@@ -170,7 +155,7 @@ pub(super) fn arrappend(call: &Call, draft: &mut Draft) -> Answer {
         }
         let length = editor.document.length(node)?;
         editor.insert(node, length, &values)?;
-        Ok(Some(count(length + values.len() as u64)))
+        Ok(Some(int_reply(length + values.len() as u64)))
     })?;
     reply_to(path, results, NO_ARRAY)
 }
@@ -222,27 +207,23 @@ fn update_arrays(
 }
 
 pub(super) fn arrinsert(call: &Call, draft: &mut Draft) -> Answer {
-    let (path, index, values) = (
-        path_at(call, 2)?,
-        integer(call.arg(3))?,
-        values_from(call, 4)?,
-    );
+    let path = path_at(call, 2)?;
+    let index = integer(call.arg(3))?;
+    let values = values_from(call, 4)?;
     update_arrays(call, draft, path, |editor, array, length| {
         if index.unsigned_abs() > length {
             return Err("ERR index out of bounds".into());
         }
         editor.insert(array, clamped(index, length), &values)?;
-        Ok(count(length + values.len() as u64))
+        Ok(int_reply(length + values.len() as u64))
     })
 }
 
 pub(super) fn arrpop(call: &Call, draft: &mut Draft) -> Answer {
     let mut options = call.cursor(2);
     let (format, at) = if options.rest().len() > 1 && options.take("FORMAT") {
-        (
-            ReplyFormat::named(option_value(call, &mut options)?, "STRINGS")?,
-            4,
-        )
+        let name = option_value(call, &mut options)?;
+        (ReplyFormat::named(name, "STRINGS")?, 4)
     } else {
         (ReplyFormat::Text, 2)
     };
@@ -263,19 +244,14 @@ pub(super) fn arrpop(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 pub(super) fn arrtrim(call: &Call, draft: &mut Draft) -> Answer {
-    let (path, start, stop) = (
-        path_at(call, 2)?,
-        integer(call.arg(3))?,
-        integer(call.arg(4))?,
-    );
+    let path = path_at(call, 2)?;
+    let (start, stop) = (integer(call.arg(3))?, integer(call.arg(4))?);
     update_arrays(call, draft, path, |editor, array, length| {
         let start = clamped(start, length);
         let end = (clamped(stop, length) + 1).clamp(start, length);
         let mut removed = editor.document.elements(array, 0..start)?;
         removed.extend(editor.document.elements(array, end..length)?);
-        removed
-            .iter()
-            .try_for_each(|element| editor.remove(element))?;
-        Ok(count(end - start))
+        removed.iter().try_for_each(|it| editor.remove(it))?;
+        Ok(int_reply(end - start))
     })
 }

@@ -139,17 +139,9 @@ fn gen_pass(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 /// Runs `ACL LOAD`. As in Redis 7.2, it closes this node's connections of all users except `default`.
 fn load(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     host.load_users()?;
-    let others = host
-        .clients()
-        .into_iter()
-        .map(|client| client.session)
-        .filter(|other| other.id != session.id);
-    host.kill(
-        &others
-            .filter(|other| other.user != DEFAULT_USER)
-            .map(|other| other.id)
-            .collect::<Vec<_>>(),
-    );
+    let sessions = host.clients().into_iter().map(|client| client.session);
+    let others = sessions.filter(|other| other.id != session.id && other.user != DEFAULT_USER);
+    host.kill(&others.map(|other| other.id).collect::<Vec<_>>());
     session.closing |= session.user != DEFAULT_USER;
     Ok(Reply::ok())
 }

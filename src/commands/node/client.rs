@@ -118,9 +118,8 @@ fn id(_: &Call, session: &Session, _: &dyn Host) -> Answer {
 }
 
 fn get_name(_: &Call, session: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::bulk_or_nil(
-        Some(session.name.clone()).filter(|name| !name.is_empty()),
-    ))
+    let name = Some(session.name.clone()).filter(|name| !name.is_empty());
+    Ok(Reply::bulk_or_nil(name))
 }
 
 fn set_name(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
@@ -130,20 +129,13 @@ fn set_name(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
 }
 
 fn set_info(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
-    let (attribute, value) = (call.arg(2), call.arg(3));
-    let target = match &attribute.to_ascii_lowercase()[..] {
+    let (attribute, value) = (String::from_utf8_lossy(call.arg(2)), call.arg(3));
+    let target = match &call.arg(2).to_ascii_lowercase()[..] {
         b"lib-name" => &mut session.lib_name,
         b"lib-ver" => &mut session.lib_ver,
-        _ => {
-            return Err(format!(
-                "ERR Unrecognized option '{}'",
-                String::from_utf8_lossy(attribute)
-            )
-            .into());
-        }
+        _ => return Err(format!("ERR Unrecognized option '{attribute}'").into()),
     };
     if !is_plain(value) {
-        let attribute = String::from_utf8_lossy(attribute);
         return Err(format!(
             "ERR {attribute} cannot contain spaces, newlines or special characters."
         )
@@ -203,12 +195,8 @@ fn on_or_off(arg: &[u8]) -> Result<bool, CommandError> {
 }
 
 fn pause(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    let holds = match call
-        .args
-        .get(3)
-        .map(|mode| mode.to_ascii_lowercase())
-        .as_deref()
-    {
+    let mode = call.args.get(3).map(|mode| mode.to_ascii_lowercase());
+    let holds = match mode.as_deref() {
         None | Some(b"all") => PauseScope::Most,
         Some(b"write") => PauseScope::Writes,
         Some(_) => return Err("ERR CLIENT PAUSE mode must be WRITE or ALL".into()),
@@ -222,10 +210,8 @@ fn pause(call: &Call, _: &Session, host: &dyn Host) -> Answer {
         .now_ms()
         .checked_add(timeout)
         .filter(|&until| i64::try_from(until).is_ok());
-    host.pause(Some(Pause {
-        until_ms: until_ms.ok_or("ERR timeout is out of range")?,
-        holds,
-    }));
+    let until_ms = until_ms.ok_or("ERR timeout is out of range")?;
+    host.pause(Some(Pause { until_ms, holds }));
     Ok(Reply::ok())
 }
 
@@ -235,12 +221,8 @@ fn unpause(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 }
 
 fn unblock(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    let with_error = match call
-        .args
-        .get(3)
-        .map(|reason| reason.to_ascii_lowercase())
-        .as_deref()
-    {
+    let reason = call.args.get(3).map(|reason| reason.to_ascii_lowercase());
+    let with_error = match reason.as_deref() {
         None | Some(b"timeout") => false,
         Some(b"error") => true,
         Some(_) => return Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".into()),

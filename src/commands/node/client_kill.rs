@@ -95,9 +95,7 @@ impl<'a> Filter<'a> {
             && facts.age_s >= self.least_age_s
             && self.kind.is_none_or(|kind| kind == Kind::of(facts))
             && self.addr.is_none_or(|addr| addr == session.addr.as_bytes())
-            && self
-                .laddr
-                .is_none_or(|laddr| laddr == session.laddr.as_bytes())
+            && self.laddr.is_none_or(|it| it == session.laddr.as_bytes())
             && self.user.is_none_or(|user| user == session.user)
     }
 }

@@ -57,9 +57,7 @@ pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let facts = connections(call, session, host)
         .into_iter()
         .find(|facts| facts.session.id == session.id);
-    Ok(Reply::text(
-        facts.map(|facts| line(&facts)).unwrap_or_default(),
-    ))
+    Ok(Reply::text(facts.as_ref().map(line).unwrap_or_default()))
 }
 
 pub(in crate::commands) fn list(call: &Call, session: &Session, host: &dyn Host) -> Answer {
@@ -89,14 +87,12 @@ pub(in crate::commands) fn list(call: &Call, session: &Session, host: &dyn Host)
 /// Returns all connections sorted by id, with the caller's entry updated for the current command.
 pub(super) fn connections(call: &Call, session: &Session, host: &dyn Host) -> Vec<ClientFacts> {
     let mut all = host.clients();
-    match all.iter_mut().find(|facts| facts.session.id == session.id) {
+    let is_own = |facts: &&mut ClientFacts| facts.session.id == session.id;
+    match all.iter_mut().find(is_own) {
         Some(own) => own.session = session.clone(),
         None => all.push(ClientFacts::of(session)),
     }
-    for own in all
-        .iter_mut()
-        .filter(|facts| facts.session.id == session.id)
-    {
+    for own in all.iter_mut().filter(is_own) {
         own.last_command = call.spec.full_name();
         own.query_buffer = request_bytes(call.args);
         own.idle_s = 0;
@@ -134,10 +130,8 @@ pub(in crate::commands) fn line(facts: &ClientFacts) -> String {
     field("sub", &session.subscribed.channels);
     field("psub", &session.subscribed.patterns);
     field("ssub", &session.subscribed.shards);
-    field(
-        "multi",
-        &session.multi.map_or(-1, |multi| i64::from(multi.queued)),
-    );
+    let queued = session.multi.map_or(-1, |multi| i64::from(multi.queued));
+    field("multi", &queued);
     field("qbuf", &facts.query_buffer);
     field("qbuf-free", &facts.query_buffer_free);
     field("argv-mem", &facts.arguments);
@@ -149,14 +143,8 @@ pub(in crate::commands) fn line(facts: &ClientFacts) -> String {
     field("omem", &facts.output_length);
     field("tot-mem", &facts.total_memory);
     field("events", &"r");
-    field(
-        "cmd",
-        &if facts.last_command.is_empty() {
-            "NULL"
-        } else {
-            &facts.last_command
-        },
-    );
+    let command = facts.last_command.as_str();
+    field("cmd", &if command.is_empty() { "NULL" } else { command });
     field("user", &String::from_utf8_lossy(&session.user));
     field("redir", &redirect_of(session));
     field("resp", &facts.protocol_version());
@@ -169,6 +157,7 @@ pub(in crate::commands) fn line(facts: &ClientFacts) -> String {
 fn flags(facts: &ClientFacts) -> String {
     let session = &facts.session;
     let tracking = session.tracking.as_ref();
+    let mode = tracking.map(|it| it.options.mode);
     let set = [
         (session.monitors, 'O'),
         (session.follower.command.is_some(), 'S'),
@@ -177,10 +166,7 @@ fn flags(facts: &ClientFacts) -> String {
         (facts.blocked, 'b'),
         (tracking.is_some(), 't'),
         (tracking.is_some_and(|it| it.is_redirect_broken()), 'R'),
-        (
-            tracking.is_some_and(|it| it.options.mode == TrackingMode::Broadcast),
-            'B',
-        ),
+        (mode == Some(TrackingMode::Broadcast), 'B'),
         (session.closing, 'c'),
         (session.is_unix, 'U'),
         (session.no_evict, 'e'),
@@ -188,8 +174,7 @@ fn flags(facts: &ClientFacts) -> String {
     ];
     let letters: String = set
         .into_iter()
-        .filter(|(set, _)| *set)
-        .map(|(_, letter)| letter)
+        .filter_map(|(is_set, letter)| is_set.then_some(letter))
         .collect();
     if letters.is_empty() {
         "N".into()

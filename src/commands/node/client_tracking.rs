@@ -179,12 +179,10 @@ pub(super) fn get_redir(_: &Call, session: &Session, _: &dyn Host) -> Answer {
 
 pub(super) fn info(_: &Call, session: &Session, _: &dyn Host) -> Answer {
     let flags = session.tracking.as_ref().map_or(vec!["off"], flags);
+    let flags = flags.into_iter().map(Reply::bulk_static).collect();
     let prefixes = session.tracking.iter().flat_map(|it| &it.options.prefixes);
     Ok(Reply::map([
-        (
-            "flags",
-            Reply::Set(flags.into_iter().map(Reply::bulk_static).collect()),
-        ),
+        ("flags", Reply::Set(flags)),
         ("redirect", Reply::Int(redirect_of(session))),
         ("prefixes", Reply::array(prefixes.cloned().map(Reply::Bulk))),
     ]))

@@ -16,20 +16,17 @@ use crate::commands::core::handling::Mark;
 use crate::commands::core::host::Host;
 use crate::commands::core::operator::{FailoverRequest, OperatorRequest};
 use crate::commands::core::session::{ClientMode, Session};
-use crate::commands::core::spec::{ClusterCall, ClusterFn, Flags, Group, Handler, NodeFn, Spec};
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 use crate::ring::slot::{SLOTS, Slot};
 
 pub static TABLE: &[Spec] = &[
-    accepted("ASKING", "")
-        .flags(Flags::FAST)
-        .categories(CONNECTION)
-        .doc(
-            "Follows an ASK redirect; accepted on cluster-port, where any node serves any key.",
-            "3.0.0",
-            "O(1)",
-        ),
+    accepted("ASKING").flags(Flags::FAST).doc(
+        "Follows an ASK redirect; accepted on cluster-port, where any node serves any key.",
+        "3.0.0",
+        "O(1)",
+    ),
     Spec::new("CLUSTER", "", Group::Cluster, Handler::Container)
         .doc(
             "A container for commands about Redis Cluster.",
@@ -37,17 +34,13 @@ pub static TABLE: &[Spec] = &[
             "Depends on subcommand.",
         )
         .children(SUBCOMMANDS),
-    accepted("READONLY", "")
+    accepted("READONLY").flags(MODE).doc(
+        "Lets a cluster client read from replicas; on cluster-port only.",
+        "3.0.0",
+        "O(1)",
+    ),
+    accepted("READWRITE")
         .flags(MODE)
-        .categories(CONNECTION)
-        .doc(
-            "Lets a cluster client read from replicas; on cluster-port only.",
-            "3.0.0",
-            "O(1)",
-        ),
-    accepted("READWRITE", "")
-        .flags(MODE)
-        .categories(CONNECTION)
         .doc("Ends READONLY; on cluster-port only.", "3.0.0", "O(1)"),
 ];
 
@@ -74,7 +67,7 @@ static SUBCOMMANDS: &[Spec] = &[
             "O(N) where N is the number of failure reports",
         )
         .tips(VARIES),
-    swept("COUNTKEYSINSLOT", "slot", count_keys).mark(Mark::AskedWithinStep).doc(
+    new("COUNTKEYSINSLOT", "slot", Handler::Cluster(count_keys)).mark(Mark::AskedWithinStep).doc(
         "Counts the keys of a slot; on cluster-port only.",
         "3.0.0",
         "O(1)",
@@ -104,7 +97,7 @@ static SUBCOMMANDS: &[Spec] = &[
         "3.0.0",
         "O(1)",
     ),
-    swept("GETKEYSINSLOT", "slot count", get_keys).mark(Mark::AskedWithinStep)
+    new("GETKEYSINSLOT", "slot count", Handler::Cluster(get_keys)).mark(Mark::AskedWithinStep)
         .doc("Lists keys of a slot; on cluster-port only.", "3.0.0", "O(N) where N is the number of requested keys")
         .tips(VARIES),
     sub("HELP", "", help).flags(Flags::LOADING).doc(
@@ -134,7 +127,7 @@ static SUBCOMMANDS: &[Spec] = &[
     sub("MYSHARDID", "", my_id)
         .doc("Returns the id of the node's shard; on cluster-port only.", "7.2.0", "O(1)")
         .tips(VARIES),
-    topology("NODES", nodes)
+    new("NODES", "", Handler::Session(nodes))
         .doc("Lists the nodes; on cluster-port only.", "3.0.0", "O(N) where N is the total number of Cluster nodes")
         .tips(VARIES),
     sub("REPLICAS", "node-id", replicas)
@@ -168,7 +161,7 @@ static SUBCOMMANDS: &[Spec] = &[
     sub("SETSLOT", "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE>", manage)
         .flags(CHANGES)
         .doc("Assigns a slot to a node; refused: the cluster manages this itself.", "3.0.0", "O(1)"),
-    topology("SHARDS", shards)
+    new("SHARDS", "", Handler::Session(shards))
         .flags(Flags::LOADING)
         .doc(
             "Lists shards with their slots and nodes; on cluster-port only.",
@@ -185,7 +178,7 @@ static SUBCOMMANDS: &[Spec] = &[
         )
         .tips(VARIES)
         .deprecated("5.0.0", "`CLUSTER REPLICAS`"),
-    topology("SLOTS", slots)
+    new("SLOTS", "", Handler::Session(slots))
         .flags(Flags::LOADING)
         .doc(
             "Lists slots with their nodes; on cluster-port only.",
@@ -196,7 +189,6 @@ static SUBCOMMANDS: &[Spec] = &[
         .deprecated("7.0.0", "`CLUSTER SHARDS`"),
 ];
 
-const CONNECTION: &[&str] = &["connection"];
 const VARIES: &[&str] = &["nondeterministic_output"];
 const CHANGES: Flags = Flags::ADMIN.and(Flags::NO_ASYNC_LOADING);
 const MODE: Flags = Flags::FAST.and(Flags::LOADING).and(Flags::STALE);
@@ -204,24 +196,16 @@ const MODE: Flags = Flags::FAST.and(Flags::LOADING).and(Flags::STALE);
 /// Clients recognise this error and treat the server as standalone.
 const DISABLED: &str = "ERR This instance has cluster support disabled";
 
-const fn accepted(name: &'static str, syntax: &'static str) -> Spec {
-    Spec::new(name, syntax, Group::Cluster, Handler::Node(accept))
+const fn accepted(name: &'static str) -> Spec {
+    Spec::new(name, "", Group::Cluster, Handler::Node(accept)).categories(&["connection"])
 }
 
 const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
-    Spec::new(name, syntax, Group::Cluster, Handler::Node(run))
-        .of("CLUSTER")
-        .flags(Flags::STALE)
+    new(name, syntax, Handler::Node(run))
 }
 
-const fn topology(name: &'static str, run: fn(&Call, &mut Session, &dyn Host) -> Answer) -> Spec {
-    Spec::new(name, "", Group::Cluster, Handler::Session(run))
-        .of("CLUSTER")
-        .flags(Flags::STALE)
-}
-
-const fn swept(name: &'static str, syntax: &'static str, run: ClusterFn) -> Spec {
-    Spec::new(name, syntax, Group::Cluster, Handler::Cluster(run))
+const fn new(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
+    Spec::new(name, syntax, Group::Cluster, run)
         .of("CLUSTER")
         .flags(Flags::STALE)
 }
@@ -250,12 +234,8 @@ fn help(call: &Call, session: &Session, host: &dyn Host) -> Answer {
 /// one.
 fn manage(call: &Call, session: &Session, _: &dyn Host) -> Answer {
     in_cluster_mode(session)?;
-    Err(format!(
-        "ERR CLUSTER {} is not supported: {}",
-        call.spec.name,
-        instead_of(&call.spec.full_name())
-    )
-    .into())
+    let instead = instead_of(&call.spec.full_name());
+    Err(format!("ERR CLUSTER {} is not supported: {instead}", call.spec.name).into())
 }
 
 /// `FORCE` and `TAKEOVER` change nothing: a failover never needs the old master, and always needs a majority.
@@ -278,41 +258,31 @@ fn slot(arg: &[u8]) -> Option<Slot> {
 fn count_keys(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
     in_cluster_mode(session)?;
     call.int(2)?;
-    Ok(ClusterCall::CountInSlot(
-        slot(call.arg(2)).ok_or("ERR Invalid slot")?,
-    ))
+    let slot = slot(call.arg(2)).ok_or("ERR Invalid slot")?;
+    Ok(ClusterCall::CountInSlot(slot))
 }
 
 fn get_keys(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
     in_cluster_mode(session)?;
     call.int(2)?;
-    let (slot, count) = (slot(call.arg(2)), usize::try_from(call.int(3)?).ok());
-    let (slot, count) = slot
-        .zip(count)
-        .ok_or("ERR Invalid slot or number of keys")?;
-    Ok(ClusterCall::KeysInSlot { slot, count })
+    match (slot(call.arg(2)), usize::try_from(call.int(3)?)) {
+        (Some(slot), Ok(count)) => Ok(ClusterCall::KeysInSlot { slot, count }),
+        _ => Err("ERR Invalid slot or number of keys".into()),
+    }
 }
 
 fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     in_cluster_mode(session)?;
-    let cluster = host.cluster();
-    let me = cluster
-        .nodes
-        .iter()
-        .find(|node| node.myself)
-        .ok_or("ERR this node has no cluster-port")?;
-    Ok(Reply::bulk(me.id.clone()))
+    let me = host.cluster().nodes.into_iter().find(|node| node.myself);
+    let me = me.ok_or("ERR this node has no cluster-port")?;
+    Ok(Reply::bulk(me.id))
 }
 
 fn is_known(call: &Call, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
     in_cluster_mode(session)?;
     let id = call.arg(2);
-    if host
-        .cluster()
-        .nodes
-        .iter()
-        .any(|node| id == node.id.as_bytes())
-    {
+    let nodes = host.cluster().nodes;
+    if nodes.iter().any(|node| id == node.id.as_bytes()) {
         Ok(())
     } else {
         Err(format!("ERR Unknown node {}", String::from_utf8_lossy(id)).into())
@@ -371,6 +341,7 @@ fn shards(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
         let slots = own
             .flat_map(|(first, last, _)| [Reply::Int((*first).into()), Reply::Int((*last).into())]);
         let host = host_of(node, session).to_owned();
+        let health = if node.live { "online" } else { "fail" };
         let node = Reply::map([
             ("id", Reply::bulk(node.id.clone())),
             ("port", Reply::Int(node.port.into())),
@@ -378,10 +349,7 @@ fn shards(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
             ("endpoint", Reply::bulk(host)),
             ("role", Reply::bulk_static("master")),
             ("replication-offset", Reply::Int(0)),
-            (
-                "health",
-                Reply::bulk_static(if node.live { "online" } else { "fail" }),
-            ),
+            ("health", Reply::bulk_static(health)),
         ]);
         Reply::map([
             ("slots", Reply::array(slots)),
@@ -396,12 +364,6 @@ fn nodes(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let cluster = report_topology(session, host)?;
     let mut lines = String::new();
     for (at, node) in cluster.nodes.iter().enumerate() {
-        let ClusterNode {
-            id,
-            port,
-            peer_port,
-            ..
-        } = node;
         let host = host_of(node, session);
         let myself = if node.myself { "myself," } else { "" };
         let (fail, link) = if node.live {
@@ -410,11 +372,8 @@ fn nodes(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
             (",fail", "disconnected")
         };
         // Writing to a String cannot fail.
-        let _ = write!(
-            lines,
-            "{id} {host}:{port}@{peer_port} {myself}master{fail} - 0 0 {} {link}",
-            at + 1
-        );
+        let _ = write!(lines, "{} {host}:{}@{}", node.id, node.port, node.peer_port);
+        let _ = write!(lines, " {myself}master{fail} - 0 0 {} {link}", at + 1);
         for (first, last, _) in cluster.slots.iter().filter(|(.., owner)| *owner == at) {
             let _ = if first == last {
                 write!(lines, " {first}")
@@ -434,15 +393,10 @@ fn info(_: &Call, session: &Session, host: &dyn Host) -> Answer {
         .iter()
         .map(|(first, last, _)| usize::from(last - first) + 1)
         .sum();
-    let answering = nodes
-        .iter()
-        .enumerate()
-        .filter(|(at, _)| slots.iter().any(|(.., owner)| owner == at))
+    let answering = (0..nodes.len())
+        .filter(|at| slots.iter().any(|(.., owner)| owner == at))
         .count();
-    let own = nodes
-        .iter()
-        .position(|node| node.myself)
-        .map_or(0, |at| at + 1);
+    let own = nodes.iter().position(|node| node.myself);
     let state = if covered == usize::from(SLOTS) {
         "ok"
     } else {
@@ -457,7 +411,7 @@ fn info(_: &Call, session: &Session, host: &dyn Host) -> Answer {
         ("known_nodes", nodes.len()),
         ("size", answering),
         ("current_epoch", nodes.len()),
-        ("my_epoch", own),
+        ("my_epoch", own.map_or(0, |at| at + 1)),
         ("stats_messages_sent", 0),
         ("stats_messages_received", 0),
     ] {
@@ -472,22 +426,18 @@ fn links(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     in_cluster_mode(session)?;
     let ClusterFacts { nodes, .. } = host.cluster();
     let others = nodes.iter().filter(|node| node.live && !node.myself);
-    let link = |direction: &'static str, node: &ClusterNode| {
+    let link = |direction, events, node: &ClusterNode| {
         Reply::map([
             ("direction", Reply::bulk_static(direction)),
             ("node", Reply::bulk(node.id.clone())),
             ("create-time", int_reply(node.started_ms)),
-            (
-                "events",
-                Reply::bulk_static(if direction == "to" { "rw" } else { "r" }),
-            ),
+            ("events", Reply::bulk_static(events)),
             ("send-buffer-allocated", Reply::Int(0)),
             ("send-buffer-used", Reply::Int(0)),
         ])
     };
-    Ok(Reply::array(
-        others.flat_map(|node| [link("to", node), link("from", node)]),
-    ))
+    let links = others.flat_map(|node| [link("to", "rw", node), link("from", "r", node)]);
+    Ok(Reply::array(links))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use super::cluster::host_of;
-use crate::commands::core::facts::ClusterFacts;
+use crate::commands::core::facts::{ClusterFacts, ClusterNode};
 use crate::commands::core::session::Session;
 use crate::resp::Reply;
 
@@ -16,21 +16,12 @@ pub(crate) fn notice(
     session: &Session,
     number: i64,
 ) -> Option<Reply> {
-    let addresses = |facts: &ClusterFacts| -> Vec<String> {
-        facts
-            .nodes
-            .iter()
-            .map(|node| format!("{}:{}", host_of(node, session), node.port))
-            .collect()
-    };
-    let (old, new) = (addresses(before), addresses(now));
+    let address = |node: &ClusterNode| format!("{}:{}", host_of(node, session), node.port);
+    let old: Vec<String> = before.nodes.iter().map(address).collect();
+    let new: Vec<String> = now.nodes.iter().map(address).collect();
     // node-redis splits addresses at the first colon, so it cannot handle IPv6 hosts.
-    if session.is_by("node-redis")
-        && now
-            .nodes
-            .iter()
-            .any(|node| host_of(node, session).contains(':'))
-    {
+    let is_ipv6 = |node| host_of(node, session).contains(':');
+    if session.is_by("node-redis") && now.nodes.iter().any(is_ipv6) {
         return None;
     }
     let answers = |address: &String| {
@@ -38,12 +29,8 @@ pub(crate) fn notice(
             .iter()
             .any(|(.., at)| new.get(*at) == Some(address))
     };
-    if before
-        .slots
-        .iter()
-        .filter_map(|(.., at)| old.get(*at))
-        .all(answers)
-    {
+    let mut former_owners = before.slots.iter().filter_map(|(.., at)| old.get(*at));
+    if former_owners.all(answers) {
         return None;
     }
     let mut moves: BTreeMap<(&str, &str), String> = BTreeMap::new();
@@ -54,10 +41,9 @@ pub(crate) fn notice(
             .skip_while(|run| run.1 < *first)
             .take_while(|run| run.0 <= *last);
         for (start, end, to) in overlapping {
-            let (Some(from), Some(to)) = (old.get(*from), new.get(*to)) else {
-                continue;
-            };
-            if from != to {
+            if let (Some(from), Some(to)) = (old.get(*from), new.get(*to))
+                && from != to
+            {
                 let slots = moves.entry((from, to)).or_default();
                 let comma = if slots.is_empty() { "" } else { "," };
                 // Writing to a String cannot fail.

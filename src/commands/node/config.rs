@@ -50,12 +50,8 @@ const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
 
 fn get(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let found = host.config_get(call.cursor(2).rest());
-    Ok(Reply::Map(
-        found
-            .into_iter()
-            .map(|(name, value)| (Reply::bulk(name), Reply::bulk(value)))
-            .collect(),
-    ))
+    let pair = |(name, value)| (Reply::bulk(name), Reply::bulk(value));
+    Ok(Reply::Map(found.into_iter().map(pair).collect()))
 }
 
 fn set(call: &Call, _: &Session, host: &dyn Host) -> Answer {

@@ -16,21 +16,16 @@ use crate::commands::core::spec::{Flags, Group, Handler, Reach, Spec};
 use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
-    Spec::new(
-        "AUTH",
-        "[username] password",
-        Group::Connection,
-        Handler::Session(auth),
-    )
-    .doc(
-        "Authenticates the connection.",
-        "1.0.0",
-        "O(N) where N is the number of passwords defined for the user",
-    )
-    .flags(HANDSHAKE)
-    .mark(Mark::Authenticates)
-    .secrets(Secrets::From(1)),
-    Spec::new("CLIENT", "", Group::Connection, Handler::Container)
+    new("AUTH", "[username] password", Handler::Session(auth))
+        .doc(
+            "Authenticates the connection.",
+            "1.0.0",
+            "O(N) where N is the number of passwords defined for the user",
+        )
+        .flags(HANDSHAKE)
+        .mark(Mark::Authenticates)
+        .secrets(Secrets::From(1)),
+    new("CLIENT", "", Handler::Container)
         .doc(
             "A container for commands about client connections.",
             "2.4.0",
@@ -38,14 +33,13 @@ pub static TABLE: &[Spec] = &[
         )
         .categories(&[])
         .children(client::TABLE),
-    Spec::new("ECHO", "message", Group::Connection, Handler::Node(echo))
+    new("ECHO", "message", Handler::Node(echo))
         .doc("Returns the given message.", "1.0.0", "O(1)")
         .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST))
         .in_script(InScript::Echoes),
-    Spec::new(
+    new(
         "HELLO",
         "[protover [AUTH username password] [SETNAME clientname]]",
-        Group::Connection,
         Handler::Session(hello),
     )
     .doc(
@@ -55,20 +49,20 @@ pub static TABLE: &[Spec] = &[
     )
     .flags(HANDSHAKE)
     .secrets(Secrets::BehindAuth),
-    Spec::new("PING", "[message]", Group::Connection, Handler::Node(ping))
+    new("PING", "[message]", Handler::Node(ping))
         .doc("Returns PONG, or the given message.", "1.0.0", "O(1)")
         .flags(Flags::FAST)
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .mark(Mark::WhileSubscribed)
         .in_script(InScript::Echoes),
-    Spec::new("QUIT", "", Group::Connection, Handler::Session(quit))
+    new("QUIT", "", Handler::Session(quit))
         .doc("Closes the connection.", "1.0.0", "O(1)")
         .arity(-1)
         .flags(HANDSHAKE)
         .deprecated("7.2.0", "just closing the connection")
         .in_multi(InMulti::AtOnce)
         .mark(Mark::WhileSubscribed),
-    Spec::new("RESET", "", Group::Connection, Handler::Session(reset))
+    new("RESET", "", Handler::Session(reset))
         .doc(
             "Resets the connection to its initial state.",
             "6.2.0",
@@ -78,18 +72,17 @@ pub static TABLE: &[Spec] = &[
         .in_multi(InMulti::AtOnce)
         .mark(Mark::WhileSubscribed)
         .mark(Mark::Resets),
-    Spec::new(
-        "SELECT",
-        "index",
-        Group::Connection,
-        Handler::Session(select),
-    )
-    .reach(Reach::DatabasesFrom(1))
-    .doc("Chooses the connection's database.", "1.0.0", "O(1)")
-    .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST))
-    .mark(Mark::SelectsDb)
-    .in_script(InScript::Selects),
+    new("SELECT", "index", Handler::Session(select))
+        .reach(Reach::DatabasesFrom(1))
+        .doc("Chooses the connection's database.", "1.0.0", "O(1)")
+        .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST))
+        .mark(Mark::SelectsDb)
+        .in_script(InScript::Selects),
 ];
+
+const fn new(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
+    Spec::new(name, syntax, Group::Connection, run)
+}
 
 /// Flags of the commands that must work before `AUTH` and in any node state.
 const HANDSHAKE: Flags = Flags::NOSCRIPT
@@ -127,11 +120,7 @@ fn echo(call: &Call, _: &Session, _: &dyn Host) -> Answer {
 
 /// Runs `HELLO`. If any option is invalid, the session stays unchanged.
 fn hello(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
-    let protocol = call
-        .args
-        .get(1)
-        .map(|version| protocol(version))
-        .transpose()?;
+    let protocol = call.args.get(1).map(|it| protocol(it)).transpose()?;
     let asked = Greeting::read(call.cursor(2))?;
     if let Some((user, password)) = asked.auth {
         host.authenticate(call, session, user, password)?;
@@ -188,28 +177,18 @@ impl<'a> Greeting<'a> {
 
 /// Builds the `HELLO` reply. It reports Redis, because client libraries select features by server name and version.
 fn greeting(session: &Session) -> Reply {
+    let is_resp3 = session.protocol == Protocol::Resp3;
+    let mode = match session.mode {
+        ClientMode::Cluster => "cluster",
+        _ if session.is_sentinel => "sentinel",
+        _ => "standalone",
+    };
     Reply::map([
         ("server", Reply::bulk_static("redis")),
         ("version", Reply::bulk_static(redis_version())),
-        (
-            "proto",
-            Reply::Int(if session.protocol == Protocol::Resp3 {
-                3
-            } else {
-                2
-            }),
-        ),
+        ("proto", Reply::Int(if is_resp3 { 3 } else { 2 })),
         ("id", int_reply(session.id)),
-        (
-            "mode",
-            Reply::bulk_static(if session.mode == ClientMode::Cluster {
-                "cluster"
-            } else if session.is_sentinel {
-                "sentinel"
-            } else {
-                "standalone"
-            }),
-        ),
+        ("mode", Reply::bulk_static(mode)),
         ("role", Reply::bulk_static("master")),
         ("modules", Reply::Array(Vec::new())),
     ])
@@ -246,11 +225,8 @@ fn reset(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
 
 fn select(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let index = call.int(1)?;
-    if i32::try_from(index).is_err() {
-        return Err(
-            "ERR value is out of range, value must between -2147483648 and 2147483647".into(),
-        );
-    }
+    i32::try_from(index)
+        .map_err(|_| "ERR value is out of range, value must between -2147483648 and 2147483647")?;
     if session.mode == ClientMode::Cluster && index != 0 {
         return Err("ERR SELECT is not allowed in cluster mode".into());
     }

@@ -86,12 +86,8 @@ pub(crate) fn admits(spec: &Spec, session: &Session, host: &dyn Host) -> Result<
 }
 
 fn error(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    let text: Vec<u8> = call
-        .arg(2)
-        .iter()
-        .map(|&byte| if byte.is_ascii_control() { b' ' } else { byte })
-        .collect();
-    Ok(Reply::Error(text.into()))
+    let printable = |&byte: &u8| if byte.is_ascii_control() { b' ' } else { byte };
+    Ok(Reply::Error(call.arg(2).iter().map(printable).collect()))
 }
 
 /// Runs `DEBUG OBJECT`. Values have no memory address, so the key's ring token is reported instead.
@@ -107,21 +103,16 @@ fn describe(call: &Call, view: &mut View) -> Answer {
         Err(error) => Err(error),
     };
     // Idle time is not tracked under an LFU policy.
-    let idle: u64 = text(object::idletime(call, view))
-        .ok()
-        .and_then(|idle| idle.parse().ok())
-        .unwrap_or(0);
-    Ok(Reply::Simple(
-        format!(
-            "Value at:0x{:x} refcount:{} encoding:{} serializedlength:{} lru:{} lru_seconds_idle:{idle}",
-            Token::of(key).raw(),
-            text(object::refcount(call, view))?,
-            text(object::encoding(call, view))?,
-            memory::stored_bytes(key, view)?,
-            (view.now() / 1000).saturating_sub(idle) & 0xff_ffff,
-        )
-        .into(),
-    ))
+    let idle: u64 = text(object::idletime(call, view)).map_or(0, |idle| idle.parse().unwrap_or(0));
+    let line = format!(
+        "Value at:0x{:x} refcount:{} encoding:{} serializedlength:{} lru:{} lru_seconds_idle:{idle}",
+        Token::of(key).raw(),
+        text(object::refcount(call, view))?,
+        text(object::encoding(call, view))?,
+        memory::stored_bytes(key, view)?,
+        (view.now() / 1000).saturating_sub(idle) & 0xff_ffff,
+    );
+    Ok(Reply::Simple(line.into()))
 }
 
 fn set_active_expire(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
@@ -132,8 +123,7 @@ fn set_active_expire(call: &Call, _: &Session) -> Result<ClusterCall, CommandErr
 fn sleep(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     let seconds = std::str::from_utf8(call.arg(2))
         .ok()
-        .and_then(|text| text.parse::<f64>().ok());
-    let seconds = seconds
+        .and_then(|text| text.parse::<f64>().ok())
         .filter(|seconds| (0.0..1e6).contains(seconds))
         .ok_or("ERR value is not a valid float")?;
     Ok(ClusterCall::Sleep {
@@ -163,11 +153,7 @@ fn protocol(call: &Call, _: &Session, _: &dyn Host) -> Answer {
                 .map(|at| (Reply::Int(at), Reply::Bool(at == 1)))
                 .collect(),
         ),
-        b"push" => Reply::Push(
-            [Reply::bulk_static("server-cpu-usage"), Reply::Int(42)]
-                .into_iter()
-                .collect(),
-        ),
+        b"push" => Reply::Push(vec![Reply::bulk_static("server-cpu-usage"), Reply::Int(42)]),
         b"verbatim" => Reply::text("This is a verbatim\nstring"),
         b"true" => Reply::Bool(true),
         b"false" => Reply::Bool(false),

@@ -40,14 +40,10 @@ fn set_option(follower: &mut Follower, option: &Bytes, value: &Bytes) -> Result<
         }
         // Only Valkey replicas send `REPLCONF version`, so the value is a Valkey version.
         b"version" => {
-            let release: Vec<u64> = value
-                .split(|byte| *byte == b'.')
-                .take(2)
-                .map_while(parse_u64)
-                .collect();
-            follower.version = match release[..] {
-                [9, 0] => Some(RdbVersion::Valkey9),
-                [major, _] if major >= 9 => Some(RdbVersion::Valkey91),
+            let mut release = value.split(|byte| *byte == b'.').map(parse_u64);
+            follower.version = match (release.next().flatten(), release.next().flatten()) {
+                (Some(9), Some(0)) => Some(RdbVersion::Valkey9),
+                (Some(9..), Some(_)) => Some(RdbVersion::Valkey91),
                 _ => None,
             };
         }
@@ -56,12 +52,9 @@ fn set_option(follower: &mut Follower, option: &Bytes, value: &Bytes) -> Result<
             if version.is_none() && value != ANY_VERSION {
                 return Err(format!("ERR the version of RDB must be {}", RdbVersion::NAMES).into());
             }
-            *follower = Follower {
-                version,
-                exports: true,
-                snapshot_only: true,
-                ..*follower
-            };
+            follower.version = version;
+            follower.exports = true;
+            follower.snapshot_only = true;
         }
         _ => return Err(format!("ERR Unrecognized REPLCONF option: {}", shown(option)).into()),
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::call::{Call, Cursor, is_one_of};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
 use crate::commands::core::operator::{HotkeysOptions, HotkeysRequest};
@@ -11,8 +11,7 @@ use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::core::syntax::ArgumentKind;
 use crate::commands::help;
-
-const SLOTS: u16 = 16_384;
+use crate::ring::slot::SLOTS;
 
 pub static TABLE: &[Spec] = &[
     sub("GET", "", get)
@@ -55,11 +54,7 @@ fn options(
     let metrics = rest
         .next_args(count as usize)
         .ok_or("ERR METRICS count does not match number of metric types provided")?;
-    let has = |name: &str| match metrics
-        .iter()
-        .filter(|it| it.eq_ignore_ascii_case(name.as_bytes()))
-        .count()
-    {
+    let has = |name: &str| match metrics.iter().filter(|it| is_one_of(it, &[name])).count() {
         2 => Err(format!("ERR METRICS {name} defined more than once!")),
         times => Ok(times == 1),
     };
@@ -78,17 +73,11 @@ fn options(
         if rest.take("COUNT") {
             options.count = positive(&mut rest, 64, "ERR COUNT must be between 1 and 64")? as usize;
         } else if rest.take("DURATION") {
-            options.seconds = Some(positive(
-                &mut rest,
-                1_000_000,
-                "ERR DURATION must be between 1 and 1000000",
-            )?);
+            let error = "ERR DURATION must be between 1 and 1000000";
+            options.seconds = Some(positive(&mut rest, 1_000_000, error)?);
         } else if rest.take("SAMPLE") {
-            options.sample = positive(
-                &mut rest,
-                i32::MAX.into(),
-                "ERR SAMPLE ratio must be positive",
-            )?;
+            let error = "ERR SAMPLE ratio must be positive";
+            options.sample = positive(&mut rest, i32::MAX.into(), error)?;
         } else if !rest.take("SLOTS") {
             return Err(SYNTAX.into());
         } else if session.mode != ClientMode::Cluster {
@@ -103,16 +92,11 @@ fn options(
 }
 
 fn slots(rest: &mut Cursor, own: &BTreeSet<u16>) -> Result<BTreeSet<u16>, CommandError> {
-    let count = positive(
-        rest,
-        SLOTS.into(),
-        "ERR SLOTS count must be between 1 and 16384",
-    )?;
+    let error = "ERR SLOTS count must be between 1 and 16384";
+    let count = positive(rest, SLOTS.into(), error)?;
     let mut slots = BTreeSet::new();
-    for arg in rest
-        .next_args(count as usize)
-        .ok_or("ERR not enough slot numbers provided")?
-    {
+    let args = rest.next_args(count as usize);
+    for arg in args.ok_or("ERR not enough slot numbers provided")? {
         let slot = parse_i64(arg).and_then(|slot| u16::try_from(slot).ok());
         let slot = slot
             .filter(|slot| *slot < SLOTS)

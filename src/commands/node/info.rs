@@ -104,6 +104,11 @@ impl Lines {
         names.iter().for_each(|name| self.add(name, 0));
     }
 
+    /// Adds a number with two decimal places.
+    fn decimal(&mut self, name: impl Display, value: f64) {
+        self.add(name, format_args!("{value:.2}"));
+    }
+
     /// Adds a byte count and its `_human` form.
     fn bytes(&mut self, name: &str, bytes: u64) {
         self.add(name, bytes);
@@ -132,14 +137,12 @@ fn server(facts: &Facts, lines: &mut Lines) {
     lines.add("redis_git_sha1", "00000000");
     lines.add("redis_git_dirty", 0);
     lines.add("redis_build_id", 0);
-    lines.add(
-        "redis_mode",
-        if server.cluster_mode {
-            "cluster"
-        } else {
-            "standalone"
-        },
-    );
+    let mode = if server.cluster_mode {
+        "cluster"
+    } else {
+        "standalone"
+    };
+    lines.add("redis_mode", mode);
     lines.add("os", &server.os);
     lines.add("arch_bits", usize::BITS);
     lines.add("monotonic_clock", "POSIX clock_gettime");
@@ -179,16 +182,12 @@ fn memory(facts: &Facts, lines: &mut Lines) {
     lines.bytes("used_memory_rss", memory.rss);
     lines.bytes("used_memory_peak", memory.peak);
     lines.add("used_memory_peak_perc", percent(memory.used, memory.peak));
-    lines.add(
-        "used_memory_overhead",
-        memory.used.saturating_sub(memory.dataset),
-    );
+    let overhead = memory.used.saturating_sub(memory.dataset);
+    lines.add("used_memory_overhead", overhead);
     lines.add("used_memory_startup", memory.startup);
     lines.add("used_memory_dataset", memory.dataset);
-    lines.add(
-        "used_memory_dataset_perc",
-        percent(memory.dataset, memory.used.saturating_sub(memory.startup)),
-    );
+    let dataset_share = percent(memory.dataset, memory.used.saturating_sub(memory.startup));
+    lines.add("used_memory_dataset_perc", dataset_share);
     lines.add("allocator_allocated", memory.used);
     lines.add("allocator_active", memory.active);
     lines.add("allocator_resident", memory.resident);
@@ -228,14 +227,9 @@ fn memory(facts: &Facts, lines: &mut Lines) {
 fn fragmentation(facts: &Facts, lines: &mut Lines) {
     let memory = &facts.memory;
     let mut pair = |name: &str, more: u64, less: u64| {
-        lines.add(
-            format_args!("{name}_ratio"),
-            format_args!("{:.2}", ratio(more, less)),
-        );
-        lines.add(
-            format_args!("{name}_bytes"),
-            i128::from(more).saturating_sub(i128::from(less)),
-        );
+        lines.decimal(format_args!("{name}_ratio"), ratio(more, less));
+        let difference = i128::from(more).saturating_sub(i128::from(less));
+        lines.add(format_args!("{name}_bytes"), difference);
     };
     pair("allocator_frag", memory.active, memory.used);
     pair("allocator_rss", memory.resident, memory.active);
@@ -304,14 +298,8 @@ fn stats(facts: &Facts, lines: &mut Lines) {
     lines.add("total_net_output_bytes", stats.net_output_bytes);
     lines.add("total_net_repl_input_bytes", stats.peer_input_bytes);
     lines.add("total_net_repl_output_bytes", stats.peer_output_bytes);
-    lines.add(
-        "instantaneous_input_kbps",
-        format_args!("{:.2}", stats.input_kbps),
-    );
-    lines.add(
-        "instantaneous_output_kbps",
-        format_args!("{:.2}", stats.output_kbps),
-    );
+    lines.decimal("instantaneous_input_kbps", stats.input_kbps);
+    lines.decimal("instantaneous_output_kbps", stats.output_kbps);
     lines.add("instantaneous_input_repl_kbps", "0.00");
     lines.add("instantaneous_output_repl_kbps", "0.00");
     lines.add("rejected_connections", stats.rejected_connections);
@@ -364,11 +352,8 @@ fn stats(facts: &Facts, lines: &mut Lines) {
         ("key", "key"),
         ("channel", "channel"),
     ] {
-        let count = stats
-            .access_denied
-            .iter()
-            .find(|(known, _)| *known == reason)
-            .map_or(0, |(_, count)| *count);
+        let denied = stats.access_denied.iter().find(|(why, _)| *why == reason);
+        let count = denied.map_or(0, |(_, count)| *count);
         lines.add(format!("acl_access_denied_{field}"), count);
     }
 }
@@ -379,14 +364,10 @@ fn replication(facts: &Facts, lines: &mut Lines) {
     lines.add("connected_slaves", facts.replication.followers.len());
     for (at, follower) in facts.replication.followers.iter().enumerate() {
         let FollowerFacts {
-            ip,
-            port,
-            state,
-            lag,
-            ..
+            ip, port, state, ..
         } = follower;
         let offset = facts.replication.offset_of(follower);
-        let lag = lag.as_secs();
+        let lag = follower.lag.as_secs();
         lines.add(
             format!("slave{at}"),
             format_args!("ip={ip},port={port},state={state},offset={offset},lag={lag}"),
@@ -407,28 +388,21 @@ fn replication(facts: &Facts, lines: &mut Lines) {
 
 fn cpu(facts: &Facts, lines: &mut Lines) {
     let seconds = |us: u64| format!("{}.{:06}", us / 1_000_000, us % 1_000_000);
-    let (system, user) = (seconds(facts.cpu.system_us), seconds(facts.cpu.user_us));
-    lines.add("used_cpu_sys", &system);
-    lines.add("used_cpu_user", &user);
+    lines.add("used_cpu_sys", seconds(facts.cpu.system_us));
+    lines.add("used_cpu_user", seconds(facts.cpu.user_us));
     lines.add("used_cpu_sys_children", "0.000000");
     lines.add("used_cpu_user_children", "0.000000");
 }
 
 fn command_stats(facts: &Facts, lines: &mut Lines) {
-    for CommandFacts {
-        name,
-        calls,
-        usec,
-        rejected,
-        failed,
-        ..
-    } in &facts.commands
-    {
-        let each = ratio_or_zero(*usec, *calls);
+    for command in &facts.commands {
+        let CommandFacts { calls, usec, .. } = *command;
+        let each = ratio_or_zero(usec, calls);
         lines.add(
-            format_args!("cmdstat_{name}"),
+            format_args!("cmdstat_{}", command.name),
             format_args!(
-                "calls={calls},usec={usec},usec_per_call={each:.2},rejected_calls={rejected},failed_calls={failed}"
+                "calls={calls},usec={usec},usec_per_call={each:.2},rejected_calls={},failed_calls={}",
+                command.rejected, command.failed
             ),
         );
     }
@@ -471,10 +445,9 @@ fn keyspace(facts: &Facts, lines: &mut Lines) {
 }
 
 fn own(facts: &Facts, lines: &mut Lines) {
-    facts
-        .own
-        .iter()
-        .for_each(|(name, value)| lines.add(name, value));
+    for (name, value) in &facts.own {
+        lines.add(name, value);
+    }
 }
 
 /// Returns `part / whole`, or 1 if `whole` is 0.

@@ -4,7 +4,7 @@
 //! work also blocks its single thread.
 
 use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::{Answer, CommandError};
+use crate::commands::core::errors::Answer;
 use crate::commands::core::facts::{Histogram, LatencyEvent};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
@@ -72,18 +72,14 @@ fn latest(_: &Call, _: &Session, host: &dyn Host) -> Answer {
             int_reply(event.max_ms),
         ]))
     };
-    Ok(Reply::array(
-        host.latency_events().into_iter().filter_map(latest),
-    ))
+    let events = host.latency_events();
+    Ok(Reply::array(events.into_iter().filter_map(latest)))
 }
 
 fn history(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    let samples = named(call.arg(2), host)
-        .map(|event| event.samples)
-        .unwrap_or_default();
-    Ok(Reply::array(samples.into_iter().map(|(at, ms)| {
-        Reply::array([int_reply(at), int_reply(ms)])
-    })))
+    let samples = named(call.arg(2), host).map_or(Vec::new(), |event| event.samples);
+    let sample = |(at, ms)| Reply::array([int_reply(at), int_reply(ms)]);
+    Ok(Reply::array(samples.into_iter().map(sample)))
 }
 
 fn reset(call: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -102,17 +98,10 @@ const GRAPH: (u64, usize) = (4, 80);
 /// Draws one column per sample, newest on the right, scaled to the largest sample.
 fn graph(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let event = named(call.arg(2), host).filter(|event| !event.samples.is_empty());
-    let event = event.ok_or_else(|| {
-        CommandError::from(format!(
-            "ERR No samples available for event '{}'",
-            String::from_utf8_lossy(call.arg(2))
-        ))
-    })?;
+    let name = String::from_utf8_lossy(call.arg(2));
+    let event = event.ok_or_else(|| format!("ERR No samples available for event '{name}'"))?;
     let (rows, columns) = GRAPH;
-    let shown = event
-        .samples
-        .get(event.samples.len().saturating_sub(columns)..)
-        .unwrap_or_default();
+    let shown = event.samples.rchunks(columns).next().unwrap_or_default();
     let high = shown.iter().map(|(_, ms)| *ms).max().unwrap_or(0);
     let low = shown.iter().map(|(_, ms)| *ms).min().unwrap_or(0);
     let title = format!(
@@ -122,16 +111,11 @@ fn graph(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let line = "-".repeat(columns);
     let row = |row: u64| {
         let reaches = |ms: u64| ms.saturating_mul(rows) > high.saturating_mul(row);
-        shown
-            .iter()
-            .map(|(_, ms)| if reaches(*ms) { '#' } else { ' ' })
-            .chain(['\n'])
-            .collect::<String>()
+        let mark = |&(_, ms): &(_, u64)| if reaches(ms) { '#' } else { ' ' };
+        shown.iter().map(mark).chain(['\n']).collect::<String>()
     };
-    Ok(Reply::text(format!(
-        "{title}{line}\n{}{line}\n",
-        (0..rows).rev().map(row).collect::<String>()
-    )))
+    let bars: String = (0..rows).rev().map(row).collect();
+    Ok(Reply::text(format!("{title}{line}\n{bars}{line}\n")))
 }
 
 fn doctor(_: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -145,36 +129,26 @@ fn doctor(_: &Call, _: &Session, host: &dyn Host) -> Answer {
     }
     let describe = |event: &LatencyEvent| {
         let count = event.samples.len();
-        let mean = event
-            .samples
-            .iter()
-            .fold(0, |sum: u64, (_, ms)| sum.saturating_add(*ms))
-            / count.max(1) as u64;
+        let times = event.samples.iter().map(|(_, ms)| *ms);
+        let mean = times.fold(0, u64::saturating_add) / count.max(1) as u64;
         format!(
             "{}: {count} spikes, {mean} ms on average, {} ms at most.\n",
             event.name, event.max_ms
         )
     };
-    Ok(Reply::text(
-        events
-            .iter()
-            .map(describe)
-            .chain([more.to_owned()])
-            .collect::<String>(),
-    ))
+    let report: String = events.iter().map(describe).collect();
+    Ok(Reply::text(report + more))
 }
 
 fn histogram(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let asked = call.cursor(2).rest();
     let wanted = |histogram: &&Histogram| {
+        let mut specs = asked.iter().filter_map(|name| host.find_command(name));
         asked.is_empty()
-            || asked
-                .iter()
-                .filter_map(|name| host.find_command(name))
-                .any(|spec| {
-                    let name = spec.full_name();
-                    histogram.command == name || histogram.command.starts_with(&format!("{name}|"))
-                })
+            || specs.any(|spec| {
+                let name = spec.full_name();
+                histogram.command == name || histogram.command.starts_with(&format!("{name}|"))
+            })
     };
     let pairs = host.histograms().iter().filter(wanted).map(shown).collect();
     Ok(Reply::Map(pairs))

@@ -76,10 +76,8 @@ pub(super) fn stored_bytes(key: &Bytes, view: &mut View) -> Result<usize, Comman
     let mut bytes = row_bytes(&head, &*view.cell(key)?);
     for held in view.contents(key)?.parts {
         let tag = held.kind.tag();
-        let (from, to) = (
-            RowKey::element(&head, tag, b""),
-            RowKey::tag_upper_bound(&head, tag),
-        );
+        let from = RowKey::element(&head, tag, b"");
+        let to = RowKey::tag_upper_bound(&head, tag);
         let (rows, _) = view.source().range(&from, &to, PAGE_ROWS)?;
         let sampled: usize = rows.iter().map(|(row, cell)| row_bytes(row, cell)).sum();
         bytes =
@@ -122,10 +120,8 @@ fn doctor(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 
 fn stats(_: &Call, _: &Session, host: &dyn Host) -> Answer {
     let facts = host.facts();
-    let keys: u64 = facts
-        .keyspace
-        .iter()
-        .fold(0, |sum, db| sum.saturating_add(db.keys));
+    let counts = facts.keyspace.iter().map(|db| db.keys);
+    let keys = counts.fold(0, u64::saturating_add);
     Ok(Reply::map(memory_stats(&facts.memory, keys)))
 }
 
@@ -133,6 +129,8 @@ fn stats(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 fn memory_stats(memory: &MemoryFacts, keys: u64) -> Vec<(&'static str, Reply)> {
     let overhead = memory.used.saturating_sub(memory.dataset);
     let beyond_start = memory.used.saturating_sub(memory.startup);
+    let per_key = beyond_start.checked_div(keys).unwrap_or(0);
+    let percent = |part, whole| Reply::Double(ratio(part, whole) * 100.0);
     let mut fields = vec![
         ("peak.allocated", int_reply(memory.peak)),
         ("total.allocated", int_reply(memory.used)),
@@ -146,19 +144,10 @@ fn memory_stats(memory: &MemoryFacts, keys: u64) -> Vec<(&'static str, Reply)> {
         ("functions.caches", Reply::Int(0)),
         ("overhead.total", int_reply(overhead)),
         ("keys.count", int_reply(keys)),
-        (
-            "keys.bytes-per-key",
-            int_reply(beyond_start.checked_div(keys).unwrap_or(0)),
-        ),
+        ("keys.bytes-per-key", int_reply(per_key)),
         ("dataset.bytes", int_reply(memory.dataset)),
-        (
-            "dataset.percentage",
-            Reply::Double(ratio(memory.dataset, beyond_start) * 100.0),
-        ),
-        (
-            "peak.percentage",
-            Reply::Double(ratio(memory.used, memory.peak) * 100.0),
-        ),
+        ("dataset.percentage", percent(memory.dataset, beyond_start)),
+        ("peak.percentage", percent(memory.used, memory.peak)),
         ("allocator.allocated", int_reply(memory.used)),
         ("allocator.active", int_reply(memory.active)),
         ("allocator.resident", int_reply(memory.resident)),

@@ -77,11 +77,8 @@ const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
 }
 
 fn master_of(facts: &SentinelFacts) -> Result<&SentinelNode, CommandError> {
-    facts
-        .nodes
-        .iter()
-        .find(|node| node.is_master)
-        .ok_or(NO_MASTER.into())
+    let master = facts.nodes.iter().find(|node| node.is_master);
+    master.ok_or(NO_MASTER.into())
 }
 
 fn address(_: &Call, session: &Session, host: &dyn Host) -> Answer {
@@ -112,11 +109,8 @@ fn failover(_: &Call, session: &Session, host: &dyn Host) -> Answer {
 }
 
 fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {
-    let me = host
-        .sentinel(session)
-        .nodes
-        .into_iter()
-        .find(|node| node.is_myself);
+    let facts = host.sentinel(session);
+    let me = facts.nodes.into_iter().find(|node| node.is_myself);
     Ok(me.map_or(Reply::Nil, |me| Reply::bulk(me.id)))
 }
 
@@ -131,10 +125,8 @@ fn masters(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     if !facts.lists_names {
         return Err(unknown_command(call.args));
     }
-    let all = facts
-        .names
-        .iter()
-        .map(|name| describe_master(&facts, name.clone().into()));
+    let describe = |name: &String| describe_master(&facts, name.clone().into());
+    let all = facts.names.iter().map(describe);
     all.collect::<Result<_, _>>().map(Reply::Array)
 }
 
@@ -174,13 +166,8 @@ fn sentinels(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     let facts = host.sentinel(session);
     let others = facts.nodes.iter().filter(|node| !node.is_myself);
     Ok(Reply::array(others.filter_map(|node| {
-        Some(describe(
-            node,
-            node.id.clone().into(),
-            node.sentinel_port?,
-            "sentinel",
-            [],
-        ))
+        let name = node.id.clone().into();
+        Some(describe(node, name, node.sentinel_port?, "sentinel", []))
     })))
 }
 

@@ -5,9 +5,8 @@
 
 use bytes::Bytes;
 
-use super::acl;
 use super::info::{self, OWN_VERSION};
-use super::{command, config, debug, follow, hotkeys, latency, memory, sentinel, slowlog};
+use super::{acl, command, config, debug, follow, hotkeys, latency, memory, sentinel, slowlog};
 use crate::base::version::redis_version;
 use crate::commands::core::call::{Call, int_reply, is_one_of};
 use crate::commands::core::errors::{Answer, SYNTAX};
@@ -225,11 +224,8 @@ fn shutdown(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
         return Err(SYNTAX.into());
     }
     if asked("ABORT") {
-        return if host.abort_shutdown() {
-            Ok(Reply::ok())
-        } else {
-            Err("ERR No shutdown in progress.".into())
-        };
+        let aborted = host.abort_shutdown().then(Reply::ok);
+        return aborted.ok_or("ERR No shutdown in progress.".into());
     }
     host.shutdown(asked("NOW"));
     session.reply_mode = ReplyMode::Off;
@@ -257,9 +253,7 @@ fn module_list(_: &Call, _: &Session, _: &dyn Host) -> Answer {
 }
 
 fn replica_of(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    let already =
-        call.arg(1).eq_ignore_ascii_case(b"no") && call.arg(2).eq_ignore_ascii_case(b"one");
-    if already {
+    if call.arg(1).eq_ignore_ascii_case(b"no") && call.arg(2).eq_ignore_ascii_case(b"one") {
         Ok(Reply::ok())
     } else {
         Err(NOT_A_REPLICA.into())

@@ -1,34 +1,22 @@
 //! Functions: scripts that the cluster keeps under a name, in libraries.
 
-use super::{AboutScripts, RUNS, Script, ScriptCall};
+use super::{AboutScripts, KEYS, RUNS, Script, ScriptCall};
 use crate::base::num::parse_i64;
 use crate::commands::core::call::{Call, is_one_of};
 use crate::commands::core::errors::{CommandError, misused};
 pub(crate) use crate::commands::core::requests::{AboutFunctions, Policy};
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{
-    ClusterCall, ClusterFn, Flags, Group, Handler, KeySearch, Keys, Spec,
-};
+use crate::commands::core::spec::{ClusterCall, ClusterFn, Flags, Group, Handler, Spec};
 use crate::commands::help;
 
 /// Declares `FCALL` or `FCALL_RO`.
 pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {
-    Spec::new(
-        name,
-        "function numkeys [key [key ...]] [arg [arg ...]]",
-        Group::Scripting,
-        Handler::Script(called),
-    )
-    .doc(
-        summary,
-        "7.0.0",
-        "Depends on the function that is executed.",
-    )
-    .keys(Keys::Found(
-        |args| super::keys_of(args).unwrap_or_default().collect(),
-        &[KeySearch::Counted(2, 1)],
-    ))
-    .flags(RUNS)
+    let syntax = "function numkeys [key [key ...]] [arg [arg ...]]";
+    let complexity = "Depends on the function that is executed.";
+    Spec::new(name, syntax, Group::Scripting, Handler::Script(called))
+        .doc(summary, "7.0.0", complexity)
+        .keys(KEYS)
+        .flags(RUNS)
 }
 
 pub(super) const CONTAINER: Spec = Spec::new("FUNCTION", "", Group::Scripting, Handler::Container)
@@ -38,7 +26,7 @@ pub(super) const CONTAINER: Spec = Spec::new("FUNCTION", "", Group::Scripting, H
 
 const SUBCOMMANDS: &[Spec] = &[
     sub("DELETE", "library-name", delete)
-        .flags(WRITES)
+        .flags(Flags::WRITE)
         .tips(SHARDS)
         .doc("Deletes a library and its functions.", "7.0.0", "O(1)"),
     sub("DUMP", "", |_, _| asked(AboutFunctions::Dump)).doc(
@@ -47,7 +35,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "O(N) where N is the number of functions",
     ),
     sub("FLUSH", "[ASYNC | SYNC]", flush)
-        .flags(WRITES)
+        .flags(Flags::WRITE)
         .tips(SHARDS)
         .doc(
             "Deletes all libraries.",
@@ -77,7 +65,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "O(N) where N is the number of functions",
     ),
     sub("LOAD", "[REPLACE] function-code", load)
-        .flags(WRITES.and(Flags::DENYOOM))
+        .flags(Flags::WRITE.and(Flags::DENYOOM))
         .tips(SHARDS)
         .doc(
             "Loads a library into the cluster.",
@@ -89,7 +77,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "serialized-value [FLUSH | APPEND | REPLACE]",
         restore,
     )
-    .flags(WRITES.and(Flags::DENYOOM))
+    .flags(Flags::WRITE.and(Flags::DENYOOM))
     .tips(SHARDS)
     .doc(
         "Restores libraries from a FUNCTION DUMP payload.",
@@ -106,7 +94,6 @@ const SUBCOMMANDS: &[Spec] = &[
         ),
 ];
 
-const WRITES: Flags = Flags::WRITE;
 const SHARDS: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
 const STATS: &[&str] = &[
     "nondeterministic_output",
@@ -126,10 +113,9 @@ fn asked(about: AboutFunctions) -> Result<ClusterCall, CommandError> {
 
 fn called(call: &Call) -> Result<ScriptCall, CommandError> {
     parse_i64(call.arg(2)).ok_or("ERR Bad number of keys provided")?;
-    let keys = super::keys_of(call.args)?;
     Ok(ScriptCall {
         script: Script::Function(call.arg(1).clone()),
-        keys,
+        keys: super::keys_of(call.args)?,
         read_only: call.spec.name == "FCALL_RO",
     })
 }
@@ -170,20 +156,12 @@ fn load(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
         Some([options @ .., code]) => (options, code.clone()),
         _ => return Err("ERR Function code is missing".into()),
     };
-    if let Some(other) = options
-        .iter()
-        .find(|option| !option.eq_ignore_ascii_case(b"replace"))
-    {
-        return Err(format!(
-            "ERR Unknown option given: {}",
-            String::from_utf8_lossy(other)
-        )
-        .into());
+    if let Some(other) = options.iter().find(|it| !is_one_of(it, &["REPLACE"])) {
+        let other = String::from_utf8_lossy(other);
+        return Err(format!("ERR Unknown option given: {other}").into());
     }
-    asked(AboutFunctions::Load {
-        code,
-        replace: !options.is_empty(),
-    })
+    let replace = !options.is_empty();
+    asked(AboutFunctions::Load { code, replace })
 }
 
 fn restore(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
@@ -199,8 +177,6 @@ fn restore(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
             ),
             _ => return Err(misused(call)),
         };
-    asked(AboutFunctions::Restore {
-        payload: call.arg(2).clone(),
-        policy,
-    })
+    let payload = call.arg(2).clone();
+    asked(AboutFunctions::Restore { payload, policy })
 }

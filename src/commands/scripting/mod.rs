@@ -9,12 +9,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::core::call::{Call, is_one_of};
-use super::core::errors::CommandError;
+use super::core::call::{Call, int, is_one_of};
+use super::core::errors::{CommandError, NOT_AN_INTEGER};
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, KeySearch, Keys, Spec};
 use super::help;
-use crate::base::num::parse_i64;
 pub use crate::commands::core::requests::{AboutScripts, Script, ScriptCall};
 
 pub static TABLE: &[Spec] = &[
@@ -50,6 +49,10 @@ pub static TABLE: &[Spec] = &[
 
 const ANY: &[&[&str]] = &[&["RW", "access", "update"]];
 const READS: &[&[&str]] = &[&["RO", "access"]];
+const KEYS: Keys = Keys::Found(
+    |args| keys_of(args).unwrap_or_default().collect(),
+    &[KeySearch::Counted(2, 1)],
+);
 const RUNS: Flags = Flags::NOSCRIPT
     .and(Flags::STALE)
     .and(Flags::SKIP_MONITOR)
@@ -68,10 +71,7 @@ const fn eval(
     };
     Spec::new(name, syntax, Group::Scripting, Handler::Script(called))
         .doc(summary, since, "Depends on the script that is executed.")
-        .keys(Keys::Found(
-            |args| keys_of(args).unwrap_or_default().collect(),
-            &[KeySearch::Counted(2, 1)],
-        ))
+        .keys(KEYS)
         .flags(RUNS)
 }
 
@@ -159,10 +159,7 @@ fn called(call: &Call) -> Result<ScriptCall, CommandError> {
 
 /// Validates `numkeys` and returns the positions of the keys.
 fn keys_of(args: &[Bytes]) -> Result<Range<usize>, CommandError> {
-    let count = args
-        .get(2)
-        .and_then(|count| parse_i64(count))
-        .ok_or(super::core::errors::NOT_AN_INTEGER)?;
+    let count = int(args.get(2).ok_or(NOT_AN_INTEGER)?)?;
     if count < 0 {
         return Err("ERR Number of keys can't be negative".into());
     }
@@ -190,12 +187,9 @@ fn show(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
 }
 
 fn exists(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    let shas = call.args.get(2..).unwrap_or_default();
-    Ok(ClusterCall::Scripts(AboutScripts::Exist(
-        shas.iter()
-            .map(|sha| sha_of(sha).unwrap_or_default())
-            .collect(),
-    )))
+    let given = call.cursor(2).rest();
+    let shas = given.iter().map(|sha| sha_of(sha).unwrap_or_default());
+    Ok(ClusterCall::Scripts(AboutScripts::Exist(shas.collect())))
 }
 
 fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {

@@ -18,10 +18,7 @@ impl EncodedValue {
     }
 
     /// Encodes a Bloom filter from its header and the bit array of each layer.
-    pub(crate) fn bloom(
-        header: &BloomHeader,
-        arrays: impl Iterator<Item = Vec<u8>>,
-    ) -> EncodedValue {
+    pub(crate) fn bloom(header: &BloomHeader, arrays: impl Iterator<Item = Vec<u8>>) -> Self {
         let mut fields = Fields::default();
         fields.integer(header.total(|layer| layer.items));
         fields.integer(header.layers.len() as u64);
@@ -64,11 +61,7 @@ impl Fields {
 
     fn finish(mut self, kind: Kind, version: u64) -> EncodedValue {
         self.0.push(END);
-        EncodedValue::new(
-            MODULE,
-            RdbVersion::Redis5,
-            id_of(kind.name(), version),
-            self.0.into(),
-        )
+        let id = id_of(kind.name(), version);
+        EncodedValue::new(MODULE, RdbVersion::Redis5, id, self.0.into())
     }
 }

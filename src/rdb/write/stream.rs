@@ -108,10 +108,9 @@ impl StreamWriter {
         if self.open.as_ref().is_some_and(is_full) {
             self.close_node();
         }
-        let names = || fields.iter().step_by(2).cloned().collect();
         let node = self.open.get_or_insert_with(|| Node {
             id,
-            names: names(),
+            names: fields.iter().step_by(2).cloned().collect(),
             count: 0,
             entries: Listpack::new(self.newest),
         });
@@ -146,10 +145,7 @@ impl StreamWriter {
                 nameless.pending.append(&mut group.released);
             }
         }
-        let mut consumers = state
-            .groups
-            .values()
-            .flat_map(|group| group.consumers.values());
+        let mut consumers = state.groups.values().flat_map(|it| it.consumers.values());
         // Redis defaults a consumer's active time to its seen time, so the newer encoding is needed only if they differ.
         let has_activity = consumers.any(|consumer| consumer.active_ms != Some(consumer.seen_ms));
         let (encoding, version) = match self.newest {
@@ -181,11 +177,9 @@ impl StreamWriter {
         if version == RdbVersion::Redis88 {
             put_producers(out, &state);
         }
-        let value = EncodedValue::new(encoding, version, self.nodes, self.body.into());
-        EncodedValue {
-            has_legacy_listpack: self.has_legacy_listpack,
-            ..value
-        }
+        let mut value = EncodedValue::new(encoding, version, self.nodes, self.body.into());
+        value.has_legacy_listpack = self.has_legacy_listpack;
+        value
     }
 }
 
@@ -199,11 +193,9 @@ impl Node {
         }
         // Omit the field names if they equal the master entry's. Either form ends with the entry's listpack item count.
         if same {
-            fields
-                .iter()
-                .skip(1)
-                .step_by(2)
-                .for_each(|value| self.entries.string(value));
+            for value in fields.iter().skip(1).step_by(2) {
+                self.entries.string(value);
+            }
             self.entries.integer(3 + pairs);
         } else {
             self.entries.integer(pairs);
@@ -216,12 +208,8 @@ impl Node {
 
 /// Encodes the group's pending entries, then each consumer with its pending ids.
 fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: RdbVersion) {
-    let mut pending: Vec<&Delivery> = group
-        .consumers
-        .values()
-        .flat_map(|consumer| &consumer.pending)
-        .chain(&group.released)
-        .collect();
+    let owned = group.consumers.values().flat_map(|it| &it.pending);
+    let mut pending: Vec<&Delivery> = owned.chain(&group.released).collect();
     pending.sort_by_key(|delivery| delivery.id);
     put_length(out, pending.len() as u64);
     for delivery in pending {
@@ -263,10 +251,9 @@ fn put_producers(out: &mut Vec<u8>, state: &StreamState) {
             put_id(out, *id);
         }
     }
-    state
-        .message_totals
-        .iter()
-        .for_each(|total| put_length(out, *total));
+    for total in state.message_totals {
+        put_length(out, total);
+    }
 }
 
 fn halves(id: u128) -> [u64; 2] {
