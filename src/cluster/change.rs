@@ -88,10 +88,8 @@ impl ChangePlan {
         &'a self,
         change: &'a LayoutChange,
     ) -> impl Iterator<Item = Partition> + 'a {
-        self.changing
-            .iter()
-            .copied()
-            .filter(|at| !change.has_switched(*at, self))
+        let changing = self.changing.iter().copied();
+        changing.filter(|at| !change.has_switched(*at, self))
     }
 }
 
@@ -109,12 +107,9 @@ impl LayoutChange {
     /// planned owners, at least one of the new owners must also have fully copied the partition.
     pub fn has_switched(&self, partition: Partition, course: &ChangePlan) -> bool {
         let owners = course.next.owners(partition);
-        let is_held = || {
-            owners
-                .iter()
-                .any(|owner| self.has_copied(*owner, partition, &course.present))
-        };
-        self.flipped.contains(&partition) && (self.next.owners(partition) == owners || is_held())
+        let holds = |owner: &NodeId| self.has_copied(*owner, partition, &course.present);
+        self.flipped.contains(&partition)
+            && (self.next.owners(partition) == owners || owners.iter().any(holds))
     }
 
     /// Records that `member` has reached phase `step` of the layout change, at a time when it knew of `removed` removed members.
@@ -132,16 +127,14 @@ impl LayoutChange {
         step: LayoutStep,
         present: &'a ChangeMembers,
     ) -> impl Iterator<Item = NodeId> + 'a {
-        let has = move |id: &&NodeId| {
-            self.reported
-                .get(id)
-                .is_some_and(|reported| reported.0 == present.removed && reported.1 >= step)
-        };
-        present
-            .incarnations
-            .keys()
-            .filter(move |id| !has(id))
-            .copied()
+        let has_reached = move |it: &StepReport| it.0 == present.removed && it.1 >= step;
+        let members = present.incarnations.keys().copied();
+        members.filter(move |id| !self.reported.get(id).is_some_and(has_reached))
+    }
+
+    /// Whether every member has reported `step`.
+    pub(super) fn all_reached(&self, step: LayoutStep, present: &ChangeMembers) -> bool {
+        self.members_behind(step, present).next().is_none()
     }
 
     /// Records that this incarnation of a new owner has fully copied `partitions`. Returns whether any was added.
@@ -169,11 +162,9 @@ impl LayoutChange {
         partition: Partition,
         present: &ChangeMembers,
     ) -> bool {
-        let held = self
-            .holds
-            .get(&owner)
-            .filter(|(incarnation, _)| present.incarnations.get(&owner) == Some(incarnation));
-        held.is_some_and(|(_, partitions)| partitions.contains(&partition))
+        self.holds.get(&owner).is_some_and(|(incarnation, held)| {
+            present.incarnations.get(&owner) == Some(incarnation) && held.contains(&partition)
+        })
     }
 
     /// Switches each fully copied partition to its new owners. Returns whether any partition was switched.
@@ -251,9 +242,7 @@ impl LayoutChange {
 
 fn put_partitions(out: &mut impl BufMut, partitions: &BTreeSet<Partition>) {
     put_varint(out, partitions.len() as u64);
-    partitions
-        .iter()
-        .for_each(|partition| out.put_u16(partition.0));
+    partitions.iter().for_each(|at| out.put_u16(at.0));
 }
 
 fn read_partitions(reader: &mut Reader) -> Decoded<BTreeSet<Partition>> {

@@ -48,11 +48,8 @@ impl CoordinatorOrder {
                 (members + rank(&owners[at % count]) - rank(&owners[(at + count - 1) % count]))
                     % members
             };
-            let gaps_from = |first: &usize| {
-                (*first..first + count)
-                    .map(gap)
-                    .collect::<SmallVec<[usize; 4]>>()
-            };
+            let gaps_from =
+                |&first: &usize| SmallVec::<[usize; 4]>::from_iter((first..first + count).map(gap));
             let first = (0..count).rev().max_by_key(gaps_from);
             owners.rotate_left(first.unwrap_or(0));
         }

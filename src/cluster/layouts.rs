@@ -144,13 +144,8 @@ impl Layouts {
     }
 
     pub(super) fn put(&self, out: &mut impl BufMut) {
-        put_bytes(
-            out,
-            &self
-                .settled
-                .as_ref()
-                .map_or(Vec::new(), |layout| layout.encode()),
-        );
+        let settled = self.settled.as_ref().map(|layout| layout.encode());
+        put_bytes(out, &settled.unwrap_or_default());
         out.put_u8(self.change.is_some().into());
         self.change.iter().for_each(|change| change.put(out));
         put_varint(out, self.edits.len() as u64);
@@ -194,14 +189,12 @@ impl Layouts {
                     zone: reader.text()?,
                 }),
             };
-            Ok((
-                id,
-                StagedPlacement {
-                    decision,
-                    place,
-                    leaves: bits & 2 != 0,
-                },
-            ))
+            let staged = StagedPlacement {
+                decision,
+                place,
+                leaves: bits & 2 != 0,
+            };
+            Ok((id, staged))
         };
         let edits = reader.list(edit)?;
         let replicas = Some((reader.varint()?, reader.u8()?)).filter(|(decision, _)| *decision > 0);
@@ -221,10 +214,8 @@ impl Layouts {
 impl Membership {
     /// Returns the active layout; during a change, the layout that is being replaced.
     pub fn active_layout(&self) -> Arc<Layout> {
-        self.layouts
-            .settled
-            .clone()
-            .unwrap_or_else(|| Arc::new(self.provisional_layout()))
+        let settled = self.layouts.settled.clone();
+        settled.unwrap_or_else(|| Arc::new(self.provisional_layout()))
     }
 
     /// Returns the target layout of the change in progress, or else the active layout.
@@ -235,7 +226,7 @@ impl Membership {
     /// Returns the target layout of the change in progress, adjusted for removed members.
     fn target_layout(&self) -> Option<Arc<Layout>> {
         let next = &self.layouts.change.as_ref()?.next;
-        let is_left = |id: NodeId| self.members.get(&id).is_some_and(Member::is_present);
+        let is_left = |id: NodeId| self.is_present(id);
         if !next.has_ownerless_region(is_left) {
             return Some(next.clone());
         }
@@ -249,16 +240,13 @@ impl Membership {
     fn change_plan(&self) -> Option<(&LayoutChange, ChangePlan)> {
         let next = self.target_layout()?;
         let settled = self.active_layout();
-        let changing = settled.changed_partitions(&next).collect();
-        Some((
-            self.layouts.change.as_ref()?,
-            ChangePlan {
-                settled,
-                next,
-                changing,
-                present: self.change_members(),
-            },
-        ))
+        let course = ChangePlan {
+            changing: settled.changed_partitions(&next).collect(),
+            settled,
+            next,
+            present: self.change_members(),
+        };
+        Some((self.layouts.change.as_ref()?, course))
     }
 
     /// Returns whether the cluster is so new that its layout is still recomputed whenever the member set changes.
@@ -279,12 +267,8 @@ impl Membership {
             weight: member.weight,
             zone: member.zone.clone(),
         });
-        plan(
-            &members.collect::<Vec<_>>(),
-            self.partitions,
-            self.replicas,
-            None,
-        )
+        let members = members.collect::<Vec<_>>();
+        plan(&members, self.partitions, self.replicas, None)
     }
 
     /// Returns the current owners of all partitions.
@@ -343,19 +327,10 @@ impl Membership {
             };
             news |= change.record_phase(me, step, present.removed);
         }
-        if change
-            .members_behind(LayoutStep::Joint, present)
-            .next()
-            .is_none()
-        {
+        if change.all_reached(LayoutStep::Joint, present) {
             news |= change.switch_copied_partitions(&course);
         }
-        if has_flipped(change)
-            && change
-                .members_behind(LayoutStep::Flipped, present)
-                .next()
-                .is_none()
-        {
+        if has_flipped(change) && change.all_reached(LayoutStep::Flipped, present) {
             self.layouts.settled = Some(course.next);
             self.layouts.change = None;
             return true;
@@ -365,12 +340,8 @@ impl Membership {
 
     /// Returns whether all members write to both old and new owners, so that the new owners may start copying data.
     pub(crate) fn is_in_joint_phase(&self) -> bool {
-        self.change_plan().is_some_and(|(change, course)| {
-            change
-                .members_behind(LayoutStep::Joint, &course.present)
-                .next()
-                .is_none()
-        })
+        self.change_plan()
+            .is_some_and(|(change, course)| change.all_reached(LayoutStep::Joint, &course.present))
     }
 
     /// Returns the partitions that `me` must copy, each with the old owners to copy from. Empty until all members also write to
@@ -380,11 +351,7 @@ impl Membership {
             return BTreeMap::new();
         };
         let present = &course.present;
-        if change
-            .members_behind(LayoutStep::Joint, present)
-            .next()
-            .is_some()
-        {
+        if !change.all_reached(LayoutStep::Joint, present) {
             return BTreeMap::new();
         }
         let lacks = |at: &Partition| {
@@ -392,28 +359,18 @@ impl Membership {
         };
         let from = |at: Partition| {
             let owners = course.settled.owners(at).iter();
-            (
-                at,
-                owners
-                    .filter(|id| **id != me && present.incarnations.contains_key(id))
-                    .copied()
-                    .collect(),
-            )
+            let sources = owners.filter(|id| **id != me && present.incarnations.contains_key(id));
+            (at, sources.copied().collect())
         };
-        course
-            .unswitched_partitions(change)
-            .filter(lacks)
-            .map(from)
-            .collect()
+        let unswitched = course.unswitched_partitions(change);
+        unswitched.filter(lacks).map(from).collect()
     }
 
     /// Records that `me` has fully copied `partitions`. Returns whether any was added.
     pub fn record_copied(&mut self, me: NodeId, partitions: &[Partition]) -> bool {
         let incarnation = self.members.get(&me).map_or(0, |member| member.incarnation);
-        self.layouts
-            .change
-            .as_mut()
-            .is_some_and(|change| change.record_copied(me, incarnation, partitions.iter().copied()))
+        let change = self.layouts.change.as_mut();
+        change.is_some_and(|it| it.record_copied(me, incarnation, partitions.iter().copied()))
     }
 
     /// Stages a placement for a member; `None` excludes it from the layout.
@@ -434,12 +391,8 @@ impl Membership {
 
     /// Returns a member's state, taking a requested departure into account.
     pub fn state_of(&self, member: &Member) -> MemberState {
-        let leaves = self
-            .layouts
-            .edits
-            .get(&member.id)
-            .is_some_and(|edit| edit.leaves);
-        if member.is_present() && leaves {
+        let edit = self.layouts.edits.get(&member.id);
+        if member.is_present() && edit.is_some_and(|edit| edit.leaves) {
             MemberState::Leaving
         } else {
             member.state
@@ -475,19 +428,13 @@ impl Membership {
                 .members_behind(LayoutStep::Flipped, present)
                 .collect();
         }
-        let lacks = |at: &Partition, owner: &NodeId| {
-            present.incarnations.contains_key(owner) && !change.has_copied(*owner, *at, present)
-        };
-        left.iter()
-            .flat_map(|at| {
-                course
-                    .next
-                    .owners(*at)
-                    .iter()
-                    .filter(|owner| lacks(at, owner))
-                    .copied()
+        let lacking = |at: Partition| {
+            let owners = course.next.owners(at).iter().copied();
+            owners.filter(move |id| {
+                present.incarnations.contains_key(id) && !change.has_copied(*id, at, present)
             })
-            .collect()
+        };
+        left.into_iter().flat_map(lacking).collect()
     }
 
     /// Returns the partitions whose owners are changing.
@@ -534,13 +481,14 @@ impl Membership {
     pub(crate) fn staged_replicas_of(&self, db: Db) -> Option<u8> {
         match self.layouts.own_replicas.get(&db) {
             Some((_, replicas)) => Some(*replicas).filter(|replicas| *replicas > 0),
-            None => self
-                .latest_layout()
-                .replicas()
-                .overrides()
-                .get(&db)
-                .copied(),
+            None => self.latest_replicas_of(db),
         }
+    }
+
+    /// The replication factor of `db` in the latest layout, if it has its own.
+    fn latest_replicas_of(&self, db: Db) -> Option<u8> {
+        let latest = self.latest_layout();
+        latest.replicas().overrides().get(&db).copied()
     }
 
     /// Returns whether a layout edit, such as a new weight or zone, was ever staged for the member `id`.
@@ -569,29 +517,19 @@ impl Membership {
     pub fn staged_edits(&self) -> Vec<EditTarget> {
         let staged_for =
             |member: &&Member| self.staged_placement(member.id) != self.placement_of(member.id);
-        let gone = |id: &NodeId| !self.members.get(id).is_some_and(Member::is_present);
+        let gone = |id: &NodeId| !self.is_present(*id);
         let latest = self.latest_layout();
-        let members = self
-            .current_members()
-            .filter(staged_for)
-            .map(|member| member.id);
+        let members = self.current_members().filter(staged_for).map(|it| it.id);
         let removed = latest.members().iter().map(|member| member.id).filter(gone);
-        let replicas = self
-            .layouts
-            .replicas
-            .filter(|(_, replicas)| *replicas != latest.replicas().default_factor());
+        let factor = latest.replicas().default_factor();
+        let replicas = self.layouts.replicas.filter(|(_, n)| *n != factor);
         let own = latest.replicas().overrides();
         let differs = |db: &&Db| self.staged_replicas_of(**db) != own.get(*db).copied();
-        let of_databases = self
-            .layouts
-            .own_replicas
-            .keys()
-            .filter(differs)
-            .map(|db| EditTarget::ReplicasOf(*db));
+        let of_databases = self.layouts.own_replicas.keys().filter(differs);
         let members = members.chain(removed).map(EditTarget::Member);
         members
             .chain(replicas.map(|_| EditTarget::Replicas))
-            .chain(of_databases)
+            .chain(of_databases.copied().map(EditTarget::ReplicasOf))
             .collect()
     }
 
@@ -611,12 +549,8 @@ impl Membership {
             })
         };
         let members: Vec<LayoutMember> = self.current_members().filter_map(member).collect();
-        plan(
-            &members,
-            self.partitions,
-            self.planned_replicas(edits),
-            Some(&latest),
-        )
+        let replicas = self.planned_replicas(edits);
+        plan(&members, self.partitions, replicas, Some(&latest))
     }
 
     fn planned_replicas(&self, edits: &[EditTarget]) -> Replicas {
@@ -642,8 +576,7 @@ impl Membership {
         if next.members().iter().all(|member| member.weight == 0) {
             return Err(ProposalError::NoOwners);
         }
-        let settled = self.active_layout();
-        self.layouts.settled = Some(settled);
+        self.freeze_layout(self.active_layout());
         let change = LayoutChange::with_target(next);
         let next = change.next.clone();
         self.layouts.change = Some(change);
@@ -659,13 +592,7 @@ impl Membership {
                     self.stage_replicas(self.latest_layout().replicas().default_factor())
                 }
                 EditTarget::ReplicasOf(db) => {
-                    let own = self
-                        .latest_layout()
-                        .replicas()
-                        .overrides()
-                        .get(&db)
-                        .copied();
-                    self.stage_replicas_of(db, own);
+                    self.stage_replicas_of(db, self.latest_replicas_of(db))
                 }
             }
         }

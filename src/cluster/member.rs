@@ -225,16 +225,11 @@ impl Member {
         let decided = |member: &Member| (!member.is_present(), member.decision, member.state);
         let decision = std::cmp::max(decided(self), decided(other));
         // Break ties deterministically: two nodes may see different addresses for the same incarnation.
-        let described = |member: &Member| {
+        let described = |it: &Member| {
             let mut out = Vec::new();
-            member.put_base_fields(&mut out);
-            (
-                member.incarnation,
-                out,
-                member.features,
-                member.cluster_port,
-                member.tls_port,
-            )
+            it.put_base_fields(&mut out);
+            let ports = (it.cluster_port, it.tls_port);
+            (it.incarnation, out, it.features, ports)
         };
         if described(other) > described(self) {
             *self = other.clone();
@@ -319,11 +314,7 @@ impl Membership {
 
     /// Removes a member permanently. Returns false if it is unknown or already removed.
     pub fn remove(&mut self, id: NodeId) -> bool {
-        let Some(member) = self
-            .members
-            .get_mut(&id)
-            .filter(|member| member.is_present())
-        else {
+        let Some(member) = self.members.get_mut(&id).filter(|it| it.is_present()) else {
             return false;
         };
         member.state = MemberState::Removed;
@@ -334,6 +325,11 @@ impl Membership {
     /// Returns the members that have not been removed.
     pub fn current_members(&self) -> impl Iterator<Item = &Member> {
         self.members.values().filter(|member| member.is_present())
+    }
+
+    /// Whether `id` is a member that has not been removed.
+    pub(crate) fn is_present(&self, id: NodeId) -> bool {
+        self.members.get(&id).is_some_and(Member::is_present)
     }
 
     /// Looks up a current member by name.

@@ -36,13 +36,10 @@ impl PingReport {
     pub fn read(reader: &mut Reader) -> Decoded<PingReport> {
         let uptime_ms = reader.u64()?;
         let count = reader.varint()? as usize;
-        let misses: Decoded<Vec<NodeId>> = (0..count.min(MAX_UNREACHABLE_MEMBERS))
+        let misses = (0..count.min(MAX_UNREACHABLE_MEMBERS))
             .map(|_| reader.u64().map(NodeId))
-            .collect();
-        Ok(PingReport {
-            uptime_ms,
-            misses: misses?,
-        })
+            .collect::<Decoded<_>>()?;
+        Ok(PingReport { uptime_ms, misses })
     }
 }
 
@@ -90,10 +87,9 @@ impl PeerUptimes {
     /// Marks the estimate of a peer's uptime clock as stale, since the peer may have rebooted. The estimate stays in use until
     /// the peer's next reply, because without one, commands forwarded on a new link could not be given a deadline.
     pub(crate) fn mark_stale(&self, node: NodeId) {
-        self.0
-            .lock()
-            .entry(node)
-            .and_modify(|sight| sight.stale = true);
+        if let Some(sight) = self.0.lock().get_mut(&node) {
+            sight.stale = true;
+        }
     }
 
     /// Returns a lower bound on a peer's clock at local time `own_ms`; `None` without a sample.

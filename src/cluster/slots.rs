@@ -36,40 +36,26 @@ impl SlotMap {
         nodes: &BTreeMap<NodeId, MemberStatus>,
         coordinator: impl Fn(Partition) -> Option<NodeId>,
     ) -> SlotMap {
-        let has_cluster_mode = |id: &NodeId| {
-            nodes
-                .get(id)
-                .is_some_and(|standing| standing.member.cluster_port > 0)
-        };
+        let has_cluster_mode =
+            |id: &NodeId| nodes.get(id).is_some_and(|it| it.member.cluster_port > 0);
         if !nodes.keys().any(has_cluster_mode) {
             return SlotMap::default();
         }
         let is_live = |id: &NodeId| nodes.get(id).is_some_and(|standing| standing.live);
         let mut ranges: Vec<SlotRange> = Vec::new();
         for partition in ring.partitions().iter() {
-            let others = ring
-                .preference_list(partition)
-                .iter()
-                .copied()
-                .filter(|id| is_live(id));
-            let Some(node) = coordinator(partition)
-                .into_iter()
-                .chain(others)
-                .find(|id| has_cluster_mode(id))
-            else {
+            let preferred = ring.preference_list(partition).iter().copied();
+            let others = preferred.filter(is_live);
+            let mut candidates = coordinator(partition).into_iter().chain(others);
+            let Some(node) = candidates.find(has_cluster_mode) else {
                 continue;
             };
             let slots = ring.partitions().slots(partition);
-            match ranges
-                .last_mut()
-                .filter(|range| range.node == node && range.last.wrapping_add(1) == slots.start)
-            {
-                Some(range) => range.last = slots.end.saturating_sub(1),
-                None => ranges.push(SlotRange {
-                    first: slots.start,
-                    last: slots.end.saturating_sub(1),
-                    node,
-                }),
+            let (first, last) = (slots.start, slots.end.saturating_sub(1));
+            let adjoins = |it: &SlotRange| it.node == node && it.last.wrapping_add(1) == first;
+            match ranges.last_mut() {
+                Some(range) if adjoins(range) => range.last = last,
+                _ => ranges.push(SlotRange { first, last, node }),
             }
         }
         let hash = hash_slot_map(&ranges, nodes);
@@ -79,10 +65,8 @@ impl SlotMap {
     /// Returns the node that serves a slot.
     pub(crate) fn node_of(&self, slot: u16) -> Option<NodeId> {
         let at = self.ranges.partition_point(|range| range.last < slot);
-        self.ranges
-            .get(at)
-            .filter(|range| range.first <= slot)
-            .map(|range| range.node)
+        let range = self.ranges.get(at)?;
+        (range.first <= slot).then_some(range.node)
     }
 }
 

@@ -1,6 +1,7 @@
 //! The cluster view: an immutable snapshot of layout, members and liveness that is replaced atomically. Every request reads one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::zip;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
@@ -31,16 +32,10 @@ impl MemberStatus {
     /// make them wrong. A member that only a third node reaches can too. If this node chose another, the two coordinators would
     /// keep deposing each other.
     fn can_coordinate(&self) -> bool {
+        use DemotionReason::{CutOff, StalledDisk, WrongClock};
         let sickness = self.demotion.and_then(Demotion::active_fault);
         (self.live && self.health.ready || self.via.is_some())
-            && !matches!(
-                sickness,
-                Some(
-                    DemotionReason::CutOff
-                        | DemotionReason::StalledDisk
-                        | DemotionReason::WrongClock
-                )
-            )
+            && !matches!(sickness, Some(CutOff | StalledDisk | WrongClock))
     }
 }
 
@@ -87,12 +82,9 @@ impl ReplicaSlot {
     /// Returns this replica slot with `node` as a stand-in for its owner.
     pub(crate) fn with_stand_in(&self, node: NodeId) -> ReplicaSlot {
         let owner = self.stands_in_for.unwrap_or(self.node);
-        let roles = self.roles.map(|side| {
-            if side == QuorumRole::Neither {
-                side
-            } else {
-                QuorumRole::StandIn
-            }
+        let roles = self.roles.map(|side| match side {
+            QuorumRole::Neither => side,
+            _ => QuorumRole::StandIn,
         });
         ReplicaSlot {
             node,
@@ -122,24 +114,19 @@ impl ReplicaSlots {
     /// Fills vacant replica slots during a layout change when no stand-in is left: an outgoing owner stands in for an incoming
     /// owner, and vice versa.
     fn fill_vacant_slots(&mut self, vacant: impl Iterator<Item = ReplicaSlot>) {
-        let one_sided = |replica_slot: &&mut ReplicaSlot| {
-            replica_slot.votes
-                && replica_slot.stands_in_for.is_none()
-                && replica_slot.roles[0] != replica_slot.roles[1]
+        let one_sided = |slot: &&mut ReplicaSlot| {
+            slot.votes && slot.stands_in_for.is_none() && slot.roles[0] != slot.roles[1]
         };
         let mut free = self.list.iter_mut().filter(one_sided);
         for vacant in vacant {
-            let mut lacks = |replica_slot: &&mut ReplicaSlot| {
-                replica_slot
-                    .roles
-                    .iter()
-                    .zip(vacant.roles)
-                    .any(|(side, other)| *side == QuorumRole::Neither && other == QuorumRole::Owner)
+            let lacks = |slot: &&mut ReplicaSlot| {
+                zip(slot.roles, vacant.roles)
+                    .any(|it| it == (QuorumRole::Neither, QuorumRole::Owner))
             };
-            let Some(replica_slot) = free.by_ref().find(&mut lacks) else {
+            let Some(slot) = free.find(lacks) else {
                 return;
             };
-            for (side, other) in replica_slot.roles.iter_mut().zip(vacant.roles) {
+            for (side, other) in slot.roles.iter_mut().zip(vacant.roles) {
                 if *side == QuorumRole::Neither && other == QuorumRole::Owner {
                     *side = QuorumRole::StandIn;
                 }
@@ -173,11 +160,10 @@ pub struct OwnershipEpoch {
 impl OwnershipEpoch {
     /// Captures the current owners. Reuses the preference lists of `former` if the layout is unchanged.
     pub fn new(force: CurrentOwners, former: Option<&OwnershipEpoch>) -> OwnershipEpoch {
-        let ring = former
-            .map(|epoch| &epoch.ring)
-            .filter(|ring| *ring.layout() == force.layout)
-            .cloned();
-        let ring = ring.unwrap_or_else(|| Arc::new(Ring::new(force.layout)));
+        let ring = match former {
+            Some(epoch) if *epoch.ring.layout() == force.layout => epoch.ring.clone(),
+            _ => Arc::new(Ring::new(force.layout)),
+        };
         OwnershipEpoch {
             groups: group_by_owners(&ring, &force.pending_owners),
             ring,
@@ -242,7 +228,7 @@ impl ClusterView {
         let coordinators: Vec<Option<NodeId>> = coordinators.collect();
         let of = |partition: Partition| *coordinators.get(usize::from(partition.0))?;
         let slots = SlotMap::new(&ring, &nodes, of);
-        let view = ClusterView {
+        let mut view = ClusterView {
             me,
             coordinators,
             ring,
@@ -254,71 +240,52 @@ impl ClusterView {
             is_whole: false,
             slots,
         };
-        let partitions = view.ring.partitions();
-        let sole: Vec<u8> = partitions
-            .iter()
-            .map(|at| view.max_n_as_sole_replica(at))
-            .collect();
-        let is_sole_everywhere = view.is_sole_member() && sole.iter().all(|most| *most == u8::MAX);
-        let counts = |node: &NodeId| view.counts_in_quorum(*node);
-        ClusterView {
-            is_sole_everywhere,
-            has_demotions: !view.is_sole_member() && view.all_support(DEMOTIONS),
-            is_whole: !view.epoch.is_changing()
-                && view.ring.preference_list(Partition(0)).iter().all(counts),
-            sole,
-            ..view
-        }
+        view.sole = Vec::from_iter(view.partitions().map(|at| view.max_n_as_sole_replica(at)));
+        view.is_sole_everywhere =
+            view.is_sole_member() && view.sole.iter().all(|most| *most == u8::MAX);
+        view.has_demotions = !view.is_sole_member() && view.all_support(DEMOTIONS);
+        let mut ids = view.ring.preference_list(Partition(0)).iter();
+        view.is_whole = !view.epoch.is_changing() && ids.all(|id| view.counts_in_quorum(*id));
+        view
     }
 
     fn max_n_as_sole_replica(&self, partition: Partition) -> u8 {
-        let others = self
-            .ring
-            .preference_list(partition)
-            .iter()
-            .filter(|id| **id != self.me);
+        let mut ids = self.ring.preference_list(partition).iter();
         // A sole owner is not always the only replica: while it is excluded from quorums, writes also go to a stand-in, if one is
         // available.
         let sits_alone = self.counts_in_quorum(self.me)
-            || !others.into_iter().any(|id| self.counts_in_quorum(*id));
+            || !ids.any(|id| *id != self.me && self.counts_in_quorum(*id));
         match self.ring.owners(partition) {
-            [first, more @ ..]
-                if *first == self.me
-                    && sits_alone
-                    && !self.epoch.pending_owners.contains_key(&partition) =>
-            {
-                if more.is_empty() {
-                    u8::MAX
-                } else {
-                    1
-                }
-            }
+            _ if !sits_alone || self.is_changing(partition) => 0,
+            [only] if *only == self.me => u8::MAX,
+            [first, ..] if *first == self.me => 1,
             _ => 0,
         }
     }
 
     /// Returns the coordinator of `partition`: preferably a live owner, otherwise a live stand-in.
     pub fn coordinator(&self, partition: Partition) -> Option<NodeId> {
-        self.coordinators
-            .get(usize::from(partition.0))
-            .copied()
-            .flatten()
+        *self.coordinators.get(usize::from(partition.0))?
+    }
+
+    /// The nodes that coordinate at least one partition.
+    pub(crate) fn coordinating_nodes(&self) -> BTreeSet<NodeId> {
+        self.coordinators.iter().flatten().copied().collect()
+    }
+
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = Partition> + use<> {
+        self.ring.partitions().iter()
     }
 
     /// Returns the next hop to `node`: the node itself, or a relay if it is not directly reachable.
     pub(crate) fn next_hop(&self, node: NodeId) -> NodeId {
-        self.nodes
-            .get(&node)
-            .and_then(|standing| standing.via)
-            .unwrap_or(node)
+        self.nodes.get(&node).and_then(|it| it.via).unwrap_or(node)
     }
 
     /// Returns the live owners of `partition` other than this node.
     pub(crate) fn live_peers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
-        self.ring
-            .owners(partition)
-            .iter()
-            .copied()
+        let owners = self.ring.owners(partition).iter().copied();
+        owners
             .filter(|id| *id != self.me && self.is_live(*id))
             .collect()
     }
@@ -330,12 +297,8 @@ impl ClusterView {
     /// Returns the second set of owners that a region has during a layout change, or an empty list. A write needs a quorum in
     /// this set as well as among the current owners.
     pub(crate) fn pending_owners(&self, region: Region) -> &[NodeId] {
-        self.epoch
-            .pending_owners
-            .get(&region.partition)
-            .map_or(&[], |others| {
-                self.ring.owners_in_other_layout(region, others)
-            })
+        let pending = self.epoch.pending_owners.get(&region.partition);
+        pending.map_or(&[], |it| self.ring.owners_in_other_layout(region, it))
     }
 
     /// Returns a region's owners; during a layout change, both the old and the new ones.
@@ -376,25 +339,20 @@ impl ClusterView {
         for owner in owners.iter().chain(newcomers) {
             let standing = self.nodes.get(owner).filter(|standing| standing.live);
             let votes = standing.is_some_and(|standing| standing.health.votes);
-            let replica_slot = ReplicaSlot::of_owner(*owner, votes, [owners, pending_owners]);
+            let slot = ReplicaSlot::of_owner(*owner, votes, [owners, pending_owners]);
             if standing.is_some() {
-                replica_slots.list.push(replica_slot);
+                replica_slots.list.push(slot);
             }
             if !votes {
-                vacant.push(replica_slot);
+                vacant.push(slot);
             }
         }
-        let stand_ins = self
-            .ring
-            .stand_ins_of(region)
-            .iter()
-            .filter(|id| self.counts_in_quorum(**id) && !pending_owners.contains(id));
+        let is_free = |id: &&NodeId| self.counts_in_quorum(**id) && !pending_owners.contains(id);
+        let stand_ins = self.ring.stand_ins_of(region).iter().filter(is_free);
         let mut vacant = vacant.into_iter();
-        replica_slots.list.extend(
-            stand_ins
-                .zip(vacant.by_ref())
-                .map(|(node, replica_slot)| replica_slot.with_stand_in(*node)),
-        );
+        for (node, slot) in stand_ins.zip(vacant.by_ref()) {
+            replica_slots.list.push(slot.with_stand_in(*node));
+        }
         replica_slots.fill_vacant_slots(vacant);
         replica_slots
     }
@@ -403,29 +361,18 @@ impl ClusterView {
     pub(crate) fn write_candidates(
         &self,
         region: Region,
-        replica_slots: &ReplicaSlots,
+        slots: &ReplicaSlots,
     ) -> Vec<ReplicaSlot> {
-        let sits = |node: NodeId| {
-            replica_slots
-                .iter()
-                .any(|replica_slot| replica_slot.node == node)
-        };
-        let others = self
-            .ring
-            .stand_ins_of(region)
-            .iter()
-            .filter(|node| self.counts_in_quorum(**node) && !sits(**node));
-        let replica_slot = |node: &NodeId| ReplicaSlot {
+        let sits = |node: NodeId| slots.iter().any(|slot| slot.node == node);
+        let stand_ins = self.ring.stand_ins_of(region).iter();
+        let others = stand_ins.filter(|node| self.counts_in_quorum(**node) && !sits(**node));
+        let slot = |node: &NodeId| ReplicaSlot {
             node: *node,
             stands_in_for: None,
             votes: true,
             roles: [QuorumRole::StandIn; 2],
         };
-        replica_slots
-            .iter()
-            .copied()
-            .chain(others.map(replica_slot))
-            .collect()
+        slots.iter().copied().chain(others.map(slot)).collect()
     }
 
     /// Finds a stand-in in the same zone as `owner`, and returns the owner's replica slot filled by it. The stand-in must count
@@ -448,18 +395,10 @@ impl ClusterView {
 
     /// Returns a node's zone from the layout, or its self-reported zone if it is not in the layout.
     pub(crate) fn zone_of(&self, node: NodeId) -> &str {
-        let placed = self
-            .ring
-            .layout()
-            .member(node)
-            .map(|member| member.zone.as_str());
-        placed
-            .or_else(|| {
-                self.nodes
-                    .get(&node)
-                    .map(|standing| standing.member.zone.as_str())
-            })
-            .unwrap_or_default()
+        match self.ring.layout().member(node) {
+            Some(placed) => &placed.zone,
+            None => self.nodes.get(&node).map_or("", |it| &it.member.zone),
+        }
     }
 
     pub(crate) fn zones_of(&self, nodes: impl IntoIterator<Item = NodeId>) -> BTreeSet<&str> {
@@ -469,6 +408,12 @@ impl ClusterView {
     /// Whether `node` is a member that has not been removed.
     pub(crate) fn is_member(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
+    }
+
+    /// A member's name, or the id of any other node.
+    pub(crate) fn name_or_id(&self, node: NodeId) -> String {
+        let status = self.nodes.get(&node);
+        status.map_or_else(|| node.to_string(), |it| it.member.name.clone())
     }
 
     /// Returns whether `node` has announced support for `feature`, one of the bits of [`super::FEATURES`].
@@ -582,19 +527,14 @@ impl ClusterView {
     /// Returns the lowest-numbered partition with the same owners as `partition`. It identifies the group of partitions that
     /// share these owners.
     pub(crate) fn owner_group(&self, partition: Partition) -> Partition {
-        self.epoch
-            .groups
-            .get(usize::from(partition.0))
-            .copied()
-            .unwrap_or(partition)
+        let group = self.epoch.groups.get(usize::from(partition.0));
+        group.copied().unwrap_or(partition)
     }
 
     /// Returns a key that is equal only for regions with the same owners.
     pub(crate) fn owner_set_key(&self, region: Region) -> (Partition, usize) {
-        (
-            self.owner_group(region.partition),
-            self.ring.owner_count(region),
-        )
+        let group = self.owner_group(region.partition);
+        (group, self.ring.owner_count(region))
     }
 
     /// Returns whether the nodes selected by `is_among` are a majority of both the active and the pending owners of a region.

@@ -78,7 +78,7 @@ impl Coordinator {
         if task.quorum.report {
             return Reply::error(MULTI_PARTITION_REPORT_ERROR).into();
         }
-        let scanner = self.scanner();
+        let (scanner, copies) = (self.scanner(), self.copy_counter());
         let reply = match call {
             ClusterCall::Scan {
                 cursor,
@@ -95,9 +95,8 @@ impl Coordinator {
             ClusterCall::Flush(which) => {
                 let _flushing = self.tracking.begin_flush();
                 if self.view().load().is_sole_member_and_owner() {
-                    return self
-                        .await_finished(self.start_step(task, ClientMode::Standalone))
-                        .await;
+                    let started = self.start_step(task, ClientMode::Standalone);
+                    return self.await_finished(started).await;
                 }
                 return self.clearer().flush(scope, which, &task).await;
             }
@@ -132,23 +131,18 @@ impl Coordinator {
                 .map(|keys| Reply::array(keys.into_iter().map(Reply::Bulk))),
             ClusterCall::Where(key) => Ok(self.key_placement(db, &key).await),
             ClusterCall::CopyTo { .. } | ClusterCall::Move { .. } | ClusterCall::Swap(_) => {
-                return self
-                    .await_finished(self.start_step(task, ClientMode::Standalone))
-                    .await;
+                let started = self.start_step(task, ClientMode::Standalone);
+                return self.await_finished(started).await;
             }
             ClusterCall::Wait {
                 replicas,
                 timeout_ms,
-            } => Ok(self
-                .copy_counter()
-                .wait((db, &wrote), replicas, timeout_ms)
-                .await),
+            } => Ok(copies.wait((db, &wrote), replicas, timeout_ms).await),
             ClusterCall::WaitAof {
                 local,
                 replicas,
                 timeout_ms,
-            } => Ok(self
-                .copy_counter()
+            } => Ok(copies
                 .wait_aof((db, &wrote), local, replicas, timeout_ms)
                 .await),
         };

@@ -72,12 +72,8 @@ impl Coordinator {
                     number(written),
                     number(is_volatile.into()),
                 ]);
-                deletions.push(self.await_finished(self.start(Task::new(
-                    &EVICT,
-                    args,
-                    victim.db,
-                    Quorum::PLAIN,
-                ))));
+                let task = Task::new(&EVICT, args, victim.db, Quorum::PLAIN);
+                deletions.push(self.await_finished(self.start(task)));
             }
             yield_now().await;
         }

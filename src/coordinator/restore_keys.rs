@@ -65,10 +65,8 @@ impl Coordinator {
                 std::mem::replace(&mut ends, "-".into()),
                 flag(image.is_some()),
             ];
-            let args = head
-                .into_iter()
-                .chain(page.iter().map(element_export::encode))
-                .collect();
+            let elements = page.iter().map(element_export::encode);
+            let args = head.into_iter().chain(elements).collect();
             fallback.run_internal(db, ".FILL", args).await?;
         }
         // The first write clears `overwrites`. If it is still set, nothing was written, because all backed-up elements of the key
@@ -136,11 +134,8 @@ impl BackedUpKey {
         let Some(head) = rows.first().and_then(|(row, _)| RowKey::head_of(row)) else {
             return key;
         };
-        let mut cell = rows
-            .first()
-            .filter(|(row, _)| *row == head)
-            .map(|(_, cell)| cell.clone())
-            .unwrap_or_default();
+        let head_row = rows.first().filter(|(row, _)| *row == head);
+        let mut cell = head_row.map(|(_, cell)| cell.clone()).unwrap_or_default();
         let mut summary = summarize::summary_for_recount(&cell, &cell);
         for (row, cell) in rows.into_iter().filter(|(row, _)| *row != head) {
             summarize::add_row_to_summary(&mut summary, &row, &cell, |_, _| 0);
@@ -161,19 +156,13 @@ impl RowSource for BackedUpKey {
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let within = self.0.range(from.clone()..to.clone());
-        let rows: Vec<_> = within
+        let mut within = self.0.range(from.clone()..to.clone());
+        let page = within.by_ref().take(limit);
+        let rows = page
+            .filter(|(row, _)| !RowKey::is_head(row))
             .map(|(row, cell)| (row.clone(), cell.clone()))
-            .take(limit + 1)
             .collect();
-        let next = rows.get(limit).map(|(row, _)| row.clone());
-        Ok((
-            rows.into_iter()
-                .take(limit)
-                .filter(|(row, _)| !RowKey::is_head(row))
-                .collect(),
-            next,
-        ))
+        Ok((rows, within.next().map(|(row, _)| row.clone())))
     }
 
     fn clock(&self, _: &[u8]) -> Clock {

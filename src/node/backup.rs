@@ -46,6 +46,8 @@ use crate::storage::backup::catalog::DATA_SUFFIX;
 use crate::storage::backup::{BackupReader, FramePosition};
 use crate::storage::{Change, Space};
 
+type BackupResult<T> = Result<T, BackupError>;
+
 /// The key in [`Space::Node`] of [`LastBackup::good_ms`], so that a restart does not reset the age of the last backup.
 const LAST_GOOD_KEY: &[u8] = b"last-backup";
 
@@ -196,7 +198,7 @@ impl Backups {
         let _ = self.host.set(host);
     }
 
-    fn host(&self) -> Result<Arc<dyn BackupHost>, BackupError> {
+    fn host(&self) -> BackupResult<Arc<dyn BackupHost>> {
         let host = self.host.get().and_then(Weak::upgrade);
         host.ok_or(BackupError::Starting)
     }
@@ -235,7 +237,7 @@ impl Backups {
         })
     }
 
-    fn try_mark_running(&self, name: &str, stage: BackupStage) -> Result<(), BackupError> {
+    fn try_mark_running(&self, name: &str, stage: BackupStage) -> BackupResult<()> {
         let mut status = self.backup.lock();
         if status.is_running() {
             return Err(BackupError::Busy {
@@ -252,7 +254,7 @@ impl Backups {
         Ok(())
     }
 
-    fn mark_finished(&self, done: Result<(), BackupError>) {
+    fn mark_finished(&self, done: BackupResult<()>) {
         let mut status = self.backup.lock();
         status.ended_ms = self.core.env.now_ms().max(1);
         let was_writing = status.stage.is_backing_up();
@@ -273,7 +275,7 @@ impl Backups {
     async fn run_blocking<T: Send + 'static, E: Into<BackupError> + Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,
-    ) -> Result<T, BackupError> {
+    ) -> BackupResult<T> {
         let done = blocking(&*self.core.env, work).await;
         done.ok_or(BackupError::Stopping)?.map_err(Into::into)
     }
@@ -290,13 +292,10 @@ fn list_data_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     files.retain(|file| file.to_string_lossy().ends_with(DATA_SUFFIX));
     files.sort();
     if files.is_empty() {
-        Err(io::Error::new(
-            io::ErrorKind::NotFound,
-            "the backup has no intact file",
-        ))
-    } else {
-        Ok(files)
+        let why = "the backup has no intact file";
+        return Err(io::Error::new(io::ErrorKind::NotFound, why));
     }
+    Ok(files)
 }
 
 /// Reads the frame at `place` in a backup file, and returns it with the position of the next frame. Returns `None` at the end of

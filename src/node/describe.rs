@@ -45,10 +45,9 @@ impl Node {
         &self,
     ) -> BTreeMap<String, Result<Reply, NoDescription>> {
         let view = self.coordinator.view().load_full();
-        let asked = view
-            .nodes
-            .keys()
-            .map(|id| async { (id.to_string(), self.fetch_status_report(&view, *id).await) });
+        let ids = view.nodes.keys();
+        let asked =
+            ids.map(|id| async { (id.to_string(), self.fetch_status_report(&view, *id).await) });
         join_all(asked).await.into_iter().collect()
     }
 

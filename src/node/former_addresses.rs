@@ -26,21 +26,12 @@ impl FormerAddresses {
         membership_key: &[u8],
         now: &Membership,
     ) -> FormerAddresses {
-        let stored = |key: &[u8]| {
-            store
-                .get(Space::Node, key)
-                .ok()
-                .flatten()
-                .unwrap_or_default()
-        };
-        let lines = stored(KEY);
-        let mut former = FormerAddresses(
-            String::from_utf8_lossy(&lines)
-                .lines()
-                .map(str::to_owned)
-                .collect(),
-        );
-        if let Ok(before) = Membership::read(&mut Reader::new(stored(membership_key))) {
+        let stored = |key: &[u8]| store.get(Space::Node, key).ok().flatten();
+        let bytes = stored(KEY).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        let mut former = FormerAddresses(text.lines().map(str::to_owned).collect());
+        let mut reader = Reader::new(stored(membership_key).unwrap_or_default());
+        if let Ok(before) = Membership::read(&mut reader) {
             former.note_moves(&before, now);
         }
         former
@@ -57,11 +48,8 @@ impl FormerAddresses {
                 self.0.push_back(left);
             }
         }
-        let excess = self
-            .0
-            .len()
-            .saturating_sub(MAX_ADDRESSES_PER_MEMBER * now.current_members().count());
-        self.0.drain(..excess);
+        let most = MAX_ADDRESSES_PER_MEMBER * now.current_members().count();
+        self.0.drain(..self.0.len().saturating_sub(most));
     }
 
     pub(crate) fn all(&self) -> Vec<String> {

@@ -49,26 +49,23 @@ impl Gossip {
     }
 
     pub(super) async fn ping_loop(self: Arc<Self>) {
+        let liveness = &self.liveness;
         while !self.core.is_stopping() {
             let others = self.core.peer_ids();
-            let (due, wait) = self
-                .liveness
-                .detector()
-                .due_pings(&others, self.liveness.now());
+            let (due, wait) = liveness.detector().due_pings(&others, liveness.now());
             for peer in due {
                 self.core.spawn(self.clone().ping(peer));
             }
             self.members.refresh_view(false);
-            let questionable = self
-                .liveness
+            let questionable = liveness
                 .detector()
-                .due_indirect_probes(&others, self.liveness.now());
+                .due_indirect_probes(&others, liveness.now());
             for peer in questionable {
                 self.core
-                    .spawn(self.liveness.clone().probe_via_random_peers(peer));
+                    .spawn(liveness.clone().probe_via_random_peers(peer));
             }
             // Sleep until the next ping is due, or a failed call makes a peer suspect.
-            self.liveness.sleep_until_ping_due(wait).await;
+            liveness.sleep_until_ping_due(wait).await;
         }
     }
 
@@ -76,26 +73,17 @@ impl Gossip {
     pub(super) async fn lease_loop(self: Arc<Self>) {
         let leases = self.core.coordinator.leases();
         while !self.core.is_stopping() {
-            let urged = timeout(
-                self.core.options.failure_timeout,
-                leases.await_renewal_request(),
-            );
-            if urged.await.is_ok() {
+            let limit = self.core.options.failure_timeout;
+            if timeout(limit, leases.await_renewal_request()).await.is_ok() {
                 self.renew_read_leases();
             }
         }
     }
 
     fn renew_read_leases(self: &Arc<Self>) {
+        let leases = self.core.coordinator.leases();
         for peer in self.core.live_peers_except(self.core.me) {
-            if !self
-                .core
-                .coordinator
-                .leases()
-                .build_request(peer)
-                .terms
-                .is_empty()
-            {
+            if !leases.build_request(peer).terms.is_empty() {
                 self.core.spawn(self.clone().ping(peer));
             }
         }
@@ -104,13 +92,8 @@ impl Gossip {
     /// Pings every member once to exchange health states, and waits for the responses or their timeouts.
     pub(crate) async fn ping_all(self: &Arc<Self>) {
         self.members.refresh_view(false);
-        join_all(
-            self.core
-                .peer_ids()
-                .into_iter()
-                .map(|id| self.clone().ping(id)),
-        )
-        .await;
+        let peers = self.core.peer_ids().into_iter();
+        join_all(peers.map(|id| self.clone().ping(id))).await;
     }
 
     /// Moves coordination as an operator asks, and tells the peers at once.
@@ -124,10 +107,8 @@ impl Gossip {
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
         let leases = self.core.coordinator.leases().build_request(peer);
         let digest = self.members.digest();
-        let (outlook, assessment) = (
-            Some(self.ping_report()),
-            self.leadership.assessment_for(peer),
-        );
+        let outlook = Some(self.ping_report());
+        let assessment = self.leadership.assessment_for(peer);
         let request = Request::Cluster(ClusterRequest::Ping {
             digest,
             health: self.core.health(),
@@ -137,12 +118,8 @@ impl Gossip {
             assessment,
         });
         let (asked, asked_ms) = (Instant::now(), self.core.env.now_ms());
-        match timeout(
-            self.core.options.failure_timeout,
-            self.core.env.call(peer, &request),
-        )
-        .await
-        {
+        let call = self.core.env.call(peer, &request);
+        match timeout(self.core.options.failure_timeout, call).await {
             Ok(Ok(Response::Pong {
                 digest: theirs,
                 health,
@@ -156,12 +133,7 @@ impl Gossip {
                     self.leadership
                         .note_assessment(peer, assessment, round_trip);
                 }
-                leased.inspect(|leased| {
-                    self.core
-                        .coordinator
-                        .leases()
-                        .record_grants(&leases, leased)
-                });
+                leased.inspect(|it| self.core.coordinator.leases().record_grants(&leases, it));
                 self.liveness
                     .detector()
                     .note_health_reply(peer, self.liveness.now(), health);
@@ -184,10 +156,8 @@ impl Gossip {
     /// Returns this node's uptime, and the members that it considers down or not ready.
     pub(super) fn ping_report(&self) -> PingReport {
         let view = self.core.view();
-        let misses = view
-            .nodes
-            .iter()
-            .filter(|(_, standing)| !standing.live || !standing.health.ready);
+        let members = view.nodes.iter();
+        let misses = members.filter(|(_, it)| !it.live || !it.health.ready);
         PingReport {
             uptime_ms: self.core.env.uptime_ms(),
             misses: misses.map(|(id, _)| *id).collect(),
@@ -202,10 +172,8 @@ impl Gossip {
         theirs: &MembershipDigest,
     ) {
         let PingReport { uptime_ms, misses } = outlook;
-        self.core
-            .coordinator
-            .uptimes()
-            .record_uptime(peer, uptime_ms, self.core.env.uptime_ms());
+        let uptimes = self.core.coordinator.uptimes();
+        uptimes.record_uptime(peer, uptime_ms, self.core.env.uptime_ms());
         // Trust the peer's list of unavailable members only if both nodes have the same membership.
         let misses = (theirs.members == self.members.digest().members).then_some(misses);
         self.liveness
@@ -217,20 +185,14 @@ impl Gossip {
     /// so the round trip bounds the error. An excessive offset is logged once, since one node then
     /// rejects the other's stamps.
     fn compare_clocks(&self, peer: NodeId, theirs_ms: u64, asked_ms: u64) {
-        let ahead_of = |here_ms: u64| {
-            theirs_ms
-                .cast_signed()
-                .saturating_sub(here_ms.cast_signed())
-        };
-        let possible = [ahead_of(self.core.env.now_ms()), ahead_of(asked_ms)];
+        let theirs_ms = theirs_ms.cast_signed();
+        let ahead_of = |here_ms: u64| theirs_ms.saturating_sub(here_ms.cast_signed());
+        let [a, b] = [self.core.env.now_ms(), asked_ms].map(ahead_of);
         let mut detector = self.liveness.detector();
         let known = detector.clock_offset_ms(peer);
         // The peer read its clock at an unknown moment of the round trip, so only a range of clock offsets is known. Choose the
         // offset in that range that is closest to the previous estimate.
-        let ahead_ms = known
-            .unwrap_or(0)
-            .max(possible[0].min(possible[1]))
-            .min(possible[0].max(possible[1]));
+        let ahead_ms = known.unwrap_or(0).clamp(a.min(b), a.max(b));
         let before = detector.note_clock_offset(peer, ahead_ms);
         drop(detector);
         let limit = self.core.options.max_skew.as_millis() as u64;
@@ -263,13 +225,7 @@ impl Gossip {
     /// Returns the milliseconds since a member last responded. Returns `None` if it never did, is known to be down, or has an
     /// incarnation later than `incarnation`.
     pub(super) fn ms_since_last_reply(&self, about: NodeId, incarnation: u64) -> Option<u64> {
-        if self
-            .members
-            .lock()
-            .members
-            .get(&about)
-            .is_some_and(|member| member.incarnation > incarnation)
-        {
+        if self.members.incarnation_of(about) > Some(incarnation) {
             return None;
         }
         if about == self.core.me {

@@ -15,10 +15,11 @@ use super::shared::NodeCore;
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
 use crate::cluster::ClusterView;
-use crate::env::{CallError, blocking};
+use crate::env::CallError;
 use crate::metrics;
 use crate::model::Delta;
 use crate::peer::{DeltaRequest, PeerRefusal, Request, Response, SyncRequest};
+use crate::replica::Replica;
 use crate::replication::shared::throttle::WorkPriority;
 
 /// The interval between checks for data to hand off.
@@ -47,18 +48,13 @@ impl<K: Ord + Copy> BackOff<K> {
     }
 
     fn is_due(&self, what: K) -> bool {
-        self.0
-            .get(&what)
-            .is_none_or(|(at, _)| Instant::now() >= *at)
+        let retry = self.0.get(&what);
+        retry.is_none_or(|(at, _)| Instant::now() >= *at)
     }
 
     fn note_attempt(&mut self, what: K, succeeded: bool) {
-        let last = self
-            .0
-            .get(&what)
-            .map(|(_, last)| *last)
-            .filter(|_| !succeeded);
-        let pause = last.map_or(INITIAL_BACKOFF, |last| (last * 2).min(MAX_BACKOFF));
+        let last = self.0.get(&what).filter(|_| !succeeded);
+        let pause = last.map_or(INITIAL_BACKOFF, |&(_, last)| (last * 2).min(MAX_BACKOFF));
         self.0.insert(what, (Instant::now() + pause, pause));
     }
 }
@@ -87,13 +83,8 @@ impl Handoff {
     pub(super) async fn hint_loop(self: Arc<Self>) {
         let mut back_off = BackOff::new();
         while !self.core.is_stopping() {
-            let kept = self
-                .core
-                .replica()
-                .hints()
-                .stats()
-                .into_iter()
-                .filter(|(_, kept)| kept.count > 0);
+            let stats = self.core.replica().hints().stats();
+            let kept = stats.into_iter().filter(|(_, kept)| kept.count > 0);
             let ends = self.core.resignation.has_resigned();
             let is_due =
                 |id: &NodeId| (ends || back_off.is_due(*id)) && self.can_deliver_hints(*id);
@@ -130,20 +121,15 @@ impl Handoff {
     async fn deliver_hints(self: &Arc<Self>, owner: NodeId) -> bool {
         let mut after = None;
         for _ in 0..MAX_BATCHES_PER_DELIVERY {
-            let replica = self.core.replica().clone();
-            let read = blocking(&*self.core.env, move || {
-                replica.hints().read_after(owner, after, WINDOW_BYTES)
-            })
-            .await;
+            let read = move |it: &Replica| it.hints().read_after(owner, after, WINDOW_BYTES);
+            let read = self.core.on_replica(read).await;
             let Some(Ok(hints)) = read else { return false };
             let Some((last, ..)) = hints.last() else {
                 return true;
             };
             after = Some(*last);
             let sent = hints.len();
-            let rows = hints
-                .iter()
-                .map(|(number, _, delta)| (*number, delta.rows.len()));
+            let rows = hints.iter().map(|(number, _, it)| (*number, it.rows.len()));
             let rows: BTreeMap<u64, usize> = rows.collect();
             let delivered = self.deliver_hint_batch(owner, hints).await;
             let all = delivered.len() == sent;
@@ -172,18 +158,15 @@ impl Handoff {
             .into_iter()
             .map(|(number, _, delta)| (number, delta.region, self.send_hint(owner, delta)))
             .collect();
-        let time_limit = timeouts::node::hint_delivery(self.core.coordinator.timeout());
+        let coordinator = &self.core.coordinator;
+        let time_limit = timeouts::node::hint_delivery(coordinator.timeout());
         let arrived = sent.into_iter().map(|(number, region, calls)| async move {
             // `calls` is empty if this node has become the region's only owner. The hint then counts as delivered, since this
             // node has already applied its delta.
-            let answers = self
-                .core
-                .coordinator
-                .with_extendable_timeout(Some(region), time_limit, join_all(calls))
-                .await;
-            answers
-                .is_ok_and(|answers| answers.iter().all(is_delta_stored))
-                .then_some(number)
+            let answers =
+                coordinator.with_extendable_timeout(Some(region), time_limit, join_all(calls));
+            let is_stored = answers.await.ok()?.iter().all(is_delta_stored);
+            is_stored.then_some(number)
         });
         join_all(arrived).await.into_iter().flatten().collect()
     }
@@ -201,10 +184,7 @@ impl Handoff {
         let to: Vec<NodeId> = if is_peer && holders.contains(&owner) {
             vec![owner]
         } else {
-            holders
-                .into_iter()
-                .filter(|id| *id != self.core.me)
-                .collect()
+            Vec::from_iter(holders.into_iter().filter(|id| *id != self.core.me))
         };
         let request = Request::Delta(DeltaRequest::Apply {
             delta,
@@ -280,17 +260,9 @@ impl Handoff {
 
     fn regions_to_hand_off(&self) -> Vec<Region> {
         let view = self.core.view();
-        let all_live = |region: Region| {
-            view.joint_owners(region)
-                .iter()
-                .all(|owner| view.is_live(*owner))
-        };
-        let mut held = self
-            .core
-            .stored_regions_except(|region| self.must_keep(region));
-        held.retain(|region| {
-            all_live(*region) || !self.core.replica().hints().any_in(region.partition)
-        });
+        let all_live = |region| view.joint_owners(region).iter().all(|id| view.is_live(*id));
+        let mut held = self.core.stored_regions_except(|it| self.must_keep(it));
+        held.retain(|it| all_live(*it) || !self.core.replica().hints().any_in(it.partition));
         held
     }
 
@@ -310,17 +282,13 @@ impl Handoff {
         region: Region,
         given: &mut HandoffProgress,
     ) -> bool {
-        let committer = self.core.replica().committer();
         let digest = self.core.replica().reclaimer().digest(region);
         if given.digest != digest {
-            *given = HandoffProgress {
-                digest,
-                to: BTreeMap::new(),
-                timeouts: given.timeouts,
-            };
+            given.digest = digest;
+            given.to.clear();
         }
         // Owners pull from the store, so pending writes must be committed first.
-        if committer.wait(committer.last_submitted()).await.is_err() {
+        if self.core.wait_for_commits().await.is_err() {
             return false;
         }
         let Some(live) = self.live_owners_if_quorum(region) else {
@@ -336,14 +304,11 @@ impl Handoff {
         let committer = self.core.replica().committer();
         // Check again at the moment of dropping whether to keep the region: a new layout may have made this node an owner.
         let this = self.clone();
-        let forget = move || {
-            this.core
-                .replica()
-                .reclaimer()
+        let forget = move |it: &Replica| {
+            it.reclaimer()
                 .forget_region(region, digest, || this.must_keep(region))
         };
-        let forgotten = blocking(&*self.core.env, forget).await;
-        let Some(Ok(Some(ticket))) = forgotten else {
+        let Some(Ok(Some(ticket))) = self.core.on_replica(forget).await else {
             return false;
         };
         let stored = committer.wait(ticket).await.is_ok();
@@ -357,10 +322,7 @@ impl Handoff {
         let view = self.core.view();
         let owners = view.joint_owners(region);
         let live = live_incarnations(&view, &owners);
-        let votes = live
-            .keys()
-            .filter(|owner| view.counts_in_quorum(**owner))
-            .count();
+        let votes = live.keys().filter(|id| view.counts_in_quorum(**id)).count();
         let need = usize::from(self.core.coordinator.quorums().configured_w(region.db))
             .clamp(1, owners.len().max(1));
         (votes >= need).then_some(live)
@@ -379,13 +341,8 @@ impl Handoff {
             .iter()
             .filter(|(owner, incarnation)| given.to.get(owner) != Some(incarnation));
         let pulls = left.map(|(owner, incarnation)| async move {
-            let answer = timeout(
-                time_limit,
-                self.core
-                    .env
-                    .call(*owner, &Request::Sync(SyncRequest::Pull(region))),
-            )
-            .await;
+            let request = Request::Sync(SyncRequest::Pull(region));
+            let answer = timeout(time_limit, self.core.env.call(*owner, &request)).await;
             matches!(answer, Ok(Ok(Response::Done))).then_some((*owner, *incarnation))
         });
         let pulled = join_all(pulls.collect::<Vec<_>>()).await;
@@ -418,13 +375,8 @@ impl Handoff {
         {
             return Response::Refused(PeerRefusal::NotOwner(region));
         }
-        match self
-            .core
-            .coordinator
-            .syncs()
-            .sync_region(from, region, WorkPriority::Repair)
-            .await
-        {
+        let syncs = self.core.coordinator.syncs();
+        match syncs.sync_region(from, region, WorkPriority::Repair).await {
             Ok(_) => Response::Done,
             Err(error) => Response::Refused(PeerRefusal::failed(error)),
         }

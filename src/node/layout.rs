@@ -156,7 +156,7 @@ impl LayoutChanges {
         let mut membership = self.members.lock();
         self.note_transfer_start(&membership);
         let changing = membership.layouts.change().is_some();
-        if !is_present(&membership, self.core.me) {
+        if !membership.is_present(self.core.me) {
             return false;
         }
         let founded = self.freeze_initial_layout(&mut membership);
@@ -172,13 +172,11 @@ impl LayoutChanges {
         if !news {
             return changing;
         }
-        if membership.active_layout().version() > before {
-            tracing::info!(
-                "Layout {} is in force",
-                membership.active_layout().version()
-            );
+        let version = membership.active_layout().version();
+        if version > before {
+            tracing::info!("Layout {version} is in force");
         }
-        if !is_present(&membership, self.core.me) {
+        if !membership.is_present(self.core.me) {
             self.leave_cluster();
             return false;
         }
@@ -208,12 +206,8 @@ impl LayoutChanges {
         self.core.spawn(async move {
             while !this.core.is_stopping() {
                 let others = this.core.live_peers_except(this.core.me);
-                if !this
-                    .members
-                    .exchange_members_with_all(others)
-                    .await
-                    .is_empty()
-                {
+                let informed = this.members.exchange_members_with_all(others).await;
+                if !informed.is_empty() {
                     this.drain_client_commands().await;
                     return this.members.leave();
                 }
@@ -259,17 +253,12 @@ impl LayoutChanges {
         }
         let mut news = false;
         if own.state == MemberState::Up && !has_place && !membership.has_staged_edit(self.core.me) {
-            membership.stage_edit(
-                self.core.me,
-                Some(Placement {
-                    weight: own.weight,
-                    zone: own.zone,
-                }),
-            );
+            let Member { weight, zone, .. } = own;
+            membership.stage_edit(self.core.me, Some(Placement { weight, zone }));
             news = true;
         }
         let staged = membership.staged_edits();
-        let removed = |id: &NodeId| !is_present(membership, *id);
+        let removed = |id: &NodeId| !membership.is_present(*id);
         // This node joins the layout only after all peers know its health. Otherwise they would count it as unavailable, and find
         // too few of the new owners for a quorum.
         let has_met = self.liveness.now()
@@ -282,11 +271,11 @@ impl LayoutChanges {
         let joins = |id: &NodeId| *id == self.core.me && takes_place;
         let due = |subject: &EditTarget| matches!(subject, EditTarget::Member(id) if removed(id) || joins(id));
         let due: Vec<EditTarget> = staged.into_iter().filter(due).collect();
-        if !due.is_empty() {
-            news |= membership
-                .propose(&due)
-                .inspect(|next| log_proposal(next))
-                .is_ok();
+        if !due.is_empty()
+            && let Ok(next) = membership.propose(&due)
+        {
+            log_proposal(&next);
+            news = true;
         }
         news
     }
@@ -307,10 +296,8 @@ impl LayoutChanges {
 
     /// Sends the membership to up to [`MAX_NOTIFIED_PEERS`] live peers. The others learn of it through pings.
     pub(super) fn send_membership_to_peers(self: &Arc<Self>) {
-        for peer in self
-            .core
-            .random_live_peers(self.core.me, MAX_NOTIFIED_PEERS)
-        {
+        let me = self.core.me;
+        for peer in self.core.random_live_peers(me, MAX_NOTIFIED_PEERS) {
             let this = self.clone();
             self.core.spawn(async move {
                 this.members.exchange_members(peer).await;
@@ -352,12 +339,8 @@ impl LayoutChanges {
             let mut responders: BTreeMap<Partition, usize> = BTreeMap::new();
             // Pull each partition from its owners in turn. The owner asked first sends the most data, so vary it by partition to
             // spread the load.
-            for round in 0..group
-                .iter()
-                .map(|(_, owners)| owners.len())
-                .max()
-                .unwrap_or_default()
-            {
+            let rounds = group.iter().map(|(_, owners)| owners.len()).max();
+            for round in 0..rounds.unwrap_or_default() {
                 let mut peers: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
                 for (partition, owners) in group.iter().filter(|(_, owners)| round < owners.len()) {
                     let at = (usize::from(partition.0) + round) % owners.len();
@@ -374,11 +357,7 @@ impl LayoutChanges {
             let whole = |(at, owners): &&(Partition, Vec<NodeId>)| {
                 responders.get(at).copied().unwrap_or(0) == owners.len()
             };
-            let whole: Vec<Partition> = group
-                .iter()
-                .filter(whole)
-                .map(|(partition, _)| *partition)
-                .collect();
+            let whole: Vec<Partition> = group.iter().filter(whole).map(|(at, _)| *at).collect();
             // Report success only if every partition of the group was pulled and new progress was recorded. Otherwise, with no
             // owner left to pull from, the caller would retry without pausing.
             all &= self.note_pulled(next, &whole) && whole.len() == group.len();
@@ -397,11 +376,8 @@ impl LayoutChanges {
             .await;
         pulled.votes &= has_intents;
         if pulled.votes && !pulled.partitions.is_empty() {
-            pulled.votes = coordinator
-                .terms()
-                .fetch_terms_from(owner, partitions)
-                .await
-                == Some(true);
+            let terms = coordinator.terms();
+            pulled.votes = terms.fetch_terms_from(owner, partitions).await == Some(true);
         }
         pulled
     }
@@ -409,25 +385,20 @@ impl LayoutChanges {
     /// Records in the membership that this node has copied `partitions` for the layout `next`, and notifies its peers. Returns
     /// whether the membership changed.
     fn note_pulled(self: &Arc<Self>, next: &Layout, partitions: &[Partition]) -> bool {
-        let news = {
-            let mut membership = self.members.lock();
-            // The partitions were pulled for the layout `next`. Record nothing if another proposed layout has replaced it
-            // meanwhile.
-            let is_same = *membership.latest_layout() == *next;
-            let news = is_same
-                && !partitions.is_empty()
-                && membership.record_copied(self.core.me, partitions);
-            if news {
-                self.members.store_membership(&membership);
-            }
-            news
-        };
-        if news {
-            metrics::TRANSFERRED_PARTITIONS.add(partitions.len() as u64);
-            self.transfer.lock().partitions += partitions.len();
-            self.publish_membership();
+        let mut membership = self.members.lock();
+        // The partitions were pulled for the layout `next`. Record nothing if another proposed layout has replaced it
+        // meanwhile.
+        let is_same = *membership.latest_layout() == *next;
+        if !is_same || partitions.is_empty() || !membership.record_copied(self.core.me, partitions)
+        {
+            return false;
         }
-        news
+        self.members.store_membership(&membership);
+        drop(membership);
+        metrics::TRANSFERRED_PARTITIONS.add(partitions.len() as u64);
+        self.transfer.lock().partitions += partitions.len();
+        self.publish_membership();
+        true
     }
 
     /// Stages an operator's layout request, and starts the change if `commit` is set.
@@ -500,22 +471,15 @@ impl LayoutChanges {
 
     /// Fails if this node is still catching up, because it may not yet know of a layout change that other nodes have started.
     fn check_caught_up(&self) -> Result<(), LayoutError> {
-        if self.core.is_ready() {
-            Ok(())
-        } else {
-            Err(LayoutError::NotCaughtUp)
-        }
+        let is_ready = self.core.is_ready();
+        is_ready.then_some(()).ok_or(LayoutError::NotCaughtUp)
     }
 
     /// Fails if this node has just started, and does not know yet which peers are live.
     fn check_liveness_known(&self) -> Result<(), LayoutError> {
-        let knows_liveness =
+        let is_known =
             self.core.is_ready() || self.liveness.now() >= self.core.options.failure_timeout;
-        if knows_liveness {
-            Ok(())
-        } else {
-            Err(LayoutError::LivenessUnknown)
-        }
+        is_known.then_some(()).ok_or(LayoutError::LivenessUnknown)
     }
 
     /// Updates the membership atomically, stores it, and notifies the peers.
@@ -523,15 +487,13 @@ impl LayoutChanges {
         self: &Arc<Self>,
         decide: impl FnOnce(&mut Membership) -> Result<T, LayoutError>,
     ) -> Result<T, LayoutError> {
-        let decided = {
-            let mut membership = self.members.lock();
-            let mut next = membership.clone();
-            let decided = decide(&mut next)?;
-            self.members.note_incarnations(&next, &membership);
-            self.members.store_membership(&next);
-            *membership = next;
-            decided
-        };
+        let mut membership = self.members.lock();
+        let mut next = membership.clone();
+        let decided = decide(&mut next)?;
+        self.members.note_incarnations(&next, &membership);
+        self.members.store_membership(&next);
+        *membership = next;
+        drop(membership);
         self.publish_membership();
         Ok(decided)
     }
@@ -561,13 +523,8 @@ impl LayoutChanges {
             LayoutRequest::Zone { node, zone } => {
                 let own = configured_placement(next, *node)?;
                 let place = next.staged_placement(*node).unwrap_or(own);
-                next.stage_edit(
-                    *node,
-                    Some(Placement {
-                        zone: zone.clone(),
-                        ..place
-                    }),
-                );
+                let zone = zone.clone();
+                next.stage_edit(*node, Some(Placement { zone, ..place }));
                 Ok(vec![EditTarget::Member(*node)])
             }
             LayoutRequest::Leave(node) => {
@@ -584,11 +541,7 @@ impl LayoutChanges {
                 let place = next
                     .placement_of(*gone)
                     .ok_or(LayoutError::NothingToReplace)?;
-                if next
-                    .members
-                    .get(by)
-                    .is_none_or(|member| next.state_of(member) != MemberState::Up)
-                {
+                if next.members.get(by).map(|it| next.state_of(it)) != Some(MemberState::Up) {
                     return Err(LayoutError::NoReplacement);
                 }
                 let mut subjects = self.stage_removal_in(next, *gone)?;
@@ -612,12 +565,9 @@ impl LayoutChanges {
         next: &mut Membership,
         id: NodeId,
     ) -> Result<Vec<EditTarget>, LayoutError> {
-        let name = next
-            .members
-            .get(&id)
-            .map(|member| member.name.clone())
-            .unwrap_or_default();
         if id == self.core.me || self.core.view().is_live(id) {
+            let member = next.members.get(&id);
+            let name = member.map(|it| it.name.clone()).unwrap_or_default();
             return Err(LayoutError::Live { name, id });
         }
         if next.remove(id) {
@@ -676,26 +626,16 @@ fn propose_layout(next: &mut Membership, subjects: &[EditTarget]) -> Result<(), 
 }
 
 fn log_proposal(next: &Layout) {
-    tracing::info!(
-        "Layout {} ({:032x}) is being applied",
-        next.version(),
-        next.hash()
-    );
+    let (version, hash) = (next.version(), next.hash());
+    tracing::info!("Layout {version} ({hash:032x}) is being applied");
 }
 
 /// Returns the weight and zone that a member is configured with.
 fn configured_placement(members: &Membership, node: NodeId) -> Result<Placement, LayoutError> {
-    let member = members
-        .members
-        .get(&node)
-        .filter(|member| member.is_present())
-        .ok_or(LayoutError::NotPresent)?;
+    let present = members.members.get(&node).filter(|it| it.is_present());
+    let member = present.ok_or(LayoutError::NotPresent)?;
     Ok(Placement {
         weight: member.weight,
         zone: member.zone.clone(),
     })
-}
-
-fn is_present(membership: &Membership, id: NodeId) -> bool {
-    membership.members.get(&id).is_some_and(Member::is_present)
 }

@@ -9,10 +9,9 @@ use tokio::time::sleep;
 
 use super::shared::NodeCore;
 use crate::base::id::Region;
-use crate::env::blocking;
 use crate::model::Fault;
 use crate::peer::{LargeRequest, Request};
-use crate::replica::Intake;
+use crate::replica::{Intake, Replica};
 use crate::replication::shared::throttle::INTERVAL;
 use crate::storage::MAX_PAGE_BYTES;
 
@@ -76,13 +75,8 @@ impl PeriodicJobs {
             let forgets = turn.is_multiple_of(ITERATIONS_PER_TOMBSTONE_DROP);
             let takes = self.core.replica().intake().accepts(Intake::Removals);
 
-            for region in self
-                .core
-                .replica()
-                .regions()
-                .filter(|_| takes)
-                .collect::<Vec<_>>()
-            {
+            let regions = self.core.replica().regions().filter(|_| takes);
+            for region in regions.collect::<Vec<_>>() {
                 if let Err(fault) = self.purge_hidden_rows(region).await {
                     tracing::debug!(%region, %fault, "could not purge deleted rows");
                 }
@@ -96,9 +90,8 @@ impl PeriodicJobs {
 
     /// Keeps a purge from queueing deletions faster than they are stored. A full queue would refuse the writes of clients.
     async fn wait_for_commit_queue(&self) -> Result<(), Fault> {
-        let committer = self.core.replica().committer();
-        if committer.bytes_pending() >= MAX_PAGE_BYTES {
-            committer.wait(committer.last_submitted()).await?;
+        if self.core.replica().committer().bytes_pending() >= MAX_PAGE_BYTES {
+            self.core.wait_for_commits().await?;
         }
         Ok(())
     }
@@ -108,27 +101,20 @@ impl PeriodicJobs {
         let Some(ticket) = self.core.replica().reclaimer().pending_purge_ticket(region) else {
             return Ok(());
         };
-        let committer = self.core.replica().committer().clone();
-        let stored = |error: crate::storage::StoreError| Fault::Store(error.to_string());
-        committer.wait(ticket).await.map_err(stored)?;
+        self.core.replica().committer().wait(ticket).await?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
             self.core.pace_repair(PURGE_BATCH_ROWS, 0).await;
-            let replica = self.core.replica().clone();
-            let step = blocking(&*self.core.env, move || {
-                replica
-                    .reclaimer()
+            let purge = move |it: &Replica| {
+                it.reclaimer()
                     .purge_hidden_rows(region, ticket, &row, PURGE_BATCH_ROWS)
-            })
-            .await;
+            };
+            let step = self.core.on_replica(purge).await;
             let Some(step) = step else { return Ok(()) };
             from = step?;
             self.wait_for_commit_queue().await?;
         }
-        committer
-            .wait(committer.last_submitted())
-            .await
-            .map_err(stored)?;
+        self.core.wait_for_commits().await?;
         self.core.replica().reclaimer().drop_range_tombstone(region)
     }
 
@@ -148,48 +134,30 @@ impl PeriodicJobs {
     }
 
     async fn purge_key(self: &Arc<Self>, region: Region, head: &Bytes) -> Result<(), Fault> {
-        let Some(hidden) = self
-            .core
-            .replica()
-            .reclaimer()
-            .unpurged_dots(region, head)?
-        else {
+        let replica = self.core.replica();
+        let Some(hidden) = replica.reclaimer().unpurged_dots(region, head)? else {
             return Ok(());
         };
-        let committer = self.core.replica().committer().clone();
-        let stored = |error: crate::storage::StoreError| Fault::Store(error.to_string());
-        committer
-            .wait(committer.last_submitted())
-            .await
-            .map_err(stored)?;
+        self.core.wait_for_commits().await?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            let replica = self.core.replica().clone();
             let head = head.clone();
-            let step = blocking(&*self.core.env, move || {
-                replica
-                    .reclaimer()
+            let purge = move |it: &Replica| {
+                it.reclaimer()
                     .purge_key(region, &head, &row, PURGE_BATCH_ROWS)
-            })
-            .await;
+            };
+            let step = self.core.on_replica(purge).await;
             // The node is stopping and hidden rows may remain, so the key is not marked as purged.
             let Some(step) = step else { return Ok(()) };
             from = step?;
             self.wait_for_commit_queue().await?;
-            self.core
-                .pace_repair(if from.is_some() { PURGE_BATCH_ROWS } else { 0 }, 0)
-                .await;
+            let rows = if from.is_some() { PURGE_BATCH_ROWS } else { 0 };
+            self.core.pace_repair(rows, 0).await;
         }
         // Wait until the deletions are committed before marking the key as purged, so that no hidden row is still in the store by
         // then.
-        committer
-            .wait(committer.last_submitted())
-            .await
-            .map_err(stored)?;
-        self.core
-            .replica()
-            .reclaimer()
-            .finish_key_purge(region, head, &hidden)
+        self.core.wait_for_commits().await?;
+        replica.reclaimer().finish_key_purge(region, head, &hidden)
     }
 
     /// Adjusts the rate of background work several times a second.
@@ -203,14 +171,11 @@ impl PeriodicJobs {
     /// Reclaims the disk space of deleted large values.
     pub(super) async fn reclaim_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
-            let replica = self.core.replica().clone();
-            let turn = replica
-                .reclaimer()
-                .has_space_to_reclaim()
-                .then(|| blocking(&*self.core.env, move || replica.reclaimer().reclaim_space()));
-            let has_more = match turn {
-                Some(turn) => turn.await.unwrap_or(Ok(false)),
-                None => Ok(false),
+            let has_more = if self.core.replica().reclaimer().has_space_to_reclaim() {
+                let turn = self.core.on_replica(|it| it.reclaimer().reclaim_space());
+                turn.await.unwrap_or(Ok(false))
+            } else {
+                Ok(false)
             };
             let has_more = has_more
                 .inspect_err(|fault| tracing::debug!(%fault, "could not reclaim disk space"));
@@ -227,9 +192,8 @@ impl PeriodicJobs {
     pub(super) async fn progress_report_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
-            let request = Request::Large(LargeRequest::Progress(
-                coordinator.progress().next_report().await,
-            ));
+            let regions = coordinator.progress().next_report().await;
+            let request = Request::Large(LargeRequest::Progress(regions));
             let view = coordinator.view().load();
             let others = view.nodes.keys().filter(|node| **node != view.me);
             for node in others.filter(|node| coordinator.transfers().can_lend_to(**node)) {
@@ -251,12 +215,8 @@ impl PeriodicJobs {
             && self.core.replica().row_cache().is_cold()
             && self.core.replica().intake().check_operational().is_ok()
         {
-            let replica = self.core.replica().clone();
-            match blocking(&*self.core.env, move || {
-                replica.checkpoints().warm_next_keys()
-            })
-            .await
-            {
+            let warming = self.core.on_replica(|it| it.checkpoints().warm_next_keys());
+            match warming.await {
                 Some(Ok(_)) => {}
                 Some(Err(fault)) => {
                     tracing::warn!("Cannot load some keys into the cache, retrying: {fault}");
@@ -274,9 +234,8 @@ impl PeriodicJobs {
             turn = turn.wrapping_add(1);
             self.core.coordinator.long_replies().forget_idle();
             self.core.coordinator.transfers().forget_idle();
-            let replica = self.core.replica().clone();
             let tidy = turn.is_multiple_of(ITERATIONS_PER_CHECKPOINT);
-            let done = blocking(&*self.core.env, move || {
+            let done = self.core.on_replica(move |replica| {
                 replica.run_maintenance()?;
                 if tidy || replica.checkpoints().is_due() {
                     let _ = replica.checkpoints().write();

@@ -236,7 +236,7 @@ impl Members {
     /// recorded on disk. The disk is then an old copy, or another process used this node's id, so acknowledged writes may be
     /// missing.
     fn detect_outdated_disk(&self, former: Option<u64>) {
-        let own = self.own_member().map(|member| member.incarnation);
+        let own = self.incarnation_of(self.core.me);
         if former.is_some_and(|former| former > self.last_incarnation.load(Ordering::Relaxed))
             && former != own
         {
@@ -275,11 +275,7 @@ impl Members {
     }
 
     pub(super) fn was_removed(&self, id: NodeId) -> bool {
-        self.membership
-            .lock()
-            .members
-            .get(&id)
-            .is_some_and(|member| !member.is_present())
+        self.lock().members.get(&id).map(Member::is_present) == Some(false)
     }
 
     /// Returns why this node's membership ended, or `None` while it is a member.
@@ -372,7 +368,7 @@ impl Members {
         let is_reached = answers || self.liveness.is_reached_by_anyone(id, incarnation).await;
         // Read the member's incarnation again. If a peer has meanwhile reported the newcomer's incarnation or a later one, the
         // member has only changed its address, and there is no conflict.
-        let known = self.lock().members.get(&id).map(|it| it.incarnation);
+        let known = self.incarnation_of(id);
         if !is_reached || known > Some(incarnation) && known >= Some(newcomer.incarnation) {
             Ok(None)
         } else if answers {
@@ -389,13 +385,8 @@ impl Members {
         if self.core.holds_data() || !self.membership().has_provisional_layout() {
             return true;
         }
-        let exchanged = join_all(
-            self.core
-                .peer_ids()
-                .into_iter()
-                .map(|peer| self.await_member(peer)),
-        )
-        .await;
+        let peers = self.core.peer_ids().into_iter();
+        let exchanged = join_all(peers.map(|peer| self.await_member(peer))).await;
         exchanged.contains(&false)
             || self.core.holds_data()
             || !self.membership().has_provisional_layout()
@@ -415,7 +406,8 @@ impl Members {
     /// Re-evaluates the liveness and health of all members, and replaces the cluster view if anything changed.
     pub(super) fn refresh_view(&self, members_changed: bool) {
         let membership = self.membership.lock();
-        let old = self.core.coordinator.view().load_full();
+        let coordinator = &self.core.coordinator;
+        let old = coordinator.view().load_full();
         let demotions = self
             .leadership
             .update_demotions(&self.liveness.detector(), self.liveness.now());
@@ -445,10 +437,8 @@ impl Members {
             } = *standing;
             opinion.get(&standing.member.id) == Some(&PeerStatus { live, health, via })
         };
-        let is_reranked = old
-            .nodes
-            .iter()
-            .any(|(id, it)| it.demotion != demotions.get(*id));
+        let mut statuses = old.nodes.iter();
+        let is_reranked = statuses.any(|(id, it)| it.demotion != demotions.get(*id));
         if !members_changed && !is_reranked && old.nodes.values().all(same) {
             return;
         }
@@ -472,56 +462,42 @@ impl Members {
                 .get(id)
                 .is_some_and(|node| node.live && node.health.ready)
         };
-        let is_missed = old
-            .nodes
-            .keys()
-            .any(|id| serves(&old, id) && !serves(&view, id));
+        let mut ids = old.nodes.keys();
+        let is_missed = ids.any(|id| serves(&old, id) && !serves(&view, id));
         self.revoke_authority(&old, &view);
-        self.core.coordinator.steps().on_view_change(&old, &view);
-        self.core.coordinator.leases().on_view_change(&old, &view);
-        self.core.coordinator.set_view(view);
+        coordinator.steps().on_view_change(&old, &view);
+        coordinator.leases().on_view_change(&old, &view);
+        coordinator.set_view(view);
         if is_missed || is_reranked {
             // Ping at once, to tell peers which members are demoted, and which this node cannot reach. Otherwise they may keep
             // sending it commands to relay to those members.
             self.liveness.ping_now();
         }
-        self.core
-            .coordinator
-            .waiters()
-            .queues()
-            .notify_coordinator_change();
+        coordinator.waiters().queues().notify_coordinator_change();
     }
 
     /// Requires a catch-up for partitions that this node begins to coordinate or own, since it may have missed their writes.
     fn revoke_authority(&self, old: &ClusterView, new: &ClusterView) {
+        let terms = self.core.terms();
         let incarnation = |view: &ClusterView, id| {
-            view.nodes
-                .get(id)
-                .filter(|node| node.live)
-                .map(|node| node.member.incarnation)
+            Some(view.nodes.get(id).filter(|it| it.live)?.member.incarnation)
         };
         // Find the nodes that have just come up. Compare incarnations, because a node that restarted quickly was never seen as
         // down.
-        let came_up = new
-            .nodes
-            .keys()
-            .filter(|id| new.is_live(**id) && incarnation(new, id) != incarnation(old, id));
-        came_up.for_each(|id| self.core.terms().invalidate_grants_of(*id, &new.ring));
+        for id in new.nodes.keys() {
+            if new.is_live(*id) && incarnation(new, id) != incarnation(old, id) {
+                terms.invalidate_grants_of(*id, &new.ring);
+            }
+        }
         let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.core.me);
         // Send this node's terms to every new coordinator, even if this node was not the previous one: a starting node discovers
         // its peers one by one, so its choice of coordinator may change several times.
         let changes_hands =
             |partition: &Partition| old.coordinator(*partition) != new.coordinator(*partition);
-        let left = new
-            .ring
-            .partitions()
-            .iter()
-            .filter(changes_hands)
-            .filter_map(|at| Some((at, new.coordinator(at)?)));
-        self.core
-            .terms()
-            .hand_over(left.filter(|(_, next)| *next != self.core.me));
-        for partition in new.ring.partitions().iter() {
+        let changed = new.partitions().filter(changes_hands);
+        let left = changed.filter_map(|at| Some((at, new.coordinator(at)?)));
+        terms.hand_over(left.filter(|(_, next)| *next != self.core.me));
+        for partition in new.partitions() {
             let mine = new.coordinator(partition) == Some(self.core.me);
             // Catch up only if the owners changed outside a layout change, since a layout change itself transfers all data to the
             // new owners.
@@ -530,19 +506,12 @@ impl Members {
             // A node that becomes an owner of a region is no longer authoritative, even if it was already the coordinator: as a
             // non-owner it did not receive all of the region's rows.
             let gained = |(region, _)| new.owns_region(region) && !old.owns_region(region);
-            let gains = || {
-                changing
-                    && self
-                        .core
-                        .terms()
-                        .distinct_write_quorums(new, partition)
-                        .into_iter()
-                        .any(gained)
-            };
+            let quorums = || terms.distinct_write_quorums(new, partition);
+            let gains = || changing && quorums().into_iter().any(gained);
             if moved && !new.is_sole_member() {
-                self.core.terms().set_caught_up(partition, false);
+                terms.set_caught_up(partition, false);
             } else if mine && (!was_mine(&partition) || gains()) {
-                self.core.terms().revoke_authority(partition);
+                terms.revoke_authority(partition);
             }
         }
         self.core.catch_up_due.notify_one();
@@ -614,6 +583,10 @@ impl Members {
     /// Returns this node's own member record.
     pub fn own_member(&self) -> Option<Member> {
         self.membership.lock().members.get(&self.core.me).cloned()
+    }
+
+    pub(super) fn incarnation_of(&self, id: NodeId) -> Option<u64> {
+        Some(self.lock().members.get(&id)?.incarnation)
     }
 
     pub fn membership(&self) -> Membership {
@@ -698,16 +671,14 @@ pub(crate) fn member_statuses(
             others(member.id)
         };
         let PeerStatus { live, health, via } = seen;
-        (
-            member.id,
-            MemberStatus {
-                member: member.clone(),
-                live,
-                health,
-                via,
-                demotion: demotions.get(member.id),
-            },
-        )
+        let status = MemberStatus {
+            member: member.clone(),
+            live,
+            health,
+            via,
+            demotion: demotions.get(member.id),
+        };
+        (member.id, status)
     };
     membership.current_members().map(standing).collect()
 }

@@ -9,7 +9,6 @@
 //! A counter increment also reveals a missed update, if its result includes a version that this replica has not seen.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -64,17 +63,13 @@ impl MissedUpdates {
 impl Node {
     /// Fetches rows with missed updates from a peer. Returns whether all fetches succeeded.
     pub(super) async fn fetch_missed_updates(
-        self: Arc<Self>,
+        &self,
         from: NodeId,
         region: Region,
         rows: Vec<Bytes>,
     ) -> bool {
-        let filled = join_all(
-            rows.into_iter()
-                .map(|row| self.fetch_row(from, region, row)),
-        )
-        .await;
-        filled.into_iter().all(|filled| filled)
+        let fetches = rows.into_iter().map(|it| self.fetch_row(from, region, it));
+        join_all(fetches).await.into_iter().all(|filled| filled)
     }
 
     async fn fetch_row(&self, from: NodeId, region: Region, row: Bytes) -> bool {

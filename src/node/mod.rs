@@ -28,11 +28,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-pub use self::backup::BackupHost;
-pub use self::backup::BackupTrigger;
-pub(crate) use self::backup::{
-    BackupCoverage, BackupError, BackupInventory, BackupStage, Backups, Listing,
-};
+pub(crate) use self::backup::{BackupCoverage, BackupError, BackupStage, Backups};
+pub use self::backup::{BackupHost, BackupTrigger};
 pub(crate) use self::catch_up::CatchUp;
 pub(crate) use self::current::CurrentNode;
 pub(crate) use self::describe::StatusSource;
@@ -50,6 +47,7 @@ pub(crate) use self::replacement::{ReplacementRefusal, check_not_sole_owner};
 pub(crate) use self::shared::NodeCore;
 pub(crate) use self::watch::Liveness;
 
+use self::membership::{PeerStatus, member_statuses};
 use self::missed_updates::MissedUpdates;
 use self::services::batches::DelayedAnswers;
 use self::services::intents;
@@ -157,19 +155,12 @@ impl Node {
             votes: !replica.identity().is_amnesiac(),
             ..Health::HEALTHY
         };
-        let view = ClusterView::new(
-            me,
-            epoch,
-            membership::member_statuses(&membership, (me, own), &Demotions::default(), |_| {
-                membership::PeerStatus::default()
-            }),
-        );
-        let quorums = Quorums::new(options.databases, options.read_quorum, options.write_quorum);
-        quorums.set(
-            options.read_quorum,
-            options.write_quorum,
-            &options.database_quorums,
-        );
+        let unknown = |_| PeerStatus::default();
+        let nodes = member_statuses(&membership, (me, own), &Demotions::default(), unknown);
+        let view = ClusterView::new(me, epoch, nodes);
+        let (read, write) = (options.read_quorum, options.write_quorum);
+        let quorums = Quorums::new(options.databases, read, write);
+        quorums.set(read, write, &options.database_quorums);
         quorums.set_strict(|db| options.strict.contains(db.0));
         let watch = ClockedDetector::new(options.failure_timeout);
         let watched = MonitoredEnv {
@@ -187,10 +178,9 @@ impl Node {
         );
         if alone {
             coordinator.replica().identity().confirm_actor();
-            let partitions = coordinator.replica().partitions();
-            partitions
-                .iter()
-                .for_each(|at| coordinator.terms().set_authoritative_alone(at));
+            for partition in coordinator.replica().partitions().iter() {
+                coordinator.terms().set_authoritative_alone(partition);
+            }
         }
         let core = NodeCore::new(me, coordinator, env, options, alone);
         let liveness = Liveness::new(&core, &watch);

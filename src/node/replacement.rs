@@ -35,10 +35,7 @@ pub(crate) fn check_not_sole_owner(
     me: NodeId,
 ) -> Result<(), ReplacementRefusal> {
     let ring = Ring::new(membership.current_owners().layout);
-    let is_other = |id: &NodeId| {
-        let member = membership.members.get(id);
-        *id != me && member.is_some_and(|member| member.is_present())
-    };
+    let is_other = |id: &NodeId| *id != me && membership.is_present(*id);
     let mut dbs = ring.dbs_with_own_n().iter().copied().chain([Db::OWN]);
     let is_sole = dbs.any(|db| {
         ring.partitions().iter().any(|partition| {
@@ -47,10 +44,9 @@ pub(crate) fn check_not_sole_owner(
         })
     });
     if is_sole {
-        Err(ReplacementRefusal::SoleOwner)
-    } else {
-        Ok(())
+        return Err(ReplacementRefusal::SoleOwner);
     }
+    Ok(())
 }
 
 impl Node {
@@ -100,20 +96,17 @@ impl Node {
         self.gossip.ping_all().await;
         let now = self.coordinator.view().load();
         let state = |view: &ClusterView, id| (view.counts_in_quorum(id), is_ready_voter(view, id));
-        let changed = co_owners(&now)
-            .into_iter()
-            .find(|id| state(&now, *id) != state(&view, *id));
-        changed.map_or(Ok(()), |id| {
-            Err(ReplacementRefusal::WaitsFor(self.name_of(id)))
-        })
+        let has_changed = |id: &NodeId| state(&now, *id) != state(&view, *id);
+        match co_owners(&now).into_iter().find(has_changed) {
+            Some(id) => Err(ReplacementRefusal::WaitsFor(self.name_of(id))),
+            None => Ok(()),
+        }
     }
 
     /// Whether there are other owners, and all of them are ready.
     pub(crate) fn are_other_owners_intact(&self) -> bool {
         let view = self.coordinator.view().load();
-        co_owners(&view)
-            .into_iter()
-            .all(|id| is_ready_voter(&view, id))
+        co_owners(&view).iter().all(|id| is_ready_voter(&view, *id))
             && check_not_sole_owner(&self.membership(), self.me).is_ok()
     }
 
@@ -136,11 +129,7 @@ impl Node {
 /// The other members that share a partition with this node.
 fn co_owners(view: &ClusterView) -> Vec<NodeId> {
     let shares = |id: &NodeId| {
-        let mut sharers = view
-            .ring
-            .partitions()
-            .iter()
-            .map(|at| view.joint_partition_owners(at));
+        let mut sharers = view.partitions().map(|at| view.joint_partition_owners(at));
         *id != view.me && sharers.any(|all| all.contains(id) && all.contains(&view.me))
     };
     view.nodes.keys().copied().filter(shares).collect()

@@ -13,13 +13,13 @@ use super::resign::Resignation;
 use crate::base::id::{NodeId, Partition, Region};
 use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
 use crate::coordinator::Coordinator;
-use crate::env::Env;
+use crate::env::{Env, blocking};
 use crate::peer::{Request, Response};
 use crate::replica::{Intake, Replica};
 use crate::replication::leadership::term::HeldTerms;
 use crate::replication::repair::sync::PullResult;
 use crate::replication::shared::throttle::WorkPriority;
-use crate::storage::Space;
+use crate::storage::{Space, StoreError};
 
 /// The state that every part of a node may use, and the signals by which they wake each other.
 pub struct NodeCore {
@@ -112,13 +112,26 @@ impl NodeCore {
         self.env.spawn(Box::pin(task));
     }
 
+    /// Runs `work` on a thread that may block. Returns `None` if the node is stopping.
+    pub(super) async fn on_replica<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Replica) -> T + Send + 'static,
+    ) -> Option<T> {
+        let replica = self.replica().clone();
+        blocking(&*self.env, move || work(&replica)).await
+    }
+
+    /// Waits until all writes that were submitted so far are committed.
+    pub(super) async fn wait_for_commits(&self) -> Result<(), StoreError> {
+        let committer = self.replica().committer();
+        committer.wait(committer.last_submitted()).await
+    }
+
     /// Waits for a condition that changes only with the view, or when `event` notifies its waiters.
     pub(crate) async fn wait_until(&self, event: &Notify, is_met: impl Fn() -> bool) {
         loop {
-            let (notified, changed) = (
-                event.notified(),
-                self.coordinator.view_or_authority_changed(),
-            );
+            let notified = event.notified();
+            let changed = self.coordinator.view_or_authority_changed();
             if is_met() {
                 return;
             }
@@ -171,8 +184,7 @@ impl NodeCore {
         test: impl Fn(&ClusterView, Partition) -> bool,
     ) -> Vec<Partition> {
         let view = self.view();
-        let all = view.ring.partitions().iter();
-        all.filter(|at| test(&view, *at)).collect()
+        view.partitions().filter(|at| test(&view, *at)).collect()
     }
 
     /// Reads a big-endian number from [`Space::Node`]; `None` if it is missing or unreadable.
@@ -197,9 +209,8 @@ impl NodeCore {
     /// Returns the health state that this node reports to its peers.
     pub fn health(&self) -> Health {
         // Low disk space does not exclude a node from quorums: it still serves reads, and stores its peers' deltas while it can.
-        let votes = self.replica().intake().check_operational().is_ok()
-            && !self.replica().identity().is_amnesiac();
         let intake = self.replica().intake();
+        let votes = intake.check_operational().is_ok() && !self.replica().identity().is_amnesiac();
         let room = if intake.accepts(Intake::Leaving) {
             FreeSpaceLevel::Enough
         } else if intake.accepts(Intake::Removals) {
@@ -230,20 +241,16 @@ impl NodeCore {
     }
 
     pub(super) fn peer_ids(&self) -> Vec<NodeId> {
-        self.view()
-            .nodes
-            .keys()
-            .copied()
-            .filter(|id| *id != self.me)
-            .collect()
+        let view = self.view();
+        let members = view.nodes.keys().copied();
+        members.filter(|id| *id != self.me).collect()
     }
 
     pub(super) fn live_peers_except(&self, but: NodeId) -> Vec<NodeId> {
         let view = self.view();
-        self.peer_ids()
-            .into_iter()
-            .filter(|id| *id != but && view.is_live(*id))
-            .collect()
+        let mut peers = self.peer_ids();
+        peers.retain(|id| *id != but && view.is_live(*id));
+        peers
     }
 
     /// At most `most` live peers other than `but`, chosen at random.
@@ -256,10 +263,7 @@ impl NodeCore {
     }
 
     pub(super) fn name_of(&self, id: NodeId) -> String {
-        self.view()
-            .nodes
-            .get(&id)
-            .map(|standing| standing.member.name.clone())
-            .unwrap_or_default()
+        let name = self.view().nodes.get(&id).map(|it| it.member.name.clone());
+        name.unwrap_or_default()
     }
 }

@@ -110,10 +110,8 @@ impl SyncSchedule {
         due.sort_by_key(|pair| std::cmp::Reverse(pair.age));
         let mut batches: Vec<(NodeId, Vec<Partition>)> = Vec::new();
         for (partition, peer) in due.iter().map(|pair| (pair.partition, pair.peer)) {
-            match batches
-                .iter_mut()
-                .find(|(with, some)| *with == peer && some.len() < PARTITIONS_PER_BATCH)
-            {
+            let mut open = batches.iter_mut();
+            match open.find(|(with, some)| *with == peer && some.len() < PARTITIONS_PER_BATCH) {
                 Some((_, some)) => some.push(partition),
                 None => batches.push((peer, vec![partition])),
             }
@@ -155,20 +153,13 @@ impl SyncSchedule {
     /// Returns each (owned partition, other owner) pair, with the time since its last comparison.
     pub fn sync_ages(&self) -> Vec<SyncAge> {
         let view = self.core.view();
-        let mine = self
-            .core
-            .partitions_where(|_, at| view.owns(at))
-            .into_iter();
-        let others = |partition| {
-            view.ring
-                .owners(partition)
-                .iter()
-                .filter(|owner| **owner != self.core.me)
-        };
-        mine.flat_map(|partition| {
-            others(partition).map(move |peer| self.sync_age((partition, *peer)))
-        })
-        .collect()
+        let mut ages = Vec::new();
+        for partition in self.core.partitions_where(|_, at| view.owns(at)) {
+            let owners = view.ring.owners(partition).iter();
+            let peers = owners.filter(|owner| **owner != self.core.me);
+            ages.extend(peers.map(|peer| self.sync_age((partition, *peer))));
+        }
+        ages
     }
 
     /// Returns the progress of anti-entropy.
@@ -203,10 +194,8 @@ impl SyncSchedule {
         let mut pairs = self.sync_ages();
         pairs.retain(|pair| partition.is_none_or(|partition| partition == pair.partition));
         pairs.retain(|pair| peer.is_none_or(|peer| peer == pair.peer));
-        self.state
-            .lock()
-            .wanted
-            .extend(pairs.iter().map(|pair| (pair.partition, pair.peer)));
+        let wanted = pairs.iter().map(|pair| (pair.partition, pair.peer));
+        self.state.lock().wanted.extend(wanted);
         self.wakeup.notify_one();
         pairs.len()
     }

@@ -84,19 +84,15 @@ struct MonitoredCall {
 impl MonitoredCall {
     fn record_outcome(mut self, answer: &Result<Response, CallError>) {
         self.answered = true;
+        let watch = &self.watch;
         match answer {
             // Report a slow response to the failure detector as evidence that the peer is live, because pings may be stuck behind
             // bulk data on the same link.
             Ok(_) if self.began.elapsed() >= timeouts::node::slow_response(self.timeout) => {
-                self.watch
-                    .detector
-                    .lock()
-                    .note_response(self.peer, self.watch.now());
+                watch.detector.lock().note_response(self.peer, watch.now());
             }
             Ok(_) => {}
-            Err(_) => self
-                .watch
-                .mark_suspect(self.peer, SuspicionCause::Unanswered),
+            Err(_) => watch.mark_suspect(self.peer, SuspicionCause::Unanswered),
         }
     }
 }
@@ -174,12 +170,8 @@ impl Liveness {
 
     /// Asks a few peers for their last contact with a silent member. The results only inform operators.
     pub(super) async fn probe_via_random_peers(self: Arc<Self>, about: NodeId) {
-        self.probe(
-            about,
-            u64::MAX,
-            self.core.random_live_peers(about, INDIRECT_PROBE_PEERS),
-        )
-        .await;
+        let witnesses = self.core.random_live_peers(about, INDIRECT_PROBE_PEERS);
+        self.probe(about, u64::MAX, witnesses).await;
     }
 
     /// Calls `node`, and returns whether it responds and has not restarted since `incarnation`.
@@ -203,11 +195,8 @@ impl Liveness {
     /// this node. Peers ignore runs of the member that are later than `incarnation`.
     pub(super) async fn is_reached_by_anyone(&self, about: NodeId, incarnation: u64) -> bool {
         let began = self.watch.now();
-        if self.is_live(about)
-            || self
-                .probe(about, incarnation, self.core.live_peers_except(about))
-                .await
-        {
+        let witnesses = || self.core.live_peers_except(about);
+        if self.is_live(about) || self.probe(about, incarnation, witnesses()).await {
             return true;
         }
         // No node reaches the member, but it may still be able to send. Count it as alive if it pings this node again within one
@@ -250,11 +239,8 @@ impl Liveness {
     pub fn peer_diagnoses(&self) -> Vec<(NodeId, PeerDiagnosis)> {
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
-        self.core
-            .peer_ids()
-            .into_iter()
-            .map(|id| (id, detector.diagnosis(id, now)))
-            .collect()
+        let peers = self.core.peer_ids().into_iter();
+        peers.map(|id| (id, detector.diagnosis(id, now))).collect()
     }
 
     /// Whether every live peer also considers this node live.
@@ -262,10 +248,8 @@ impl Liveness {
         let view = self.core.view();
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
-        self.core
-            .peer_ids()
-            .into_iter()
-            .all(|id| !view.is_live(id) || detector.sees_me_live(id, now))
+        let mut peers = self.core.peer_ids().into_iter();
+        peers.all(|id| !view.is_live(id) || detector.sees_me_live(id, now))
     }
 
     /// Waits for a condition that depends only on the view and on the pings received.
@@ -278,10 +262,8 @@ impl Liveness {
     pub(super) fn is_discovering_peers(&self) -> bool {
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
-        self.core
-            .peer_ids()
-            .into_iter()
-            .any(|id| detector.is_unknown(id, now))
+        let mut peers = self.core.peer_ids().into_iter();
+        peers.any(|id| detector.is_unknown(id, now))
     }
 
     /// Triggers the next round of pings at once.

@@ -253,10 +253,9 @@ pub fn check_sender(
     if sender == expected {
         return Ok(());
     }
-    let name = membership.members.get(&sender).map(|it| it.name.clone());
-    Err(HandshakeRefusal::OtherMember(
-        name.unwrap_or_else(|| sender.to_string()),
-    ))
+    let member = membership.members.get(&sender);
+    let name = member.map_or_else(|| sender.to_string(), |it| it.name.clone());
+    Err(HandshakeRefusal::OtherMember(name))
 }
 
 #[cfg(test)]

@@ -14,26 +14,23 @@ use crate::replica::{
 
 pub(super) fn put_key_ranges(out: &mut BytesMut, key_ranges: &[DescribedRange]) {
     let mut last = Bytes::new();
-    put_all(
-        out,
-        key_ranges,
-        |out, DescribedRange { key_range, said }| {
-            put_prefix_compressed(out, &last, &key_range.from);
-            put_prefix_compressed(out, &key_range.from, &key_range.to);
-            last = key_range.to.clone();
-            match said {
-                RangeContents::Rows(hashes) => {
-                    out.put_u8(0);
-                    hashes.put(out);
-                }
-                RangeContents::Digest(rows, digest) => {
-                    out.put_u8(1);
-                    put_varint(out, *rows);
-                    out.put_u128(*digest);
-                }
+    put_varint(out, key_ranges.len() as u64);
+    for DescribedRange { key_range, said } in key_ranges {
+        put_prefix_compressed(out, &last, &key_range.from);
+        put_prefix_compressed(out, &key_range.from, &key_range.to);
+        last = key_range.to.clone();
+        match said {
+            RangeContents::Rows(hashes) => {
+                out.put_u8(0);
+                hashes.put(out);
             }
-        },
-    );
+            RangeContents::Digest(rows, digest) => {
+                out.put_u8(1);
+                put_varint(out, *rows);
+                out.put_u128(*digest);
+            }
+        }
+    }
 }
 
 pub(super) fn read_key_ranges(reader: &mut Reader) -> Decoded<Vec<DescribedRange>> {
@@ -47,20 +44,14 @@ pub(super) fn read_key_ranges(reader: &mut Reader) -> Decoded<Vec<DescribedRange
             1 => RangeContents::Digest(reader.varint()?, reader.u128()?),
             _ => return Err(DecodeError::Unknown("stretch")),
         };
-        Ok(DescribedRange {
-            key_range: KeyRange { from, to },
-            said,
-        })
+        let key_range = KeyRange { from, to };
+        Ok(DescribedRange { key_range, said })
     })
 }
 
 /// Encodes `name` as the length of the prefix shared with `last`, followed by the remaining bytes.
 fn put_prefix_compressed(out: &mut BytesMut, last: &[u8], name: &[u8]) {
-    let same = last
-        .iter()
-        .zip(name)
-        .take_while(|(last, name)| last == name)
-        .count();
+    let same = last.iter().zip(name).take_while(|(a, b)| a == b).count();
     put_varint(out, same as u64);
     put_bytes(out, name.get(same..).unwrap_or_default());
 }

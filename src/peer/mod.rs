@@ -34,13 +34,11 @@ pub(crate) use fill::FillReport;
 pub use objection::HandshakeRefusal;
 pub(crate) use question::RowQuestion;
 pub use refusal::PeerRefusal;
-pub use response::GrantedLeases;
 pub(crate) use response::PendingResponse;
-pub use response::Response;
-pub use services::CountUpdate;
-pub use services::LargeRequest;
+pub use response::{GrantedLeases, Response};
 pub use services::{
-    Action, BatchPosition, ClientRequest, ClusterRequest, CommandRequest, DeltaRequest,
-    FetchRequest, PartState, Request, StepRequest, StepResponse, SyncRequest, TermRequest,
+    Action, BatchPosition, ClientRequest, ClusterRequest, CommandRequest, CountUpdate,
+    DeltaRequest, FetchRequest, LargeRequest, PartState, Request, StepRequest, StepResponse,
+    SyncRequest, TermRequest,
 };
 pub(crate) use services::{Attempt, Found, Gathered, Query, ServerRequest, StepOptions, Topic};

@@ -15,12 +15,12 @@ use crate::base::wire::{Wire, wire};
 use crate::causality::cell::RowChange;
 use crate::causality::text::Loan;
 use crate::causality::{Cell, Clock, Dot};
-use crate::cluster::{Health, Membership, MembershipDigest, PingReport};
+use crate::cluster::{Assessment, Health, Membership, MembershipDigest, PingReport};
 use crate::commands::acl::UserRecord;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::{MAX_ZONES, Quorum};
 use crate::config::SettingRecord;
-use crate::model::KeySet;
+use crate::model::{Delta, KeySet};
 use crate::replica::{KeyCounts, Snapshot};
 use crate::resp::{Reply, ReplyShape};
 use crate::storage::backup::FramePosition;
@@ -33,9 +33,9 @@ macro_rules! encoded_by {
     };
 }
 
-encoded_by!(encode, decode: bool, u128, Bytes, Db, Partition, Region, NodeId, Term, Quorum, CommandOutcome);
+encoded_by!(encode, decode: bool, u128, Bytes, Db, Partition, Region, NodeId, Term, Quorum, CommandOutcome, Assessment);
 encoded_by!(encode, decode: FillReport, KeyLogPage, SettingRecord, ServerRequest, StepOptions, StepRequest, StepResponse);
-encoded_by!(put, read: Cell, Clock, MembershipDigest, Dot, Health, KeySet, Loan, Membership, PingReport, Reply, RowChange);
+encoded_by!(put, read: Cell, Clock, Delta, MembershipDigest, Dot, Health, KeySet, Loan, Membership, PingReport, Reply, RowChange);
 encoded_by!(encode_into, decode: CatalogEntry);
 
 codec! { u8, |it, out| out.put_u8(*it), |reader| reader.u8()? }
@@ -62,16 +62,9 @@ pub(super) fn read_kind(number: u8) -> Decoded<Kind> {
 }
 
 fn read_shape(reader: &mut Reader) -> Decoded<ReplyShape> {
+    use ReplyShape::{Array, Bulk, Map, Named, Pairs, Set};
     let number = reader.u8()?;
-    let shapes = [
-        ReplyShape::Array,
-        ReplyShape::Set,
-        ReplyShape::Map,
-        ReplyShape::Pairs,
-        ReplyShape::Named,
-        ReplyShape::Bulk,
-    ];
-    shapes
+    [Array, Set, Map, Pairs, Named, Bulk]
         .into_iter()
         .find(|shape| *shape as u8 == number)
         .ok_or(DecodeError::Unknown("shape"))

@@ -10,7 +10,6 @@ use super::key_ranges::{put_findings, read_findings};
 use super::{Acknowledgement, FillReport, KeyLogPage, PeerRefusal, StepResponse};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition, Region, Term};
-use crate::base::wire::Wire;
 use crate::causality::Dot;
 use crate::causality::cell::RowAnswer;
 use crate::causality::text::Loan;
@@ -32,9 +31,6 @@ pub struct GrantedLeases {
 }
 
 codec!(struct GrantedLeases { ms, partitions });
-codec!(Assessment, |it, out| it.encode(out), |reader| Wire::decode(
-    reader
-)?);
 
 messages! {
     /// The response to a peer request.

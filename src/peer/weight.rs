@@ -40,15 +40,13 @@ impl Request {
                 SyncRequest::Row { region, .. }
                 | SyncRequest::Leaves { region, .. }
                 | SyncRequest::Compare { region, .. }
-                | SyncRequest::Held { region, .. },
-            )
-            | Request::Command(CommandRequest::Scan { region, .. })
-            | Request::Delta(DeltaRequest::Has { region, .. })
-            | Request::Sync(
-                SyncRequest::Pull(region)
+                | SyncRequest::Held { region, .. }
+                | SyncRequest::Pull(region)
                 | SyncRequest::Snapshot(region)
                 | SyncRequest::Incarnation(region),
-            ) => Some(*region),
+            )
+            | Request::Command(CommandRequest::Scan { region, .. })
+            | Request::Delta(DeltaRequest::Has { region, .. }) => Some(*region),
             request => request.delta().map(|delta| delta.region),
         }
     }
@@ -108,12 +106,7 @@ impl Response {
             Response::Reply { reply, .. } | Response::Finished { reply, .. } => reply.weight(),
             Response::Step(response) => response.approximate_bytes(),
             Response::Part { items, .. } => items.len(),
-            Response::Row(answer) => answer
-                .change
-                .new
-                .iter()
-                .map(|it| it.payload.data_len())
-                .sum(),
+            Response::Row(row) => row.change.new.iter().map(|it| it.payload.data_len()).sum(),
             Response::Compared(found) => row_and_byte_counts(&found.rows).1,
             _ => 0,
         }

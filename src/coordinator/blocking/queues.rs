@@ -91,31 +91,23 @@ impl WaitQueues {
             waiter.register_wake_up(sender);
             return receiver;
         }
-        let AwaitedKeys {
-            db,
-            keys,
-            kind,
-            again,
-            question,
-            ..
-        } = awaited;
+        let AwaitedKeys { db, kind, .. } = awaited;
         state.last += 1;
         // A client that lost its queue position may have missed a wake-up, so it retries immediately.
-        let turn = if again {
+        let turn = if awaited.again {
             wake(sender, ALL_KEYS_INDEX)
         } else {
             WakeState::Awaited(sender)
         };
         let place = state.last;
-        let turn = Mutex::new(turn);
         let waiter = Arc::new(Waiter {
             who,
             place,
             db,
-            keys,
+            keys: awaited.keys,
             kind,
-            question,
-            turn,
+            question: awaited.question,
+            turn: Mutex::new(turn),
             back: Notify::new(),
         });
         for key in &waiter.keys {
@@ -167,22 +159,16 @@ impl WaitQueues {
     /// Returns the ids of a key's queues of blocked clients: one per data type that clients wait for.
     pub(crate) fn queues_of_key(&self, db: Db, key: &Bytes) -> Vec<WaitQueueKey> {
         let state = self.state.lock();
-        let first = (db, key.clone(), None);
-        let queues = state
-            .queues
-            .range(first..)
-            .take_while(|((of, name, _), _)| *of == db && name == key);
-        queues.map(|(wanted, _)| wanted.clone()).collect()
+        let queues = state.queues.range((db, key.clone(), None)..);
+        let of_key = queues.take_while(|((of, name, _), _)| *of == db && name == key);
+        of_key.map(|(wanted, _)| wanted.clone()).collect()
     }
 
     /// Returns the id of each queue of blocked clients, with a fingerprint of its key's contents at the last wake-up.
     pub(crate) fn all_with_fingerprints(&self) -> Vec<(WaitQueueKey, Option<Bytes>)> {
-        self.state
-            .lock()
-            .queues
-            .iter()
-            .map(|(wanted, queue)| (wanted.clone(), queue.seen.clone()))
-            .collect()
+        let state = self.state.lock();
+        let queues = state.queues.iter();
+        Vec::from_iter(queues.map(|(wanted, queue)| (wanted.clone(), queue.seen.clone())))
     }
 
     /// Returns the number of keys with blocked clients, and how many of those have a client that is also unblocked if the key is
@@ -191,12 +177,8 @@ impl WaitQueues {
         let state = self.state.lock();
         let keys: BTreeSet<(Db, &Bytes)> =
             state.queues.keys().map(|(db, key, _)| (*db, key)).collect();
-        let going = state
-            .queues
-            .keys()
-            .filter(|(_, _, kind)| kind.is_none())
-            .count();
-        (keys.len() as u64, going as u64)
+        let going = state.queues.keys().filter(|(_, _, kind)| kind.is_none());
+        (keys.len() as u64, going.count() as u64)
     }
 
     pub(crate) fn waiters(&self) -> Vec<WaiterId> {
@@ -226,11 +208,8 @@ impl WaitQueues {
 
     /// Returns whether the key was marked as changed since its blocked clients were last woken.
     pub(super) fn is_changed(&self, wanted: &WaitQueueKey) -> bool {
-        self.state
-            .lock()
-            .queues
-            .get(wanted)
-            .is_some_and(|queue| queue.stirred)
+        let state = self.state.lock();
+        state.queues.get(wanted).is_some_and(|queue| queue.stirred)
     }
 
     /// Returns the next blocked client after queue position `behind`. Skips clients whose command has just found no data for
@@ -242,16 +221,10 @@ impl WaitQueues {
         in_vain: &BTreeSet<u128>,
     ) -> Option<Arc<Waiter>> {
         let state = self.state.lock();
-        let mut waiters = state
-            .queues
-            .get(wanted)?
-            .waiters
-            .range((Bound::Excluded(behind), Bound::Unbounded));
+        let waiters = &state.queues.get(wanted)?.waiters;
         waiters
-            .find(|(_, it)| {
-                it.question
-                    .is_none_or(|question| !in_vain.contains(&question))
-            })
+            .range((Bound::Excluded(behind), Bound::Unbounded))
+            .find(|(_, it)| it.question.is_none_or(|hash| !in_vain.contains(&hash)))
             .map(|(_, waiter)| waiter.clone())
     }
 }

@@ -65,9 +65,7 @@ impl Waiters {
     }
 
     fn queues_of_heads(&self, heads: Vec<Bytes>) -> Vec<WaitQueueKey> {
-        let keys = heads
-            .into_iter()
-            .filter_map(|head| RowKey::decode(head).ok());
+        let keys = heads.into_iter().filter_map(|it| RowKey::decode(it).ok());
         keys.flat_map(|row| self.queues.queues_of_key(row.db, &row.key))
             .collect()
     }
@@ -158,17 +156,11 @@ impl Waiters {
             return;
         }
         let view = self.core.view().load_full();
-        let lost = self
-            .queues
-            .waiters()
-            .into_iter()
-            .filter(|(node, _)| !view.is_live(*node));
+        let waiters = self.queues.waiters().into_iter();
+        let lost = waiters.filter(|(node, _)| !view.is_live(*node));
         lost.for_each(|who| self.queues.remove_waiter(who));
-        let changed = self
-            .queues
-            .all_with_fingerprints()
-            .into_iter()
-            .filter(|(wanted, seen)| *seen != Some(self.fingerprint_of(wanted)));
+        let all = self.queues.all_with_fingerprints().into_iter();
+        let changed = all.filter(|(wanted, seen)| *seen != Some(self.fingerprint_of(wanted)));
         let changed: Vec<WaitQueueKey> = changed.map(|(wanted, _)| wanted).collect();
         if !changed.is_empty() {
             self.wake_queues(changed, true).await;
@@ -185,30 +177,28 @@ impl Waiters {
         for at in (waits.keys)(&call) {
             let key = call.arg(at);
             let node = self.queue_node_of(&view, self.core.region_of(task.db, key));
-            let known = places
-                .iter()
-                .position(|place| place.node == node)
-                .unwrap_or_else(|| {
-                    let here = (node == view.me).then(|| self.queues.clone());
-                    let awaited = AwaitedKeys {
-                        waiter,
-                        db: task.db,
-                        keys: Vec::new(),
-                        kind: waits.kind,
-                        again: false,
-                        question,
-                    };
-                    places.push(WaitRegistration {
-                        node,
-                        me: view.me,
-                        here,
-                        env: self.core.env().clone(),
-                        awaited,
-                        positions: Vec::new(),
-                        turn: std::future::pending().boxed(),
-                    });
-                    places.len() - 1
+            let found = places.iter().position(|place| place.node == node);
+            let known = found.unwrap_or_else(|| {
+                let here = (node == view.me).then(|| self.queues.clone());
+                let awaited = AwaitedKeys {
+                    waiter,
+                    db: task.db,
+                    keys: Vec::new(),
+                    kind: waits.kind,
+                    again: false,
+                    question,
+                };
+                places.push(WaitRegistration {
+                    node,
+                    me: view.me,
+                    here,
+                    env: self.core.env().clone(),
+                    awaited,
+                    positions: Vec::new(),
+                    turn: std::future::pending().boxed(),
                 });
+                places.len() - 1
+            });
             places[known].awaited.keys.push(key.clone());
             places[known].positions.push(at);
         }
@@ -277,10 +267,8 @@ impl WaitRegistration {
                 .map(Result::ok)
                 .boxed(),
             None => {
-                let call = self.env.call(
-                    self.node,
-                    &Request::Command(CommandRequest::Await(self.awaited.clone())),
-                );
+                let request = Request::Command(CommandRequest::Await(self.awaited.clone()));
+                let call = self.env.call(self.node, &request);
                 call.map(|answer| match answer {
                     Ok(Response::Number(key)) => Some(key),
                     _ => None,
@@ -321,10 +309,8 @@ impl WaitRegistrations {
         let key = usize::try_from(turn?)
             .ok()
             .filter(|_| turn != Some(ALL_KEYS_INDEX));
-        Some((
-            at,
-            key.and_then(|key| self.0[at].positions.get(key).copied()),
-        ))
+        let position = key.and_then(|key| self.0[at].positions.get(key).copied());
+        Some((at, position))
     }
 }
 
@@ -450,10 +436,8 @@ impl BlockedClients for Waiters {
     }
 
     fn is_awaited(&self, db: Db, call: &Call) -> bool {
-        self.queues.has_waiters()
-            && call
-                .keys()
-                .any(|key| !self.queues.queues_of_key(db, key).is_empty())
+        let has_queue = |key| !self.queues.queues_of_key(db, key).is_empty();
+        self.queues.has_waiters() && call.keys().any(has_queue)
     }
 
     fn serve_before_reply(
@@ -465,12 +449,9 @@ impl BlockedClients for Waiters {
         let wanted = match fed {
             ReadyKeys::Heads(heads) => self.queues_of_heads(heads),
             ReadyKeys::AllIn(region) => {
-                let all = self
-                    .queues
-                    .all_with_fingerprints()
-                    .into_iter()
-                    .map(|(wanted, _)| wanted);
-                all.filter(|(db, key, _)| self.core.region_of(*db, key) == region)
+                let all = self.queues.all_with_fingerprints().into_iter();
+                all.map(|(wanted, _)| wanted)
+                    .filter(|(db, key, _)| self.core.region_of(*db, key) == region)
                     .collect()
             }
         };

@@ -238,11 +238,8 @@ fn partitions_by_coordinator(
 ) -> Result<PartitionsByNode, ExportError> {
     let view = coordinator.view().load();
     let mut shares = PartitionsByNode::new();
-    let partitions = view.ring.partitions();
-    for partition in partitions
-        .iter()
-        .filter(|at| is_in_scope(scope, &view, *at))
-    {
+    let partitions = view.partitions();
+    for partition in partitions.filter(|at| is_in_scope(scope, &view, *at)) {
         let mut regions = hold::regions_of(coordinator, partition);
         let node = view
             .coordinator(partition)
@@ -263,23 +260,11 @@ async fn request_feed_step(
         return run_feed_step(coordinator, number, step).await;
     }
     let reader = PartReader::new(coordinator.env(), node, timeouts::node::FEED_STEP);
-    match reader
-        .fetch_chunk(FetchRequest::Feed { number, step })
-        .await
-    {
+    let request = FetchRequest::Feed { number, step };
+    let name = || coordinator.view().load().name_or_id(node);
+    match reader.fetch_chunk(request).await {
         Ok(Response::Reply { reply, .. }) => Ok(reply),
-        Err(PartError::Refused(why)) => {
-            Err(ExportError::Refused(member_name(coordinator, node), why))
-        }
-        _ => Err(ExportError::Silent(member_name(coordinator, node))),
+        Err(PartError::Refused(why)) => Err(ExportError::Refused(name(), why)),
+        _ => Err(ExportError::Silent(name())),
     }
-}
-
-fn member_name(coordinator: &Coordinator, node: NodeId) -> String {
-    coordinator
-        .view()
-        .load()
-        .nodes
-        .get(&node)
-        .map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
 }

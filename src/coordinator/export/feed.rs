@@ -100,9 +100,7 @@ pub(crate) async fn run_feed_step(
     step: FeedStep,
 ) -> Result<Reply, ExportError> {
     let open = coordinator.feeds.table_of(number);
-    let feed = open
-        .with(number, |feed| feed.clone())
-        .ok_or(ExportError::Lost);
+    let feed = open.with(number, |it| it.clone()).ok_or(ExportError::Lost);
     match step {
         FeedStep::Open(plan) => {
             open_feed(coordinator, number, plan.partitions.clone(), Some(plan)).await?;
@@ -165,10 +163,8 @@ async fn open_feed(
     if !table.insert(number, Arc::new(feed)) {
         return Err(ExportError::TooMany);
     }
-    coordinator.env().spawn(Box::pin(drop_when_abandoned(
-        Arc::downgrade(coordinator),
-        number,
-    )));
+    let watchdog = drop_when_abandoned(Arc::downgrade(coordinator), number);
+    coordinator.env().spawn(Box::pin(watchdog));
     Ok(())
 }
 
@@ -246,18 +242,13 @@ impl Feed {
 
     fn take_snapshot(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
         let (replica, plan) = (coordinator.replica(), self.plan()?);
-        let tap = plan.changes.then(|| {
-            replica
-                .taps()
-                .open(&plan.partitions, MAX_UNSENT_CHANGE_BYTES)
-        });
+        let taps = plan.changes.then(|| replica.taps());
+        let tap = taps.map(|taps| taps.open(&plan.partitions, MAX_UNSENT_CHANGE_BYTES));
         let mut first = Vec::new();
         let mut second = Vec::new();
         for region in self.regions.iter().filter(|_| plan.snapshot) {
-            if let Some([one, other]) = replica
-                .reader()
-                .region_snapshot_pair(*region, tap.as_deref())?
-            {
+            let reader = replica.reader();
+            if let Some([one, other]) = reader.region_snapshot_pair(*region, tap.as_deref())? {
                 first.push(one);
                 second.push(other);
             }
@@ -278,15 +269,10 @@ impl Feed {
 
     fn measure_next_chunk(&self) -> Result<Reply, ExportError> {
         let mut output = self.output.lock();
-        let (_, ended) = output
-            .to_measure
-            .as_mut()
-            .ok_or(ExportError::Lost)?
-            .next_chunk()?;
-        Ok(output
-            .to_measure
-            .take_if(|_| ended)
-            .map_or(Reply::Nil, |records| records.summary.to_reply()))
+        let encoder = output.to_measure.as_mut().ok_or(ExportError::Lost)?;
+        let (_, ended) = encoder.next_chunk()?;
+        let measured = output.to_measure.take_if(|_| ended);
+        Ok(measured.map_or(Reply::Nil, |records| records.summary.to_reply()))
     }
 
     /// Returns the export's next chunk, and whether it ends the snapshot or the current batch of changes.
@@ -332,10 +318,8 @@ impl FeedOutput {
         } else {
             std::mem::take(&mut self.unsent)
         };
-        Ok((
-            bytes.freeze(),
-            self.round.is_empty() && self.unsent.is_empty(),
-        ))
+        let ended = self.round.is_empty() && self.unsent.is_empty();
+        Ok((bytes.freeze(), ended))
     }
 }
 

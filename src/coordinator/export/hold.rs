@@ -89,11 +89,8 @@ pub(super) fn has_enough_owners(
         2 => min_overlapping_owners(2, core.quorums().configured_w(region.db).into()),
         count => count / 2 + 1,
     };
-    owners
-        .iter()
-        .filter(|owner| view.counts_in_quorum(**owner))
-        .count()
-        >= needed
+    let voters = owners.iter().filter(|id| view.counts_in_quorum(**id));
+    voters.count() >= needed
 }
 
 /// Fails unless this node owns each region, and enough of its owners are up.
@@ -106,7 +103,5 @@ pub(super) fn check_owners(core: &CoordinatorCore, regions: &[Region]) -> Result
             && has_enough_owners(core, &view, region)
     };
     let lacking = regions.iter().find(|region| !speaks_for(**region));
-    lacking.map_or(Ok(()), |region| {
-        Err(ExportError::Owners(region.partition.0))
-    })
+    lacking.map_or(Ok(()), |it| Err(ExportError::Owners(it.partition.0)))
 }

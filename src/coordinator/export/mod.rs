@@ -118,10 +118,9 @@ impl Export {
             }
         });
         let mut sum = ExportSummary::default();
-        try_join_all(parts)
-            .await?
-            .iter()
-            .for_each(|part| sum.add(part));
+        for part in try_join_all(parts).await? {
+            sum.add(&part);
+        }
         Ok(sum)
     }
 

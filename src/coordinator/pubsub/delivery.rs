@@ -22,6 +22,9 @@ use crate::replication::CoordinatorCore;
 /// The memory overhead charged per batch.
 const BATCH_OVERHEAD_BYTES: usize = 256;
 
+/// The number of a batch, and the call that sends it.
+type PendingCall = (u64, BoxFuture<'static, Result<Response, CallError>>);
+
 /// The batches that peers have not confirmed.
 pub(super) struct Outboxes {
     core: Arc<CoordinatorCore>,
@@ -37,7 +40,7 @@ struct Outbox {
     kept: VecDeque<Bytes>,
     bytes: usize,
     /// The calls that are not answered yet, each with the number of its batch.
-    calls: VecDeque<(u64, BoxFuture<'static, Result<Response, CallError>>)>,
+    calls: VecDeque<PendingCall>,
     /// Whether a call has failed, and none has succeeded since. New batches are then only kept.
     is_interrupted: bool,
     has_task: bool,
@@ -74,19 +77,16 @@ impl Outboxes {
             outbox.push(env, Bytes::new());
         }
         if !std::mem::replace(&mut outbox.has_task, true) {
-            let confirming = self
-                .clone()
-                .resend_until_confirmed(peer, outbox.position.series);
-            env.spawn(Box::pin(confirming));
+            let series = outbox.position.series;
+            env.spawn(Box::pin(self.clone().resend_until_confirmed(peer, series)));
         }
     }
 
     /// Awaits the answers of a peer and resends batches, until all are confirmed or the outbox is gone.
     async fn resend_until_confirmed(self: Arc<Self>, peer: NodeId, series: u64) {
         let env = &**self.core.env();
-        while let Some((number, call)) = self
-            .with_outbox(peer, series, Outbox::pop_pending_call)
-            .flatten()
+        while let Some(Some((number, call))) =
+            self.with_outbox(peer, series, Outbox::pop_pending_call)
         {
             match call.await {
                 Ok(Response::Number(next)) if next > number => {
@@ -179,9 +179,7 @@ impl Outbox {
         }
     }
 
-    fn pop_pending_call(
-        &mut self,
-    ) -> Option<(u64, BoxFuture<'static, Result<Response, CallError>>)> {
+    fn pop_pending_call(&mut self) -> Option<PendingCall> {
         self.has_task = !self.calls.is_empty();
         self.is_interrupted &= self.has_task;
         self.calls.pop_front()

@@ -37,42 +37,24 @@ impl Publisher {
         if !classes.has_subkeys() || fields.is_empty() {
             return;
         }
-        let mut publish = |class, kind: &str, of: &[&[u8]], message: &[&[u8]]| {
-            if classes.has(class) {
-                send(kind, &of.concat(), message.concat().into());
-            }
-        };
+        let join = |parts: &[&[u8]]| Bytes::from(parts.concat());
         let counted = |text: &[u8]| [format!("{}:", text.len()).as_bytes(), text].concat();
         let list = Vec::from_iter(fields.iter().map(|field| counted(field))).join(&b',');
-        publish(
-            Classes::SUBKEYSPACE,
-            "subkeyspace",
-            &[key],
-            &[name, b"|", &list],
-        );
-        publish(
-            Classes::SUBKEYEVENT,
-            "subkeyevent",
-            &[name],
-            &[&counted(key), b"|", &list],
-        );
+        if classes.has(Classes::SUBKEYSPACE) {
+            send("subkeyspace", key, join(&[name, b"|", &list]));
+        }
+        if classes.has(Classes::SUBKEYEVENT) {
+            send("subkeyevent", name, join(&[&counted(key), b"|", &list]));
+        }
         // A newline separates key and field in the channel name, so a key with a newline would be ambiguous.
-        if !key.contains(&b'\n') {
+        if classes.has(Classes::SUBKEYSPACE_ITEM) && !key.contains(&b'\n') {
             for field in fields {
-                publish(
-                    Classes::SUBKEYSPACE_ITEM,
-                    "subkeyspaceitem",
-                    &[key, b"\n", field],
-                    &[name],
-                );
+                send("subkeyspaceitem", &join(&[key, b"\n", field]), name.clone());
             }
         }
-        publish(
-            Classes::SUBKEYSPACE_EVENT,
-            "subkeyspaceevent",
-            &[name, b"|", key],
-            &[&list],
-        );
+        if classes.has(Classes::SUBKEYSPACE_EVENT) {
+            send("subkeyspaceevent", &join(&[name, b"|", key]), list.into());
+        }
     }
 
     pub(crate) fn set_event_classes(&self, classes: Classes) {

@@ -48,10 +48,8 @@ impl Publisher {
         let lines: Vec<Bytes> = lines.iter().map(truncate_line).collect();
         let bytes = lines.iter().map(|line| LINE_BYTES + line.len()).sum();
         let share = self.unconfirmed_lines.force(bytes);
-        let call = self
-            .core
-            .env()
-            .call(peer, &Request::Server(ServerRequest::Monitored { lines }));
+        let request = Request::Server(ServerRequest::Monitored { lines });
+        let call = self.core.env().call(peer, &request);
         self.core.env().spawn(Box::pin(async move {
             let _ = call.await;
             drop(share);
@@ -74,11 +72,8 @@ impl Publisher {
             let response = answer.await;
             if this.unconfirmed_lines.used() > 0 {
                 let last = Request::Server(ServerRequest::Monitored { lines: Vec::new() });
-                let _ = timeout(
-                    MONITOR_LINES.of(this.core.timeout()),
-                    this.core.env().call(peer, &last),
-                )
-                .await;
+                let limit = MONITOR_LINES.of(this.core.timeout());
+                let _ = timeout(limit, this.core.env().call(peer, &last)).await;
             }
             response
         })

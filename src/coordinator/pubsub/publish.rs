@@ -105,18 +105,13 @@ impl Publisher {
 
     /// Delivers a message to local subscribers, and returns their number.
     pub(crate) fn deliver(&self, news: &News) -> usize {
-        self.audience
-            .get()
-            .map_or(0, |audience| audience.deliver(news))
+        self.audience.get().map_or(0, |it| it.deliver(news))
     }
 
     /// Returns the reply to a `PUBSUB` query for this node alone.
     pub(crate) fn query_local_subscriptions(&self, asked: &Listening) -> Reply {
-        self.audience
-            .get()
-            .map_or(Reply::Array(Vec::new()), |audience| {
-                audience.listening(asked)
-            })
+        let reply = self.audience.get().map(|it| it.listening(asked));
+        reply.unwrap_or(Reply::Array(Vec::new()))
     }
 
     /// Answers `PUBSUB NUMSUB` without waiting, from the counts that the peers have sent.
@@ -164,10 +159,9 @@ impl Subscribers for Publisher {
             self.send_to_monitors(&noted.monitored.lines);
         }
         self.notify(noted.events);
-        noted
-            .news
-            .into_iter()
-            .for_each(|news| _ = self.publish(news));
+        for news in noted.news {
+            self.publish(news);
+        }
     }
 
     fn notify(&self, noted: Vec<Event>) {

@@ -57,10 +57,8 @@ impl SiblingDeadlines {
     fn take_due(&mut self, now: u64) -> Option<Vec<Bytes>> {
         let later = self.keys.split_off(&(now, Bytes::new()));
         let due = std::mem::replace(&mut self.keys, later);
-        self.bytes -= due
-            .iter()
-            .map(|(_, key)| KEY_BYTES + key.len())
-            .sum::<usize>();
+        let sizes = due.iter().map(|(_, key)| KEY_BYTES + key.len());
+        self.bytes -= sizes.sum::<usize>();
         let is_complete = self.dropped.is_none_or(|(first, _)| first >= now);
         self.dropped.take_if(|(_, last)| *last < now);
         is_complete.then(|| due.into_iter().map(|(_, key)| key).collect())
@@ -119,9 +117,8 @@ impl Tracking {
             let elapsed = clocks.uptime_ms.saturating_sub(last.uptime_ms);
             let is_set_back = clocks.now_ms + MIN_CLOCK_JUMP_MS < last.now_ms + elapsed;
             let is_alone = self.state.lock().routing.peers.is_empty();
-            let until = clocks
-                .now_ms
-                .saturating_sub(if is_alone { REAPER_GRACE_MS } else { 0 });
+            let grace = if is_alone { REAPER_GRACE_MS } else { 0 };
+            let until = clocks.now_ms.saturating_sub(grace);
             // Report the keys that expired since the last check. If the wall clock was set back slightly, start that much
             // earlier: keys that expired in that interval became visible again, and clients may have cached them.
             let period = reported_until.min(until.saturating_sub(elapsed))..until;
@@ -143,14 +140,11 @@ impl Tracking {
             self.report_changed_keys(&mut self.state.lock(), ChangedKeys { keys, writer: None })
         };
         let mut regions: Vec<_> = self.replica.regions().collect();
-        let (siblings, is_healthy) = {
-            let mut state = self.state.lock();
-            regions.retain(|region| state.routing.coordinates(*region));
-            (
-                state.siblings.take_due(period.end),
-                state.routing.is_healthy,
-            )
-        };
+        let mut state = self.state.lock();
+        regions.retain(|region| state.routing.coordinates(*region));
+        let siblings = state.siblings.take_due(period.end);
+        let is_healthy = state.routing.is_healthy;
+        drop(state);
         siblings.map_or_else(|| self.invalidate_all(), report);
         let overdue = period
             .end
@@ -165,11 +159,8 @@ impl Tracking {
                 break;
             }
             if (1..period.end).contains(&first) {
-                report(
-                    self.replica
-                        .reader()
-                        .keys_expiring(region, period.clone())?,
-                );
+                let reader = self.replica.reader();
+                report(reader.keys_expiring(region, period.clone())?);
             }
         }
         Ok(())

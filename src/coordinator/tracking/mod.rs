@@ -167,9 +167,8 @@ impl Tracking {
         if is_needed && !std::mem::replace(&mut state.is_active, true) {
             let observer: Weak<Tracking> = Arc::downgrade(self);
             self.replica.set_observer(Some(observer));
-            self.env.spawn(Box::pin(
-                self.clone().run_background_work(self.read_clocks()),
-            ));
+            let work = self.clone().run_background_work(self.read_clocks());
+            self.env.spawn(Box::pin(work));
         }
         is_needed
     }
@@ -203,10 +202,7 @@ impl Tracking {
         if !self.start_background_work(&mut state) {
             self.replica.set_observer(None);
             (state.is_active, state.siblings) = (false, SiblingDeadlines::default());
-        } else if state
-            .flushing_until
-            .is_some_and(|until| until <= Instant::now())
-        {
+        } else if state.flushing_until.is_some_and(|at| at <= Instant::now()) {
             self.report_all_keys_changed(&mut state);
         }
         state.is_active

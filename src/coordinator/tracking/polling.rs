@@ -17,22 +17,13 @@ impl Tracking {
     /// Call it after registering a tracking client.
     pub async fn await_first_polls(self: &Arc<Self>) {
         self.start_background_work(&mut self.state.lock());
-        let is_connected = || {
-            self.state
-                .lock()
-                .polled
-                .values()
-                .all(|has_ended| *has_ended)
-        };
+        let is_connected = || self.state.lock().polled.values().all(|ended| *ended);
         loop {
             let connected = self.connected.notified();
             // Wait until each peer has been polled once for changed keys. A timeout is needed because the polls never finish if
             // this `Node` was replaced after a store failure.
-            if is_connected()
-                || timeout(FIRST_POLLS.of(self.timeout), connected)
-                    .await
-                    .is_err()
-            {
+            let limit = FIRST_POLLS.of(self.timeout);
+            if is_connected() || timeout(limit, connected).await.is_err() {
                 return;
             }
         }
@@ -76,10 +67,8 @@ impl Tracking {
     async fn poll_changed_keys(self: Arc<Self>, peer: NodeId) {
         let mut from = None;
         loop {
-            let call = self
-                .env
-                .call(peer, &Request::Client(ClientRequest::KeyLog(from)));
-            let page = match timeout(self.timeout, call).await {
+            let request = Request::Client(ClientRequest::KeyLog(from));
+            let page = match timeout(self.timeout, self.env.call(peer, &request)).await {
                 Ok(Ok(Response::KeyLog(page))) => Some(page),
                 _ => None,
             };

@@ -105,11 +105,8 @@ impl TrackingTable {
         let mut table = self.0.lock();
         let held = table.remove_client(client).map(|former| former.held);
         for prefix in &options.prefixes {
-            table
-                .prefixes
-                .entry(prefix.clone())
-                .or_default()
-                .insert(client);
+            let clients = table.prefixes.entry(prefix.clone()).or_default();
+            clients.insert(client);
         }
         let reader = TrackingClient {
             options,
@@ -227,11 +224,8 @@ impl TrackingTable {
     /// write takes effect later, `NOLOOP` then does not suppress its invalidation.
     pub(in crate::coordinator) fn note_unknown_outcome(&self, writer: WriterId) {
         let mut table = self.0.lock();
-        if let Some(reader) = table
-            .clients
-            .values_mut()
-            .find(|it| it.options.writer() == writer)
-        {
+        let mut readers = table.clients.values_mut();
+        if let Some(reader) = readers.find(|it| it.options.writer() == writer) {
             reader.options.renew_writer();
             reader.send(Invalidation::All, None);
         }

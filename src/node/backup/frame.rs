@@ -53,12 +53,9 @@ fn read_page(
         && let Some(read) = rows.next()
     {
         let (row, cell) = read?;
-        let data: usize = cell
-            .versions()
-            .iter()
-            .map(|version| 32 + version.payload.text().map_or(0, Text::len))
-            .sum();
-        bytes += row.len() + data;
+        let versions = cell.versions().iter();
+        let sizes = versions.map(|it| 32 + it.payload.text().map_or(0, Text::len));
+        bytes += row.len() + sizes.sum::<usize>();
         page.push((row, cell));
     }
     Ok(page)
@@ -70,15 +67,11 @@ pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Fra
         Some(read_page(&mut rows)).filter(|page| !page.as_ref().is_ok_and(Vec::is_empty))
     });
     pages.flat_map(|mut page| {
-        let texts = page
-            .iter_mut()
-            .flatten()
-            .flat_map(|(_, cell)| cell.texts_mut());
+        let rows = page.iter_mut().flatten();
+        let texts = rows.flat_map(|(_, cell)| cell.texts_mut());
         let large = texts.filter(|text| text.large().is_some()).map(|text| {
-            let loan = Loan {
-                number: 0,
-                len: text.len(),
-            };
+            let len = text.len();
+            let loan = Loan { number: 0, len };
             std::mem::replace(text, LargeText::Lent(loan).into())
         });
         let parts = large.collect::<Vec<_>>().into_iter().flat_map(|text| {
@@ -182,22 +175,16 @@ impl Frame {
             }
             REGION => {
                 let region = read_region(&mut reader)?;
-                let incarnation = reader.u64()?;
-                let clock = Clock::read(&mut reader)?;
-                let clear = if reader.u8()? == 0 {
-                    None
-                } else {
-                    Some(Clock::read(&mut reader)?)
-                };
-                Frame::Region(
-                    region,
-                    Snapshot {
-                        incarnation,
-                        clock,
-                        clear,
-                        branches: Vec::new(),
+                let known = Snapshot {
+                    incarnation: reader.u64()?,
+                    clock: Clock::read(&mut reader)?,
+                    clear: match reader.u8()? {
+                        0 => None,
+                        _ => Some(Clock::read(&mut reader)?),
                     },
-                )
+                    branches: Vec::new(),
+                };
+                Frame::Region(region, known)
             }
             USERS => Frame::Users(reader.list(UserRecord::read)?),
             PART => Frame::Part(reader.bytes()?),

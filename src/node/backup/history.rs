@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::frame::Frame;
-use super::{BackupError, BackupSite, BackupStage, Backups};
+use super::{BackupError, BackupResult, BackupSite, BackupStage, Backups};
 use crate::base::id::{Partition, Region};
 use crate::base::timeouts;
 use crate::commands::acl::UserRecord;
@@ -32,7 +32,7 @@ impl Backups {
         site: &BackupSite,
         file: &str,
         users: &mut Vec<UserRecord>,
-    ) -> Result<BTreeSet<Region>, BackupError> {
+    ) -> BackupResult<BTreeSet<Region>> {
         let mut reader = self.open_file(site, file).await?;
         let mut theirs = None;
         let mut open: Option<RegionRestore> = None;
@@ -53,8 +53,7 @@ impl Backups {
                 Frame::Region(region, known) => {
                     self.finish_region_restore(open.take()).await?;
                     // The merge reads from the store, so rows from earlier files must be committed first.
-                    let committer = self.core.replica().committer();
-                    committer.wait(committer.last_submitted()).await?;
+                    self.core.wait_for_commits().await?;
                     let theirs = theirs.ok_or(BackupError::NoOrigin)?;
                     let restored = self.begin_region_restore(theirs, region, known)?;
                     regions.extend(restored.regions.keys().copied());
@@ -80,7 +79,7 @@ impl Backups {
         theirs: Partitions,
         region: Region,
         known: Snapshot,
-    ) -> Result<RegionRestore, BackupError> {
+    ) -> BackupResult<RegionRestore> {
         let replica = self.core.replica();
         let finer = replica.partitions().count() / theirs.count();
         let first = region.partition.0.saturating_mul(finer);
@@ -105,11 +104,7 @@ impl Backups {
         }
     }
 
-    async fn restore_rows(
-        &self,
-        restored: &mut RegionRestore,
-        rows: LeafRows,
-    ) -> Result<(), BackupError> {
+    async fn restore_rows(&self, restored: &mut RegionRestore, rows: LeafRows) -> BackupResult<()> {
         let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
         self.core.pace_repair(rows.len(), bytes).await;
         let partitions = self.core.replica().partitions();
@@ -117,16 +112,10 @@ impl Backups {
         let count = rows.len() as u64;
         for (row, cell) in rows {
             let token = RowKey::token_of(&row).ok_or(BackupError::NoKey)?;
-            let db = restored
-                .regions
-                .keys()
-                .next()
-                .ok_or(BackupError::NoRegion)?
-                .db;
-            let region = Region {
-                db,
-                partition: partitions.of_token(token),
-            };
+            let first = restored.regions.keys().next();
+            let db = first.ok_or(BackupError::NoRegion)?.db;
+            let partition = partitions.of_token(token);
+            let region = Region { db, partition };
             if !restored.regions.contains_key(&region) || row.first() != Some(&db.0) {
                 return Err(BackupError::OutsideRegion);
             }
@@ -147,26 +136,21 @@ impl Backups {
         restored: &mut RegionRestore,
         region: Region,
         rows: LeafRows,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let replica = self.core.replica().clone();
         let known = restored.known.clone();
         let from = restored.reached.remove(&region).unwrap_or_default();
-        let reached = self
-            .run_blocking(move || {
-                replica
-                    .anti_entropy()
-                    .restore_rows(region, &from, rows, known.known_dots())
-            })
-            .await?;
+        let merge = move || {
+            let anti_entropy = replica.anti_entropy();
+            anti_entropy.restore_rows(region, &from, rows, known.known_dots())
+        };
+        let reached = self.run_blocking(merge).await?;
         restored.reached.insert(region, reached);
         Ok(())
     }
 
     /// Finishes a region by merging the backup's clock, after all its rows are restored.
-    async fn finish_region_restore(
-        &self,
-        restored: Option<RegionRestore>,
-    ) -> Result<(), BackupError> {
+    async fn finish_region_restore(&self, restored: Option<RegionRestore>) -> BackupResult<()> {
         let Some(mut restored) = restored else {
             return Ok(());
         };
@@ -175,12 +159,9 @@ impl Backups {
                 .await?;
         }
         let RegionRestore { known, regions, .. } = restored;
+        let anti_entropy = self.core.replica().anti_entropy();
         for (region, incarnation) in regions {
-            let joined =
-                self.core
-                    .replica()
-                    .anti_entropy()
-                    .merge_copy_clock(region, &known, incarnation);
+            let joined = anti_entropy.merge_copy_clock(region, &known, incarnation);
             let ticket = joined?.ok_or(BackupError::RegionDropped)?;
             self.core.replica().committer().wait(ticket).await?;
         }
@@ -191,10 +172,8 @@ impl Backups {
     /// Waits while restored regions are being handed off to their owners, so that this node does not accumulate the whole backup.
     pub(super) async fn wait_for_handoff(&self) {
         let core = &self.core;
-        let held = || {
-            core.stored_regions_except(|it| core.view().is_joint_owner(it))
-                .len()
-        };
+        let is_owned = |region| core.view().is_joint_owner(region);
+        let held = || core.stored_regions_except(is_owned).len();
         let mut fewest = held();
         while fewest > 0 {
             let progress = core.wait_until(&core.handed_off, || held() < fewest);
@@ -213,10 +192,8 @@ impl Backups {
             let pulls = regions.clone().into_iter().map(|region| async move {
                 (!self.handoff.ask_owners_to_pull(region).await).then_some(region)
             });
-            let left: Vec<_> = stream::iter(pulls)
-                .buffer_unordered(MAX_CONCURRENT_OFFERS)
-                .collect()
-                .await;
+            let pulls = stream::iter(pulls).buffer_unordered(MAX_CONCURRENT_OFFERS);
+            let left: Vec<_> = pulls.collect().await;
             regions = left.into_iter().flatten().collect();
             if regions.is_empty() {
                 break;

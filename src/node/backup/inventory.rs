@@ -8,7 +8,7 @@ use std::path::Path;
 use futures_util::future::join_all;
 
 use super::frame::Frame;
-use super::{BackupError, BackupSite, Backups};
+use super::{BackupResult, BackupSite, Backups};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
 use crate::peer::{FetchRequest, Response};
@@ -72,10 +72,7 @@ impl BackupInventory {
     /// has no cut.
     fn covers_whole_cut(&self, manifest: &Manifest, others: &[NodeId]) -> bool {
         let has = |node| self.has_file_of_cut(manifest, node) || others.contains(&node);
-        manifest
-            .cut
-            .as_ref()
-            .is_none_or(|cut| cut.is_covered_by(has))
+        manifest.cut.as_ref().is_none_or(|it| it.is_covered_by(has))
     }
 
     /// Returns the newest manifest whose cut may be whole, so that the file of a node that was cut off does not spoil the backup
@@ -92,7 +89,7 @@ impl Backups {
     pub(super) async fn collect_inventory(
         &self,
         site: &BackupSite,
-    ) -> Result<BackupInventory, BackupError> {
+    ) -> BackupResult<BackupInventory> {
         let mut found = BackupInventory {
             entry: self.local_catalog(site).await?,
             ..BackupInventory::default()
@@ -115,10 +112,8 @@ impl Backups {
         found.leading = found.choose_manifest().cloned();
         found.coverage = self.coverage(&found, site.shared);
         // A file of another moment would add parts of steps to a whole cut, so it is restored only for lack of one.
-        let whole = found
-            .leading
-            .as_ref()
-            .filter(|it| found.covers_whole_cut(it, &[]));
+        let leading = found.leading.as_ref();
+        let whole = leading.filter(|it| found.covers_whole_cut(it, &[]));
         let moment = whole.and_then(Manifest::cut_id);
         for (node, entry) in catalogs {
             let is_wanted = |(_, file): &(u32, String)| {
@@ -131,10 +126,7 @@ impl Backups {
     }
 
     /// Lists the backup files that this node can read directly.
-    pub(super) async fn local_catalog(
-        &self,
-        site: &BackupSite,
-    ) -> Result<CatalogEntry, BackupError> {
+    pub(super) async fn local_catalog(&self, site: &BackupSite) -> BackupResult<CatalogEntry> {
         if site.shared {
             return self.with_location(site, CatalogEntry::read).await;
         }
@@ -166,7 +158,7 @@ impl Backups {
                 continue;
             }
             let name = newest.names.get(owner).cloned();
-            let name = name.unwrap_or_else(|| self.name_of(*owner));
+            let name = name.unwrap_or_else(|| self.core.view().name_or_id(*owner));
             if found.away.contains(owner) && !was_absent {
                 coverage.unreachable.push(name);
             } else {
@@ -183,13 +175,6 @@ impl Backups {
         coverage
     }
 
-    /// A member's name, or the id of any other node.
-    pub(super) fn name_of(&self, node: NodeId) -> String {
-        let view = self.core.view();
-        let standing = view.nodes.get(&node);
-        standing.map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
-    }
-
     /// Asks each peer which files of a backup are in its data directory. `None` marks a peer that did not respond.
     pub(super) async fn catalogs_of_peers(
         &self,
@@ -201,10 +186,8 @@ impl Backups {
     }
 
     async fn catalog_of_peer(&self, peer: NodeId, name: &str) -> Option<CatalogEntry> {
-        match self
-            .fetch_from_peer(peer, FetchRequest::BackupCatalog(name.to_owned()))
-            .await?
-        {
+        let request = FetchRequest::BackupCatalog(name.to_owned());
+        match self.fetch_from_peer(peer, request).await? {
             Response::BackupCatalog(entry) => Some(*entry),
             _ => None,
         }
@@ -228,9 +211,8 @@ pub(in crate::node) fn read_catalog(root: &Path, name: &str) -> io::Result<Catal
     let mut entry = CatalogEntry::read(&BackupDirectory::new(root.to_owned()), name)?;
     for file in &entry.files {
         if entry.manifest_of(file).is_none() {
-            entry
-                .manifests
-                .extend(embedded_manifest(&root.join(name), file));
+            let embedded = embedded_manifest(&root.join(name), file);
+            entry.manifests.extend(embedded);
         }
     }
     Ok(entry)

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{BackupError, BackupStage, Backups};
+use super::{BackupError, BackupResult, BackupStage, Backups};
 use crate::base::id::NodeId;
 use crate::cluster::BACKUP_CUT;
 use crate::coordinator::export::{ClusterCut, ExportError, ReplicaCopy};
@@ -56,11 +56,7 @@ enum NextBackupAction {
 
 impl Backups {
     /// Starts a backup of the cluster.
-    pub fn begin_backup(
-        self: &Arc<Self>,
-        name: &str,
-        occasion: BackupTrigger,
-    ) -> Result<(), BackupError> {
+    pub fn begin_backup(self: &Arc<Self>, name: &str, occasion: BackupTrigger) -> BackupResult<()> {
         if self.core.replica().identity().is_amnesiac() {
             return Err(BackupError::Amnesiac);
         }
@@ -81,7 +77,7 @@ impl Backups {
         name: &str,
         cut: BackupCut,
         nodes: Vec<NodeId>,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let copy = ReplicaCopy::take_from_cut(&self.core.coordinator, cut.number);
         let order = SnapshotToWrite {
             copy: copy.ok_or(ExportError::Lost)?,
@@ -102,11 +98,7 @@ impl Backups {
         status.is_running() && status.stage.is_backing_up() && status.name == name
     }
 
-    fn queue_snapshot(
-        self: &Arc<Self>,
-        name: &str,
-        order: SnapshotToWrite,
-    ) -> Result<(), BackupError> {
+    fn queue_snapshot(self: &Arc<Self>, name: &str, order: SnapshotToWrite) -> BackupResult<()> {
         let mut job = self.job.lock();
         if order.copy.serial <= job.outdated && self.backup.lock().name == name {
             return Err(BackupError::Superseded);
@@ -121,7 +113,7 @@ impl Backups {
     }
 
     /// Starts the task of a backup, unless a backup or restore is running. The task begins once `job` is unlocked.
-    fn start_job(self: &Arc<Self>, job: &mut Job, name: &str) -> Result<(), BackupError> {
+    fn start_job(self: &Arc<Self>, job: &mut Job, name: &str) -> BackupResult<()> {
         self.try_mark_running(name, BackupStage::Writing)?;
         *job = Job::default();
         let (this, name) = (self.clone(), name.to_owned());
@@ -138,7 +130,7 @@ impl Backups {
     }
 
     /// Returns what the backup has to do next. If that is nothing, ends it with the result `done`.
-    fn next_action_or_finish(&self, done: Result<(), BackupError>) -> Option<NextBackupAction> {
+    fn next_action_or_finish(&self, done: BackupResult<()>) -> Option<NextBackupAction> {
         let mut job = self.job.lock();
         job.awaits_peers = false;
         match job.next {
@@ -153,7 +145,7 @@ impl Backups {
     }
 
     /// Takes a cut, and has its nodes write it.
-    async fn take_cut(self: &Arc<Self>, name: &str) -> Result<(), BackupError> {
+    async fn take_cut(self: &Arc<Self>, name: &str) -> BackupResult<()> {
         if !self.core.view().all_support(BACKUP_CUT) {
             tracing::warn!(
                 "The backup {name} may hold parts of transactions, since a member runs 0.3.0 or older"
@@ -195,14 +187,14 @@ impl Backups {
         self: &Arc<Self>,
         name: &str,
         cut: Option<BackupCut>,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let copy = ReplicaCopy::take(&self.core.coordinator).await?;
         let nodes = None;
         self.queue_snapshot(name, SnapshotToWrite { copy, cut, nodes })
     }
 
     /// Fails if the file that is being written has been superseded, or the store has failed: open snapshots prevent reopening it.
-    pub(super) fn check_not_aborted(&self) -> Result<(), BackupError> {
+    pub(super) fn check_not_aborted(&self) -> BackupResult<()> {
         if self.job.lock().next.is_some() {
             return Err(BackupError::Superseded);
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{BackupError, BackupInventory, Backups};
+use super::{BackupInventory, BackupResult, Backups};
 use crate::commands::dynamo::operate::names_backup;
 use crate::config::BackupConfig;
 
@@ -38,14 +38,9 @@ impl Backups {
         });
     }
 
-    async fn inventories(
-        &self,
-        config: &BackupConfig,
-    ) -> Result<Vec<BackupInventory>, BackupError> {
+    async fn inventories(&self, config: &BackupConfig) -> BackupResult<Vec<BackupInventory>> {
         let root = self.open_site("", config, 0).await?;
-        let mut names = self
-            .with_location(&root, |location, _| location.backups())
-            .await?;
+        let mut names = self.with_location(&root, |it, _| it.backups()).await?;
         names.retain(|name| names_backup(name.as_bytes()));
         names.sort();
         let mut all = Vec::new();

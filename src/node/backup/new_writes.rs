@@ -13,7 +13,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 
 use super::frame::{Frame, LargeValueBuffer};
-use super::{BackupError, BackupInventory, BackupSite, Backups, read_frame};
+use super::{BackupError, BackupInventory, BackupResult, BackupSite, Backups, read_frame};
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::{glob, timeouts};
 use crate::causality::Cell;
@@ -78,7 +78,7 @@ impl Backups {
         self: &Arc<Self>,
         found: BackupInventory,
         restore: &Restore,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let name = &found.entry.name;
         // Verify the files first, so that a damaged backup overwrites no keys.
         let verifies = restore.partial || restore.how == Return::Replace;
@@ -117,13 +117,11 @@ impl Backups {
         site: &BackupSite,
         files: &[String],
         restore: &Restore,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let mut opened = Vec::new();
         for file in files {
-            opened.push(FileCursor::new(Source::Shared(
-                site.clone(),
-                self.open_file(site, file).await?,
-            )));
+            let reader = self.open_file(site, file).await?;
+            opened.push(FileCursor::new(Source::Shared(site.clone(), reader)));
         }
         self.restore_as_new_writes(restore, opened).await
     }
@@ -133,7 +131,7 @@ impl Backups {
         self: &Arc<Self>,
         restore: &Restore,
         files: Vec<FileCursor>,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let mut files = MergedFiles {
             files,
             partitions: None,
@@ -143,9 +141,8 @@ impl Backups {
         };
         let users = files.read_users(self, &restore.name).await?;
         if restore.how == Return::Users {
-            return self
-                .restore_users(&users.ok_or(BackupError::NoUsers)?, true)
-                .await;
+            let users = users.ok_or(BackupError::NoUsers)?;
+            return self.restore_users(&users, true).await;
         }
         let libraries = self.write_keys(restore, files).await?;
         if restore.pattern.is_some() {
@@ -170,7 +167,7 @@ impl Backups {
         self: &Arc<Self>,
         restore: &Restore,
         files: MergedFiles,
-    ) -> Result<Option<LeafRows>, BackupError> {
+    ) -> BackupResult<Option<LeafRows>> {
         let name = &restore.name;
         let found_libraries = OnceLock::new();
         let libraries = &found_libraries;
@@ -201,7 +198,7 @@ impl Backups {
         restore: &Restore,
         rows: LeafRows,
         libraries: &OnceLock<LeafRows>,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let (row, _) = rows.first().ok_or(BackupError::NoKey)?;
         let RowKey { db, key, .. } = RowKey::decode(row.clone())?;
         if db == Db::OWN {
@@ -211,11 +208,8 @@ impl Backups {
             }
             return Ok(());
         }
-        if restore
-            .pattern
-            .as_ref()
-            .is_some_and(|pattern| !glob::is_everything(pattern) && !glob::matches(pattern, &key))
-        {
+        let excludes = |it: &[u8]| !glob::is_everything(it) && !glob::matches(it, &key);
+        if restore.pattern.as_deref().is_some_and(excludes) {
             return Ok(());
         }
         if u16::from(db.0) >= self.core.options.databases {
@@ -224,11 +218,8 @@ impl Backups {
         let count = rows.len();
         self.core.pace_repair(count, 0).await;
         let replace = restore.how == Return::Replace;
-        let written = self
-            .core
-            .coordinator
-            .restore_key(db, &key, rows, replace)
-            .await;
+        let coordinator = &self.core.coordinator;
+        let written = coordinator.restore_key(db, &key, rows, replace).await;
         let mut status = self.backup.lock();
         match written.map_err(|failed| BackupError::KeyNotWritten(failed.error_text()))? {
             Some(true) => {
@@ -246,18 +237,13 @@ impl Backups {
         &self,
         name: &str,
         mut file: FileCursor,
-    ) -> Result<Option<BackupError>, BackupError> {
+    ) -> BackupResult<Option<BackupError>> {
+        use BackupError::{Decode, Files, PeerRefused};
         loop {
             match self.read_next_frame(name, &mut file).await {
                 Ok(Some(_)) => {}
                 Ok(None) => return Ok(None),
-                Err(
-                    error @ (BackupError::Files(_)
-                    | BackupError::Decode(_)
-                    | BackupError::PeerRefused(..)),
-                ) => {
-                    return Ok(Some(error));
-                }
+                Err(error @ (Files(_) | Decode(_) | PeerRefused(..))) => return Ok(Some(error)),
                 Err(error) => return Err(error),
             }
         }
@@ -268,7 +254,7 @@ impl Backups {
         &self,
         name: &str,
         file: &mut FileCursor,
-    ) -> Result<Option<Frame>, BackupError> {
+    ) -> BackupResult<Option<Frame>> {
         match std::mem::replace(&mut file.source, Source::Ended) {
             Source::Ended => Ok(None),
             Source::Shared(site, reader) => {
@@ -309,7 +295,7 @@ impl Backups {
         name: &str,
         number: u32,
         place: FramePosition,
-    ) -> Result<Option<(Bytes, FramePosition)>, BackupError> {
+    ) -> BackupResult<Option<(Bytes, FramePosition)>> {
         if node == self.core.me {
             let directory = self.core.options.backups.join(name);
             return self
@@ -342,7 +328,7 @@ impl MergedFiles {
         &mut self,
         backups: &Backups,
         name: &str,
-    ) -> Result<Option<Vec<UserRecord>>, BackupError> {
+    ) -> BackupResult<Option<Vec<UserRecord>>> {
         let mut users = Vec::new();
         for file in &mut self.files {
             file.buffer_rows(backups, name, (&mut self.partitions, None))
@@ -353,12 +339,11 @@ impl MergedFiles {
     }
 
     /// Returns all rows of the next key in the backup, or no rows after the last key.
-    async fn next_key(&mut self, backups: &Backups, name: &str) -> Result<LeafRows, BackupError> {
+    async fn next_key(&mut self, backups: &Backups, name: &str) -> BackupResult<LeafRows> {
         let mut rows: LeafRows = self.ahead.take().into_iter().collect();
         while let Some((row, cell)) = self.next_row(backups, name).await? {
-            if rows
-                .first()
-                .is_some_and(|(first, _)| RowKey::head_of(first) != RowKey::head_of(&row))
+            if let Some((first, _)) = rows.first()
+                && RowKey::head_of(first) != RowKey::head_of(&row)
             {
                 self.ahead = Some((row, cell));
                 break;
@@ -373,7 +358,7 @@ impl MergedFiles {
         &mut self,
         backups: &Backups,
         name: &str,
-    ) -> Result<Option<(Bytes, Cell)>, BackupError> {
+    ) -> BackupResult<Option<(Bytes, Cell)>> {
         loop {
             for file in &mut self.files {
                 file.buffer_rows(backups, name, (&mut self.partitions, self.region))
@@ -391,11 +376,7 @@ impl MergedFiles {
                     .for_each(|file| file.advance_to_region(region));
                 continue;
             };
-            let cells: Vec<Cell> = self
-                .files
-                .iter_mut()
-                .map(|file| file.take_cell(&row))
-                .collect();
+            let cells: Vec<Cell> = self.files.iter_mut().map(|it| it.take_cell(&row)).collect();
             let copies: Vec<_> = std::iter::zip(&cells, &self.files)
                 .filter_map(|(cell, file)| Some((cell, file.known.as_ref()?.known_dots())))
                 .collect();
@@ -425,17 +406,14 @@ impl FileCursor {
         backups: &Backups,
         name: &str,
         (partitions, region): (&mut Option<Partitions>, Option<Region>),
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         while self.rows.is_empty() && self.ahead.is_none() {
             match backups.read_next_frame(name, self).await? {
                 None => return Ok(()),
                 Some(Frame::Origin {
                     partitions: theirs, ..
                 }) => {
-                    if partitions
-                        .replace(theirs)
-                        .is_some_and(|others| others != theirs)
-                    {
+                    if partitions.replace(theirs).is_some_and(|it| it != theirs) {
                         return Err(BackupError::MixedClusters);
                     }
                 }
@@ -453,10 +431,8 @@ impl FileCursor {
 
     /// Advances to `region`, if the file contains it.
     fn advance_to_region(&mut self, region: Region) {
-        self.known = self
-            .ahead
-            .take_if(|(next, _)| *next == region)
-            .map(|(_, known)| known);
+        let header = self.ahead.take_if(|(next, _)| *next == region);
+        self.known = header.map(|(_, known)| known);
     }
 
     /// Removes and returns this file's versions of `row`, which may be none.

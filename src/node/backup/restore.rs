@@ -6,7 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::frame::Frame;
-use super::{BackupError, BackupInventory, BackupSite, BackupStage, Backups, list_data_files};
+use super::{
+    BackupError, BackupInventory, BackupResult, BackupSite, BackupStage, Backups, list_data_files,
+};
 use crate::base::id::{Db, Region};
 use crate::causality::Cell;
 use crate::commands::acl::UserRecord;
@@ -26,19 +28,14 @@ impl Backups {
         self: &Arc<Self>,
         restore: Restore,
         config: BackupConfig,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let name = restore.name.clone();
         if config.location.is_none() && restore.how == Return::AsItWas {
-            let files =
-                list_data_files(&self.core.options.backups.join(&name)).map_err(|source| {
-                    BackupError::NotInDirectory {
-                        name: name.clone(),
-                        source,
-                    }
-                })?;
-            let mut readers = files
-                .iter()
-                .filter_map(|file| BackupReader::open(file).ok());
+            let files = match list_data_files(&self.core.options.backups.join(&name)) {
+                Ok(files) => files,
+                Err(source) => return Err(BackupError::NotInDirectory { name, source }),
+            };
+            let mut readers = files.iter().filter_map(|it| BackupReader::open(it).ok());
             if let Some(why) = readers.find_map(|reader| self.refusal_for_deleted_keys(reader)) {
                 // Record the restore as started and failed before replying, so that the client can start another one as soon as
                 // it sees the error.
@@ -59,7 +56,7 @@ impl Backups {
         self: &Arc<Self>,
         restore: Restore,
         config: &BackupConfig,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let site = self.open_site(&restore.name, config, 0).await?;
         let found = self.collect_inventory(&site).await?;
         let Some(first) = found.entry.files.first() else {
@@ -78,9 +75,8 @@ impl Backups {
         {
             let this = self.clone();
             let refusal = self.with_location(&site, move |_, name| {
-                Ok(this
-                    .refusal_for_deleted_keys(reader)
-                    .map(|why| why(name.to_owned())))
+                let refusal = this.refusal_for_deleted_keys(reader);
+                Ok(refusal.map(|why| why(name.to_owned())))
             });
             refusal.await?.map_or(Ok(()), Err)?;
         }
@@ -88,9 +84,8 @@ impl Backups {
         let leading = found.leading.clone();
         if restore.how == Return::Settings {
             let manifest = leading.filter(|it| !it.settings.is_empty());
-            return self
-                .restore_settings(manifest.ok_or(BackupError::NoSettings)?, true)
-                .await;
+            let manifest = manifest.ok_or(BackupError::NoSettings)?;
+            return self.restore_settings(manifest, true).await;
         }
         self.restore_files(site, found, &restore).await?;
         // In the cluster that made the backup, a setting that differs was changed on purpose. Another cluster gets the settings
@@ -102,7 +97,7 @@ impl Backups {
         }
     }
 
-    async fn restore_settings(&self, manifest: Manifest, replace: bool) -> Result<(), BackupError> {
+    async fn restore_settings(&self, manifest: Manifest, replace: bool) -> BackupResult<()> {
         let host = self.host()?;
         let restored = host.restore_settings(manifest.settings, replace).await;
         self.backup.lock().settings = restored;
@@ -115,7 +110,7 @@ impl Backups {
         site: BackupSite,
         found: BackupInventory,
         restore: &Restore,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         if !site.shared && restore.how != Return::AsItWas {
             return self.write_keys_from_nodes(found, restore).await;
         }
@@ -137,7 +132,7 @@ impl Backups {
         &self,
         records: &[UserRecord],
         replace: bool,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let Some(access) = self.core.coordinator.access() else {
             return Ok(());
         };
@@ -147,11 +142,7 @@ impl Backups {
     }
 
     /// Refuses a backup that may lack acknowledged writes, unless the restore is `partial`.
-    fn check_complete(
-        &self,
-        found: &BackupInventory,
-        restore: &Restore,
-    ) -> Result<(), BackupError> {
+    fn check_complete(&self, found: &BackupInventory, restore: &Restore) -> BackupResult<()> {
         let coverage = &found.coverage;
         self.backup.lock().coverage = coverage.clone();
         if coverage.complete == Some(true) {
@@ -165,7 +156,7 @@ impl Backups {
             if restore.how != Return::AsItWas
                 && found.away.len() >= usize::from(self.core.options.write_quorum)
             {
-                let away = found.away.iter().map(|node| self.name_of(*node));
+                let away = found.away.iter().map(|id| self.core.view().name_or_id(*id));
                 return Err(BackupError::NodesAway(away.collect()));
             }
         }
@@ -190,7 +181,7 @@ impl Backups {
         site: &BackupSite,
         found: &BackupInventory,
         partial: bool,
-    ) -> Result<Vec<String>, BackupError> {
+    ) -> BackupResult<Vec<String>> {
         let mut intact = Vec::new();
         let own = found.held.get(&self.core.me).filter(|it| !it.is_empty());
         for (_, file) in own.ok_or_else(|| BackupError::NotFound(site.name.clone()))? {
@@ -200,10 +191,8 @@ impl Backups {
             if site.shared && manifest.is_none() && !partial {
                 continue;
             }
-            match self
-                .verify_file(site, file, manifest.map(|manifest| manifest.summary))
-                .await
-            {
+            let written = manifest.map(|manifest| manifest.summary);
+            match self.verify_file(site, file, written).await {
                 Ok(()) => intact.push(file.clone()),
                 Err(error @ BackupError::Damaged { .. }) if partial => {
                     self.note_skipped_file(file, &error)
@@ -234,14 +223,9 @@ impl Backups {
                     return Some(BackupError::SameCluster);
                 }
                 Frame::Rows(rows) => {
-                    let gone = rows
-                        .iter()
-                        .filter(|(row, cell)| self.was_deleted_here(row, cell))
-                        .count();
-                    if gone * 2 <= rows.len() {
-                        return None;
-                    }
-                    return Some(BackupError::MostlyDeleted);
+                    let is_gone = |(row, cell): &&(Bytes, Cell)| self.was_deleted_here(row, cell);
+                    let gone = rows.iter().filter(is_gone).count();
+                    return (gone * 2 > rows.len()).then_some(BackupError::MostlyDeleted);
                 }
                 _ => {}
             }
@@ -252,16 +236,12 @@ impl Backups {
         let Some((token, db)) = RowKey::token_of(row).zip(row.first()) else {
             return false;
         };
+        let replica = self.core.replica();
         let region = Region {
             db: Db(*db),
-            partition: self.core.replica().partitions().of_token(token),
+            partition: replica.partitions().of_token(token),
         };
-        self.core.replica().is_valid_region(region)
-            && self
-                .core
-                .replica()
-                .reader()
-                .is_deleted_since_backup(region, row, cell)
-                .unwrap_or(false)
+        replica.is_valid_region(region)
+            && replica.reader().is_deleted_since_backup(region, row, cell) == Ok(true)
     }
 }

@@ -1,7 +1,7 @@
 //! Deletes old scheduled backups according to `backup-keep`. A complete backup is deleted only once enough newer complete backups
 //! exist.
 
-use super::{BackupError, BackupSite, Backups};
+use super::{BackupResult, BackupSite, Backups};
 use crate::config::BackupConfig;
 use crate::storage::backup::catalog;
 
@@ -12,7 +12,7 @@ impl Backups {
         &self,
         site: &BackupSite,
         config: &BackupConfig,
-    ) -> Result<usize, BackupError> {
+    ) -> BackupResult<usize> {
         if config.keep_is_set {
             return Ok(config.keep);
         }
@@ -42,11 +42,7 @@ impl Backups {
     }
 
     /// Removes the scheduled backups that are older than the newest `keep` complete ones; none if `keep` is 0.
-    pub(super) async fn remove_expired(
-        &self,
-        site: &BackupSite,
-        keep: usize,
-    ) -> Result<(), BackupError> {
+    pub(super) async fn remove_expired(&self, site: &BackupSite, keep: usize) -> BackupResult<()> {
         let mut names = self.list_scheduled(site).await?;
         if keep == 0 {
             names.truncate(2);
@@ -81,20 +77,16 @@ impl Backups {
         Ok(())
     }
 
-    async fn list_scheduled(&self, site: &BackupSite) -> Result<Vec<String>, BackupError> {
+    async fn list_scheduled(&self, site: &BackupSite) -> BackupResult<Vec<String>> {
         let cluster = self.members.membership().cluster;
-        self.with_location(site, move |location, _| {
-            catalog::list_scheduled(location, cluster)
-        })
-        .await
+        self.with_location(site, move |it, _| catalog::list_scheduled(it, cluster))
+            .await
     }
 
-    async fn remove_backup(&self, site: &BackupSite) -> Result<(), BackupError> {
+    async fn remove_backup(&self, site: &BackupSite) -> BackupResult<()> {
         self.with_location(site, |location, name| {
             let files = location.files(name)?;
-            files
-                .iter()
-                .try_for_each(|file| location.remove(name, file))
+            files.iter().try_for_each(|it| location.remove(name, it))
         })
         .await
     }

@@ -3,9 +3,8 @@
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use super::BackupError;
-use super::Backups;
 use super::frame::Frame;
+use super::{BackupError, BackupResult, Backups};
 use crate::config::{BackupConfig, SharedLocation};
 use crate::storage::backup::{
     BackupDirectory, BackupReader, Bucket, FileSummary, Location, corruption_error,
@@ -37,7 +36,7 @@ impl Backups {
         name: &str,
         config: &BackupConfig,
         reserve: u64,
-    ) -> Result<BackupSite, BackupError> {
+    ) -> BackupResult<BackupSite> {
         let shared = config.location.clone();
         let own = self.core.options.backups.clone();
         let location = self.run_blocking(move || -> io::Result<Arc<dyn Location>> {
@@ -64,7 +63,7 @@ impl Backups {
         &self,
         site: &BackupSite,
         work: impl FnOnce(&dyn Location, &str) -> io::Result<T> + Send + 'static,
-    ) -> Result<T, BackupError> {
+    ) -> BackupResult<T> {
         let BackupSite { location, name, .. } = site.clone();
         let work = move || {
             work(&*location, &name).map_err(|source| BackupError::Io {
@@ -79,7 +78,7 @@ impl Backups {
         &self,
         site: &BackupSite,
         file: &str,
-    ) -> Result<BackupReader, BackupError> {
+    ) -> BackupResult<BackupReader> {
         let file = file.to_owned();
         self.with_location(site, move |location, name| {
             BackupReader::new(location.open(name, &file)?)
@@ -92,7 +91,7 @@ impl Backups {
         &self,
         site: &BackupSite,
         mut reader: BackupReader,
-    ) -> Result<(Option<Frame>, BackupReader), BackupError> {
+    ) -> BackupResult<(Option<Frame>, BackupReader)> {
         self.with_location(site, move |_, _| Ok((Frame::read(&mut reader)?, reader)))
             .await
     }
@@ -103,7 +102,7 @@ impl Backups {
         site: &BackupSite,
         file: &str,
         written: Option<FileSummary>,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let source = match self.read_file_summary(site, file).await {
             Ok(found) if written.is_none_or(|written| written == found) => return Ok(()),
             Ok(_) => corruption_error("the file read back differs from the data written"),
@@ -118,11 +117,7 @@ impl Backups {
         })
     }
 
-    async fn read_file_summary(
-        &self,
-        site: &BackupSite,
-        file: &str,
-    ) -> Result<FileSummary, BackupError> {
+    async fn read_file_summary(&self, site: &BackupSite, file: &str) -> BackupResult<FileSummary> {
         let mut reader = self.open_file(site, file).await?;
         loop {
             let before = reader.position().at;
@@ -131,9 +126,8 @@ impl Backups {
             if frame.is_none() {
                 return Ok(reader.summary());
             }
-            self.core
-                .pace_repair(0, (reader.position().at - before) as usize)
-                .await;
+            let bytes = (reader.position().at - before) as usize;
+            self.core.pace_repair(0, bytes).await;
         }
     }
 }

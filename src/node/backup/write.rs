@@ -7,8 +7,8 @@ use futures_util::future::join;
 
 use super::frame::{Frame, frames_of};
 use super::job::SnapshotToWrite;
-use super::{BackupError, BackupSite, Backups};
-use crate::base::id::{Db, Region};
+use super::{BackupError, BackupResult, BackupSite, Backups};
+use crate::base::id::{Db, NodeId, Region};
 use crate::replica::RegionCopy;
 use crate::storage::backup::catalog::{self, DATA_SUFFIX, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupWriter, FileSummary};
@@ -20,7 +20,7 @@ impl Backups {
         &self,
         name: &str,
         order: SnapshotToWrite,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let (me, host) = (self.core.me, self.host()?);
         let ((config, reserve), settings) = (host.destination(), host.shared_settings());
         drop(host);
@@ -29,12 +29,7 @@ impl Backups {
         let shared = site.shared;
         let cluster = self.members.membership().cluster;
         let earlier = self.local_catalog(site).await?;
-        if shared
-            && earlier
-                .manifests
-                .iter()
-                .any(|other| other.cluster != cluster)
-        {
+        if shared && earlier.manifests.iter().any(|it| it.cluster != cluster) {
             return Err(BackupError::NameTaken);
         }
         // S3 cannot rename files, so in shared storage each attempt uses a unique file name, which the manifest records.
@@ -52,11 +47,8 @@ impl Backups {
         }
         // Fetch the peers' lists of backup files while this node's file is being written, so that an unresponsive peer does not
         // delay the writing.
-        let (writer, peers) = join(
-            self.write_regions(site, file.clone(), order.copy.regions),
-            self.catalogs_of_peers(&site.name),
-        )
-        .await;
+        let writing = self.write_regions(site, file.clone(), order.copy.regions);
+        let (writer, peers) = join(writing, self.catalogs_of_peers(&site.name)).await;
         let mut writer = writer?;
         for (peer, answer) in peers {
             let is_left_out = order.nodes.as_ref().is_some_and(|it| !it.contains(&peer));
@@ -108,16 +100,14 @@ impl Backups {
         &self,
         site: &BackupSite,
         manifest: Manifest,
-    ) -> Result<(), BackupError> {
+    ) -> BackupResult<()> {
         let coverage = self.collect_inventory(site).await?.coverage;
         // A missing backup file may just mean that its node is still writing it. So report the backup as incomplete only if at
         // least W owners were unreachable, enough to hold all copies of an acknowledged write, or if no cut could be taken.
+        let cut = manifest.cut.as_ref();
         let incomplete = coverage.complete == Some(false)
             && (manifest.absent.len() as u64 >= manifest.write_quorum
-                || manifest
-                    .cut
-                    .as_ref()
-                    .is_some_and(|it| !it.is_covered_by(|_| true)));
+                || cut.is_some_and(|it| !it.is_covered_by(|_| true)));
         if incomplete {
             tracing::warn!(
                 "The backup {} is incomplete: {}",
@@ -143,27 +133,20 @@ impl Backups {
         let members = self.members.membership();
         let view = self.core.coordinator.view().load_full();
         let owners: BTreeSet<_> = view
-            .ring
             .partitions()
-            .iter()
             .flat_map(|at| view.joint_partition_owners(at))
             .collect();
         let replicas = view.ring.layout().replicas();
         let databases = (0..self.core.options.databases).map(|db| Db(db as u8));
-        let least = databases
-            .map(|db| {
-                self.core
-                    .coordinator
-                    .quorums()
-                    .configured_w(db)
-                    .min(replicas.of(db))
-            })
-            .min();
+        let quorums = self.core.coordinator.quorums();
+        let write_quorum = |db| quorums.configured_w(db).min(replicas.of(db));
+        let least = databases.map(write_quorum).min();
+        let named = |id: &NodeId| (*id, self.core.view().name_or_id(*id));
         Manifest {
             cluster: members.cluster,
             node: self.core.me,
             write_quorum: least.map_or(1, u64::from).min(owners.len() as u64).max(1),
-            names: owners.iter().map(|id| (*id, self.name_of(*id))).collect(),
+            names: owners.iter().map(named).collect(),
             owners: owners.into_iter().collect(),
             absent: Vec::new(),
             name_reused: false,
@@ -183,17 +166,14 @@ impl Backups {
         site: &BackupSite,
         file: String,
         regions: Vec<(Region, RegionCopy)>,
-    ) -> Result<BackupWriter, BackupError> {
+    ) -> BackupResult<BackupWriter> {
         let replica = self.core.replica();
         let origin = Frame::Origin {
             cluster: self.members.membership().cluster,
             partitions: replica.partitions(),
         };
-        let users = self
-            .core
-            .coordinator
-            .access()
-            .map(|access| Frame::Users(access.all_users().records()));
+        let access = self.core.coordinator.access();
+        let users = access.map(|access| Frame::Users(access.all_users().records()));
         let begin = self.with_location(site, move |location, name| {
             let mut writer = BackupWriter::new(location.create(name, &file)?)?;
             for frame in [origin].into_iter().chain(users) {

@@ -33,11 +33,8 @@ impl DiskMeasurement {
     /// Returns how many bytes clients may write before the next disk measurement. Each byte needs four bytes of free space: it is
     /// stored in the write-ahead log and in a table, and each copy raises the required reserve by as much again.
     pub(super) fn writable_bytes(&self) -> Option<u64> {
-        (self.usable_bytes() > 0).then(|| {
-            self.bytes_above_reserve()
-                .saturating_sub(self.usable_bytes() / 32)
-                / 4
-        })
+        let usable = self.usable_bytes();
+        (usable > 0).then(|| self.bytes_above_reserve().saturating_sub(usable / 32) / 4)
     }
 
     fn bytes_above_reserve(&self) -> u64 {
@@ -88,9 +85,8 @@ impl DiskDataLimit {
         }
         // Choose how much disk space eviction should keep free. A busy store compacts only once stale rows fill almost half of
         // the free space, so add a margin to the reserve; otherwise writes would be refused before compaction starts.
-        let free = disk
-            .reserve
-            .saturating_add(disk.reserve.clamp(usable / 5, usable / 2));
+        let margin = disk.reserve.clamp(usable / 5, usable / 2);
+        let free = disk.reserve.saturating_add(margin);
         (is_short && data > 0).then(|| DiskDataLimit {
             bytes: disk.max_data_for_free_space(data, free),
             free,

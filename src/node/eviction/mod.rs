@@ -22,6 +22,7 @@ pub(crate) use self::disk_bound::DiskMeasurement;
 use super::shared::NodeCore;
 use crate::base::eviction::EvictionRules;
 use crate::base::id::{Db, NodeId, Region};
+use crate::coordinator::write_credit::WriteCredit;
 use crate::peer::FillReport;
 use crate::replica::RegionSize;
 
@@ -57,13 +58,15 @@ impl Evictor {
         })
     }
 
+    fn credit(&self) -> &WriteCredit {
+        self.core.coordinator.credit()
+    }
+
     pub fn configure(self: &Arc<Self>, rules: EvictionRules) {
         let mut state = self.state.lock();
         if std::mem::replace(&mut state.rules, rules) != rules {
-            self.core
-                .replica()
-                .access_stats()
-                .configure(&rules, self.core.env.now_ms());
+            let stats = self.core.replica().access_stats();
+            stats.configure(&rules, self.core.env.now_ms());
             self.reports.lock().clear();
             state.is_exhausted = false;
             state.disk_bound = state.disk_bound.filter(|_| rules.policy.is_some());
@@ -86,7 +89,7 @@ impl Evictor {
 
     fn reset_credit_and_start(self: &Arc<Self>, state: &mut EvictorState) {
         let is_on = state.rules.is_on() && state.disk.is_some();
-        self.core.coordinator.credit().reset(is_on);
+        self.credit().reset(is_on);
         if is_on && !std::mem::replace(&mut state.is_running, true) {
             self.core.spawn(turns::run_eviction_loop(self.clone()));
         }
@@ -100,11 +103,7 @@ impl Evictor {
     /// Returns this node's data size and limits for a peer. An urgent request also wakes the eviction loop.
     pub(super) fn fill_report_for_peer(&self, peer: NodeId, is_urgent: bool) -> FillReport {
         if is_urgent {
-            self.core
-                .coordinator
-                .credit()
-                .eviction_wake_up()
-                .notify_one();
+            self.credit().eviction_wake_up().notify_one();
         }
         self.build_fill_report(&self.owned_region_sizes(), peer)
     }
@@ -137,19 +136,14 @@ impl Evictor {
         let theirs = sizes
             .iter()
             .filter(|(region, _)| view.coordinator(region.partition) == Some(to));
+        let EvictorState { rules, disk, .. } = *state;
         FillReport {
             data: bytes_of(sizes),
             yours: bytes_of(theirs),
-            max_data: state
-                .disk
-                .and_then(|disk| state.rules.max_data?.on_disk(disk.size)),
+            max_data: disk.and_then(|disk| rules.max_data?.on_disk(disk.size)),
             disk_bound: state.disk_bound.map(|bound| bound.bytes),
-            disk_space: state
-                .rules
-                .policy
-                .and(state.disk)
-                .and_then(|disk| disk.writable_bytes()),
-            is_exhausted: state.is_exhausted || state.rules.policy.is_none(),
+            disk_space: rules.policy.and(disk).and_then(|it| it.writable_bytes()),
+            is_exhausted: state.is_exhausted || rules.policy.is_none(),
         }
     }
 }

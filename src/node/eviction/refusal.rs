@@ -4,7 +4,7 @@
 //! deletions. A client that has just freed space must not be refused, so each refusal rests on a new measurement by the
 //! coordinators, which have applied every acknowledged deletion.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
@@ -18,7 +18,7 @@ impl Evictor {
     /// Returns whether commands that add data must be refused. That costs a round trip to the other nodes, but only after the
     /// eviction loop has found a node full.
     pub(crate) async fn is_full(self: &Arc<Self>) -> bool {
-        let credit = self.core.coordinator.credit();
+        let credit = self.credit();
         if !credit.is_data_limit_reached() {
             return false;
         }
@@ -53,12 +53,8 @@ impl Evictor {
     /// Returns the data size of each node according to the coordinators, or `None` if one of them does not tell.
     async fn fetch_data_sizes(&self) -> Option<BTreeMap<NodeId, u64>> {
         let view = self.core.coordinator.view().load_full();
-        let partitions = view.ring.partitions();
-        let coordinators = partitions.iter().filter_map(|it| view.coordinator(it));
-        let coordinators: BTreeSet<NodeId> = coordinators.collect();
-        let asked = coordinators
-            .iter()
-            .map(|node| self.fetch_coordinated_bytes(*node));
+        let coordinators = view.coordinating_nodes().into_iter();
+        let asked = coordinators.map(|node| self.fetch_coordinated_bytes(node));
         let answers = join_all(Vec::from_iter(asked)).await;
         let mut sizes = BTreeMap::new();
         for answer in answers {

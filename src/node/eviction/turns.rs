@@ -55,29 +55,23 @@ pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
     let mut failures = 0u32;
     while let Some(rules) = current_rules_or_stop(&evictor) {
         refresh_peer_reports(&evictor).await;
-        let Some((victims, same)) =
-            blocking(env, move || (turns.plan_evictions(&rules), turns)).await
-        else {
+        let plan = move || (turns.plan_evictions(&rules), turns);
+        let Some((victims, same)) = blocking(env, plan).await else {
             return;
         };
         turns = same;
         if !victims.is_empty() && evictor.state.lock().rules == rules {
             let is_volatile = rules.policy.is_some_and(|it| it.is_volatile);
-            if coordinator
-                .evict(&victims, is_volatile, failures >= MAX_EMPTY_ITERATIONS)
-                .await
-            {
+            let insists = failures >= MAX_EMPTY_ITERATIONS;
+            if coordinator.evict(&victims, is_volatile, insists).await {
                 failures = 0;
                 continue;
             }
             failures = failures.saturating_add(1);
         }
         sleep(MIN_IDLE_PAUSE * failures.clamp(1, 50)).await;
-        let _ = timeout(
-            INTERRUPTIBLE_IDLE_PAUSE,
-            coordinator.credit().eviction_wake_up().notified(),
-        )
-        .await;
+        let woken = coordinator.credit().eviction_wake_up().notified();
+        let _ = timeout(INTERRUPTIBLE_IDLE_PAUSE, woken).await;
     }
 }
 
@@ -85,7 +79,7 @@ fn current_rules_or_stop(evictor: &Evictor) -> Option<EvictionRules> {
     let mut state = evictor.state.lock();
     state.is_running = state.rules.is_on() && !evictor.core.is_stopping();
     if !state.is_running {
-        evictor.core.coordinator.credit().reset(false);
+        evictor.credit().reset(false);
     }
     state.is_running.then_some(state.rules)
 }
@@ -126,12 +120,7 @@ impl EvictionLoop {
         let own = self.evictor.build_fill_report(&sizes, view.me);
         sizes.retain(|(region, _)| view.coordinator(region.partition) == Some(view.me));
         let mut fills = self.node_fill_levels(&view, own, &sizes);
-        let coordinators: BTreeSet<NodeId> = view
-            .ring
-            .partitions()
-            .iter()
-            .filter_map(|it| view.coordinator(it))
-            .collect();
+        let coordinators = view.coordinating_nodes();
         self.grant_write_credit(rules, &fills, &coordinators);
 
         let keys = sizes.iter().map(|(_, size)| size.keys).sum();
@@ -163,10 +152,8 @@ impl EvictionLoop {
                 bound.bytes
             );
         }
-        if state
-            .disk_bound
-            .as_mut()
-            .is_some_and(|bound| bound.take_flush_request(now))
+        if let Some(bound) = &mut state.disk_bound
+            && bound.take_flush_request(now)
         {
             drop(state);
             self.evictor.core.replica().store().begin_flush();
@@ -215,26 +202,17 @@ impl EvictionLoop {
         };
         let is_stuck = coordinators.iter().all(is_exhausted)
             && fills.iter().any(|it| it.bytes_to_evict().is_some());
-        let is_full = is_stuck
-            && fills
-                .iter()
-                .any(|it| it.report.max_data.is_some_and(|most| it.report.data > most));
+        let is_over = |it: &NodeFill| it.report.max_data.is_some_and(|most| it.report.data > most);
+        let is_full = is_stuck && fills.iter().any(is_over);
         let capacities = fills
             .iter()
             .filter_map(|fill| fill.writable_bytes(self.before.get(&fill.node).copied()));
         let capacity = capacities.min().filter(|_| !is_stuck);
         let credit = capacity.map_or(u64::MAX, |capacity| capacity.div_ceil(fills.len() as u64));
-        self.before = fills
-            .iter()
-            .map(|fill| (fill.node, fill.report.data))
-            .collect();
+        self.before = fills.iter().map(|it| (it.node, it.report.data)).collect();
         let state = self.evictor.state.lock();
         if state.rules == *rules {
-            self.evictor
-                .core
-                .coordinator
-                .credit()
-                .grant(credit, is_full);
+            self.evictor.credit().grant(credit, is_full);
         }
     }
 }
@@ -244,18 +222,13 @@ impl NodeFill {
     /// within its limit.
     fn bytes_to_evict(&self) -> Option<u64> {
         let FillReport { data, yours, .. } = self.report;
-        let bound = self
-            .report
-            .eviction_threshold()
-            .filter(|bound| data > *bound)?;
-        let excess = data - bound + bound / EXTRA_EVICTION_DIVISOR;
+        let bound = self.report.eviction_threshold().filter(|it| data > *it)?;
+        let mut excess = data - bound + bound / EXTRA_EVICTION_DIVISOR;
         // If other coordinators also evict this node's data, cap the batch. They act concurrently on size reports of different
         // ages, and together could evict too much.
-        let excess = if yours < data {
-            excess.min(data.div_ceil(OVERSHOOT_DIVISOR))
-        } else {
-            excess
-        };
+        if yours < data {
+            excess = excess.min(data.div_ceil(OVERSHOOT_DIVISOR));
+        }
         Some((excess as f64 * yours as f64 / data as f64).ceil() as u64)
     }
 
@@ -271,11 +244,7 @@ impl NodeFill {
             0 => freed / 2,
             capacity => capacity,
         };
-        self.report
-            .eviction_threshold()
-            .map(below)
-            .into_iter()
-            .chain(self.report.disk_space)
-            .min()
+        let capacity = self.report.eviction_threshold().map(below);
+        capacity.into_iter().chain(self.report.disk_space).min()
     }
 }

@@ -62,10 +62,7 @@ pub(super) fn receive_batch(
     for run in sorted.chunk_by(|a, b| a.1.region() == b.1.region()) {
         apply_region_changes(node, from, run, now_ms, &mut outcome);
     }
-    let BatchOutcome {
-        mut exceptions,
-        ticket,
-    } = outcome;
+    let mut exceptions = outcome.exceptions;
     exceptions.sort_unstable_by_key(|(number, _)| *number);
     let count = changes.len() as u32;
     // The positions in `exceptions` must be sorted and in range. The sender binary-searches them, and treats every change that it
@@ -79,7 +76,7 @@ pub(super) fn receive_batch(
         "the acknowledgement of a batch of {count} changes lists positions out of order or out of range: {exceptions:?}"
     );
     let acknowledgement = Acknowledgement { count, exceptions };
-    let stored = respond_after_commit(node, ticket, Response::UpTo(acknowledgement));
+    let stored = respond_after_commit(node, outcome.ticket, Response::UpTo(acknowledgement));
     let note = move |_: &Response| {
         let took = began.elapsed();
         (0..count).for_each(|_| metrics::REPLICA_DURATION.note(0, took));
@@ -145,14 +142,11 @@ pub(super) fn may_apply_at_once(node: &Node, change: &Request) -> bool {
         return false;
     };
     let (region, coordinator) = (delta.region, &node.coordinator);
+    let scripts = coordinator.scripts().running();
 
     node.replica().is_valid_region(region)
         && inbound_deltas::can_apply_immediately(coordinator.transfers(), delta)
-        && coordinator
-            .scripts()
-            .running()
-            .slow_script_holding(region)
-            .is_none()
+        && scripts.slow_script_holding(region).is_none()
 }
 
 fn defer_response(node: &Node, answer: PendingResponse) -> AckException {

@@ -12,25 +12,18 @@ use crate::peer::response::{refuse, respond_now};
 use crate::peer::{ClientRequest, PeerRefusal, PendingResponse, Response};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> PendingResponse {
+    let (publisher, tracking) = (node.coordinator.publisher(), node.coordinator.tracking());
     match request {
-        ClientRequest::Publish(news) => respond_now(Response::Number(
-            node.coordinator.publisher().deliver(&news) as u64,
-        )),
-        ClientRequest::Messages(position, batch) => respond_now(Response::Number(
-            node.coordinator.publisher().receive(from, position, batch),
-        )),
-        ClientRequest::Listening(asked) => respond_now(
-            node.coordinator
-                .publisher()
-                .query_local_subscriptions(&asked)
-                .into(),
-        ),
-        ClientRequest::KeyLog(from) => node
-            .coordinator
-            .tracking()
-            .clone()
-            .answer_poll(from)
-            .boxed(),
+        ClientRequest::Publish(news) => {
+            respond_now(Response::Number(publisher.deliver(&news) as u64))
+        }
+        ClientRequest::Messages(position, batch) => {
+            respond_now(Response::Number(publisher.receive(from, position, batch)))
+        }
+        ClientRequest::Listening(asked) => {
+            respond_now(publisher.query_local_subscriptions(&asked).into())
+        }
+        ClientRequest::KeyLog(from) => tracking.clone().answer_poll(from).boxed(),
         ClientRequest::Scripts(notice) => {
             let finished = node.coordinator.script_catalog().handle_notice(&notice);
             respond_now(finished.into_response())
@@ -51,14 +44,12 @@ fn exchange_users(
     let ticket = access.learn_users(records);
     let digest = access.all_users().digest();
     let differs = theirs.is_some_and(|theirs| theirs != digest);
-    let response = Response::Users {
-        records: if differs {
-            access.all_users().records()
-        } else {
-            Vec::new()
-        },
-        digest,
+    let records = if differs {
+        access.all_users().records()
+    } else {
+        Vec::new()
     };
+    let response = Response::Users { records, digest };
     match ticket {
         Ok(Some(ticket)) => respond_after_commit(node, ticket, response),
         // Respond normally even if storing failed: the merged ACL users are already in effect in memory.

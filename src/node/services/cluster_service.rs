@@ -25,14 +25,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
             if let Some(outlook) = outlook {
                 node.gossip.note_ping_report(from, outlook, &digest);
             }
-            if node
-                .coordinator
-                .view()
-                .load()
-                .nodes
-                .get(&from)
-                .is_some_and(|standing| !standing.live)
-            {
+            if node.view().nodes.get(&from).is_some_and(|it| !it.live) {
                 // This node still considers the sender down, so ping it at once. Until each considers the other live, both may
                 // act as coordinator of the same partition.
                 node.env.spawn(Box::pin(node.gossip.clone().ping(from)));

@@ -45,11 +45,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
                 }
                 None => refuse(PeerRefusal::UnknownCommand),
             };
-            node.track_response_for_shutdown(
-                node.coordinator
-                    .publisher()
-                    .respond_after_monitor_lines(from, answer),
-            )
+            let publisher = node.coordinator.publisher();
+            node.track_response_for_shutdown(publisher.respond_after_monitor_lines(from, answer))
         }
         CommandRequest::Scan {
             region,
@@ -66,11 +63,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
         CommandRequest::Tally(regions) => {
             let coordinator = node.coordinator.clone();
             async move {
-                coordinator
-                    .scanner()
-                    .local_key_counts(&regions)
-                    .await
-                    .map_or_else(failure_response, Response::Tally)
+                let counts = coordinator.scanner().local_key_counts(&regions).await;
+                counts.map_or_else(failure_response, Response::Tally)
             }
             .boxed()
         }
@@ -83,19 +77,14 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
             .boxed()
         }
         CommandRequest::Await(awaited) => {
-            let turn = node
-                .coordinator
-                .waiters()
-                .queues()
-                .enqueue_waiter((from, awaited.waiter), awaited);
+            let queues = node.coordinator.waiters().queues();
+            let turn = queues.enqueue_waiter((from, awaited.waiter), awaited);
             let lost = || Response::Refused(PeerRefusal::PlaceLost);
             async move { turn.await.map_or_else(|_| lost(), Response::Number) }.boxed()
         }
         CommandRequest::Leave(waiter) => {
-            node.coordinator
-                .waiters()
-                .queues()
-                .remove_waiter((from, waiter));
+            let queues = node.coordinator.waiters().queues();
+            queues.remove_waiter((from, waiter));
             respond_now(Response::Done)
         }
     }
@@ -134,9 +123,8 @@ fn execute_forwarded(node: &Arc<Node>, from: NodeId, task: Task) -> PendingRespo
             respond_now(build_command_response(&coordinator, from, finished))
         }
         Started::Committed(finished, ticket) => async move {
-            coordinator
-                .long_replies()
-                .build_response(from, coordinator.await_commit(finished, ticket).await)
+            let finished = coordinator.await_commit(finished, ticket).await;
+            coordinator.long_replies().build_response(from, finished)
         }
         .boxed(),
         Started::Later(later) => {
@@ -174,19 +162,14 @@ fn answer_scan(
     count: u32,
     of: Option<Kind>,
 ) -> PendingResponse {
-    if let Some(&region) = regions
-        .iter()
-        .find(|it| !node.replica().is_valid_region(**it))
-    {
+    let replica = node.replica();
+    if let Some(&region) = regions.iter().find(|it| !replica.is_valid_region(**it)) {
         return refuse(PeerRefusal::NoSuchRegion(region));
     }
     let coordinator = node.coordinator.clone();
     async move {
-        match coordinator
-            .scanner()
-            .local_page(&regions, from, count, of)
-            .await
-        {
+        let scanner = coordinator.scanner();
+        match scanner.local_page(&regions, from, count, of).await {
             Ok((keys, next)) => Response::Keys { keys, next },
             Err(why) => failure_response(why),
         }

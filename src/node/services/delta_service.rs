@@ -31,12 +31,9 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> P
             async move {
                 let limit = Instant::now() + coordinator.timeout();
                 let replica = coordinator.replica();
+                let committer = replica.committer();
                 let has = replica.has_seen_dot(region, dot)
-                    && replica
-                        .committer()
-                        .wait(replica.last_ticket(region))
-                        .await
-                        .is_ok()
+                    && committer.wait(replica.last_ticket(region)).await.is_ok()
                     && (!synced || coordinator.copy_counter().await_disk_sync(limit).await);
                 if has {
                     Response::Done
@@ -72,17 +69,16 @@ pub(super) fn apply_delta(
     request: &Request,
     now_ms: u64,
 ) -> Result<UnacknowledgedDelta, Fault> {
+    let replica = node.replica();
     let applied = match request {
         Request::Delta(DeltaRequest::Apply {
             delta, conditional, ..
-        }) => node.replica().apply(delta, now_ms, *conditional),
+        }) => replica.apply(delta, now_ms, *conditional),
         Request::Delta(DeltaRequest::Keep {
             owner,
             delta,
             conditional,
-        }) => node
-            .replica()
-            .apply_with_hint(*owner, delta, now_ms, *conditional),
+        }) => replica.apply_with_hint(*owner, delta, now_ms, *conditional),
         _ => Err(undecodable_delta_fault()),
     };
     choose_response(node, request, applied?)
@@ -95,26 +91,19 @@ pub(super) fn choose_response(
     request: &Request,
     applied: Applied,
 ) -> Result<UnacknowledgedDelta, Fault> {
-    let (replica, delta) = (
-        node.replica(),
-        request.delta().ok_or_else(undecodable_delta_fault)?,
-    );
+    let delta = request.delta().ok_or_else(undecodable_delta_fault)?;
     let term = match request {
         Request::Delta(DeltaRequest::Apply { term, .. }) => *term,
         _ => None,
     };
-    let (coordinator, region) = (&node.coordinator, delta.region);
+    let (leases, region) = (node.coordinator.given_leases(), delta.region);
     let later = term.and_then(|term| adopt_term_or_get_later(node, region.partition, term));
-    let is_leased = |term: &Term| {
-        coordinator
-            .given_leases()
-            .blocks_term(region.partition, *term)
-    };
+    let is_leased = |term: &Term| leases.blocks_term(region.partition, *term);
     Ok(UnacknowledgedDelta {
         response: match later {
             Some(later) => Response::Deposed(later),
             None if applied.conflict => Response::Conflict,
-            None if replica.identity().is_amnesiac() => Response::NonVoting,
+            None if node.replica().identity().is_amnesiac() => Response::NonVoting,
             None => Response::Done,
         },
         ticket: applied.ticket,
@@ -152,7 +141,6 @@ pub(super) fn acknowledge(
     async move {
         let region = applied.region;
         let is_whole = node
-            .clone()
             .fetch_missed_updates(from, region, applied.missing)
             .await;
         if let Some(term) = applied.forbidden {

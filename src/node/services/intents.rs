@@ -66,10 +66,8 @@ fn spawn_finish_intent(node: &Arc<Node>, from: NodeId, id: Part, committed: bool
 
 /// Periodically determines whether stored intents have committed or aborted, if their coordinator has not reported that.
 pub(in crate::node) async fn resolve_loop(node: Arc<Node>) {
-    let (mut since, asking) = (
-        BTreeMap::<Part, Instant>::new(),
-        Arc::new(ResolvingIntents::default()),
-    );
+    let mut since = BTreeMap::<Part, Instant>::new();
+    let asking = Arc::new(ResolvingIntents::default());
     while !node.is_stopping() {
         let (steps, now) = (node.coordinator.steps(), Instant::now());
         let (before, mut pause) = (std::mem::take(&mut since), IDLE_CHECK_INTERVAL);
@@ -86,9 +84,9 @@ pub(in crate::node) async fn resolve_loop(node: Arc<Node>) {
             if is_due && !node.liveness.is_discovering_peers() && asking.0.lock().insert(intent.id)
             {
                 let (this, asking, id) = (node.clone(), asking.clone(), intent.id);
-                node.env.spawn(Box::pin(
+                node.spawn(
                     resolve_intent(this, intent).map(move |()| _ = asking.0.lock().remove(&id)),
-                ));
+                );
             }
         }
         let _ = timeout(pause, steps.await_unresolved_intents()).await;
@@ -123,25 +121,16 @@ async fn finish_intent(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, com
             Err(_) => false,
         }
     };
-    let is_done = match intent
-        .pieces
-        .last()
-        .filter(|body| body.large().is_some() && HEADROOM.is_limited())
-    {
+    let is_done = match intent.pieces.last() {
         _ if !committed => true,
         _ if !intent.id.is_fenced() => {
             Box::pin(sloppy::finish_delivery(coordinator.steps(), &intent)).await
         }
-        Some(body) => {
-            Box::pin(
-                coordinator
-                    .transfers()
-                    .turnstile()
-                    .pass_bytes(body.len(), applying),
-            )
-            .await
+        Some(body) if body.large().is_some() && HEADROOM.is_limited() => {
+            let turnstile = coordinator.transfers().turnstile();
+            Box::pin(turnstile.pass_bytes(body.len(), applying)).await
         }
-        None => applying.await,
+        _ => applying.await,
     };
     // An intent that could not be applied is kept and retried later.
     if is_done {
@@ -173,8 +162,6 @@ async fn apply_intent_deltas(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta
             Err(fault) => later.push(respond_now(failure_response(fault))),
         }
     }
-    join_all(later)
-        .await
-        .iter()
-        .all(|it| matches!(it, Response::Done | Response::NonVoting))
+    let mut responses = join_all(later).await.into_iter();
+    responses.all(|it| matches!(it, Response::Done | Response::NonVoting))
 }

@@ -75,18 +75,14 @@ impl RequestHandler for Node {
             // After a store failure, the in-memory state may differ from the disk. Refuse, so that the peer asks other replicas.
             return respond_now(failure_response(fault));
         }
-        if self
-            .coordinator
-            .scripts()
-            .running()
-            .busy_script_holding(|region| wants_rows_of(&request, region))
-            .is_some()
-        {
+        let scripts = self.coordinator.scripts().running();
+        let is_wanted = |region| wants_rows_of(&request, region);
+        if scripts.busy_script_holding(is_wanted).is_some() {
             // A script holds a region that the request needs. Refuse, since waiting would block a thread and the peer can ask
             // other replicas.
             return refuse(PeerRefusal::HeldByScript);
         }
-        if !self.coordinator.view().load().nodes.contains_key(&from)
+        if !self.view().is_member(from)
             && self.members.was_removed(from)
             && let Some(answer) = answer_removed_node(self, &request)
         {
@@ -152,10 +148,8 @@ fn respond_after_commit(node: &Node, ticket: Ticket, done: Response) -> PendingR
         return respond_now(done);
     }
     async move {
-        match committer.wait(ticket).await {
-            Ok(()) => done,
-            Err(error) => failure_response(error),
-        }
+        let stored = committer.wait(ticket).await;
+        stored.map_or_else(failure_response, |()| done)
     }
     .boxed()
 }

@@ -9,7 +9,7 @@ use futures_util::future::FutureExt;
 
 use super::respond_after_commit;
 use crate::base::id::{NodeId, Region};
-use crate::causality::{Dot, RowAnswer, Text};
+use crate::causality::{Dot, RowAnswer};
 use crate::model::KeySet;
 use crate::node::Node;
 use crate::peer::response::{failure_response, respond_now};
@@ -31,11 +31,8 @@ pub(super) fn answer_quorum_read(
     if node.replica().identity().is_amnesiac() {
         return respond_now(Response::NonVoting);
     }
-    match node
-        .replica()
-        .anti_entropy()
-        .compare_dots(region, row, dots)
-    {
+    let replica = node.replica();
+    match replica.anti_entropy().compare_dots(region, row, dots) {
         Ok(answer) => {
             let (steps, transfers) = (node.coordinator.steps(), node.coordinator.transfers());
             let syncing = (!answer.change.is_empty()).then(|| steps.sync_before_repair());
@@ -56,10 +53,8 @@ pub(super) fn answer_rows(node: &Node, questions: &[RowQuestion]) -> PendingResp
     let answer = |question: &RowQuestion| {
         let answer = try_answer_row(node, question)?;
         let payloads = answer.change.new.iter().map(|version| &version.payload);
-        if payloads
-            .clone()
-            .any(|it| it.text().and_then(Text::large).is_some())
-        {
+        let mut texts = payloads.clone().filter_map(|it| it.text());
+        if texts.any(|text| text.large().is_some()) {
             return None;
         }
         capacity = capacity.checked_sub(payloads.map(|it| it.data_len()).sum())?;
@@ -75,22 +70,11 @@ fn try_answer_row(
     node: &Node,
     RowQuestion { region, row, dots }: &RowQuestion,
 ) -> Option<RowAnswer> {
-    let is_free = node.replica().is_valid_region(*region)
-        && !node.replica().identity().is_amnesiac()
-        && node
-            .coordinator
-            .scripts()
-            .running()
-            .slow_script_holding(*region)
-            .is_none()
-        && !node
-            .coordinator
-            .transfers()
-            .are_keys_busy(*region, &|| KeySet::of_row(row));
-    is_free.then(|| {
-        node.replica()
-            .anti_entropy()
-            .compare_dots(*region, row, dots)
-            .ok()
-    })?
+    let (replica, transfers) = (node.replica(), node.coordinator.transfers());
+    let scripts = node.coordinator.scripts().running();
+    let is_free = replica.is_valid_region(*region)
+        && !replica.identity().is_amnesiac()
+        && scripts.slow_script_holding(*region).is_none()
+        && !transfers.are_keys_busy(*region, &|| KeySet::of_row(row));
+    is_free.then(|| replica.anti_entropy().compare_dots(*region, row, dots).ok())?
 }

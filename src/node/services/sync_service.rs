@@ -6,14 +6,14 @@ use futures_util::future::FutureExt;
 
 use super::{respond_blocking, rows};
 use crate::base::id::{NodeId, Region};
-use crate::env::blocking;
 use crate::node::Node;
 use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{PeerRefusal, PendingResponse, Response, SyncRequest};
-use crate::replica::{DescribedRange, described_row_count};
+use crate::replica::{DescribedRange, Replica, described_row_count};
 use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> PendingResponse {
+    let anti_entropy = || node.replica().anti_entropy();
     match request {
         SyncRequest::Row { region, .. }
         | SyncRequest::Snapshot(region)
@@ -28,11 +28,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
         }
         SyncRequest::Rows(questions) => rows::answer_rows(node, &questions),
         SyncRequest::Roots(partitions) => {
-            let all = partitions.iter().flat_map(|p| {
-                node.replica()
-                    .anti_entropy()
-                    .region_digests(node.options.databases, *p)
-            });
+            let digests = |at| anti_entropy().region_digests(node.options.databases, at);
+            let all = partitions.into_iter().flat_map(digests);
             respond_now(Response::Roots {
                 regions: all.collect(),
                 votes: node.health().votes,
@@ -40,23 +37,18 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
         }
         SyncRequest::Snapshot(region) => answer_snapshot(node, region),
         SyncRequest::Leaves { region, branches } => {
-            let leaves = branches.iter().flat_map(|branch| {
-                node.replica()
-                    .anti_entropy()
-                    .leaf_hashes(region, usize::from(*branch))
-            });
+            let hashes = |branch: u8| anti_entropy().leaf_hashes(region, branch.into());
+            let leaves = branches.into_iter().flat_map(hashes);
             respond_now(Response::Leaves(leaves.collect()))
         }
         SyncRequest::Compare {
             region,
             key_ranges,
             catch_up,
-        } => answer_compare_ranges(
-            node,
-            (from, region),
-            key_ranges,
-            WorkPriority::from_catch_up_flag(catch_up),
-        ),
+        } => {
+            let work = WorkPriority::from_catch_up_flag(catch_up);
+            answer_compare_ranges(node, (from, region), key_ranges, work)
+        }
         SyncRequest::Held {
             region,
             leaves,
@@ -71,9 +63,9 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
                     .map(Response::Held)
             })
         }
-        SyncRequest::Incarnation(region) => respond_now(Response::Number(
-            node.replica().anti_entropy().incarnation(region),
-        )),
+        SyncRequest::Incarnation(region) => {
+            respond_now(Response::Number(anti_entropy().incarnation(region)))
+        }
         SyncRequest::Pull(region) => node
             .handoff
             .clone()
@@ -88,10 +80,8 @@ fn answer_snapshot(node: &Node, region: Region) -> PendingResponse {
         Ok((snapshot, ticket)) => async move {
             // Respond only after all writes in the snapshot's clock are committed. The sync reads rows from the store, and the
             // peer would treat a version that is in the clock but not in the rows as deleted.
-            match committer.wait(ticket).await {
-                Ok(()) => Response::Snapshot(snapshot),
-                Err(error) => failure_response(error),
-            }
+            let stored = committer.wait(ticket).await;
+            stored.map_or_else(failure_response, |()| Response::Snapshot(snapshot))
         }
         .boxed(),
         Err(fault) => respond_now(failure_response(fault)),
@@ -108,20 +98,15 @@ fn answer_compare_ranges(
 ) -> PendingResponse {
     let node = node.clone();
     async move {
-        let replica = node.replica().clone();
+        let throttle = node.coordinator.throttle();
         let read = read_cost_bytes(described_row_count(&key_ranges));
-        let permit = node.coordinator.throttle().acquire_permit(work).await;
-        let page = node.coordinator.throttle().page_bytes(work);
-        let compare = move || {
-            replica
-                .anti_entropy()
-                .compare_ranges(region, &key_ranges, page)
-        };
-        let found = blocking(&*node.env, compare).await;
-        match found {
+        let permit = throttle.acquire_permit(work).await;
+        let page = throttle.page_bytes(work);
+        let compare =
+            move |it: &Replica| it.anti_entropy().compare_ranges(region, &key_ranges, page);
+        match node.on_replica(compare).await {
             Some(Ok(found)) => {
                 let (rows, bytes) = found.row_and_byte_counts();
-                let throttle = node.coordinator.throttle();
                 let bytes = bytes + read;
                 permit.record_and_release(rows, bytes);
                 // Throttle the response, but limit the delay so that the peer's request does not time out.

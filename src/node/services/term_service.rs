@@ -14,13 +14,11 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: TermRequest) -> Pe
     match request {
         TermRequest::Claim(claims) => grant_terms(node, &claims),
         TermRequest::PreVote(partitions) => respond_now(Response::Terms(
-            node.coordinator.terms().answer_pre_vote(from, &partitions),
+            node.terms().answer_pre_vote(from, &partitions),
         )),
         TermRequest::Written { .. } => respond_now(Response::Refused(PeerRefusal::TermsForgotten)),
         TermRequest::Writing(partitions) => respond_now(Response::Terms(
-            node.coordinator
-                .terms()
-                .partitions_with_slow_writes(&partitions),
+            node.terms().partitions_with_slow_writes(&partitions),
         )),
     }
 }

@@ -7,7 +7,7 @@ use crate::base::id::{NodeId, Region, Term};
 use crate::causality::Dot;
 use crate::model::Delta;
 use crate::peer::ChangeBatch;
-use crate::peer::codec::{Codec, codec, messages};
+use crate::peer::codec::{Codec, messages};
 
 messages! {
     #[derive(Debug, Clone)]
@@ -70,7 +70,3 @@ fn read_apply(_number: u8, reader: &mut Reader) -> Decoded<DeltaRequest> {
         conditional: flags & CONDITIONAL != 0,
     })
 }
-
-codec!(Delta, |delta, out| Delta::put(delta, out), |reader| {
-    Delta::read(reader)?
-});
