@@ -18,16 +18,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::future::FutureExt;
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
 use super::CoordinatorCore;
 use super::leadership::term::{HeldTerms, SlowWrite};
-use super::shared::change_stream::{ChangeStreams, Delivery, Receipt};
+use super::shared::change_stream::{Call, ChangeStreams, Delivery, Receipt};
 use super::shared::large::Transfers;
 use super::shared::peer_latency::PeerLatencies;
-use super::shared::quorum::{Nodes, RequiredQuorum};
+use super::shared::quorum::{Nodes, RequiredQuorum, voters};
 use super::shared::trace::{self, TraceEvent};
 use super::shared::write_error::WriteError;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
@@ -38,7 +38,7 @@ use crate::env::CallError;
 use crate::memory::{Budget, COUNTED_FROM, Share};
 use crate::metrics;
 use crate::model::Delta;
-use crate::peer::{AckException, DeltaRequest, Request, Response};
+use crate::peer::{AckException, DeltaRequest, Request};
 use crate::storage::{CommitWait, Ticket};
 
 /// The maximum number of rows in a delta that is batched with others for replication. A larger delta is sent separately, so that
@@ -88,8 +88,6 @@ impl SendOptions {
         }
     }
 }
-
-pub(in crate::replication) type Call = BoxFuture<'static, Result<Response, CallError>>;
 
 /// The state of replicating one delta.
 pub(in crate::replication) struct FanOut {
@@ -163,18 +161,15 @@ impl Replicator {
     /// stores a hint.
     pub(crate) fn start_fan_out(
         &self,
-        replica_slots: &ReplicaSlots,
+        slots: &ReplicaSlots,
         delta: Delta,
         under: SendOptions,
         conditional: bool,
     ) -> Box<FanOut> {
-        if let Some(owner) = self.replica_slot_here(replica_slots).stands_in_for {
+        if let Some(owner) = self.replica_slot_here(slots).stands_in_for {
+            let hints = self.core.replica.hints();
             // Ignore a failure to store the hint: the owner still receives the change when this stand-in hands off the region.
-            let _ = self.core.replica.hints().store_for_own_write(
-                owner,
-                &delta,
-                self.core.env.now_ms(),
-            );
+            let _ = hints.store_for_own_write(owner, &delta, self.core.env.now_ms());
         }
         let view = self.core.view.load();
         // The term must be recorded before use, or this node could claim it again after a restart. See rule 7 (terms).
@@ -192,7 +187,7 @@ impl Replicator {
             term: under.term,
             conditional,
         });
-        let others = || replica_slots.iter().filter(|it| it.node != view.me);
+        let others = || slots.iter().filter(|it| it.node != view.me);
         let mut pending = SmallVec::new();
         for owner in others().filter(|it| it.stands_in_for.is_none()) {
             if let Request::Delta(DeltaRequest::Apply {
@@ -218,10 +213,10 @@ impl Replicator {
             conditional,
             stand_ins_check: conditional && under.stand_ins_check,
             pending,
-            used: replica_slots.iter().map(|it| it.node).collect(),
+            used: slots.iter().map(|it| it.node).collect(),
             replaced: SmallVec::new(),
             stored: SmallVec::new(),
-            owners: replica_slots.owners,
+            owners: slots.owners,
             began: Instant::now(),
             late_at: None,
             hurried: false,
@@ -229,9 +224,9 @@ impl Replicator {
             conflicts: SmallVec::new(),
         });
         trace::note(TraceEvent::Replicates(others().count()));
-        for replica_slot in others() {
-            if let Some(owner) = replica_slot.stands_in_for {
-                fan_out.send_hint(self, *replica_slot, owner);
+        for slot in others() {
+            if let Some(owner) = slot.stands_in_for {
+                fan_out.send_hint(self, *slot, owner);
             }
         }
         fan_out
@@ -243,18 +238,13 @@ impl Replicator {
         delta: Delta,
         need: RequiredQuorum,
     ) -> Result<Nodes, WriteError> {
-        let replica_slots = self.core.view.load().replica_slots(delta.region);
+        let slots = self.core.view.load().replica_slots(delta.region);
         let under = SendOptions::without_stand_in_check(None);
-        let mut fan_out = self.start_fan_out(&replica_slots, delta, under, false);
-        self.add_local_commit(
-            &mut fan_out,
-            &replica_slots,
-            self.core.replica.committer().last_submitted(),
-        );
-        let copies = match fan_out
-            .await_acks(self, need, self.core.call_deadline())
-            .await
-        {
+        let mut fan_out = self.start_fan_out(&slots, delta, under, false);
+        let ticket = self.core.replica.committer().last_submitted();
+        self.add_local_commit(&mut fan_out, &slots, ticket);
+        let deadline = self.core.call_deadline();
+        let copies = match fan_out.await_acks(self, need, deadline).await {
             FanOutResult::Enough => Ok(fan_out.stored.iter().map(|it| it.node).collect()),
             _ => Err(fan_out.quorum_error(self, need)),
         };
@@ -270,12 +260,11 @@ impl Replicator {
         if fan_out.is_large && fan_out.delta.approx_bytes() > COUNTED_FROM {
             return self.core.env.drop_aside(fan_out);
         }
-        let is_called = |it: &(_, AckSource)| matches!(it.1, AckSource::Called(_));
         let view = self.core.view.load();
         let has_stand_ins = !view.ring.stand_ins_of(fan_out.delta.region).is_empty();
         // Await the remaining responses if a stand-in could replace a replica that fails. Also await those to requests sent
         // outside a batch, because they are used to measure the peer's latency and health.
-        let is_watched = has_stand_ins || fan_out.pending.iter().any(is_called);
+        let is_watched = has_stand_ins || !fan_out.has_no_pending_calls();
         if is_watched
             && !fan_out.pending.is_empty()
             && let Some(entered) = self.behind.enter(fan_out.delta.approx_bytes())
@@ -310,10 +299,8 @@ impl Replicator {
     /// Resumes collecting a write's acknowledgements, after the batch that carried it to a replica was acknowledged or became
     /// overdue. For an overdue batch, a separate task continues the wait.
     fn resume_ack_collection(self: Arc<Self>, fan_out: Box<FanOut>, entered: Share) {
-        let delivery = fan_out
-            .first_receipt()
-            .map(|it| it.poll_delivery(Waker::noop()));
-        match delivery {
+        let receipt = fan_out.first_receipt();
+        match receipt.map(|it| it.poll_delivery(Waker::noop())) {
             Some(Delivery::Late) => self.spawn_ack_collector(fan_out, entered),
             _ => self.collect_late_acks(fan_out, entered),
         }
@@ -357,7 +344,7 @@ impl Replicator {
             .for_each(|peer| drop(self.transfers.call(*peer, &request)));
     }
 
-    fn replica_slot_here(&self, replica_slots: &[ReplicaSlot]) -> ReplicaSlot {
+    fn replica_slot_here(&self, slots: &[ReplicaSlot]) -> ReplicaSlot {
         let me = self.core.view.load().me;
         let none = ReplicaSlot {
             node: me,
@@ -365,11 +352,7 @@ impl Replicator {
             votes: false,
             roles: [QuorumRole::Neither; 2],
         };
-        replica_slots
-            .iter()
-            .copied()
-            .find(|replica_slot| replica_slot.node == me)
-            .unwrap_or(none)
+        *slots.iter().find(|it| it.node == me).unwrap_or(&none)
     }
 
     /// Adds the local commit to a fan-out as this node's acknowledgement.
@@ -379,10 +362,10 @@ impl Replicator {
         slots: &[ReplicaSlot],
         ticket: Ticket,
     ) {
-        let replica_slot = self.replica_slot_here(slots);
+        let slot = self.replica_slot_here(slots);
         let expected = AckSource::Committed(ticket, CommitWait::default());
-        fan_out.used.push(replica_slot.node);
-        fan_out.pending.insert(0, (replica_slot, expected));
+        fan_out.used.push(slot.node);
+        fan_out.pending.insert(0, (slot, expected));
     }
 }
 
@@ -509,18 +492,16 @@ impl FanOut {
         if need.lacks_zones(&view, region, &self.stored).is_none() {
             return false;
         }
-        let pending = self.pending.iter().map(|(replica_slot, _)| replica_slot);
+        let pending = self.pending.iter().map(|(slot, _)| slot);
         let sent: SmallVec<[ReplicaSlot; 8]> = self.stored.iter().chain(pending).copied().collect();
         if !need.strict && need.lacks_zones(&view, region, &sent).is_some() {
-            let mut reached = view.zones_of(sent.iter().map(|replica_slot| replica_slot.node));
-            for owner in view
-                .joint_owners(region)
-                .into_iter()
-                .filter(|owner| reached.insert(view.zone_of(*owner)))
-            {
+            let mut reached = view.zones_of(sent.iter().map(|slot| slot.node));
+            for owner in view.joint_owners(region) {
                 let is_free = |node| !self.used.contains(&node);
-                if let Some(replica_slot) = view.stand_in_from_same_zone(region, owner, is_free) {
-                    self.send_hint(replicator, replica_slot, owner);
+                if reached.insert(view.zone_of(owner))
+                    && let Some(slot) = view.stand_in_from_same_zone(region, owner, is_free)
+                {
+                    self.send_hint(replicator, slot, owner);
                 }
             }
         }
@@ -529,19 +510,13 @@ impl FanOut {
 
     /// Counts the acknowledgements toward the quorum of the current owners (side 0) or pending owners (side 1).
     pub(crate) fn ack_count(&self, side: usize, strict: bool) -> usize {
-        self.stored
-            .iter()
-            .filter(|replica_slot| replica_slot.counts_in_quorum(side, strict))
-            .count()
+        voters(&self.stored, side, strict).count()
     }
 
     /// Returns the error that describes the missed quorum.
     pub(super) fn quorum_error(&self, replicator: &Replicator, need: RequiredQuorum) -> WriteError {
-        let lacks = need.lacks_zones(
-            &replicator.core.view.load(),
-            self.delta.region,
-            &self.stored,
-        );
+        let view = replicator.core.view.load();
+        let lacks = need.lacks_zones(&view, self.delta.region, &self.stored);
         let (have, need) = (self.ack_count(0, need.strict), need.replicas);
         match lacks {
             Some(zones) => WriteError::FewZoneAcks { have, need, zones },
@@ -555,9 +530,7 @@ impl FanOut {
 
     /// Returns the replicas that have not answered yet.
     pub(super) fn pending_nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.pending
-            .iter()
-            .map(|(replica_slot, _)| replica_slot.node)
+        self.pending.iter().map(|(slot, _)| slot.node)
     }
 
     /// Drops the guard that delays a new coordinator's takeover while replicas fetch this large write. Call it once no client
@@ -601,57 +574,55 @@ impl FanOut {
     }
 
     /// Sends the delta to a stand-in, as a hint for `owner`.
-    fn send_hint(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot, owner: NodeId) {
+    fn send_hint(&mut self, replicator: &Replicator, slot: ReplicaSlot, owner: NodeId) {
         metrics::HINTS_SENT.increment();
         let request = Request::Delta(DeltaRequest::Keep {
             owner,
             delta: self.delta.clone(),
             conditional: self.stand_ins_check,
         });
-        let call = replicator.transfers.call(replica_slot.node, &request);
-        self.used.push(replica_slot.node);
-        self.pending.push((replica_slot, AckSource::Called(call)));
+        let call = replicator.transfers.call(slot.node, &request);
+        self.used.push(slot.node);
+        self.pending.push((slot, AckSource::Called(call)));
     }
 
     /// Handles the response of the replica at index `at` of `pending`.
     fn handle_ack(&mut self, replicator: &Replicator, at: usize, ack: Ack) {
-        let (replica_slot, expected) = self.pending.remove(at);
-        let node = replica_slot.node;
+        let (slot, expected) = self.pending.remove(at);
+        let node = slot.node;
         check!(
             self.stored.iter().all(|it| it.node != node),
             "node {node} counts twice towards a quorum"
         );
         if let Ok(Some(AckException::Delayed(number))) = ack {
-            let call = replicator
-                .core
-                .env
-                .call(node, &Request::Delta(DeltaRequest::Delayed(number)));
-            return self.pending.push((replica_slot, AckSource::Called(call)));
+            let request = Request::Delta(DeltaRequest::Delayed(number));
+            let call = replicator.core.env.call(node, &request);
+            return self.pending.push((slot, AckSource::Called(call)));
         }
         if ack.is_ok() && matches!(expected, AckSource::Called(_)) && !self.is_large {
             replicator.peer_latencies.record(node, self.began.elapsed());
         }
         trace::note(match (ack, expected) {
             (Ok(None), AckSource::Committed(..)) => TraceEvent::Stored,
-            (Ok(None), _) => TraceEvent::Has(node, replica_slot.stands_in_for),
+            (Ok(None), _) => TraceEvent::Has(node, slot.stands_in_for),
             _ => TraceEvent::Refused(node),
         });
         match ack {
-            Ok(None) => self.stored.push(replica_slot),
+            Ok(None) => self.stored.push(slot),
             Ok(Some(AckException::Deposed(term))) => self.mark_deposed(term),
             Ok(Some(AckException::Conflict)) => self.conflicts.push(node),
             Ok(Some(AckException::NonVoting)) => {
                 self.stored.push(ReplicaSlot {
                     votes: false,
-                    ..replica_slot
+                    ..slot
                 });
                 // The replica stored the delta but reports that it does not count towards the quorum, so send the delta to a
                 // stand-in too. Skip this if that was known beforehand, because a stand-in was chosen then.
-                if replica_slot.votes {
-                    self.send_to_next_stand_in(replicator, replica_slot);
+                if slot.votes {
+                    self.send_to_next_stand_in(replicator, slot);
                 }
             }
-            _ => self.send_to_next_stand_in(replicator, replica_slot),
+            _ => self.send_to_next_stand_in(replicator, slot),
         }
     }
 
@@ -659,31 +630,25 @@ impl FanOut {
     fn hedge_with_stand_ins(&mut self, replicator: &Replicator) {
         self.hurried = true;
         let me = replicator.core.view.load().me;
-        let pending = self.pending.iter().map(|(replica_slot, _)| *replica_slot);
+        let pending = self.pending.iter().map(|(slot, _)| *slot);
         let late: SmallVec<[ReplicaSlot; 4]> = pending.filter(|it| it.node != me).collect();
-        for replica_slot in late {
-            self.send_to_next_stand_in(replicator, replica_slot);
+        for slot in late {
+            self.send_to_next_stand_in(replicator, slot);
         }
     }
 
     /// Sends the delta to the next unused stand-in, as a hint for this replica slot's owner.
-    fn send_to_next_stand_in(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot) {
-        if self.replaced.contains(&replica_slot.node) {
+    fn send_to_next_stand_in(&mut self, replicator: &Replicator, slot: ReplicaSlot) {
+        if self.replaced.contains(&slot.node) {
             return;
         }
-        self.replaced.push(replica_slot.node);
+        self.replaced.push(slot.node);
         let view = replicator.core.view.load();
         let stand_ins = view.ring.stand_ins_of(self.delta.region);
-        if let Some(node) = stand_ins
-            .iter()
-            .copied()
-            .find(|node| view.counts_in_quorum(*node) && !self.used.contains(node))
-        {
-            self.send_hint(
-                replicator,
-                replica_slot.with_stand_in(node),
-                replica_slot.stands_in_for.unwrap_or(replica_slot.node),
-            );
+        let is_free = |node: &NodeId| view.counts_in_quorum(*node) && !self.used.contains(node);
+        if let Some(node) = stand_ins.iter().copied().find(is_free) {
+            let owner = slot.stands_in_for.unwrap_or(slot.node);
+            self.send_hint(replicator, slot.with_stand_in(node), owner);
         }
     }
 }

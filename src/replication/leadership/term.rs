@@ -42,6 +42,7 @@ use crate::cluster::ClusterView;
 use crate::metrics;
 use crate::peer::{Request, Response, TermRequest};
 use crate::replication::CoordinatorCore;
+use crate::replication::shared::change_stream::Call;
 use crate::replication::shared::quorum::{Nodes, min_overlapping_owners};
 use crate::ring::Ring;
 
@@ -114,9 +115,7 @@ impl HeldTerms {
             core: core.clone(),
             given_leases: given_leases.clone(),
             places: (0..partitions).map(|_| Mutex::default()).collect(),
-            turns: (0..partitions)
-                .map(|_| tokio::sync::Mutex::default())
-                .collect(),
+            turns: (0..partitions).map(|_| Default::default()).collect(),
         })
     }
 
@@ -145,11 +144,8 @@ impl HeldTerms {
     /// Returns the term under which this node is authoritative for its regions of `partition`, if any.
     pub(in crate::replication) fn authoritative_term(&self, partition: Partition) -> Option<Term> {
         let term = self.with_partition(partition, |place| {
-            place
-                .granted_term
-                .as_ref()
-                .filter(|_| place.authoritative)
-                .map(|granted_term| granted_term.term)
+            let held = place.granted_term.as_ref()?;
+            place.authoritative.then_some(held.term)
         })??;
         (self.core.replica.terms().latest(partition) == term).then_some(term)
     }
@@ -257,21 +253,16 @@ impl HeldTerms {
     /// [`HeldTerms::set_authoritative`], the caller must pull from [enough](HeldTerms::meets_all_write_quorums) of the owners in
     /// [`GrantedTerm::granted`].
     pub async fn claim(&self, partitions: &[Partition]) -> BTreeMap<Partition, GrantedTerm> {
-        let wanting = |partition: &Partition| match self.held_term(*partition) {
-            Some(granted_term) => {
-                !self.meets_all_write_quorums(
-                    *partition,
-                    &self.live_grantors(*partition, &granted_term),
-                ) || !self.meets_pending_write_quorums(*partition, &granted_term.granted)
-            }
-            None => true,
+        let wanting = |at: &Partition| {
+            self.held_term(*at).is_none_or(|held| {
+                !self.meets_all_write_quorums(*at, &self.live_grantors(*at, &held))
+                    || !self.meets_pending_write_quorums(*at, &held.granted)
+            })
         };
         let wanting: Vec<Partition> = partitions.iter().copied().filter(wanting).collect();
         self.claim_once(&wanting, |_, _| false).await;
-        partitions
-            .iter()
-            .filter_map(|partition| Some((*partition, self.held_term(*partition)?)))
-            .collect()
+        let held = |at: &Partition| Some((*at, self.held_term(*at)?));
+        partitions.iter().filter_map(held).collect()
     }
 
     /// For each partition in `spent`, returns a term that this node holds and that is later than the given one. Claims a new term
@@ -300,11 +291,8 @@ impl HeldTerms {
     /// Stops counting `node`, which has just become reachable, among the owners that granted this node's terms. It may have
     /// forgotten those grants, or granted a later term, and must be asked again.
     pub(crate) fn invalidate_grants_of(&self, node: NodeId, ring: &Ring) {
-        for partition in ring
-            .partitions()
-            .iter()
-            .filter(|at| ring.owners(*at).contains(&node))
-        {
+        let is_owned = |at: &Partition| ring.owners(*at).contains(&node);
+        for partition in ring.partitions().iter().filter(is_owned) {
             self.with_partition(partition, |place| {
                 if let Some(granted_term) = &mut place.granted_term {
                     granted_term.granted.retain(|granter| *granter != node);
@@ -327,9 +315,13 @@ impl HeldTerms {
             }
         }
         for (next, terms) in own {
-            let request = Request::Term(TermRequest::Claim(terms));
-            drop(self.core.env.call(next, &request));
+            drop(self.send_claims(next, terms));
         }
+    }
+
+    fn send_claims(&self, peer: NodeId, claims: Vec<(Partition, Term)>) -> Call {
+        let request = Request::Term(TermRequest::Claim(claims));
+        self.core.env.call(peer, &request)
     }
 
     /// Asks the owners that came up after this node claimed its terms to grant those terms. Such an owner may have coordinated
@@ -340,17 +332,14 @@ impl HeldTerms {
             let unasked = self
                 .with_partition(*partition, |place| place.unasked.clone())
                 .unwrap_or_default();
-            let Some(granted_term) = self.held_term(*partition).filter(|_| !unasked.is_empty())
-            else {
+            let Some(held) = self.held_term(*partition).filter(|_| !unasked.is_empty()) else {
                 continue;
             };
             let view = self.core.view.load();
             for peer in view.live_peers(*partition) {
                 if unasked.contains(&peer) && view.counts_in_quorum(peer) {
-                    doubted
-                        .entry(peer)
-                        .or_default()
-                        .push((*partition, granted_term.term));
+                    let claim = (*partition, held.term);
+                    doubted.entry(peer).or_default().push(claim);
                 }
             }
         }
@@ -398,10 +387,8 @@ impl HeldTerms {
 
     fn count_owners_among(&self, region: Region, nodes: &[NodeId]) -> usize {
         let view = self.core.view.load();
-        nodes
-            .iter()
-            .filter(|node| view.ring.owners_of(region).contains(node))
-            .count()
+        let owners = view.ring.owners_of(region);
+        nodes.iter().filter(|node| owners.contains(node)).count()
     }
 
     /// Returns whether the partition's current owners were already asked to grant this term within the last peer timeout, so that
@@ -451,11 +438,8 @@ impl HeldTerms {
         &self,
         held: &[(Region, Term, usize)],
     ) -> Vec<Region> {
-        let claims: BTreeSet<(Partition, Term)> = held
-            .iter()
-            .map(|(at, term, _)| (at.partition, *term))
-            .collect();
-        let claims: Vec<(Partition, Term)> = claims.into_iter().collect();
+        let claims = BTreeSet::from_iter(held.iter().map(|(at, term, _)| (at.partition, *term)));
+        let claims = Vec::from_iter(claims);
         let confirmed = |(region, _, others): &(Region, Term, usize), by: &Nodes| {
             self.count_owners_among(*region, by) >= *others
         };
@@ -470,10 +454,8 @@ impl HeldTerms {
             let by = claimed.granted.get(&held.0.partition).unwrap_or(&nobody);
             confirmed(held, by) && self.core.replica.terms().latest(held.0.partition) == held.1
         };
-        held.iter()
-            .filter(|held| !holds(held))
-            .map(|(at, ..)| *at)
-            .collect()
+        let unconfirmed = held.iter().filter(|held| !holds(held));
+        unconfirmed.map(|(at, ..)| *at).collect()
     }
 
     /// Returns the nodes that granted `granted_term` and are still live owners of the partition. Owners added by a later layout
@@ -498,10 +480,7 @@ impl HeldTerms {
         enough: impl Fn(Partition, &Nodes) -> bool,
     ) -> bool {
         self.await_former_coordinators(partitions).await;
-        let claims: Vec<(Partition, Term)> = partitions
-            .iter()
-            .map(|at| (*at, self.term_to_claim(*at)))
-            .collect();
+        let claims = Vec::from_iter(partitions.iter().map(|at| (*at, self.term_to_claim(*at))));
         if claims.is_empty() {
             return false;
         }
@@ -544,11 +523,7 @@ impl HeldTerms {
     /// new one.
     fn term_to_claim(&self, partition: Partition) -> Term {
         let known = self.core.replica.terms().latest(partition);
-        if self
-            .with_partition(partition, |place| place.claimed)
-            .flatten()
-            == Some(known)
-        {
+        if self.with_partition(partition, |place| place.claimed == Some(known)) == Some(true) {
             return known;
         }
         metrics::TERMS_CLAIMED.increment();
@@ -564,13 +539,7 @@ impl HeldTerms {
     ) -> ClaimResult {
         let mut by_peer = Claims::new();
         for claim in claims {
-            let view = self.core.view.load();
-            let is_asked = |id: &NodeId| *id != view.me && view.is_live(*id);
-            for peer in view
-                .joint_partition_owners(claim.0)
-                .into_iter()
-                .filter(is_asked)
-            {
+            for peer in peers_to_ask(&self.core.view.load(), claim.0) {
                 by_peer.entry(peer).or_default().push(*claim);
             }
         }
@@ -591,21 +560,16 @@ impl HeldTerms {
     ) -> ClaimResult {
         let mut asked: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
         for (peer, claims) in by_peer {
-            let call = self
-                .core
-                .env
-                .call(peer, &Request::Term(TermRequest::Claim(claims.clone())));
+            let call = self.send_claims(peer, claims.clone());
             asked.push(Box::pin(async move { (peer, claims, call.await) }));
         }
         let mut claimed = ClaimResult::default();
         let deadline = Instant::now() + CLAIM.of(self.core.timeout);
-        while !has_enough(&claimed) {
-            match timeout_at(deadline, asked.next()).await {
-                Ok(Some((peer, claims, Ok(Response::Terms(terms))))) => {
-                    self.record_grants(&mut claimed, peer, &claims, &terms)
-                }
-                Ok(Some(_)) => {}
-                Ok(None) | Err(_) => break,
+        while !has_enough(&claimed)
+            && let Ok(Some((peer, claims, answer))) = timeout_at(deadline, asked.next()).await
+        {
+            if let Ok(Response::Terms(terms)) = answer {
+                self.record_grants(&mut claimed, peer, &claims, &terms);
             }
         }
         claimed
@@ -647,10 +611,15 @@ impl HeldTerms {
         partition: Partition,
         access: impl FnOnce(&mut PartitionTerm) -> T,
     ) -> Option<T> {
-        self.places
-            .get(usize::from(partition.0))
-            .map(|place| access(&mut place.lock()))
+        let place = self.places.get(usize::from(partition.0))?;
+        Some(access(&mut place.lock()))
     }
+}
+
+/// Returns the other live owners of `partition`, including pending ones.
+fn peers_to_ask(view: &ClusterView, partition: Partition) -> impl Iterator<Item = NodeId> {
+    let owners = view.joint_partition_owners(partition).into_iter();
+    owners.filter(|id| *id != view.me && view.is_live(*id))
 }
 
 impl PartitionTerm {

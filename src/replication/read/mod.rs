@@ -30,7 +30,7 @@ use super::shared::large::{Transfers, Versions};
 use super::shared::load::LoadGuard;
 use super::shared::lost_copies::LostCopies;
 use super::shared::peer_latency::PeerLatencies;
-use super::shared::quorum::{Nodes, RequiredQuorum};
+use super::shared::quorum::{Nodes, RequiredQuorum, voters};
 use super::shared::trace::{self, TraceEvent};
 use super::shared::transaction;
 use super::shared::watched::KeyWatcher;
@@ -69,19 +69,16 @@ struct AnsweredRows<'a>(&'a [Bytes], &'a mut [AnswerWithDigest]);
 
 impl Versions for AnsweredRows<'_> {
     fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
-        self.0
-            .iter()
-            .zip(&mut *self.1)
-            .flat_map(|(row, (answer, _))| {
-                texts_of(&mut answer.change.new).map(move |(dot, text)| (row, dot, text))
-            })
+        let rows = self.0.iter().zip(&mut *self.1);
+        rows.flat_map(|(row, (answer, _))| {
+            texts_of(&mut answer.change.new).map(move |(dot, text)| (row, dot, text))
+        })
     }
 }
 
-fn has_large_value(versions: &[Version]) -> bool {
-    versions
-        .iter()
-        .any(|version| version.payload.text().and_then(Text::large).is_some())
+fn has_large_value((answer, _): &AnswerWithDigest) -> bool {
+    let is_large = |version: &Version| version.payload.text().and_then(Text::large).is_some();
+    answer.change.new.iter().any(is_large)
 }
 
 /// The state of a quorum query in progress.
@@ -100,14 +97,6 @@ struct QuorumQuery<'a> {
     /// The last dot that this node issued before the query began.
     last_own: Dot,
     vetted: CheckedVersions,
-}
-
-impl QuorumQuery<'_> {
-    fn note_received_versions(&mut self, peer: NodeId, answers: &[AnswerWithDigest]) {
-        let brought = answers.iter().flat_map(|(answer, _)| &answer.change.new);
-        self.vetted
-            .mark_checked(peer, brought.map(|version| version.dot));
-    }
 }
 
 /// The parameters of a quorum read: the peers to query, the number that must respond, and the timeout.
@@ -185,10 +174,8 @@ impl QuorumReader {
         if let Some(finished) = self.read_if_leased(view, region, &task, command) {
             return Started::Done(finished);
         }
-        let need = self
-            .core
-            .quorums
-            .for_read_task(&task, view.ring.owner_count(region));
+        let owners = view.ring.owner_count(region);
+        let need = self.core.quorums.for_read_task(&task, owners);
         let (here, asking) = self.plan_read(view, region, need);
         if asking.others == 0 {
             return self.read_without_peers(view, region, &task, command);
@@ -253,10 +240,8 @@ impl QuorumReader {
         task: &Task,
         command: ReadCommand,
     ) -> Option<Finished> {
-        let need = self
-            .core
-            .quorums
-            .for_read_task(task, view.ring.owner_count(region));
+        let owners = view.ring.owner_count(region);
+        let need = self.core.quorums.for_read_task(task, owners);
         if !self.leases.allow_local_read(view, region, need.replicas) {
             return None;
         }
@@ -265,13 +250,8 @@ impl QuorumReader {
                 && self.core.may_issue_dots()
                 && !(has_met_expired && self.lost_copies.may_delete_expired(&self.core, region))
         };
-        let finished = self.read_local_if_checked(
-            region,
-            task,
-            command,
-            &CheckedVersions::default(),
-            is_final,
-        )?;
+        let vetted = CheckedVersions::default();
+        let finished = self.read_local_if_checked(region, task, command, &vetted, is_final)?;
         metrics::LEASED_READS.increment();
         trace::note(TraceEvent::Leased);
         Some(if task.quorum.report {
@@ -311,19 +291,14 @@ impl QuorumReader {
         region: Region,
         need: RequiredQuorum,
     ) -> (Option<NodeId>, QuorumReadPlan) {
-        let replica_slots = view.replica_slots(region);
+        let slots = view.replica_slots(region);
         // A single node has no peer to query, so it reads its own store even after a storage failure.
-        let counts_here = |replica_slot: &ReplicaSlot| {
-            replica_slot.counts_in_quorum(0, need.strict) || view.is_sole_member()
-        };
-        let here = replica_slots
-            .iter()
-            .find(|replica_slot| replica_slot.node == view.me && counts_here(replica_slot))
-            .map(|_| view.me);
-        let others = replica_slots.iter().filter(|replica_slot| {
-            replica_slot.node != view.me && replica_slot.counts_in_quorum(0, need.strict)
-        });
-        let candidates = others.map(|replica_slot| replica_slot.node).collect();
+        let counts_here =
+            |slot: &ReplicaSlot| slot.counts_in_quorum(0, need.strict) || view.is_sole_member();
+        let is_counted = slots.iter().any(|it| it.node == view.me && counts_here(it));
+        let here = is_counted.then_some(view.me);
+        let others = voters(&slots, 0, need.strict).filter(|node| *node != view.me);
+        let candidates = others.collect();
         let asking = QuorumReadPlan {
             others: need.replicas - usize::from(here.is_some()),
             candidates,
@@ -350,20 +325,19 @@ impl QuorumReader {
             length: task.expected_duration(&self.core.replica),
             may_refuse: true,
         };
+        let now = self.core.env.now_ms();
         let (answer, has_met_expired) =
-            self.core
-                .replica
-                .view_keys((region, demand), self.core.env.now_ms(), |view| {
-                    trace::note(TraceEvent::Locked);
-                    if !self.are_versions_checked(vetted, task, |key| view.cell(key)) {
-                        None
-                    } else if transaction::is_fingerprint_command(call.spec) {
-                        Some((self.watched.watch_key(&call, view), view.has_read_expired()))
-                    } else {
-                        misses = self.publisher.key_miss_events(task, view);
-                        Some((command(&call, view), view.has_read_expired()))
-                    }
-                })?;
+            self.core.replica.view_keys((region, demand), now, |view| {
+                trace::note(TraceEvent::Locked);
+                if !self.are_versions_checked(vetted, task, |key| view.cell(key)) {
+                    None
+                } else if transaction::is_fingerprint_command(call.spec) {
+                    Some((self.watched.watch_key(&call, view), view.has_read_expired()))
+                } else {
+                    misses = self.publisher.key_miss_events(task, view);
+                    Some((command(&call, view), view.has_read_expired()))
+                }
+            })?;
         trace::note(TraceEvent::Evaluated);
         is_final(has_met_expired).then(|| {
             self.publisher.notify(misses);
@@ -404,12 +378,9 @@ impl QuorumReader {
             return Ok((Nodes::new(), CheckedVersions::default()));
         }
         let mut question = self.start_query(region, rows, asking)?;
-        let late = question
-            .pending
-            .iter()
-            .map(|(peer, _)| self.peer_latencies.hedge_after(*peer))
-            .max()
-            .unwrap_or_default();
+        let pending = question.pending.iter();
+        let delays = pending.map(|(peer, _)| self.peer_latencies.hedge_after(*peer));
+        let late = delays.max().unwrap_or_default();
         let now = Instant::now();
         let mut deadline = now + asking.timeout;
         let mut late_at = now + late;
@@ -449,16 +420,11 @@ impl QuorumReader {
             .peers_with_stale_answers(self.core.replica.remote_write_counts())
             .collect();
         for row in question.rows {
-            unsure.extend(
-                vetted.unchecked_peers(&*self.core.replica.reader().cell(question.region, row)?),
-            );
+            let cell = self.core.replica.reader().cell(question.region, row)?;
+            unsure.extend(vetted.unchecked_peers(&cell));
         }
         for peer in unsure {
-            if let Some(at) = question
-                .responders
-                .iter()
-                .position(|responders| *responders == peer)
-            {
+            if let Some(at) = question.responders.iter().position(|it| *it == peer) {
                 tracing::trace!(%peer, "a newer version arrived after the peer was queried");
                 question.responders.remove(at);
                 self.add_peer_to_query(question, peer);
@@ -481,10 +447,7 @@ impl QuorumReader {
         let region = question.region;
         let rows = question.rows;
         let mut turn = None;
-        if answers
-            .iter()
-            .any(|(answer, _)| has_large_value(&answer.change.new))
-        {
+        if answers.iter().any(has_large_value) {
             let mut rows = AnsweredRows(rows, &mut answers);
             let fetching = self
                 .transfers
@@ -495,7 +458,9 @@ impl QuorumReader {
             };
             turn = fetched;
         }
-        question.note_received_versions(peer, &answers);
+        let received = answers.iter().flat_map(|(answer, _)| &answer.change.new);
+        let dots = received.map(|version| version.dot);
+        question.vetted.mark_checked(peer, dots);
         let AnswerMergeResult {
             mut differing,
             large,
@@ -506,11 +471,8 @@ impl QuorumReader {
             differing.extend(large);
         }
         // If a collection's elements cannot be synced with the peer, it still counts if this node has all its acknowledged writes.
-        let is_level = matches!(
-            self.sync_elements(peer, region, &differing, deadline).await,
-            Ok(Ok(()))
-        );
-        if is_level || has_all().await {
+        let synced = self.sync_elements(peer, region, &differing, deadline).await;
+        if matches!(synced, Ok(Ok(()))) || has_all().await {
             question.responders.push(peer);
         } else {
             self.ask_next(question);
@@ -530,12 +492,8 @@ impl QuorumReader {
             return Ok(Ok(()));
         }
         let levelling = self.syncs.sync_keys(peer, region, heads);
-        Box::pin(
-            self.core
-                .progress
-                .timeout_at(Some(region), deadline, levelling),
-        )
-        .await
+        let progress = &self.core.progress;
+        Box::pin(progress.timeout_at(Some(region), deadline, levelling)).await
     }
 
     fn start_query<'a>(
@@ -545,6 +503,7 @@ impl QuorumReader {
         asking: &'a QuorumReadPlan,
     ) -> Result<QuorumQuery<'a>, Fault> {
         let last_own = self.core.replica.last_issued(region)?;
+        let keys = rows.iter().filter_map(|row| RowKey::token_of(row));
         let mut question = QuorumQuery {
             region,
             rows,
@@ -554,10 +513,7 @@ impl QuorumReader {
             left: asking.candidates.iter(),
             hedges: Nodes::new(),
             last_own,
-            vetted: CheckedVersions::new(
-                last_own,
-                rows.iter().filter_map(|row| RowKey::token_of(row)),
-            ),
+            vetted: CheckedVersions::new(last_own, keys),
         };
         self.peer_latencies.count_request();
         for _ in 0..asking.others {
@@ -576,9 +532,8 @@ impl QuorumReader {
     fn add_peer_to_query<'a>(&'a self, question: &mut QuorumQuery<'a>, peer: NodeId) {
         trace::note(TraceEvent::Asks(peer));
         question.pending.push((peer, Instant::now()));
-        question
-            .vetted
-            .record_arrival_count(peer, self.core.replica.remote_write_counts());
+        let arrivals = self.core.replica.remote_write_counts();
+        question.vetted.record_arrival_count(peer, arrivals);
         let mut named = Dots::new();
         let asked = self.query_rows(peer, question.region, question.rows, &mut named);
         question.asked.push(asked);
@@ -599,11 +554,7 @@ impl QuorumReader {
     }
 
     fn record_answer_latency(&self, question: &mut QuorumQuery, peer: NodeId) {
-        if let Some(at) = question
-            .pending
-            .iter()
-            .position(|(pending, _)| *pending == peer)
-        {
+        if let Some(at) = question.pending.iter().position(|it| it.0 == peer) {
             self.peer_latencies
                 .record(peer, question.pending.remove(at).1.elapsed());
         }
@@ -612,17 +563,10 @@ impl QuorumReader {
     /// Records the elapsed time as the latency of peers that have not answered. Also counts, for the metrics, the hedged (extra)
     /// requests that were answered while an original request was still pending.
     fn record_slow_peers(&self, question: &QuorumQuery) {
-        if question
-            .pending
-            .iter()
-            .any(|(peer, _)| !question.hedges.contains(peer))
-        {
-            let won = question
-                .responders
-                .iter()
-                .filter(|peer| question.hedges.contains(peer))
-                .count();
-            metrics::HEDGES_WON.add(won as u64);
+        let is_hedge = |peer: &NodeId| question.hedges.contains(peer);
+        if question.pending.iter().any(|(peer, _)| !is_hedge(peer)) {
+            let won = question.responders.iter().filter(|peer| is_hedge(peer));
+            metrics::HEDGES_WON.add(won.count() as u64);
         }
         for (peer, asked) in &question.pending {
             self.peer_latencies.record(*peer, asked.elapsed());
@@ -639,27 +583,21 @@ impl QuorumReader {
         named: &mut Dots,
     ) -> BoxFuture<'a, PeerAnswers> {
         let takes_batches = self.core.sends_batches_to(&self.core.view.load(), peer);
-        let calls: Vec<_> = rows
-            .iter()
-            .map(|row| {
-                let cell = self
-                    .core
-                    .replica
-                    .reader()
-                    .cell(region, row)
-                    .unwrap_or_default();
-                let dots = cell.dots().collect();
-                named.extend(cell.dots());
-                let row = row.clone();
-                let question = RowQuestion { region, row, dots };
-                let call = if takes_batches {
-                    self.streams.query_row(peer, question)
-                } else {
-                    self.core.env.call(peer, &question.into_single_request())
-                };
-                (call, digest_and_size(&cell).0)
-            })
-            .collect();
+        let reader = self.core.replica.reader();
+        let ask = |row: &Bytes| {
+            let cell = reader.cell(region, row).unwrap_or_default();
+            let dots = cell.dots().collect();
+            named.extend(cell.dots());
+            let row = row.clone();
+            let question = RowQuestion { region, row, dots };
+            let call = if takes_batches {
+                self.streams.query_row(peer, question)
+            } else {
+                self.core.env.call(peer, &question.into_single_request())
+            };
+            (call, digest_and_size(&cell).0)
+        };
+        let calls: Vec<_> = rows.iter().map(ask).collect();
         Box::pin(async move {
             let mut answers = Vec::with_capacity(calls.len());
             for (call, digest) in calls {
@@ -683,12 +621,8 @@ impl QuorumReader {
         question: &QuorumQuery,
         answers: Vec<AnswerWithDigest>,
     ) -> Result<AnswerMergeResult, Fault> {
-        let QuorumQuery {
-            region,
-            rows,
-            last_own,
-            ..
-        } = *question;
+        let QuorumQuery { region, rows, .. } = *question;
+        let replica = &self.core.replica;
         let mut repair = Delta::new(region);
         let (mut differing, mut large) = (Vec::new(), Vec::new());
         for (row, (answer, _)) in rows.iter().zip(&answers) {
@@ -698,12 +632,8 @@ impl QuorumReader {
             metrics::repaired(metrics::Cause::Read, 1);
             trace::note(TraceEvent::Repairs(peer));
             let delta = Delta::of_row(region, row.clone(), answer.change.clone());
-            self.core
-                .replica
-                .apply(&delta, self.core.env.now_ms(), false)?;
-            let change = self
-                .core
-                .replica
+            replica.apply(&delta, self.core.env.now_ms(), false)?;
+            let change = replica
                 .anti_entropy()
                 .change_for_peer(region, row, answer)?;
             if !change.is_empty() {
@@ -722,12 +652,12 @@ impl QuorumReader {
             drop(self.transfers.call(peer, &request));
         }
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
-            let (digest, size) = digest_and_size(&*self.core.replica.reader().cell(region, row)?);
+            let (digest, size) = digest_and_size(&*replica.reader().cell(region, row)?);
             // Ignore a digest mismatch caused only by this node's own writes since the query. Do not ignore it if versions
             // arrived from other nodes meanwhile, since those may be stale.
             let differs = answer.digest != digest
                 && (answer.digest != *asked
-                    || self.core.replica.has_remote_changes_since(region, last_own));
+                    || replica.has_remote_changes_since(region, question.last_own));
             if differs && size <= MAX_READ_REPAIR_ROWS {
                 differing.push(row.clone());
             } else if differs {
@@ -760,20 +690,14 @@ impl QuorumReader {
 /// Returns the digest and count of a key's element rows, from the summary in its head row.
 fn digest_and_size(head: &Cell) -> (u128, u64) {
     head.summary().map_or((0, 0), |local| {
-        (
-            local.digest(),
-            local.parts.iter().map(|part| part.rows).sum(),
-        )
+        let rows = local.parts.iter().map(|part| part.rows).sum();
+        (local.digest(), rows)
     })
 }
 
 /// Returns the head rows of a command's keys, deduplicated because a delta must not contain a row twice.
 pub(in crate::replication) fn head_rows_of(region: Region, task: &Task) -> Vec<Bytes> {
-    let mut rows: Vec<Bytes> = task
-        .call()
-        .keys()
-        .map(|key| RowKey::head(region.db, key))
-        .collect();
+    let mut rows = Vec::from_iter(task.call().keys().map(|key| RowKey::head(region.db, key)));
     if rows.len() > 1 {
         rows.sort_unstable();
         rows.dedup();

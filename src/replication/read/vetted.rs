@@ -64,11 +64,10 @@ impl CheckedVersions {
     fn peer_entry(&mut self, peer: NodeId) -> &mut CheckedAtPeer {
         let known = self.by_peer.iter().position(|it| it.peer == peer);
         let at = known.unwrap_or_else(|| {
-            let (dots, arrivals) = Default::default();
             self.by_peer.push(CheckedAtPeer {
                 peer,
-                dots,
-                arrivals,
+                dots: Dots::new(),
+                arrivals: 0,
             });
             self.by_peer.len() - 1
         });
@@ -95,10 +94,8 @@ impl CheckedVersions {
             cell.dots()
                 .all(|dot| is_new(&dot) || noted.binary_search(&dot).is_ok())
         };
-        self.by_peer
-            .iter()
-            .filter(move |it| !covers(&it.dots))
-            .map(|it| it.peer)
+        let unchecked = self.by_peer.iter().filter(move |it| !covers(&it.dots));
+        unchecked.map(|it| it.peer)
     }
 
     /// Returns the peers that were queried before this node last received a collection element for the keys being read. Their

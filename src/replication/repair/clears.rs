@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use crate::base::id::{NodeId, Region};
 use crate::causality::Clock;
 use crate::env::blocking;
-use crate::model::Fault;
+use crate::model::{Draft, Fault};
 use crate::peer::{Request, Response, SyncRequest};
 use crate::replication::CoordinatorCore;
 use crate::replication::fan_out::Replicator;
@@ -45,9 +45,7 @@ impl<'a> TombstoneCleaner<'a> {
             replicator,
         }
     }
-}
 
-impl TombstoneCleaner<'_> {
     /// Removes from these head rows the range tombstones that every owner has seen. Runs only on the region's coordinator.
     pub(crate) async fn remove_seen_tombstones(
         self,
@@ -60,13 +58,10 @@ impl TombstoneCleaner<'_> {
         {
             return Ok(());
         }
+        let reclaimer = self.core.replica.reclaimer();
         let mut due = Vec::new();
         for head in heads {
-            let clears = self
-                .core
-                .replica
-                .reclaimer()
-                .removable_tombstones(region, head)?;
+            let clears = reclaimer.removable_tombstones(region, head)?;
             due.extend((!clears.is_empty()).then_some((head, clears)));
         }
         if due.is_empty() {
@@ -78,18 +73,15 @@ impl TombstoneCleaner<'_> {
         for (head, clears) in due {
             let seen = clears.iter().filter(|(dot, clear)| {
                 let by = |clock: &Clock| clock.contains(*dot) && clock.covers(clear);
-                self.core.replica.reclaimer().clock_covers(region, clear) && clocks.iter().all(by)
+                reclaimer.clock_covers(region, clear) && clocks.iter().all(by)
             });
             let dots: Vec<_> = seen.map(|(dot, _)| *dot).collect();
             if !dots.is_empty() {
                 let now = self.core.env.now_ms();
                 let replicate = Some(|delta, _| self.replicator.replicate_best_effort(delta));
-                self.core.replica.update(
-                    region,
-                    now,
-                    |draft| draft.editor().remove_range_tombstones(head, &dots),
-                    replicate,
-                )?;
+                let remove =
+                    |draft: &mut Draft| draft.editor().remove_range_tombstones(head, &dots);
+                self.core.replica.update(region, now, remove, replicate)?;
             }
         }
         Ok(())
@@ -103,15 +95,10 @@ impl TombstoneCleaner<'_> {
         region: Region,
         heads: &[Bytes],
     ) -> Result<(), Fault> {
+        let reclaimer = self.core.replica.reclaimer();
         let mut due = Vec::new();
         for head in heads {
-            due.extend(
-                self.core
-                    .replica
-                    .reclaimer()
-                    .has_cancelled_sums(region, head)?
-                    .then_some(head),
-            );
+            due.extend(reclaimer.has_cancelled_sums(region, head)?.then_some(head));
         }
         if due.is_empty() || !self.core.may_issue_dots() {
             return Ok(());
@@ -122,19 +109,12 @@ impl TombstoneCleaner<'_> {
         ) else {
             return Ok(());
         };
-        if !owners
-            .iter()
-            .chain(&others)
-            .all(|clock| self.core.replica.reclaimer().clock_covers(region, clock))
-        {
+        let is_covered = |clock: &Clock| reclaimer.clock_covers(region, clock);
+        if !owners.iter().chain(&others).all(is_covered) {
             return Ok(());
         }
         for head in due {
-            let clears = self
-                .core
-                .replica
-                .reclaimer()
-                .removable_tombstones(region, head)?;
+            let clears = reclaimer.removable_tombstones(region, head)?;
             let is_known = |clock: &Clock| {
                 clears
                     .iter()
@@ -172,14 +152,8 @@ impl TombstoneCleaner<'_> {
     async fn clocks_of_non_owners(self, region: Region) -> Option<Vec<Clock>> {
         let view = self.core.view.load_full();
         let owners = self.core.view.load().joint_owners(region);
-        self.clocks_of(
-            region,
-            view.nodes
-                .keys()
-                .copied()
-                .filter(|node| !owners.contains(node)),
-        )
-        .await
+        let others = view.nodes.keys().filter(|node| !owners.contains(node));
+        self.clocks_of(region, others.copied()).await
     }
 
     async fn clocks_of(
@@ -189,11 +163,8 @@ impl TombstoneCleaner<'_> {
     ) -> Option<Vec<Clock>> {
         let me = self.core.view.load().me;
         let asked = nodes.filter(|node| *node != me).map(|node| async move {
-            match self
-                .core
-                .ask(node, &Request::Sync(SyncRequest::Snapshot(region)))
-                .await?
-            {
+            let request = Request::Sync(SyncRequest::Snapshot(region));
+            match self.core.ask(node, &request).await? {
                 Response::Snapshot(snapshot) => Some(snapshot.clock),
                 _ => None,
             }

@@ -45,9 +45,7 @@ impl<'a> ValueScrubber<'a> {
             transfers,
         }
     }
-}
 
-impl ValueScrubber<'_> {
     /// Verifies large values as background work, and replaces damaged ones. Returns the damaged items of which no peer had an
     /// intact copy; they stay registered as damaged.
     pub(crate) async fn check_values(

@@ -29,7 +29,6 @@ use crate::replication::leadership::lease::HeldLeases;
 use crate::replication::leadership::term::{GrantedTerm, HeldTerms};
 use crate::replication::shared::large::{TransferError, Transfers};
 use crate::replication::shared::throttle::WorkPriority;
-use crate::storage::StoreError;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// The number of partitions whose Merkle roots one message requests.
@@ -136,12 +135,10 @@ impl Syncs {
     /// it does not coordinate.
     pub(in crate::replication) fn pin_unowned_regions(&self, regions: &[Region]) -> Vec<RegionPin> {
         let view = self.core.view.load();
-        let foreign = regions.iter().filter(|region| {
-            !view.owns_region(**region) && self.core.replica.is_valid_region(**region)
-        });
-        foreign
-            .map(|region| self.core.replica.pin(*region))
-            .collect()
+        let replica = &self.core.replica;
+        let is_foreign = |at: &&Region| !view.owns_region(**at) && replica.is_valid_region(**at);
+        let foreign = regions.iter().filter(is_foreign);
+        foreign.map(|region| replica.pin(*region)).collect()
     }
 
     /// Pulls any acknowledged writes that this node may lack, before a command reads whole regions. Skips regions in which it is
@@ -153,15 +150,9 @@ impl Syncs {
     /// Pulls missing writes before a scan ([`Syncs::catch_up`]). For a region in which too few owners respond, pulls from a
     /// sloppy quorum of R replicas instead, and fails if that is unavailable too.
     pub(crate) async fn catch_up_to_read(&self, regions: &[Region]) -> Result<(), CatchUpError> {
-        for some in self
-            .catch_up_with_owners(regions)
-            .await?
-            .chunks(PARTITIONS_PER_ROOTS_REQUEST)
-        {
-            let asked: Vec<_> = some
-                .iter()
-                .map(|region| self.pull_read_quorum(*region))
-                .collect();
+        let unanswered = self.catch_up_with_owners(regions).await?;
+        for some in unanswered.chunks(PARTITIONS_PER_ROOTS_REQUEST) {
+            let asked = Vec::from_iter(some.iter().map(|region| self.pull_read_quorum(*region)));
             try_join_all(asked).await?;
         }
         Ok(())
@@ -175,11 +166,8 @@ impl Syncs {
             unconfirmed.partition(|it| self.leases.may_be_stale(*it, &whole));
         lacking.extend(doubtful);
         let no_claim = |_| std::future::ready(BTreeMap::new());
-        if self
-            .claim_then_pull(no_claim, &lacking, regions)
-            .await?
-            .is_none()
-        {
+        let pulled = self.claim_then_pull(no_claim, &lacking, regions).await?;
+        if pulled.is_none() {
             unanswered.extend(lacking);
         }
         Ok(unanswered)
@@ -207,12 +195,8 @@ impl Syncs {
     /// comparing clocks, because a stand-in's Merkle digest always differs from an owner's.
     async fn pull_replica(&self, peer: NodeId, region: Region) -> bool {
         let reading = async {
-            let Ok(Response::Snapshot(theirs)) = self
-                .core
-                .env
-                .call(peer, &Request::Sync(SyncRequest::Snapshot(region)))
-                .await
-            else {
+            let request = Request::Sync(SyncRequest::Snapshot(region));
+            let Ok(Response::Snapshot(theirs)) = self.core.env.call(peer, &request).await else {
                 return false;
             };
             self.core.replica.clock(region).covers(&theirs.clock)
@@ -238,10 +222,8 @@ impl Syncs {
     ) -> Result<BTreeMap<Region, Term>, CatchUpError> {
         let (mut whole, lacking) = self.split_by_authority(regions);
         let claim = |partitions: Vec<Partition>| async move { self.terms.claim(&partitions).await };
-        let holds = self
-            .claim_then_pull(claim, &lacking, regions)
-            .await?
-            .unwrap_or_default();
+        let pulled = self.claim_then_pull(claim, &lacking, regions).await?;
+        let holds = pulled.unwrap_or_default();
         let claimed = |region: &Region| Some((*region, holds.get(&region.partition)?.term));
         whole.extend(lacking.iter().filter_map(claimed));
         for (partition, granted_term) in &holds {
@@ -274,11 +256,8 @@ impl Syncs {
         if lacking.is_empty() {
             return Ok(Some(BTreeMap::new()));
         }
-        let strict = regions
-            .iter()
-            .any(|region| self.core.quorums.is_strict(region.db));
-        let partitions: BTreeSet<Partition> =
-            lacking.iter().map(|region| region.partition).collect();
+        let strict = regions.iter().any(|it| self.core.quorums.is_strict(it.db));
+        let partitions = BTreeSet::from_iter(lacking.iter().map(|region| region.partition));
         let partitions: Vec<Partition> = partitions.into_iter().collect();
         let claiming = claim(partitions.clone());
         let pulling = async {
@@ -286,11 +265,8 @@ impl Syncs {
             let enough = self.pull_from_enough(&partitions, lacking, &holds).await;
             (enough, holds)
         };
-        match self
-            .core
-            .with_extendable_timeout(None, PULL.of(self.core.timeout), pulling)
-            .await
-        {
+        let time = PULL.of(self.core.timeout);
+        match self.core.with_extendable_timeout(None, time, pulling).await {
             Ok((true, holds)) => Ok(Some(holds)),
             Ok((false, _)) if !strict => Ok(None),
             Ok((false, _)) => Err(CatchUpError::FewAnswers),
@@ -322,24 +298,17 @@ impl Syncs {
             let pulled = self
                 .sync_with_extra_regions(peer, &shared, asked, WorkPriority::CatchUp)
                 .await;
-            let granted = |at: &Partition| {
-                holds
-                    .get(at)
-                    .is_none_or(|granted_term| granted_term.granted.contains(&peer))
-            };
-            let votes = pulled
-                .partitions
-                .into_iter()
-                .filter(|at| pulled.votes && granted(at));
-            votes.for_each(|partition| responders.entry(partition).or_default().push(peer));
+            for at in pulled.partitions {
+                if pulled.votes && holds.get(&at).is_none_or(|it| it.granted.contains(&peer)) {
+                    responders.entry(at).or_default().push(peer);
+                }
+            }
         }
         let of = |partition: &Partition| responders.get(partition).map_or(&[][..], Vec::as_slice);
         let enough = |region: &Region| {
-            self.terms.meets_region_write_quorums(
-                *region,
-                self.core.quorums.configured_w(region.db).into(),
-                of(&region.partition),
-            )
+            let write = self.core.quorums.configured_w(region.db).into();
+            self.terms
+                .meets_region_write_quorums(*region, write, of(&region.partition))
         };
         let owned = |at: &Partition| {
             !self.core.view.load().owns(*at) || self.terms.meets_all_write_quorums(*at, of(at))
@@ -375,10 +344,8 @@ impl Syncs {
         };
         let mark = self.leases.generation();
         for chunk in partitions.chunks(PARTITIONS_PER_ROOTS_REQUEST) {
-            if let Err(error) = self
-                .sync_partition_batch(peer, chunk, also, work, &mut pulled)
-                .await
-            {
+            let syncing = self.sync_partition_batch(peer, chunk, also, work, &mut pulled);
+            if let Err(error) = syncing.await {
                 pulled.ended = Some(error);
                 if pulled.ended == Some(SyncError::Away) {
                     break;
@@ -415,11 +382,7 @@ impl Syncs {
         let differs = |(region, root, clock): &(Region, u128, u64)| {
             wanted(*region) && mine.get(region) != Some(&(*root, *clock))
         };
-        let differing: Vec<Region> = regions
-            .into_iter()
-            .filter(differs)
-            .map(|(region, ..)| region)
-            .collect();
+        let differing = Vec::from_iter(regions.into_iter().filter(differs).map(|(at, ..)| at));
         let mut left: Vec<Partition> = differing.iter().map(|region| region.partition).collect();
         let syncs = differing.into_iter().map(|region| async move {
             (region.partition, self.sync_region(peer, region, work).await)
@@ -442,9 +405,8 @@ impl Syncs {
                 Err(error) => ended = Err(error),
             }
         }
-        pulled
-            .partitions
-            .extend(partitions.iter().filter(|at| !left.contains(at)));
+        let synced = partitions.iter().filter(|at| !left.contains(at));
+        pulled.partitions.extend(synced);
         ended
     }
 
@@ -479,7 +441,7 @@ impl Syncs {
             }
         };
         let stored = self.core.replica.committer().wait(ticket);
-        stored.await.map_err(fault_from_store_error)?;
+        stored.await.map_err(Fault::from)?;
         metrics::SYNCED_REGIONS.increment();
         metrics::repaired(metrics::Cause::Sync, changed.rows);
         Ok(changed)
@@ -496,24 +458,21 @@ impl Syncs {
         differed: &[(u16, u128)],
     ) -> Result<(), SyncError> {
         let due = pulling.dots_to_verify();
-        let leaves = self
-            .core
-            .replica
-            .anti_entropy()
-            .differing_leaves(region, differed);
+        let local = self.core.replica.anti_entropy();
+        let leaves = local.differing_leaves(region, differed);
         if due.is_empty() || leaves.is_empty() {
             return Ok(());
         }
         let mut missing = Vec::new();
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
-            let request = Request::Sync(SyncRequest::Held {
+            let request = SyncRequest::Held {
                 region,
                 leaves: leaves.clone(),
                 from: from.clone(),
                 due: due.clone(),
-            });
-            let Response::Held(held) = self.ask_peer(peer, &request).await? else {
+            };
+            let Response::Held(held) = self.ask(peer, request).await? else {
                 return Err(SyncError::Away);
             };
             if held.incarnation != theirs.incarnation {
@@ -529,7 +488,7 @@ impl Syncs {
             return Ok(());
         }
         let count = missing.len();
-        self.core.replica.anti_entropy().count_missed_rows(count);
+        local.count_missed_rows(count);
         tracing::error!(
             "{region}: {count} rows from node {peer} did not arrive: the sync is restarted"
         );
@@ -552,21 +511,14 @@ impl Syncs {
         region: Region,
         row: &Bytes,
     ) -> Result<(), SyncError> {
-        let dots = self
-            .core
-            .replica
-            .reader()
-            .cell(region, row)?
-            .dots()
-            .collect();
+        let replica = &self.core.replica;
+        let dots = replica.reader().cell(region, row)?.dots().collect();
         let mut delta = self.fetch_row_delta(peer, region, row, dots).await?;
         let _turn = self
             .transfers
             .fetch_response_values((peer, region), &mut delta, None)
             .await?;
-        self.core
-            .replica
-            .apply(&delta, self.core.env.now_ms(), false)?;
+        replica.apply(&delta, self.core.env.now_ms(), false)?;
         Ok(())
     }
 
@@ -579,12 +531,12 @@ impl Syncs {
         row: &Bytes,
         dots: Vec<Dot>,
     ) -> Result<Delta, SyncError> {
-        let request = Request::Sync(SyncRequest::Row {
+        let request = SyncRequest::Row {
             region,
             row: row.clone(),
             dots,
-        });
-        match self.ask_peer(peer, &request).await? {
+        };
+        match self.ask(peer, request).await? {
             Response::Row(answer) => Ok(Delta::of_row(region, row.clone(), answer.change)),
             _ => Err(SyncError::Away),
         }
@@ -615,10 +567,7 @@ impl Syncs {
             return Err(SyncError::Away);
         };
         // Local rows are listed from the store, so pending commits must reach it first.
-        self.core
-            .await_stored()
-            .await
-            .map_err(fault_from_store_error)?;
+        self.core.await_stored().await.map_err(Fault::from)?;
         let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
             let mine = local.leaf_hashes(region, usize::from(*branch));
@@ -632,13 +581,9 @@ impl Syncs {
         let key_ranges = differing
             .iter()
             .map(|(leaf, _)| local.key_range_of_leaf(region, *leaf));
+        let comparison = RangeComparison::from_ranges(key_ranges);
         let brought = self
-            .merge_key_ranges(
-                (peer, work),
-                region,
-                RangeComparison::from_ranges(key_ranges),
-                theirs,
-            )
+            .merge_key_ranges((peer, work), region, comparison, theirs)
             .await?;
         Ok((brought, differing))
     }
@@ -655,22 +600,15 @@ impl Syncs {
             return Ok(());
         }
         let theirs = self.fetch_snapshot(peer, region).await?;
-        self.core
-            .await_stored()
-            .await
-            .map_err(fault_from_store_error)?;
+        self.core.await_stored().await.map_err(Fault::from)?;
         let keys: BTreeSet<&Bytes> = heads.iter().collect();
         let key_ranges = keys.into_iter().map(|head| KeyRange {
             from: head.clone(),
             to: RowKey::key_upper_bound(head),
         });
+        let comparison = RangeComparison::from_ranges(key_ranges);
         let changed = self
-            .merge_key_ranges(
-                (peer, WorkPriority::CatchUp),
-                region,
-                RangeComparison::from_ranges(key_ranges),
-                &theirs,
-            )
+            .merge_key_ranges((peer, WorkPriority::CatchUp), region, comparison, &theirs)
             .await?;
         metrics::repaired(metrics::Cause::Read, changed.rows);
         Ok(())
@@ -707,12 +645,9 @@ impl Syncs {
 
     /// Returns the Merkle root and clock hash of each local region of these partitions.
     pub(crate) fn digests(&self, partitions: &[Partition]) -> BTreeMap<Region, (u128, u64)> {
-        let all = partitions.iter().flat_map(|partition| {
-            self.core
-                .replica
-                .anti_entropy()
-                .region_digests(self.core.databases, *partition)
-        });
+        let local = self.core.replica.anti_entropy();
+        let digests = |at: &Partition| local.region_digests(self.core.databases, *at);
+        let all = partitions.iter().flat_map(digests);
         all.map(|(region, root, clock)| (region, (root, clock)))
             .collect()
     }
@@ -728,16 +663,9 @@ impl Syncs {
         }
     }
 
-    async fn ask(&self, peer: NodeId, request: SyncRequest) -> Result<Response, SyncError> {
-        self.ask_peer(peer, &Request::Sync(request)).await
-    }
-
     /// Sends an idempotent request, and retries once if the link broke.
-    pub(super) async fn ask_peer(
-        &self,
-        peer: NodeId,
-        request: &Request,
-    ) -> Result<Response, SyncError> {
+    async fn ask(&self, peer: NodeId, request: SyncRequest) -> Result<Response, SyncError> {
+        let request = &Request::Sync(request);
         let asking = async {
             match self.core.env.call(peer, request).await {
                 Err(CallError::NoAnswer) => self.core.env.call(peer, request).await,
@@ -753,8 +681,4 @@ impl Syncs {
             _ => Err(SyncError::Away),
         }
     }
-}
-
-fn fault_from_store_error(error: StoreError) -> Fault {
-    Fault::Store(error.to_string())
 }

@@ -41,20 +41,13 @@ impl KeyspaceCoverage {
 
     /// Parses the name that `INFO` shows for this value.
     pub(crate) fn from_name(word: &str) -> Option<KeyspaceCoverage> {
-        let all = [
-            KeyspaceCoverage::No,
-            KeyspaceCoverage::Some,
-            KeyspaceCoverage::All,
-        ];
+        let all = [Self::No, Self::Some, Self::All];
         all.into_iter().find(|share| share.name() == word)
     }
 
     fn from_service_levels(regions: &[ServiceLevel]) -> KeyspaceCoverage {
-        match regions
-            .iter()
-            .filter(|it| **it == ServiceLevel::Refused)
-            .count()
-        {
+        let refused = regions.iter().filter(|it| **it == ServiceLevel::Refused);
+        match refused.count() {
             0 => KeyspaceCoverage::All,
             count if count < regions.len() => KeyspaceCoverage::Some,
             _ => KeyspaceCoverage::No,
@@ -135,8 +128,7 @@ impl Router {
             let region = Region { db: *db, partition };
             has_weak_quorums(self, &view, region, Quorum::PLAIN, true)
         };
-        let all = (0..self.databases).map(|db| Db(db as u8));
-        all.filter(is_weak).collect()
+        self.client_dbs().filter(is_weak).collect()
     }
 
     /// Returns one database for each distinct combination of owners and quorums.
@@ -150,10 +142,7 @@ impl Router {
                     quorums.is_strict(*db),
                 ))
         };
-        (0..self.databases)
-            .map(|db| Db(db as u8))
-            .filter(is_new)
-            .collect()
+        self.client_dbs().filter(is_new).collect()
     }
 
     fn service_level(
@@ -217,11 +206,8 @@ impl Router {
                 return ServiceLevel::ByOwners { may_fail };
             }
             let placed = view.ring.preference_list(region.partition).iter();
-            let anyone: BTreeSet<NodeId> = placed
-                .chain(view.pending_owners(region))
-                .copied()
-                .filter(helps)
-                .collect();
+            let nodes = placed.chain(view.pending_owners(region));
+            let anyone: BTreeSet<NodeId> = nodes.copied().filter(helps).collect();
             if !need.strict
                 && view.has_stand_ins(region)
                 && tolerable_failures(view, anyone.into_iter(), need).is_some()
@@ -231,10 +217,8 @@ impl Router {
                 ServiceLevel::Refused
             }
         };
-        let (in_force, pending) = (
-            among(view.ring.owners_of(region)),
-            view.pending_owners(region),
-        );
+        let in_force = among(view.ring.owners_of(region));
+        let pending = view.pending_owners(region);
         if is_read || pending.is_empty() {
             in_force
         } else {

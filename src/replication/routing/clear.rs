@@ -55,10 +55,7 @@ impl Router {
 
 impl Clearer<'_> {
     pub(crate) async fn flush(self, scope: ScanScope, which: Option<Db>, task: &Task) -> Finished {
-        let dbs: Vec<Db> = match which {
-            Some(db) => vec![db],
-            None => (0..self.core.databases).map(|db| Db(db as u8)).collect(),
-        };
+        let dbs = which.map_or_else(|| self.core.client_dbs().collect(), |db| vec![db]);
         let sources = dbs
             .iter()
             .map(|db| self.router.scanner().region_sources(scope, *db));
@@ -85,11 +82,8 @@ impl Clearer<'_> {
             }
         });
         // Report any failure as an unknown outcome, because other nodes may already have cleared their regions.
-        let done: Result<Vec<_>, _> = join_all(asked)
-            .await
-            .into_iter()
-            .chain([Ok(fenced)])
-            .collect();
+        let answers = join_all(asked).await;
+        let done: Result<Vec<_>, _> = answers.into_iter().chain([Ok(fenced)]).collect();
         done.map_or_else(Finished::unknown_outcome, |dots| {
             Finished::done(Reply::ok(), dots.concat())
         })
@@ -102,13 +96,10 @@ impl Clearer<'_> {
         regions: Vec<Region>,
         until_ms: Option<u64>,
     ) -> ClearAnswer {
-        let until_ms =
-            self.router
-                .start_deadline_on_peer(node, CLEAR_START.of(self.core.timeout), until_ms);
-        let call = self.core.env.call(
-            node,
-            &Request::Command(CommandRequest::Clear { regions, until_ms }),
-        );
+        let time = CLEAR_START.of(self.core.timeout);
+        let until_ms = self.router.start_deadline_on_peer(node, time, until_ms);
+        let request = Request::Command(CommandRequest::Clear { regions, until_ms });
+        let call = self.core.env.call(node, &request);
         let this = self.router.clone();
         async move {
             let timeout = CLEAR_CALL.of(this.timeout);
@@ -146,21 +137,15 @@ impl Clearer<'_> {
         until_ms: u64,
         passed_on: &mut Vec<ClearAnswer>,
     ) -> Result<ClearDots, SweepError> {
-        let known: Vec<Region> = regions
-            .iter()
-            .copied()
-            .filter(|region| self.core.replica.is_valid_region(*region))
-            .collect();
+        let mut known = regions.to_vec();
+        known.retain(|region| self.core.replica.is_valid_region(*region));
         let deadline = Instant::now() + CLEAR.of(self.core.timeout);
         let _epoch = self.core.view.load().epoch.clone();
         let _pinned = self.router.syncs.pin_unowned_regions(&known);
         let (mut left, mut dots) = (known, Vec::new());
         for tried in 0.. {
-            dots.extend(
-                flush::clear_fenced_regions(self.router.steps(), &mut left, None)
-                    .await
-                    .map_err(|_| SweepError::StepFailed)?,
-            );
+            let cleared = flush::clear_fenced_regions(self.router.steps(), &mut left, None).await;
+            dots.extend(cleared.map_err(|_| SweepError::StepFailed)?);
             passed_on.extend(self.forward_to_new_coordinators(&mut left, until_ms));
             let whole = match self.router.syncs.claim_and_catch_up(&left).await {
                 // Catching up can fail if this node briefly considered its peers down, or has much to sync. Retry.
@@ -175,11 +160,10 @@ impl Clearer<'_> {
                 break;
             }
             // Retry the remaining regions: another coordinator took them over, and may have written keys that the flush missed.
-            if Instant::now() < deadline {
-                self.router.terms.back_off(tried).await
-            } else {
+            if Instant::now() >= deadline {
                 return Err(SweepError::Rival);
             }
+            self.router.terms.back_off(tried).await;
         }
         // Wake the clients that are blocked on a deleted consumer group.
         self.router.waiters.clone().recheck().await;
@@ -228,33 +212,21 @@ impl Clearer<'_> {
         for region in regions {
             let view = self.core.view.load();
             let strict = self.core.quorums.is_strict(region.db);
-            let replica_slots = view.replica_slots(*region);
-            let term = self
-                .router
-                .terms
-                .held_term(region.partition)
-                .map(|granted_term| granted_term.term);
-            if whole
-                .get(region)
-                .map_or(strict, |whole| term != Some(*whole))
-            {
+            let slots = view.replica_slots(*region);
+            let held = self.router.terms.held_term(region.partition);
+            let term = held.map(|it| it.term);
+            if whole.get(region).map_or(strict, |it| term != Some(*it)) {
                 deposed.push(*region);
                 continue;
             }
             let under = SendOptions::without_stand_in_check(term);
-            let replicate = |delta| {
-                self.replicator
-                    .start_fan_out(&replica_slots, delta, under, false)
-            };
+            let replicate = |delta| self.replicator.start_fan_out(&slots, delta, under, false);
             let issues_dot = view.joint_owners(*region).len() > 1 && self.core.may_issue_dots();
-            let cleared = self
-                .core
-                .replica
-                .clear_region(*region, issues_dot, replicate)?;
-            match cleared {
+            let replica = &self.core.replica;
+            match replica.clear_region(*region, issues_dot, replicate)? {
                 Some((ticket, mut fan_out)) => {
                     self.replicator
-                        .add_local_commit(&mut fan_out, &replica_slots, ticket);
+                        .add_local_commit(&mut fan_out, &slots, ticket);
                     if let Some(term) = term {
                         self.replicator.mark_if_deposed(*region, term, &mut fan_out);
                     }
@@ -291,32 +263,23 @@ impl Clearer<'_> {
             let mut short = Vec::new();
             for mut one in clearing {
                 let region = one.fan_out.delta().region;
-                let need = self
-                    .core
-                    .quorums
-                    .default_write(region.db, self.core.view.load().ring.owner_count(region));
-                match one
-                    .fan_out
-                    .await_acks(self.replicator, need, deadline)
-                    .await
-                {
+                let owners = self.core.view.load().ring.owner_count(region);
+                let need = self.core.quorums.default_write(region.db, owners);
+                let acks = one.fan_out.await_acks(self.replicator, need, deadline);
+                match acks.await {
                     FanOutResult::Enough => self.replicator.finish_fan_out(one.fan_out),
                     FanOutResult::Doubted => {
-                        one.fan_out
-                            .deposing_term()
-                            .into_iter()
-                            .for_each(|term| self.router.terms.adopt(region.partition, term));
+                        if let Some(term) = one.fan_out.deposing_term() {
+                            self.router.terms.adopt(region.partition, term);
+                        }
                         deposed.push(region);
                     }
                     FanOutResult::Short => {
                         let now = Instant::now();
                         if now >= *give_up_at.get_or_insert(deadline.min(now + self.core.timeout)) {
                             let have = one.fan_out.ack_count(0, need.strict);
-                            return Err(SweepError::FewCleared {
-                                have,
-                                need: need.replicas,
-                                region,
-                            });
+                            let need = need.replicas;
+                            return Err(SweepError::FewCleared { have, need, region });
                         }
                         short.push(one);
                     }

@@ -71,11 +71,8 @@ impl Router {
             // The coordinator may store the reply that owns this future, so a strong reference would form a cycle.
             let this = Arc::downgrade(self);
             long.resume_from(Box::pin(async move {
-                Some(
-                    Box::pin(this.upgrade()?.retry_on_other_owners(detour))
-                        .await?
-                        .reply,
-                )
+                let retry = Box::pin(this.upgrade()?.retry_on_other_owners(detour));
+                Some(retry.await?.reply)
             }));
         }
         finished

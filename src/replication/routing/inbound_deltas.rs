@@ -94,10 +94,8 @@ async fn fetch_values_and_apply(
         .await?;
     let mut fetched: Vec<Bytes> = Vec::new();
     loop {
-        router
-            .transfers
-            .await_keys_released(region, || request.keys().unwrap_or_else(KeySet::all))
-            .await;
+        let keys = || request.keys().unwrap_or_else(KeySet::all);
+        transfers.await_keys_released(region, keys).await;
         let row = match handler.apply(from, request) {
             Err(Fault::NoBase(row)) if !fetched.contains(&row) => row,
             taken => return Ok(taken?),
@@ -119,25 +117,21 @@ async fn fetch_patched_row(
     patches: Vec<Dot>,
 ) -> Result<(), SyncError> {
     let env = &router.env;
+    let syncs = &router.syncs;
     let own = router.replica.reader().cell(region, row)?.dots().collect();
-    let mut delta = router.syncs.fetch_row_delta(from, region, row, own).await?;
+    let mut delta = syncs.fetch_row_delta(from, region, row, own).await?;
     let transfers = &router.transfers;
     transfers
         .fetch_large_values((from, region), &mut delta, false)
         .await?;
     router.replica.apply(&delta, env.now_ms(), false)?;
-    if patches
-        .iter()
-        .all(|dot| router.replica.has_seen_dot(region, *dot))
-    {
+    let is_seen = |dot: &Dot| router.replica.has_seen_dot(region, *dot);
+    if patches.iter().all(is_seen) {
         return Ok(());
     }
     // Some versions that arrived as patches are still missing here. Ask the sender whether they have been superseded. Ignore any
     // newer versions in its response, since queued deltas will deliver them.
-    let mut later = router
-        .syncs
-        .fetch_row_delta(from, region, row, patches)
-        .await?;
+    let mut later = syncs.fetch_row_delta(from, region, row, patches).await?;
     transfers.decline_loans(from, &mut later);
     let superseded = later.rows.pop().map(|(_, change)| change.superseded);
     let gone = RowChange {

@@ -142,11 +142,8 @@ impl Command {
 
     /// Returns whether the command gives the same result as part of a step, and whether such a step can run now.
     fn fits_a_batch(&self, router: &Router, view: &ClusterView) -> bool {
-        let (task, spec, node) = (
-            &self.task,
-            self.task.spec,
-            coordinator_of(view, &self.regions),
-        );
+        let (task, spec) = (&self.task, self.task.spec);
+        let node = coordinator_of(view, &self.regions);
         let is_plain = spec.in_draft.is_none()
             && spec.group != Group::Dynamo
             && !(spec.has(Mark::UsesAccessTime) || spec.flags.has(Flags::NO_MULTI))
@@ -254,10 +251,8 @@ async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<Finished>
         return vec![finished; if is_final { commands.len() } else { 0 }];
     };
     if replies.len() != commands.len() {
-        return vec![
-            Finished::unknown_outcome("the coordinator sent an unexpected reply");
-            commands.len()
-        ];
+        let unknown = Finished::unknown_outcome("the coordinator sent an unexpected reply");
+        return vec![unknown; commands.len()];
     }
     if node.is_some_and(|node| node != me) {
         metrics::FORWARDS.add(commands.len() as u64 - 1);

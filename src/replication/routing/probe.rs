@@ -44,16 +44,11 @@ impl Router {
         for (node, key) in self.probe_key_per_node() {
             self.start_probe(node, key);
         }
+        let latest = &self.probes.latest;
         let all_ended = async {
             loop {
                 let ended = self.probes.ended.notified();
-                if self
-                    .probes
-                    .latest
-                    .lock()
-                    .values()
-                    .all(|it| it.began.is_none())
-                {
+                if latest.lock().values().all(|it| it.began.is_none()) {
                     return;
                 }
                 ended.await;
@@ -88,10 +83,8 @@ impl Router {
         let coordinators = partitions.iter().filter_map(|at| view.coordinator(at));
         let mut keys: BTreeMap<_, _> = coordinators.map(|node| (node, Bytes::new())).collect();
         keys.retain(|_, _| !view.is_sole_member());
-        self.probes
-            .latest
-            .lock()
-            .retain(|node, _| keys.contains_key(node));
+        let latest = &self.probes.latest;
+        latest.lock().retain(|node, _| keys.contains_key(node));
         for _ in 0..KEY_TRIES_PER_PARTITION * usize::from(partitions.count()) {
             if keys.values().all(|key| !key.is_empty()) {
                 break;

@@ -71,17 +71,13 @@ impl Reaper<'_> {
     /// Checks that handoff is complete for the regions that this node coordinates, by asking all members whether they still hold
     /// rows of them as stand-ins.
     async fn confirm_handoff(self, view: &ClusterView) {
-        let own = view
-            .ring
-            .partitions()
-            .iter()
-            .filter(|it| view.coordinator(*it) == Some(view.me));
-        let regions: Vec<Region> = own
+        let partitions = view.ring.partitions().iter();
+        let regions: Vec<Region> = partitions
+            .filter(|it| view.coordinator(*it) == Some(view.me))
             .flat_map(|partition| {
-                (0..self.core.databases).map(move |db| Region {
-                    db: Db(db as u8),
-                    partition,
-                })
+                self.core
+                    .client_dbs()
+                    .map(move |db| Region { db, partition })
             })
             .filter(|region| !self.core.quorums.is_strict(region.db))
             .collect();
@@ -128,22 +124,15 @@ impl Reaper<'_> {
         } else {
             skew + self.core.timeout
         };
-        let now = self
-            .core
-            .env
-            .now_ms()
-            .saturating_sub(late.as_millis() as u64);
+        let late_ms = late.as_millis() as u64;
+        let now = self.core.env.now_ms().saturating_sub(late_ms);
         let is_due = |region: &Region| {
             let first = self.core.replica.key_counts(*region).next_deadline;
             first != 0 && first <= now && view.coordinator(region.partition) == Some(view.me)
         };
-        let due = self
-            .core
-            .replica
-            .regions()
-            .filter(is_due)
-            .filter(|region| self.router.terms.is_authoritative_in(*region));
+        let due = self.core.replica.regions().filter(is_due);
         let due: Vec<Region> = due
+            .filter(|region| self.router.terms.is_authoritative_in(*region))
             .filter(|region| self.live_nodes_hold_all_writes(&view, *region))
             .collect();
         if due.is_empty() {
@@ -248,22 +237,14 @@ impl Reaper<'_> {
             candidates: others,
             timeout: self.core.timeout,
         };
-        let (responders, _) = self
-            .router
-            .reader
-            .merge_from_peers(region, &rows, &asking)
-            .await?;
+        let reader = &self.router.reader;
+        let (responders, _) = reader.merge_from_peers(region, &rows, &asking).await?;
         Ok(self.responders_hold_all_writes(view, region, &responders, strays))
     }
 
     /// Returns whether the live nodes together are certain to hold every acknowledged write of the region.
     fn live_nodes_hold_all_writes(self, view: &ClusterView, region: Region) -> bool {
-        let live: Nodes = view
-            .nodes
-            .keys()
-            .copied()
-            .filter(|node| view.is_live(*node))
-            .collect();
+        let live = Nodes::from_iter(view.nodes.keys().copied().filter(|it| view.is_live(*it)));
         self.responders_hold_all_writes(view, region, &live, &StandInRegions::new())
     }
 
@@ -299,18 +280,11 @@ impl Reaper<'_> {
         };
         // A removed member may have held acknowledged writes, so count it as a node that has not responded until it is out of the
         // layout.
-        let removed = view
-            .ring
-            .preference_list(region.partition)
-            .iter()
-            .filter(|node| !view.nodes.contains_key(node));
-        let mut unanswered: BTreeSet<NodeId> = view
-            .nodes
-            .keys()
-            .chain(removed)
-            .filter(|node| !has_responded(node) && !has_nothing(node))
-            .copied()
-            .collect();
+        let placed = view.ring.preference_list(region.partition).iter();
+        let removed = placed.filter(|node| !view.nodes.contains_key(node));
+        let nodes = view.nodes.keys().chain(removed);
+        let silent = nodes.filter(|node| !has_responded(node) && !has_nothing(node));
+        let mut unanswered: BTreeSet<NodeId> = silent.copied().collect();
         if !unanswered.is_empty() {
             // Also count restarted nodes as missing, since they may have lost their disks. A restarted owner is exempt if no
             // stand-in is missing, because it has then recovered its data.
@@ -328,29 +302,23 @@ impl Reaper<'_> {
         view: &ClusterView,
         regions: &[Region],
     ) -> StandInRegions {
-        let loose = || {
-            regions
-                .iter()
-                .filter(|region| !self.core.quorums.is_strict(region.db))
-        };
-        let asked = view
-            .nodes
-            .keys()
-            .copied()
-            .filter(|node| *node != view.me && view.is_live(*node))
-            .filter_map(|node| {
-                let foreign = loose().filter(|region| !view.joint_owners(**region).contains(&node));
-                let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
-                (!foreign.is_empty()).then_some(async move {
-                    let request = Request::Sync(SyncRequest::Roots(foreign.into_iter().collect()));
-                    match self.core.ask(node, &request).await? {
-                        Response::Roots { regions, votes } if votes => {
-                            Some((node, regions.into_iter().map(|it| it.0).collect()))
-                        }
-                        _ => None,
+        let is_sloppy = |region: &&Region| !self.core.quorums.is_strict(region.db);
+        let loose = || regions.iter().filter(is_sloppy);
+        let is_asked = |node: &NodeId| *node != view.me && view.is_live(*node);
+        let peers = view.nodes.keys().copied().filter(is_asked);
+        let asked = peers.filter_map(|node| {
+            let foreign = loose().filter(|region| !view.joint_owners(**region).contains(&node));
+            let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
+            (!foreign.is_empty()).then_some(async move {
+                let request = Request::Sync(SyncRequest::Roots(foreign.into_iter().collect()));
+                match self.core.ask(node, &request).await? {
+                    Response::Roots { regions, votes } if votes => {
+                        Some((node, regions.into_iter().map(|it| it.0).collect()))
                     }
-                })
-            });
+                    _ => None,
+                }
+            })
+        });
         join_all(asked).await.into_iter().flatten().collect()
     }
 
@@ -372,12 +340,8 @@ impl Reaper<'_> {
             noted.events = events::of_reaping(draft);
             Ok::<(), Fault>(())
         };
-        self.core.replica.update(
-            region,
-            now,
-            reap,
-            Some(|delta, _| self.router.replicator.replicate_best_effort(delta)),
-        )?;
+        let replicate = Some(|delta, _| self.router.replicator.replicate_best_effort(delta));
+        self.core.replica.update(region, now, reap, replicate)?;
         self.router.publisher.publish_effects(noted);
         Ok(())
     }

@@ -25,17 +25,14 @@ const MAX_PREFETCHED_KEYS: usize = 256;
 pub(super) fn start(router: &Arc<Router>, regions: BTreeSet<Region>, task: Task) -> Started {
     let now = router.env.now_ms();
     // Record key accesses for eviction. Scripts record their own as they run.
-    for (db, call) in task
-        .calls()
-        .filter(|(_, call)| !script_call::is_eval(call.spec))
-    {
-        router.record_key_access(db, &call, now);
+    for (db, call) in task.calls() {
+        if !script_call::is_eval(call.spec) {
+            router.record_key_access(db, &call, now);
+        }
     }
     if task.is_command() {
-        router
-            .replica
-            .reader()
-            .prefetch(task.db, task.call().keys().take(MAX_PREFETCHED_KEYS));
+        let reader = router.replica.reader();
+        reader.prefetch(task.db, task.call().keys().take(MAX_PREFETCHED_KEYS));
     }
     let had_failed = router.replica.committer().has_failed();
     let ran = {
@@ -107,14 +104,8 @@ fn write_step(
         }
         reply.map(|reply| {
             turn = router.evaluator.lock_publish_order(&noted);
-            (
-                reply,
-                draft
-                    .working_set()
-                    .changed_collections()
-                    .cloned()
-                    .collect::<Vec<_>>(),
-            )
+            let changed = Vec::from_iter(draft.working_set().changed_collections().cloned());
+            (reply, changed)
         })
     });
     drop(writer);
@@ -129,14 +120,9 @@ fn write_step(
     if !router.waiters.any() {
         return Ok(started);
     }
-    let (fed, is_blocking) = (
-        ReadyKeys::Heads(task.ready_heads(changed)),
-        task.spec.waits.is_some(),
-    );
-    let started = router
-        .waiters
-        .clone()
-        .serve_before_reply(fed, is_blocking, started);
+    let fed = ReadyKeys::Heads(task.ready_heads(changed));
+    let waiters = router.waiters.clone();
+    let started = waiters.serve_before_reply(fed, task.spec.waits.is_some(), started);
     if !commit.has_flushed {
         return Ok(started);
     }

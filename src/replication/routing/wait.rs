@@ -39,10 +39,8 @@ impl Router {
 
 impl CopyCounter<'_> {
     pub(crate) async fn wait(self, waiter: Waiter<'_>, replicas: i64, timeout_ms: u64) -> Reply {
-        Reply::Int(
-            self.await_replica_count(waiter, replicas, timeout_ms, false)
-                .await,
-        )
+        let count = self.await_replica_count(waiter, replicas, timeout_ms, false);
+        Reply::Int(count.await)
     }
 
     pub(crate) async fn wait_aof(
@@ -86,12 +84,8 @@ impl CopyCounter<'_> {
             let Some(least) = join_all(counts).await.into_iter().min() else {
                 // The connection has no writes to wait for, so report the number of live replicas, using partition 0 as a sample.
                 let partition = Partition(0);
-                return self
-                    .core
-                    .view
-                    .load()
-                    .live_joint_peers(Region { db, partition })
-                    .len() as i64;
+                let view = self.core.view.load();
+                return view.live_joint_peers(Region { db, partition }).len() as i64;
             };
             let have = i64::from(least.saturating_sub(1));
             if have >= wanted || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
@@ -114,11 +108,7 @@ impl CopyCounter<'_> {
         let (region, actor) = origin;
         let (nodes, owners) = {
             let view = self.core.view.load();
-            let nodes: BTreeSet<NodeId> = view
-                .replica_slots(region)
-                .iter()
-                .map(|it| it.node)
-                .collect();
+            let nodes = BTreeSet::from_iter(view.replica_slots(region).iter().map(|it| it.node));
             (nodes, view.joint_owners(region))
         };
         // Confirm a sole owner's writes directly: it has no replicas to wait for, and its deletions have no dots to look up.
@@ -132,23 +122,18 @@ impl CopyCounter<'_> {
         }
         let mut asked = Vec::new();
         for node in &nodes {
-            asked.push(timeout_at(
-                limit,
-                self.fetch_dots_held_by(*node, origin, *span, synced, limit),
-            ));
+            let dots = self.fetch_dots_held_by(*node, origin, *span, synced, limit);
+            asked.push(timeout_at(limit, dots));
         }
         let answers = join_all(asked).await.into_iter().zip(nodes);
-        let (clocks, responders): (Vec<Clock>, Vec<NodeId>) = answers
+        let (clocks, mut answered): (Vec<Clock>, Vec<NodeId>) = answers
             .filter_map(|(dots, node)| Some((dots.ok()??, node)))
             .unzip();
         let mut due = Clock::new();
         due.add_interval(actor, span.first, span.last);
         let mut is_lost = false;
         let nowhere = clocks.iter().fold(due.clone(), |left, it| left.without(it));
-        let answered: Vec<NodeId> = responders
-            .into_iter()
-            .filter(|node| owners.contains(node))
-            .collect();
+        answered.retain(|node| owners.contains(node));
         let has_gaps = !nowhere.is_empty() && !nowhere.contains(Dot::new(actor, span.last));
         if answered.len() == owners.len()
             || has_gaps
@@ -170,28 +155,20 @@ impl CopyCounter<'_> {
         let is_settled = copies >= owners.len() || is_lost && !synced;
         let copies = known.max(u8::try_from(copies).unwrap_or(u8::MAX));
         span.copies[usize::from(synced)] = copies;
-        writes.confirm(
-            origin,
-            span.last,
-            synced,
-            if is_settled {
-                DotSpan::NO_CHECK_NEEDED
-            } else {
-                copies
-            },
-        );
+        let confirmed = if is_settled {
+            DotSpan::NO_CHECK_NEEDED
+        } else {
+            copies
+        };
+        writes.confirm(origin, span.last, synced, confirmed);
         copies
     }
 
     async fn is_actor_among(self, actor: ActorId, nodes: &[NodeId]) -> bool {
-        let (view, request) = (
-            self.core.view.load_full(),
-            Request::Step(Box::new(StepRequest::IsActor { actor })),
-        );
+        let view = self.core.view.load_full();
+        let request = Request::Step(Box::new(StepRequest::IsActor { actor }));
         let peers = nodes.iter().filter(|node| **node != view.me);
-        let calls: Vec<_> = peers
-            .map(|node| self.core.env.call(*node, &request))
-            .collect();
+        let calls = Vec::from_iter(peers.map(|node| self.core.env.call(*node, &request)));
         let is_yes =
             |answer| matches!(answer, Ok(Response::Step(it)) if matches!(*it, StepResponse::Done));
         nodes.contains(&view.me) && self.core.is_own_intact_actor(actor)
@@ -215,12 +192,8 @@ impl CopyCounter<'_> {
         } else if is_here {
             clock = self.core.replica.clock(region);
         } else {
-            match self
-                .core
-                .env
-                .call(node, &Request::Sync(SyncRequest::Snapshot(region)))
-                .await
-            {
+            let request = Request::Sync(SyncRequest::Snapshot(region));
+            match self.core.env.call(node, &request).await {
                 Ok(Response::Snapshot(snapshot)) if synced => clock = snapshot.clock,
                 Ok(Response::Snapshot(snapshot)) => return Some(snapshot.clock),
                 _ => return None,
@@ -231,19 +204,12 @@ impl CopyCounter<'_> {
             self.core.replica.has_seen_dot(region, dot)
                 && (!synced || self.await_disk_sync(limit).await)
         } else {
-            match self
-                .core
-                .env
-                .call(
-                    node,
-                    &Request::Delta(DeltaRequest::Has {
-                        region,
-                        dot,
-                        synced,
-                    }),
-                )
-                .await
-            {
+            let request = Request::Delta(DeltaRequest::Has {
+                region,
+                dot,
+                synced,
+            });
+            match self.core.env.call(node, &request).await {
                 Ok(Response::Done) => true,
                 Ok(Response::Refused(PeerRefusal::DotMissing)) => false,
                 _ => return None,
@@ -264,9 +230,7 @@ impl CopyCounter<'_> {
             })
             .await;
         }
-        matches!(
-            timeout_at(limit, committer.wait_synced(last)).await,
-            Ok(Ok(()))
-        )
+        let synced = timeout_at(limit, committer.wait_synced(last)).await;
+        matches!(synced, Ok(Ok(())))
     }
 }

@@ -35,7 +35,7 @@ use crate::storage::Committer;
 /// A batch is sent when it reaches this size, which takes the receiver a few milliseconds to apply.
 const BATCH_BYTES: usize = 64 << 10;
 
-type Call = BoxFuture<'static, Result<Response, CallError>>;
+pub(in crate::replication) type Call = BoxFuture<'static, Result<Response, CallError>>;
 
 /// The streams of batched deltas to all peers. This type also wraps the coordinator's [`Env`], so that no other request to a peer
 /// overtakes the deltas in an unsent batch.
@@ -126,9 +126,8 @@ impl ChangeStreams {
             self.flush_batch(peer, Some(&batch));
         }
         if number == 0 {
-            let carrying = self
-                .clone()
-                .send_and_await_batch(peer, BatchCallbackGuard(batch.clone()));
+            let guard = BatchCallbackGuard(batch.clone());
+            let carrying = self.clone().send_and_await_batch(peer, guard);
             self.env.spawn(Box::pin(carrying));
         }
         Receipt { batch, number }
@@ -149,10 +148,8 @@ impl ChangeStreams {
         if open.get(&peer).is_some_and(|(_, batch)| is_meant(batch))
             && let Some((writer, batch)) = open.remove(&peer)
         {
-            let call = self.env.call(
-                peer,
-                &Request::Delta(DeltaRequest::Changes(writer.finish())),
-            );
+            let request = DeltaRequest::Changes(writer.finish());
+            let call = self.env.call(peer, &Request::Delta(request));
             batch.0.lock().call = Some(call);
         }
     }

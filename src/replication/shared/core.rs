@@ -68,11 +68,11 @@ pub struct CoordinatorCore {
     batches: AtomicBool,
 }
 
-fn shared_features(view: &ClusterView) -> SharedFeatures {
-    SharedFeatures {
+fn share_features(replica: &Replica, view: &ClusterView) {
+    replica.row_cache().set_shared_features(SharedFeatures {
         short_cursors: view.all_support_short_cursors(),
         new_rows: view.all_support(NEW_ROWS),
-    }
+    });
 }
 
 impl CoordinatorCore {
@@ -85,9 +85,7 @@ impl CoordinatorCore {
         timeout: Duration,
     ) -> Arc<CoordinatorCore> {
         let progress = Progress::new(timeout);
-        replica
-            .row_cache()
-            .set_shared_features(shared_features(&view));
+        share_features(&replica, &view);
         replica.access_stats().begin_tracking(env.now_ms());
         let (reporter, aside) = (progress.clone(), env.clone());
         replica
@@ -160,9 +158,7 @@ impl CoordinatorCore {
     /// Installs a new view, and calls `follow` with it before another can be installed.
     pub(crate) fn replace_view(&self, view: ClusterView, follow: impl FnOnce(&ClusterView)) {
         let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
-        self.replica
-            .row_cache()
-            .set_shared_features(shared_features(&view));
+        share_features(&self.replica, &view);
         let former = self.view.swap(view.clone());
         let is_gained =
             |it| view.coordinator(it) == Some(view.me) && former.coordinator(it) != Some(view.me);
@@ -246,10 +242,17 @@ impl CoordinatorCore {
     }
 
     pub fn region_of(&self, db: Db, key: &[u8]) -> Region {
-        Region {
-            db,
-            partition: self.replica.partitions().of_key(key),
-        }
+        let partition = self.replica.partitions().of_key(key);
+        Region { db, partition }
+    }
+
+    /// Returns the databases that clients can select.
+    pub(in crate::replication) fn client_dbs(&self) -> impl Iterator<Item = Db> + use<> {
+        (0..self.databases).map(|db| Db(db as u8))
+    }
+
+    pub(in crate::replication) fn has_slow_script_in(&self, region: Region) -> bool {
+        self.running_scripts.slow_script_holding(region).is_some()
     }
 
     /// Delays a read-only result until the pending writes in `region` (all regions if `None`) are stored, since a crash could
@@ -378,18 +381,13 @@ impl CoordinatorCore {
         }
         // Another node may have forwarded this command here because its view is stale or it cannot reach the coordinator. Forward
         // it once more if the coordinator is ready, or reachable through a relay.
-        let ready = view
-            .nodes
-            .get(&coordinator)
-            .is_some_and(|node| node.health.ready || node.via.is_some());
+        let standing = view.nodes.get(&coordinator);
+        let ready = standing.is_some_and(|node| node.health.ready || node.via.is_some());
         if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
             return NextHop::Elsewhere;
         }
-        if view
-            .replica_slots(region)
-            .iter()
-            .any(|replica_slot| replica_slot.node == view.me)
-        {
+        let slots = view.replica_slots(region);
+        if slots.iter().any(|slot| slot.node == view.me) {
             NextHop::Here
         } else {
             NextHop::Nowhere("this node holds no replica of this key")
@@ -425,20 +423,17 @@ impl CoordinatorCore {
             zones.extend(member.map(|member| member.zone.clone()));
             let name = self.name_of(node);
             if view.ring.owners_of(region).contains(&node) {
-                &mut owners
+                owners.push(name);
             } else {
-                &mut stand_ins
+                stand_ins.push(name);
             }
-            .push(name);
         }
         let names = |names: Vec<String>| Reply::array(names.into_iter().map(Reply::bulk));
+        let answered = owners.len() + stand_ins.len();
         let reply = Reply::map([
             ("reply", finished.reply),
             ("needed", Reply::Int(needed as i64)),
-            (
-                "answered",
-                Reply::Int((owners.len() + stand_ins.len()) as i64),
-            ),
+            ("answered", Reply::Int(answered as i64)),
             ("owners", names(owners)),
             ("stand-ins", names(stand_ins)),
             ("zones", names(zones.into_iter().collect())),

@@ -75,13 +75,9 @@ impl Evaluator {
             self.check_deadline(task)
         };
         let _writer = task.quorum.writer.map(WriterScope::enter);
-        self.core.replica.update_keys(
-            (region, demand),
-            self.core.env.now_ms(),
-            admit,
-            change,
-            replicate,
-        )
+        let now = self.core.env.now_ms();
+        let replica = &self.core.replica;
+        replica.update_keys((region, demand), now, admit, change, replicate)
     }
 
     /// Refuses a command whose deadline has passed. Its client has received `UNKNOWN` and may since have read the key to learn
@@ -160,21 +156,17 @@ impl Evaluator {
         call: &Call,
         draft: &mut Draft,
         questions: Option<&dyn Questions>,
-        PendingEffects {
-            events,
-            news,
-            monitored,
-            offsets,
-            ..
-        }: &mut PendingEffects,
+        noted: &mut PendingEffects,
     ) -> Answer {
         if let Some(message) = transaction::parse_publish_call(call) {
             let receivers = self.publisher.receivers(&message);
-            news.push(message);
+            noted.news.push(message);
             return Ok(int_reply(receivers));
         }
         let classes = self.publisher.classes();
         let has_events = classes.any();
+        let events = &mut noted.events;
+        let offsets = &mut noted.offsets;
         let mut note = |call: &Call, draft: &mut Draft| {
             if has_events {
                 events.extend(events::of(call, draft));
@@ -189,8 +181,8 @@ impl Evaluator {
         if script_call::is_eval(call.spec) {
             let context = ScriptContext {
                 note: &mut note,
-                news,
-                monitored,
+                news: &mut noted.news,
+                monitored: &mut noted.monitored,
                 questions,
             };
             return self.scripts.run(call, draft, context);
@@ -227,10 +219,8 @@ impl Evaluator {
             reply => reply,
         });
         if self.core.replica.damage().failed_reads() != failed_reads {
-            return Err(Fault::Store(
-                "damaged data was read; redynamo doctor names the file".into(),
-            )
-            .into());
+            let why = "damaged data was read; redynamo doctor names the file";
+            return Err(Fault::Store(why.into()).into());
         }
         answer
     }

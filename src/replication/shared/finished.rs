@@ -20,6 +20,13 @@ pub struct Finished {
 }
 
 impl Finished {
+    fn without_writes(outcome: CommandOutcome, reply: Reply) -> Finished {
+        Finished {
+            outcome,
+            ..Finished::done(reply, None)
+        }
+    }
+
     /// Returns the result of a command that ran to completion, even if its reply is an error.
     pub fn done(reply: Reply, wrote: impl Into<CommandWrites>) -> Finished {
         Finished {
@@ -36,11 +43,7 @@ impl Finished {
         } else {
             CommandOutcome::Done
         };
-        Finished {
-            reply,
-            wrote: CommandWrites::default(),
-            outcome,
-        }
+        Finished::without_writes(outcome, reply)
     }
 
     /// Builds the error reply for `outcome`, including `detail` if the message takes one.
@@ -48,11 +51,7 @@ impl Finished {
         outcome: CommandOutcome,
         detail: impl Display,
     ) -> Finished {
-        Finished {
-            reply: Reply::error(outcome.text(detail)),
-            wrote: CommandWrites::default(),
-            outcome,
-        }
+        Finished::without_writes(outcome, Reply::error(outcome.text(detail)))
     }
 
     /// Reports that the command had no effect because too few replicas were available. A retry is safe.
@@ -92,19 +91,15 @@ impl Finished {
 
     /// Converts a forwarded command's result to the response for its sender.
     pub(crate) fn into_response(self) -> Response {
-        let Finished {
-            reply,
-            wrote,
-            outcome,
-        } = self;
-        if wrote.all().len() > 1 && outcome == CommandOutcome::Done {
+        let Finished { reply, wrote, .. } = self;
+        if wrote.all().len() > 1 && self.outcome == CommandOutcome::Done {
             let dots = wrote.all().to_vec();
             return Response::Step(Box::new(StepResponse::Wrote { reply, dots }));
         }
         Response::Finished {
             reply,
             wrote: wrote.last(),
-            outcome,
+            outcome: self.outcome,
         }
     }
 
@@ -153,11 +148,7 @@ impl From<Reply> for Finished {
 
 impl From<CommandError> for Finished {
     fn from(error: CommandError) -> Finished {
-        Finished {
-            outcome: error.outcome(),
-            reply: error.into_reply(),
-            wrote: CommandWrites::default(),
-        }
+        Finished::without_writes(error.outcome(), error.into_reply())
     }
 }
 

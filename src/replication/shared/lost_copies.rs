@@ -43,11 +43,8 @@ impl LostCopies {
         let is_whole = view.nodes.keys().all(|node| view.counts_in_quorum(*node));
         state.whole_since = is_whole.then(|| state.whole_since.unwrap_or_else(Instant::now));
         state.incarnations.entry(view.me).or_insert(None);
-        if state
-            .whole_since
-            .take_if(|since| since.elapsed() >= HEALED_AFTER)
-            .is_some()
-        {
+        let is_healed = |since: &mut Instant| since.elapsed() >= HEALED_AFTER;
+        if state.whole_since.take_if(is_healed).is_some() {
             state.incarnations.clear();
             if state.healing == HandoffCertainty::Unknown {
                 state.healing = HandoffCertainty::Likely;
@@ -57,10 +54,8 @@ impl LostCopies {
             state.healing = HandoffCertainty::Unknown;
         }
         for (node, standing) in &view.nodes {
-            state
-                .incarnations
-                .entry(*node)
-                .or_insert(Some(standing.member.incarnation));
+            let incarnation = Some(standing.member.incarnation);
+            state.incarnations.entry(*node).or_insert(incarnation);
         }
     }
 
@@ -93,9 +88,7 @@ impl LostCopies {
     pub(in crate::replication) fn removed_members(&self, view: &ClusterView) -> Vec<NodeId> {
         let state = self.0.lock();
         let known = state.incarnations.keys().copied();
-        known
-            .filter(|node| !view.nodes.contains_key(node))
-            .collect()
+        known.filter(|it| !view.nodes.contains_key(it)).collect()
     }
 
     /// Returns the members that have restarted, perhaps with an empty or older disk.

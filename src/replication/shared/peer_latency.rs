@@ -61,9 +61,7 @@ impl PeerLatency {
         self.since_update += 1;
         let enough = self.times.weight() >= MIN_SAMPLES;
         if enough
-            && (self.since_update >= SAMPLES_PER_UPDATE
-                || self.p99.is_none()
-                || self.p99.is_some_and(|p99| took > p99))
+            && (self.since_update >= SAMPLES_PER_UPDATE || self.p99.is_none_or(|p99| took > p99))
         {
             self.p99 = self.times.quantile(0.99);
             self.since_update = 0;
@@ -110,11 +108,8 @@ impl PeerLatencies {
 
     /// Returns how long to wait for `peer` before sending the request to another peer too: about its p99 latency.
     pub(crate) fn hedge_after(&self, peer: NodeId) -> Duration {
-        let unknown = self.most / 4;
-        self.p99(peer)
-            .unwrap_or(unknown)
-            .max(LEAST_HEDGE)
-            .min(self.most / 2)
+        let p99 = self.p99(peer).unwrap_or(self.most / 4);
+        p99.max(LEAST_HEDGE).min(self.most / 2)
     }
 
     /// Returns how long to wait for `peer` before sending the write to a stand-in: a multiple of its p99 latency.

@@ -149,10 +149,8 @@ fn touch_region(all: &mut BTreeMap<Region, RegionProgress>, region: Region) -> &
 
 impl RegionProgress {
     fn is_working(&self) -> bool {
-        self.in_progress > 0
-            && self
-                .own
-                .is_some_and(|own| own.elapsed() < timeouts::node::STUCK_WORK)
+        let is_recent = |own: Instant| own.elapsed() < timeouts::node::STUCK_WORK;
+        self.in_progress > 0 && self.own.is_some_and(is_recent)
     }
 
     fn last_progress_at(&self) -> Instant {

@@ -45,12 +45,7 @@ impl RequiredQuorum {
         owners: [usize; 2],
         slots: &[ReplicaSlot],
     ) -> bool {
-        let have = |side| {
-            slots
-                .iter()
-                .filter(move |it| it.counts_in_quorum(side, self.strict))
-        };
-        self.is_met(owners, |side| have(side).count())
+        self.is_met(owners, |side| voters(slots, side, self.strict).count())
     }
 
     /// A quorum that is never met. Used to keep collecting acknowledgements in the background after the client has its reply.
@@ -114,19 +109,12 @@ impl RequiredQuorum {
             return None;
         }
         let owner_sets = [view.ring.owners_of(region), view.pending_owners(region)];
-        owner_sets
-            .into_iter()
-            .enumerate()
-            .find_map(|(side, owners)| {
-                let counting = have
-                    .iter()
-                    .filter(|replica_slot| replica_slot.counts_in_quorum(side, self.strict))
-                    .map(|replica_slot| replica_slot.node);
-                let have = view.zones_of(counting).len();
-                let all = view.zones_of(owners.iter().copied()).len();
-                let due = all.min(self.zones.into());
-                (have < due).then_some(ZoneCount { have, due })
-            })
+        owner_sets.iter().enumerate().find_map(|(side, owners)| {
+            let have = view.zones_of(voters(have, side, self.strict)).len();
+            let all = view.zones_of(owners.iter().copied()).len();
+            let due = all.min(self.zones.into());
+            (have < due).then_some(ZoneCount { have, due })
+        })
     }
 }
 
@@ -176,11 +164,8 @@ impl Quorums {
 
     /// Returns the quorum of a read of `db` whose client asks for `quorum`.
     pub(crate) fn for_read(&self, db: Db, quorum: Quorum, owners: usize) -> RequiredQuorum {
-        RequiredQuorum::new(
-            quorum.read.unwrap_or(self.configured_r(db)),
-            owners,
-            quorum.strict.unwrap_or(self.is_strict(db)),
-        )
+        let asked = quorum.read.unwrap_or(self.configured_r(db));
+        RequiredQuorum::new(asked, owners, quorum.strict.unwrap_or(self.is_strict(db)))
     }
 
     pub fn for_write_task(&self, task: &Task, owners: usize) -> RequiredQuorum {
@@ -225,19 +210,11 @@ impl Quorums {
 
     /// Returns the smallest W of the databases with the default replication factor, or of all databases if none has it.
     pub(crate) fn min_configured_w(&self, dbs_with_own_n: &[Db]) -> usize {
-        let numbered = || {
-            self.databases
-                .iter()
-                .enumerate()
-                .map(|(at, setting)| (Db(at as u8), setting))
-        };
-        let least = |settings: &mut dyn Iterator<Item = (Db, &Setting)>| {
-            settings
-                .map(|(_, setting)| usize::from(setting.write.load(Ordering::Relaxed)).max(1))
-                .min()
-        };
-        let others = least(&mut numbered().filter(|(db, _)| !dbs_with_own_n.contains(db)));
-        others.or_else(|| least(&mut numbered())).unwrap_or(1)
+        let all = (0..self.databases.len()).map(|at| Db(at as u8));
+        let write = |db| usize::from(self.configured_w(db)).max(1);
+        let others = all.clone().filter(|db| !dbs_with_own_n.contains(db));
+        let least = others.map(write).min();
+        least.or_else(|| all.map(write).min()).unwrap_or(1)
     }
 
     /// Returns a database's configured W.
@@ -258,29 +235,42 @@ impl Quorums {
 
 pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
 
+/// Returns `nodes` sorted and without repeats.
+pub(in crate::replication) fn distinct_nodes(nodes: impl Iterator<Item = NodeId>) -> Nodes {
+    let mut nodes: Nodes = nodes.collect();
+    nodes.sort_unstable();
+    nodes.dedup();
+    nodes
+}
+
+/// Returns the nodes in `slots` that count towards the quorum of the current (`side` 0) or pending (`side` 1) owners.
+pub(in crate::replication) fn voters(
+    slots: &[ReplicaSlot],
+    side: usize,
+    strict: bool,
+) -> impl Iterator<Item = NodeId> {
+    let counts = move |slot: &&ReplicaSlot| slot.counts_in_quorum(side, strict);
+    slots.iter().filter(counts).map(|slot| slot.node)
+}
+
 /// Checks that enough replicas are reachable, and that this node may coordinate.
 pub(in crate::replication) fn check_replica_slots(
     view: &ClusterView,
-    replica_slots: &ReplicaSlots,
+    slots: &ReplicaSlots,
     region: Region,
     need: RequiredQuorum,
 ) -> Result<(), WriteError> {
-    let live = |side| {
-        replica_slots
-            .iter()
-            .filter(|replica_slot| replica_slot.counts_in_quorum(side, need.strict))
-            .count()
-    };
+    let live = |side| voters(slots, side, need.strict).count();
     if need.strict
         && !view.owns_region(region)
         && (live(0) == 0 || !view.owns_partition_but_not_region(region))
     {
         return Err(WriteError::NoOwner);
     }
-    if need.is_met(replica_slots.owners, live) {
+    if need.is_met(slots.owners, live) {
         if need.zones > 1
             && let Some(zones) =
-                need.lacks_zones(view, region, &view.write_candidates(region, replica_slots))
+                need.lacks_zones(view, region, &view.write_candidates(region, slots))
         {
             return Err(WriteError::FewZones(zones));
         }

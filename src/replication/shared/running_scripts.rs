@@ -80,9 +80,7 @@ pub(crate) struct RunGuard(pub(crate) Arc<RunningScript>);
 impl Drop for RunGuard {
     fn drop(&mut self) {
         let all = &self.0.all;
-        all.running
-            .lock()
-            .retain(|other| !Arc::ptr_eq(other, &self.0));
+        all.running.lock().retain(|it| !Arc::ptr_eq(it, &self.0));
         if self.0.slow.load(Ordering::Relaxed) {
             all.slow.fetch_sub(1, Ordering::Relaxed);
             self.0.in_progress.lock().take();
@@ -231,12 +229,8 @@ impl RunningScripts {
             return None;
         }
         let running = self.0.running.lock();
-        running
-            .iter()
-            .find(|one| {
-                one.slow.load(Ordering::Relaxed)
-                    && one.regions.lock().iter().copied().any(&is_wanted)
-            })
+        let mut slow = running.iter().filter(|it| it.slow.load(Ordering::Relaxed));
+        slow.find(|it| it.regions.lock().iter().copied().any(&is_wanted))
             .cloned()
     }
 
@@ -245,9 +239,8 @@ impl RunningScripts {
     pub(crate) fn busy_check(&self) -> BusyCheck {
         let all = RunningScripts(self.0.clone());
         Box::new(move |region| {
-            all.slow_script_holding(region)
-                .filter(|one| one.is_busy())
-                .map(|one| one.busy_message())
+            let script = all.slow_script_holding(region)?;
+            script.is_busy().then(|| script.busy_message())
         })
     }
 
@@ -286,29 +279,17 @@ impl RunningScripts {
 
     /// Returns the longest-running Redis function (`FCALL`) in progress, if any.
     pub(crate) fn longest_running_function(&self) -> Option<Arc<RunningScript>> {
-        self.0
-            .running
-            .lock()
-            .iter()
-            .find(|one| one.is_function)
-            .cloned()
+        let running = self.0.running.lock();
+        running.iter().find(|one| one.is_function).cloned()
     }
 
     /// Kills the script or function that has exceeded the busy threshold, unless it has written.
     pub(crate) fn kill(&self, function: bool) -> Answer {
-        let busy: Vec<Arc<RunningScript>> = self
-            .0
-            .running
-            .lock()
-            .iter()
-            .filter(|one| one.is_busy())
-            .cloned()
-            .collect();
-        let Some(one) = busy
-            .iter()
-            .find(|one| one.is_function == function)
-            .or(busy.first())
-        else {
+        let running = self.0.running.lock();
+        let busy = Vec::from_iter(running.iter().filter(|one| one.is_busy()).cloned());
+        drop(running);
+        let of_same_kind = busy.iter().find(|one| one.is_function == function);
+        let Some(one) = of_same_kind.or(busy.first()) else {
             return Err(Obstacle::NotBusy.into());
         };
         if one.wrote.load(Ordering::Relaxed) {

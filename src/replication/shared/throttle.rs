@@ -312,14 +312,12 @@ impl Controller {
             0
         };
         if self.quiet > COOLDOWN_INTERVALS {
-            self.calm.update(
-                seen,
-                if self.listen > 0 {
-                    MAX_BASELINE_RISE_PAUSED
-                } else {
-                    MAX_BASELINE_RISE_IDLE
-                },
-            );
+            let rise = if self.listen > 0 {
+                MAX_BASELINE_RISE_PAUSED
+            } else {
+                MAX_BASELINE_RISE_IDLE
+            };
+            self.calm.update(seen, rise);
         }
         self.reason = self.decide_rate(used, wanted, fresh);
     }
@@ -415,10 +413,9 @@ impl Controller {
         } else {
             self.slice
         };
-        self.slice = next.max(grown.min(free)).clamp(
-            floor.min(MAX_BYTES_PER_S as f64),
-            (MAX_BYTES_PER_S as f64).max(floor),
-        );
+        let most = MAX_BYTES_PER_S as f64;
+        let next = next.max(grown.min(free));
+        self.slice = next.clamp(floor.min(most), most.max(floor));
         if change < 1.0 && self.slice <= floor.max(free) {
             ThrottleReason::Floor
         } else if change < 1.0 {
@@ -448,11 +445,7 @@ impl Controller {
     }
 
     fn latency_limit(&self) -> Option<Duration> {
-        let derived = || {
-            self.calm
-                .believed
-                .map(|calm| (calm * LATENCY_LIMIT_FACTOR).max(MIN_LATENCY_LIMIT))
-        };
+        let derived = || Some((self.calm.believed? * LATENCY_LIMIT_FACTOR).max(MIN_LATENCY_LIMIT));
         self.rules.limit.or_else(derived)
     }
 
@@ -462,15 +455,12 @@ impl Controller {
             ThrottleReason::Listening => 0,
             _ => self.slice as u64,
         };
-        let foreground = self.client_latency();
-        let calm = self.calm.believed;
-        let limit = self.latency_limit();
         BackgroundRate {
             bytes_per_s,
             reason: self.reason,
-            foreground,
-            calm,
-            limit,
+            foreground: self.client_latency(),
+            calm: self.calm.believed,
+            limit: self.latency_limit(),
         }
     }
 }
@@ -554,10 +544,8 @@ impl Throttle {
         bytes: usize,
         most: Duration,
     ) {
-        if timeout(most, self.acquire_rows(work, rows, bytes))
-            .await
-            .is_err()
-        {
+        let acquiring = self.acquire_rows(work, rows, bytes);
+        if timeout(most, acquiring).await.is_err() {
             let mut state = self.state.lock();
             state.spend(work, transfer_cost_bytes(rows, bytes));
             self.throttled_micros
@@ -588,10 +576,8 @@ impl Throttle {
         state.refill(slice.bytes_per_s);
         let mut due = time_until_refilled(state.balance, slice.bytes_per_s);
         if work == WorkPriority::CatchUp {
-            due = due.min(self::time_until_refilled(
-                state.catch_up,
-                MIN_CATCH_UP_BYTES_PER_S,
-            ));
+            let guaranteed = time_until_refilled(state.catch_up, MIN_CATCH_UP_BYTES_PER_S);
+            due = due.min(guaranteed);
         }
         if slice.reason == ThrottleReason::Unlimited || due.is_zero() {
             state.spend(work, bytes);
@@ -644,11 +630,8 @@ pub(crate) struct Permit<'a> {
 impl Permit<'_> {
     /// Releases the permit, and records the work done for the throughput estimate.
     pub(crate) fn record_and_release(self, rows: usize, bytes: usize) {
-        self.state
-            .lock()
-            .controller
-            .pace
-            .record(transfer_cost_bytes(rows, bytes), self.began.elapsed());
+        let pace = &mut self.state.lock().controller.pace;
+        pace.record(transfer_cost_bytes(rows, bytes), self.began.elapsed());
     }
 }
 

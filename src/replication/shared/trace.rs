@@ -173,11 +173,8 @@ pub(crate) fn attach_events(reply: Reply, steps: Vec<TracedStep>) -> Reply {
 /// Formats trace events for clients: microseconds since the command arrived, node, and description.
 pub(crate) fn events_to_reply(steps: Vec<TracedStep>) -> Reply {
     Reply::array(steps.into_iter().map(|TracedStep { at_us, node, what }| {
-        Reply::array([
-            Reply::Int(at_us.cast_signed()),
-            Reply::bulk(node),
-            Reply::bulk(what),
-        ])
+        let at_us = Reply::Int(at_us.cast_signed());
+        Reply::array([at_us, Reply::bulk(node), Reply::bulk(what)])
     }))
 }
 
@@ -213,11 +210,8 @@ fn parse_event(shown: Reply) -> Option<TracedStep> {
 /// Records in the trace which owners are down.
 pub(in crate::replication) fn note_absent_owners(view: &ClusterView, region: Region) {
     if is_active() {
-        let away = view
-            .ring
-            .owners_of(region)
-            .iter()
-            .filter(|owner| !view.is_live(**owner));
+        let owners = view.ring.owners_of(region).iter();
+        let away = owners.filter(|owner| !view.is_live(**owner));
         away.for_each(|owner| note(TraceEvent::Away(*owner)));
     }
 }
@@ -298,11 +292,8 @@ fn describe(core: &CoordinatorCore, step: &TraceEvent) -> String {
         TraceEvent::Stored => "its store has the change".to_owned(),
         TraceEvent::Has(node, None) => format!("{} has the change", name(node)),
         TraceEvent::Has(node, Some(owner)) => {
-            format!(
-                "{} has the change, on behalf of {}",
-                name(node),
-                name(owner)
-            )
+            let (node, owner) = (name(node), name(owner));
+            format!("{node} has the change, on behalf of {owner}")
         }
         TraceEvent::Refused(node) => format!(
             "{} rejected the change or is excluded from the quorum",
@@ -311,11 +302,8 @@ fn describe(core: &CoordinatorCore, step: &TraceEvent) -> String {
         TraceEvent::ResolvesConflict => {
             "retries after a concurrent write or a coordinator change".to_owned()
         }
-        TraceEvent::Claims(partition) => {
-            format!(
-                "claims partition {} and queries the other replicas",
-                partition.0
-            )
+        TraceEvent::Claims(Partition(number)) => {
+            format!("claims partition {number} and queries the other replicas")
         }
         TraceEvent::Asks(node) => format!("asks {}", name(node)),
         TraceEvent::Leased => "holds read leases, and reads locally".to_owned(),

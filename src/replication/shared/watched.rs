@@ -142,11 +142,8 @@ impl KeyWatcher {
     /// [`KeyWatcher::offset_no_op_writes`] afterwards, so that `WATCH` does not see the rewrite as a change.
     pub(crate) fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
         let watches = self.core.replica.watches();
-        let is_watched = |key: &Bytes| {
-            watches
-                .digest_offset(KeyId(draft.db(), Token::of(key)))
-                .is_some()
-        };
+        let id = |key: &Bytes| KeyId(draft.db(), Token::of(key));
+        let is_watched = |key: &Bytes| watches.digest_offset(id(key)).is_some();
         watches.any_active() && may_change_nothing(call.spec) && call.keys().any(is_watched)
     }
 
@@ -162,12 +159,8 @@ impl KeyWatcher {
         let replica = &self.core.replica;
         let is_unchanged =
             |became: &KeyTransition| has_changed_nothing(call.spec, became, draft.now());
-        for became in draft
-            .working_set()
-            .changes_since_savepoint()
-            .into_iter()
-            .filter(is_unchanged)
-        {
+        let changes = draft.working_set().changes_since_savepoint();
+        for became in changes.into_iter().filter(is_unchanged) {
             let hash = |row, cell| replica.row_hash(row, cell);
             let by = became.rows.iter().fold(0, |by, (row, before, after)| {
                 by ^ hash(row, before) ^ hash(row, after)

@@ -143,10 +143,8 @@ impl ConnectionWrites {
             open.extend(spans.lock().iter().filter(is_open).map(|it| (*it.0, *it.1)));
         }
         if let Some((region, dot)) = self.latest {
-            let span = open
-                .entry((region, dot.actor))
-                .or_insert(DotSpan::from_dot(dot));
-            span.copies = [0; 2];
+            let span = open.entry((region, dot.actor));
+            span.or_insert(DotSpan::from_dot(dot)).copies = [0; 2];
         }
         open
     }

@@ -58,10 +58,8 @@ pub(crate) fn handle_request(
 
 /// Returns whether all regions of a peer's intent exist here.
 pub(super) fn is_valid(steps: &StepEngine, intent: &Intent) -> bool {
-    intent
-        .parts()
-        .chain(&intent.elsewhere)
-        .all(|part| steps.replica.is_valid_region(part.region))
+    let mut parts = intent.parts().chain(&intent.elsewhere);
+    parts.all(|part| steps.replica.is_valid_region(part.region))
 }
 
 fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> Pending {
@@ -75,28 +73,17 @@ fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRe
             if accepted.is_ok() {
                 steps.publisher.note_intent(&intent, true);
             }
-            acknowledge(
-                steps,
-                accepted,
-                intent.terms(),
-                intent.needs_sync() && !is_divisible,
-            )
-            .inspect(move |_| metrics::REPLICA_DURATION.note(0, began.elapsed()))
-            .boxed()
+            let syncs = intent.needs_sync() && !is_divisible;
+            acknowledge(steps, accepted, intent.terms(), syncs)
+                .inspect(move |_| metrics::REPLICA_DURATION.note(0, began.elapsed()))
+                .boxed()
         }
         StepRequest::Fence { fences, intents }
             if fences.iter().all(|it| replica.is_valid_region(it.0)) =>
         {
-            let terms: Vec<_> = fences
-                .iter()
-                .map(|(region, fence)| (region.partition, fence.term))
-                .collect();
-            acknowledge(
-                steps,
-                replica.intents().accept_fences(fences, intents),
-                terms.into_iter(),
-                true,
-            )
+            let terms = Vec::from_iter(fences.iter().map(|(at, fence)| (at.partition, fence.term)));
+            let accepted = replica.intents().accept_fences(fences, intents);
+            acknowledge(steps, accepted, terms.into_iter(), true)
         }
         StepRequest::Gather { db, claims } => Box::pin(async move {
             answer_takeover(&this, from, db, claims)
@@ -107,9 +94,8 @@ fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRe
             if parts.iter().all(|it| replica.is_valid_region(it.region)) =>
         {
             Box::pin(async move {
-                StepResponse::Judged {
-                    verdict: verdict::state_of_parts(&this, &parts).await,
-                }
+                let verdict = verdict::state_of_parts(&this, &parts).await;
+                StepResponse::Judged { verdict }
             })
         }
         StepRequest::Supersede { region, term } if replica.is_valid_region(region) => Box::pin(
@@ -139,11 +125,8 @@ fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRe
             regions,
             quorum,
         } => Box::pin(async move {
-            done_if(
-                sloppy::apply_and_replicate(&this, &intent, &regions, quorum)
-                    .await
-                    .is_ok(),
-            )
+            let delivered = sloppy::apply_and_replicate(&this, &intent, &regions, quorum).await;
+            done_if(delivered.is_ok())
         }),
         StepRequest::Delivered { id } => ready_response(done_if(
             !id.is_fenced() && replica.intents().remove(&id).is_ok(),
@@ -191,9 +174,7 @@ fn acknowledge(
         Err(Rejection::Fault(_)) => return ready_response(StepResponse::Declined),
     };
     let leases = steps.given_leases.clone();
-    let forbidden: Vec<_> = terms
-        .filter(|(partition, term)| leases.blocks_term(*partition, *term))
-        .collect();
+    let forbidden = Vec::from_iter(terms.filter(|(at, term)| leases.blocks_term(*at, *term)));
     if forbidden.is_empty() {
         return stored.boxed();
     }
@@ -224,11 +205,8 @@ async fn answer_takeover(
     let (fences, mut intents) = replica.intents().snapshot_regions(is_wanted);
     calls::lend_large_data(steps, from, &mut intents).ok()?;
     let mut digests = Vec::new();
-    for region in replica
-        .regions()
-        .filter(|region| db.is_some() && is_wanted(*region))
-        .collect::<Vec<_>>()
-    {
+    let needs_digest = |region: &Region| db.is_some() && is_wanted(*region);
+    for region in Vec::from_iter(replica.regions().filter(needs_digest)) {
         takeover::await_region_release(steps, region).await;
         digests.push((region, replica.reclaimer().digest(region)));
     }
@@ -255,10 +233,7 @@ async fn relay(
         request,
         StepRequest::Relay { .. } | StepRequest::Gather { .. }
     ) && steps.core.view.load().is_live(to)
-        && request
-            .intents_mut()
-            .iter()
-            .all(|intent| is_valid(steps, intent));
+        && request.intents_mut().iter().all(|it| is_valid(steps, it));
     if !may_pass || !calls::fetch_large_data(steps, from, request.intents_mut()).await {
         return None;
     }

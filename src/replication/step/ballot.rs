@@ -30,7 +30,7 @@ use crate::model::{Delta, Fault, KeySet};
 use crate::peer::{DeltaRequest, Request, StepRequest, StepResponse};
 use crate::replica::Rejection;
 use crate::replication::shared::effects::MessageBatch;
-use crate::replication::shared::quorum::Nodes;
+use crate::replication::shared::quorum::{Nodes, distinct_nodes};
 use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::shared::write_error::WriteError;
 use crate::replication::{Finished, RequiredQuorum};
@@ -130,35 +130,29 @@ pub(super) fn pack_intents(
     replies: &Bytes,
 ) -> Result<Vec<(Intent, Vec<Delta>)>, Fault> {
     let (view, pages) = (steps.core.view.load(), steps.replica.pages());
-    let is_large = deltas
-        .iter()
-        .any(|(_, delta)| steps.transfers.is_large(delta));
+    let is_large = deltas.iter().any(|(_, it)| steps.transfers.is_large(it));
     let _in_progress = deltas
         .first()
         .filter(|_| is_large)
         .map(|(part, _)| steps.core.begin_large_operation(part.region));
     let mut groups = BTreeMap::<_, (Vec<Part>, Vec<Delta>)>::new();
     for (part, delta) in deltas {
-        groups
-            .entry(view.owner_set_key(part.region))
-            .or_default()
-            .extend([(part, delta)]);
+        let owners = view.owner_set_key(part.region);
+        groups.entry(owners).or_default().extend([(part, delta)]);
     }
     let intent = |(mut parts, mut deltas): (Vec<Part>, Vec<Delta>)| {
         let is_elsewhere =
             |part: &&Part| parts.len() < all.len() && parts.binary_search(part).is_err();
         let elsewhere = all.iter().filter(is_elsewhere).copied().collect();
         let pieces = pages.encode_intent_payload(&mut deltas)?;
-        Ok((
-            Intent {
-                id: parts.remove(0),
-                further: parts,
-                elsewhere,
-                replies: replies.clone(),
-                pieces,
-            },
-            deltas,
-        ))
+        let intent = Intent {
+            id: parts.remove(0),
+            further: parts,
+            elsewhere,
+            replies: replies.clone(),
+            pieces,
+        };
+        Ok((intent, deltas))
     };
     groups.into_values().map(intent).collect()
 }
@@ -190,11 +184,10 @@ pub(super) async fn commit(
 
 /// Returns whether this node's clock shows a part of `intent`. Regions that a long command holds are not checked.
 fn has_applied(steps: &StepEngine, intent: &Intent) -> bool {
+    let replica = &steps.replica;
     intent.parts().any(|part| {
-        !steps
-            .replica
-            .is_held_by_long_work(part.region, &KeySet::all)
-            && steps.replica.clock(part.region).contains(part.dot)
+        !replica.is_held_by_long_work(part.region, &KeySet::all)
+            && replica.clock(part.region).contains(part.dot)
     })
 }
 
@@ -238,17 +231,12 @@ impl Ballot {
         self.is_undecided = true;
         let deadline = steps.core.call_deadline();
         for proposal in &mut self.proposals {
-            if !proposal
-                .collect_acks(&steps, deadline, Proposal::is_chosen)
-                .await
-            {
+            let is_chosen = proposal.collect_acks(&steps, deadline, Proposal::is_chosen);
+            if !is_chosen.await {
                 let need = proposal.view.ring.owner_count(proposal.intent.id.region) / 2 + 1;
-                let why = WriteError::FewAcks {
-                    have: proposal.stored.len(),
-                    need,
-                };
+                let have = proposal.stored.len();
                 self.resign_terms();
-                return Err(Failure::Unknown(why));
+                return Err(Failure::Unknown(WriteError::FewAcks { have, need }));
             }
         }
         check!(
@@ -272,12 +260,8 @@ impl Ballot {
         };
         trace::note(TraceEvent::ResolvesConflict);
         let parts = proposal.intent.fenced_step_parts();
-        verdict::await_outcome(
-            &self.steps,
-            &parts,
-            Instant::now() + OUTCOME.of(self.steps.core.timeout),
-        )
-        .await
+        let deadline = Instant::now() + OUTCOME.of(self.steps.core.timeout);
+        verdict::await_outcome(&self.steps, &parts, deadline).await
     }
 
     /// Publishes the messages of a committed step whose runner has left it.
@@ -304,11 +288,10 @@ impl Ballot {
             };
             let forgotten =
                 applied.and_then(|()| remove_intent(&self.steps, &proposal.intent, committed));
-            is_whole &= forgotten
-                .inspect_err(
-                    |fault| tracing::debug!(%fault, "a committed transaction could not be applied"),
-                )
-                .is_ok();
+            if let Err(fault) = forgotten {
+                tracing::debug!(%fault, "a committed transaction could not be applied");
+                is_whole = false;
+            }
         }
         if !is_whole {
             self.resign_terms();
@@ -354,12 +337,8 @@ impl Drop for Ballot {
         if self.is_undecided {
             self.resign_terms();
             let parts = self.proposals.iter().flat_map(|it| it.intent.parts());
-            parts.for_each(|part| {
-                self.steps
-                    .replica
-                    .evaluator()
-                    .start_new_counter_shares(part.region)
-            });
+            let evaluator = self.steps.replica.evaluator();
+            parts.for_each(|part| evaluator.start_new_counter_shares(part.region));
         }
         if let Some(first) = &self.first {
             self.steps.ballots.close(first);
@@ -393,19 +372,12 @@ impl Proposal {
         steps.publisher.note_intent(&intent, true);
         let mut regions = SmallVec::<[Region; 1]>::new();
         for part in intent.parts() {
-            if regions
-                .iter()
-                .all(|known| view.owner_set_key(*known) != view.owner_set_key(part.region))
-            {
+            let differs = |it: &Region| view.owner_set_key(*it) != view.owner_set_key(part.region);
+            if regions.iter().all(differs) {
                 regions.push(part.region);
             }
         }
-        let mut holders: Nodes = regions
-            .iter()
-            .flat_map(|it| view.joint_owners(*it))
-            .collect();
-        holders.sort_unstable();
-        holders.dedup();
+        let holders = distinct_nodes(regions.iter().flat_map(|it| view.joint_owners(*it)));
         let (answers, me, mut asked) = (FuturesUnordered::new(), view.me, Nodes::new());
         let mut numbers = steps.intent_numbers.lock_next_numbers();
         for peer in holders.into_iter().filter(|it| *it != me) {
@@ -429,11 +401,8 @@ impl Proposal {
             asked.push(peer);
         }
         drop(numbers);
-        answers.push(
-            calls::ack_when_stored(steps, ticket, intent.needs_sync() && !is_divisible)
-                .map(move |answer| (me, answer))
-                .boxed(),
-        );
+        let stored = calls::ack_when_stored(steps, ticket, intent.needs_sync() && !is_divisible);
+        answers.push(stored.map(move |answer| (me, answer)).boxed());
         trace::note(TraceEvent::Replicates(asked.len()));
         Ok(Proposal {
             intent,
@@ -518,11 +487,8 @@ impl Proposal {
         let is_met = |it: &Proposal| {
             it.regions.iter().all(|region| {
                 let slots = it.view.replica_slots(*region);
-                let have: Vec<_> = slots
-                    .iter()
-                    .filter(|slot| it.stored.contains(&slot.node))
-                    .copied()
-                    .collect();
+                let stored = slots.iter().filter(|slot| it.stored.contains(&slot.node));
+                let have: Vec<_> = stored.copied().collect();
                 need.is_met_by(slots.owners, &have)
                     && need.lacks_zones(&it.view, *region, &have).is_none()
             })
@@ -532,24 +498,14 @@ impl Proposal {
             return Ok(None);
         }
         gaps::request_disk_syncs(steps, &self.stored, Duration::ZERO).await;
-        let copies = join_all(
-            self.deltas
-                .iter()
-                .map(|delta| steps.replicator.copy_to_quorum(delta.clone(), need)),
-        )
-        .await;
-        copies
-            .into_iter()
-            .try_fold(None, |first, nodes| Ok(first.or(Some(nodes?))))
+        let copy = |delta: &Delta| steps.replicator.copy_to_quorum(delta.clone(), need);
+        let mut copies = join_all(self.deltas.iter().map(copy)).await.into_iter();
+        copies.try_fold(None, |first, nodes| Ok(first.or(Some(nodes?))))
     }
 
     fn record_ack_metrics(&self, need: RequiredQuorum, began: Instant, commands: usize) {
         let took = began.elapsed();
-        for node in self
-            .asked
-            .iter()
-            .filter(|node| !self.answered.contains(node))
-        {
+        for node in self.asked.iter().filter(|it| !self.answered.contains(it)) {
             trace::note(TraceEvent::Leaves(*node));
         }
         trace::note(TraceEvent::Enough(self.stored.len()));

@@ -34,9 +34,7 @@ pub(crate) async fn clear_fenced_regions(
     loop {
         let (fenced, unfenced): (Vec<Region>, Vec<Region>) = {
             let view = steps.core.view.load();
-            regions
-                .iter()
-                .partition(|region| is_fenced(steps, &view, **region))
+            regions.iter().partition(|it| is_fenced(steps, &view, **it))
         };
         if fenced.is_empty() {
             return Ok(Vec::new());
@@ -82,18 +80,14 @@ pub(super) async fn lock_all(
     let mut by_node = BTreeMap::<NodeId, Vec<Region>>::new();
     for region in regions {
         let view = steps.core.view.load();
-        let node = match view
-            .coordinator(region.partition)
-            .filter(|_| view.reaches_majority(region))
-        {
-            Some(node) => node,
-            None if steps.core.is_view_fresh() || Some(Instant::now()) < patient_until => {
+        let node = match view.coordinator(region.partition) {
+            Some(node) if view.reaches_majority(region) => node,
+            _ if steps.core.is_view_fresh() || Some(Instant::now()) < patient_until => {
                 return Err(StepTryError::Aborted);
             }
-            None => {
-                return Err(StepTryError::from_result(Finished::too_few_replicas(
-                    WriteError::NoMajority,
-                )));
+            _ => {
+                let refused = Finished::too_few_replicas(WriteError::NoMajority);
+                return Err(StepTryError::from_result(refused));
             }
         };
         runner.enlist(node);
@@ -107,12 +101,10 @@ pub(super) async fn lock_all(
             .collect()
     };
     // Finish all takeovers first, so that no node holds its locks while it waits for another's takeover.
-    runner
-        .send_actions(actions(|regions| Action::TakeOver { regions }))
-        .await?;
-    runner
-        .await_locks(actions(|regions| Action::LockAll { regions }), deadline)
-        .await
+    let takeovers = actions(|regions| Action::TakeOver { regions });
+    runner.send_actions(takeovers).await?;
+    let locks = actions(|regions| Action::LockAll { regions });
+    runner.await_locks(locks, deadline).await
 }
 
 async fn try_to_clear(
@@ -123,24 +115,17 @@ async fn try_to_clear(
 ) -> Result<Vec<(Region, Dot)>, StepTryError> {
     let mut runner = Runner::new(steps, Quorum::PLAIN);
     lock_all(steps, &mut runner, regions, deadline, patient_until).await?;
-    let counts = runner
-        .rows
-        .regions
-        .keys()
-        .map(|region| (*region, 1))
-        .collect();
+    let counts = runner.rows.regions.keys().map(|at| (*at, 1)).collect();
     runner.reserve_dots(&counts, |_| false).await?;
     let mut deltas = Vec::new();
     for (region, (term, dots)) in std::mem::take(&mut runner.rows.regions) {
         let dot = Dot::new(dots.last.actor, dots.last.counter + 1);
-        deltas.push((
-            Part { region, term, dot },
-            Delta {
-                clear: Some(dots.clock),
-                first: Some(dot),
-                ..Delta::new(region)
-            },
-        ));
+        let delta = Delta {
+            clear: Some(dots.clock),
+            first: Some(dot),
+            ..Delta::new(region)
+        };
+        deltas.push((Part { region, term, dot }, delta));
     }
     let mut packed = runner.pack_intents(deltas, None)?;
     runner.prepare(&mut packed).await?;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, FutureExt, join_all};
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
@@ -83,9 +83,7 @@ pub(super) async fn request_disk_syncs(
 ) -> bool {
     let (view, deadline) = (steps.core.view.load_full(), steps.core.call_deadline());
     let delay_ms = delay.as_millis() as u64;
-    let able = nodes
-        .iter()
-        .filter(|node| view.supports(**node, SYNCED_STEPS));
+    let able = nodes.iter().filter(|it| view.supports(**it, SYNCED_STEPS));
     let asked = able.map(|node| {
         calls::call_with_deadline(steps, *node, StepRequest::Sync { delay_ms }, deadline)
     });
@@ -112,10 +110,6 @@ impl StepEngine {
         let is_due = !self.core.view.load().is_sole_member_and_owner()
             && self.replica.committer().synced() < last;
         let syncing = is_due.then(|| calls::await_disk_sync(self, last));
-        async move {
-            if let Some(syncing) = syncing {
-                syncing.await;
-            }
-        }
+        OptionFuture::from(syncing).map(drop)
     }
 }

@@ -37,10 +37,8 @@ pub(crate) fn may_change_region(steps: &StepEngine, view: &ClusterView, region: 
 pub(crate) async fn await_open_steps(steps: &StepEngine, task: &Task) -> bool {
     let deadline = task.deadline(&steps.core, Instant::now());
     let is_blocked = || must_await_open_steps(steps, &steps.core.view.load(), task);
-    steps
-        .locks
-        .wait_while(is_blocked, || is_overdue(&steps.core, deadline))
-        .await
+    let is_late = || is_overdue(&steps.core, deadline);
+    steps.locks.wait_while(is_blocked, is_late).await
 }
 
 fn open_steps_block_task(steps: &StepEngine, task: &Task) -> bool {

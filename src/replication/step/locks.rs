@@ -313,11 +313,8 @@ impl Locks {
     }
 
     pub(crate) fn is_locked_in_doubt(&self, id: &Part) -> bool {
-        self.table
-            .lock()
-            .doubts
-            .values()
-            .any(|doubts| doubts.contains_key(id))
+        let table = self.table.lock();
+        table.doubts.values().any(|doubts| doubts.contains_key(id))
     }
 
     pub(crate) fn has_in_doubt_keys(&self, region: Region) -> bool {
@@ -464,13 +461,8 @@ impl Table {
     fn update(&mut self, key: KeyId, change: impl FnOnce(&mut Entry)) {
         if let hash_map::Entry::Occupied(mut entry) = self.entries.entry(key) {
             change(entry.get_mut());
-            if let Entry {
-                owner: 0,
-                readers: 0,
-                waiters: 0,
-                ..
-            } = entry.get()
-            {
+            let left = entry.get();
+            if left.owner == 0 && left.readers == 0 && left.waiters == 0 {
                 entry.remove();
             }
         }
@@ -490,10 +482,7 @@ impl Guard {
     /// Returns whether this guard lets its step change `key`.
     pub(super) fn may_write(&self, key: &KeyId) -> bool {
         let table = self.locks.table.lock();
-        table
-            .entries
-            .get(key)
-            .is_some_and(|it| it.owner == self.number)
+        table.entries.get(key).map(|it| it.owner) == Some(self.number)
     }
 
     /// Adds keys to this guard, ahead of their waiters. Returns false if another guard or an undecided intent holds one.

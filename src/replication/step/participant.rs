@@ -91,10 +91,8 @@ impl Participants {
                 sloppy: Vec::new(),
                 pinned: Vec::new(),
             };
-            steps
-                .core
-                .env
-                .spawn(Box::pin(participant.serve_actions(id, requests)));
+            let serving = participant.serve_actions(id, requests);
+            steps.core.env.spawn(Box::pin(serving));
         }
         let (answer, answered) = oneshot::channel();
         match all.get(&id).map(|requests| requests.send((action, answer))) {
@@ -122,10 +120,8 @@ impl Participant {
                 action,
                 Action::Commit { .. } | Action::Confirm | Action::Leave
             );
-            let response = self
-                .handle_action(action)
-                .await
-                .unwrap_or_else(|error| failure_response(error.into()));
+            let handled = self.handle_action(action).await;
+            let response = handled.unwrap_or_else(|error| failure_response(error.into()));
             let goes_on = !is_last
                 && matches!(
                     response,
@@ -156,14 +152,12 @@ impl Participant {
                 quorum,
                 queries,
             } => {
-                (self.mode, self.quorum) = (
-                    if shared {
-                        Mode::Shared
-                    } else {
-                        Mode::Exclusive
-                    },
-                    quorum,
-                );
+                self.mode = if shared {
+                    Mode::Shared
+                } else {
+                    Mode::Exclusive
+                };
+                self.quorum = quorum;
                 self.lock_and_read(&queries, waits).await
             }
             Action::Read { queries } => self.lock_and_read(&queries, false).await,
@@ -191,21 +185,15 @@ impl Participant {
         deadline: Instant,
     ) -> Result<bool, CommandError> {
         let (steps, is_read) = (&self.steps, self.mode == Mode::Shared);
-        if regions
-            .iter()
-            .any(|region| !steps.replica.is_valid_region(*region))
-        {
+        if !regions.iter().all(|it| steps.replica.is_valid_region(*it)) {
             return Ok(false);
         }
         regions
             .iter()
             .for_each(|region| _ = takeover::term_or_start_takeover(steps, *region));
+        let scripts = &steps.core.running_scripts;
         for &region in regions {
-            steps
-                .core
-                .running_scripts
-                .await_release_or_busy(region)
-                .await?;
+            scripts.await_release_or_busy(region).await?;
             let term = match takeover::await_own_fence(steps, region, deadline).await {
                 Ok(term) => term,
                 Err(TakeoverError::NoMajority)
@@ -267,24 +255,19 @@ impl Participant {
     /// with it. See rule 3 (counters).
     fn unlock(&mut self) {
         let replica = &self.steps.replica;
-        for part in self
-            .sloppy
-            .drain(..)
-            .filter(|part| !replica.has_seen_dot(part.region, part.dot))
-        {
-            replica.evaluator().start_new_counter_shares(part.region);
+        for part in self.sloppy.drain(..) {
+            if !replica.has_seen_dot(part.region, part.dot) {
+                replica.evaluator().start_new_counter_shares(part.region);
+            }
         }
         drop(self.ballot.take());
         self.guard = None;
     }
 
     async fn take_over(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
-        let has_all = self
-            .acquire_terms(
-                &regions.into_iter().collect(),
-                self.steps.core.call_deadline(),
-            )
-            .await?;
+        let regions = BTreeSet::from_iter(regions);
+        let deadline = self.steps.core.call_deadline();
+        let has_all = self.acquire_terms(&regions, deadline).await?;
         // Discard the terms that `acquire_terms` recorded, since they may already be outdated: taking over one region can start a new
         // term for all databases of its partition. The step would otherwise fail when it notices that the term has changed.
         self.terms.clear();
@@ -292,10 +275,8 @@ impl Participant {
     }
 
     async fn lock_all(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
-        let (mut regions, deadline) = (
-            BTreeSet::from_iter(regions),
-            self.steps.core.call_deadline(),
-        );
+        let mut regions = BTreeSet::from_iter(regions);
+        let deadline = self.steps.core.call_deadline();
         if !self.acquire_terms(&regions, deadline).await? {
             return Ok(StepResponse::Declined);
         }
@@ -317,17 +298,11 @@ impl Participant {
     ) -> Result<StepResponse, CommandError> {
         let steps = self.steps.clone();
         let (replica, deadline) = (&steps.replica, steps.core.call_deadline());
-        let Some(keys) = queries
-            .iter()
-            .map(|it| KeyId::of_row(it.row()))
-            .collect::<Option<KeyIds>>()
-        else {
+        let keys: Option<KeyIds> = queries.iter().map(|it| KeyId::of_row(it.row())).collect();
+        let Some(keys) = keys else {
             return Ok(StepResponse::Declined);
         };
-        let regions: BTreeSet<Region> = keys
-            .iter()
-            .map(|key| key.region(replica.partitions()))
-            .collect();
+        let regions = BTreeSet::from_iter(keys.iter().map(|key| key.region(replica.partitions())));
         if !self.acquire_terms(&regions, deadline).await? {
             return Ok(StepResponse::Declined);
         }
@@ -352,14 +327,10 @@ impl Participant {
             .map(|region| steps.core.begin_large_operation(*region));
         let (mut found, now) = (Vec::new(), steps.core.env.now_ms());
         for (query, key) in queries.iter().zip(keys) {
-            let (region, head) = (
-                key.region(replica.partitions()),
-                RowKey::head_of(query.row()).unwrap_or_default(),
-            );
-            steps
-                .transfers
-                .await_keys_released(region, || KeySet::from_iter([key.1]))
-                .await;
+            let region = key.region(replica.partitions());
+            let head = RowKey::head_of(query.row()).unwrap_or_default();
+            let key_set = || KeySet::from_iter([key.1]);
+            steps.transfers.await_keys_released(region, key_set).await;
             let cell = replica.evaluator().read_rows(key, |rows| {
                 remote_rows::answer_query(rows, query, &mut found)?;
                 rows.read_row(&head)
@@ -368,10 +339,8 @@ impl Participant {
             // hint delivery and anti-entropy do not take it. See also rule 12 (late versions).
             let digest = cell.summary().map_or(0, KeySummary::digest);
             let is_late = |it: &CheckedVersions| {
-                it.unchecked_peers(&cell)
-                    .chain(it.peers_with_stale_answers(replica.remote_write_counts()))
-                    .next()
-                    .is_some()
+                let stale = it.peers_with_stale_answers(replica.remote_write_counts());
+                it.unchecked_peers(&cell).chain(stale).next().is_some()
             };
             if *self.digests.entry(head.clone()).or_insert(digest) != digest
                 || vetted.get(&region).is_some_and(is_late)
@@ -384,11 +353,9 @@ impl Participant {
                     head: head.clone(),
                     offset,
                 }));
-                RowKey::decode(head).iter().for_each(|it| {
-                    replica
-                        .access_stats()
-                        .record_access(it.db, &it.key, now, false)
-                });
+                if let Ok(RowKey { db, key, .. }) = RowKey::decode(head) {
+                    replica.access_stats().record_access(db, &key, now, false);
+                }
             }
         }
         let reapable = regions.iter().filter(|region| {
@@ -411,10 +378,8 @@ impl Participant {
             if let Some(region) = RowKey::region_of(row, steps.replica.partitions())
                 && self.terms.get(&region) == Some(&Term::NONE)
             {
-                heads
-                    .entry(region)
-                    .or_default()
-                    .extend(RowKey::head_of(row));
+                let head = RowKey::head_of(row);
+                heads.entry(region).or_default().extend(head);
             }
         }
         let reading = heads.into_iter().map(move |(region, heads)| async move {
@@ -431,10 +396,7 @@ impl Participant {
         regions: &BTreeSet<Region>,
         found: Vec<Found>,
     ) -> Result<StepResponse, Fault> {
-        let terms = self
-            .terms
-            .iter()
-            .filter(|(region, _)| regions.contains(region));
+        let terms = self.terms.iter().filter(|(at, _)| regions.contains(at));
         let evaluator = self.steps.replica.evaluator();
         let regions = terms.map(|(&at, &term)| Ok((at, (term, evaluator.reserve_dots(at, 0)?))));
         Ok(StepResponse::Read {
@@ -455,9 +417,7 @@ impl Participant {
             Term::NONE => steps.core.may_issue_dots(),
             term => steps.fences.term(*region) == Some(term),
         };
-        if !self
-            .confirm_terms(|region| !counts.contains_key(region))
-            .await
+        if !self.confirm_terms(|at| !counts.contains_key(at)).await
             || !self.terms.iter().all(is_held)
         {
             return Ok(StepResponse::Declined);
@@ -467,16 +427,12 @@ impl Participant {
         }
         let (mut regions, mut parts) = (Vec::new(), Vec::new());
         for (&region, &term) in &self.terms {
-            if let Some(&count) = counts
-                .get(&region)
-                .filter(|count| u32::try_from(**count).is_ok())
+            if let Some(&count) = counts.get(&region)
+                && u32::try_from(count).is_ok()
             {
                 let dots = replica.evaluator().reserve_dots(region, count)?;
-                parts.push(Part {
-                    region,
-                    term,
-                    dot: Dot::new(dots.last.actor, dots.last.counter + count),
-                });
+                let dot = Dot::new(dots.last.actor, dots.last.counter + count);
+                parts.push(Part { region, term, dot });
                 regions.push((region, (term, dots)));
             }
         }
@@ -490,11 +446,8 @@ impl Participant {
 
     async fn prepare(&mut self, intents: Vec<Intent>) -> Result<StepResponse, CommandError> {
         let is_reserved = |part: &Part| self.steps.ballots.is_chosen(part).is_some();
-        let Some(ballot) = self
-            .ballot
-            .as_mut()
-            .filter(|_| intents.iter().flat_map(Intent::parts).all(is_reserved))
-        else {
+        let are_reserved = || intents.iter().flat_map(Intent::parts).all(is_reserved);
+        let Some(ballot) = self.ballot.as_mut().filter(|_| are_reserved()) else {
             return Ok(StepResponse::Declined);
         };
         let undecoded = intents.into_iter().map(|it| (it, Vec::new())).collect();
@@ -513,10 +466,8 @@ impl Participant {
         self.unlock();
         let reached = ballot.await_quorum(quorum).await;
         let (waiters, done) = (self.steps.waiters.clone(), Started::Done(Reply::Nil.into()));
-        self.steps
-            .core
-            .await_finished(waiters.serve_before_reply(ReadyKeys::Heads(fed), blocking, done))
-            .await;
+        let serving = waiters.serve_before_reply(ReadyKeys::Heads(fed), blocking, done);
+        self.steps.core.await_finished(serving).await;
         if self.mode == Mode::Everything {
             // Wake the clients that are blocked on a deleted consumer group.
             self.steps.waiters.clone().recheck().await;
@@ -529,12 +480,8 @@ impl Participant {
 
     fn confirm_terms(&self, is_meant: impl Fn(&Region) -> bool) -> impl Future<Output = bool> {
         let steps = &self.steps;
-        let terms: Vec<_> = self
-            .terms
-            .iter()
-            .filter(|it| *it.1 != Term::NONE && is_meant(it.0))
-            .map(|it| (*it.0, *it.1))
-            .collect();
+        let all = self.terms.iter().map(|(at, term)| (*at, *term));
+        let terms = Vec::from_iter(all.filter(|(at, term)| *term != Term::NONE && is_meant(at)));
         async move { takeover::confirm_terms(steps, &terms).await }
     }
 }
@@ -550,12 +497,8 @@ async fn next_request(
         if let Ok(request) = timeout(LIVENESS_CHECK.of(steps.core.timeout), requests.recv()).await {
             return request;
         }
-        let asking = call_with_deadline(
-            steps,
-            runner,
-            StepRequest::IsRunning { step },
-            steps.core.call_deadline(),
-        );
+        let question = StepRequest::IsRunning { step };
+        let asking = call_with_deadline(steps, runner, question, steps.core.call_deadline());
         tokio::select! {
             biased;
             request = requests.recv() => return request,

@@ -120,10 +120,8 @@ impl RemoteRows {
             } => {
                 for (row, cell) in &rows {
                     if let Some(summary) = cell.summary() {
-                        self.sizes.insert(
-                            row.clone(),
-                            summary.parts.iter().map(|part| part.rows as usize).sum(),
-                        );
+                        let size = summary.parts.iter().map(|part| part.rows as usize).sum();
+                        self.sizes.insert(row.clone(), size);
                     }
                     for paged in cell.texts().filter_map(Text::paged) {
                         self.pages
@@ -132,11 +130,8 @@ impl RemoteRows {
                     }
                 }
                 self.rows.extend(rows);
-                while let Some((start, end)) = self
-                    .known
-                    .range(..=to.clone())
-                    .next_back()
-                    .filter(|it| *it.1 >= from)
+                while let Some((start, end)) = self.known.range(..=to.clone()).next_back()
+                    && *end >= from
                 {
                     let start = start.clone();
                     (from, to) = (from.min(start.clone()), to.max(end.clone()));
@@ -156,11 +151,8 @@ impl RemoteRows {
 
     /// Returns the end of the fetched range that contains `row`.
     fn fetched_range_end(&self, row: &Bytes) -> Option<&Bytes> {
-        self.known
-            .range::<Bytes, _>(..=row)
-            .next_back()
-            .map(|(_, end)| end)
-            .filter(|end| *end > row)
+        let (_, end) = self.known.range::<Bytes, _>(..=row).next_back()?;
+        (end > row).then_some(end)
     }
 
     /// Returns an index by rank over the collection that contains `row`, if all its rows have been fetched.
@@ -168,40 +160,23 @@ impl RemoteRows {
         let (first, end) = RowKey::collection_bounds(row)?;
         self.fetched_range_end(&first)
             .filter(|until| **until >= end)?;
-        let ranked = self
-            .rows
-            .range(first.clone()..end)
-            .filter(|(_, cell)| has_rank(cell));
-        Some(
-            self.orders
-                .entry(first)
-                .or_insert_with(|| ranked.map(|(row, _)| row.clone()).collect()),
-        )
+        let rows = self.rows.range(first.clone()..end);
+        let ranked = rows.filter(|(_, cell)| has_rank(cell));
+        let build = || ranked.map(|(row, _)| row.clone()).collect();
+        Some(self.orders.entry(first).or_insert_with(build))
     }
 
     /// Requests all rows of the collection that contains the missing `row`, to avoid evaluating the step again for each one.
     /// After many evaluations, also requests the step's other collections. The total number of rows is limited to `self.cost`.
     fn request_whole_collection(&mut self, row: &Bytes) -> Option<()> {
-        let (tag, mut budget) = (
-            RowKey::tag_and_element(row)
-                .filter(|_| !RowKey::is_head(row))?
-                .0,
-            self.cost,
-        );
-        let others = self
-            .sizes
-            .iter()
-            .take_while(|_| self.evaluations > PREFETCH_AFTER_EVALUATIONS);
-        for (head, size) in self
-            .sizes
-            .get_key_value(&RowKey::head_of(row)?)
-            .into_iter()
-            .chain(others)
-        {
-            let (first, to) = (
-                RowKey::element(head, tag, b""),
-                RowKey::tag_upper_bound(head, tag),
-            );
+        let (tag, _) = RowKey::tag_and_element(row).filter(|_| !RowKey::is_head(row))?;
+        let mut budget = self.cost;
+        let prefetches = self.evaluations > PREFETCH_AFTER_EVALUATIONS;
+        let others = self.sizes.iter().take_while(|_| prefetches);
+        let own = self.sizes.get_key_value(&RowKey::head_of(row)?);
+        for (head, size) in own.into_iter().chain(others) {
+            let first = RowKey::element(head, tag, b"");
+            let to = RowKey::tag_upper_bound(head, tag);
             let row = self.fetched_range_end(&first).cloned().unwrap_or(first);
             if row < to && *size <= budget {
                 budget -= size;
@@ -222,10 +197,9 @@ impl RemoteRows {
     /// [`Fault::Stopped`] once that allowance is used up.
     fn count_read(&mut self) -> Result<(), Fault> {
         self.cost += 1;
-        self.guesses = self
-            .guesses
-            .checked_sub(usize::from(!self.missing.is_empty()))
-            .ok_or(Fault::Stopped)?;
+        if !self.missing.is_empty() {
+            self.guesses = self.guesses.checked_sub(1).ok_or(Fault::Stopped)?;
+        }
         Ok(())
     }
 
@@ -255,13 +229,8 @@ impl RemoteRows {
             self.fetched_range_end(from).map(|end| (from, end.min(to)))
         };
         let Some((start, end)) = known else {
-            let limit = limit
-                .max(
-                    self.rows
-                        .range::<Bytes, _>(collection_range_or_bounds(from, to))
-                        .count(),
-                )
-                .max(4);
+            let fetched = self.rows.range(collection_range_or_bounds(from, to));
+            let limit = limit.max(fetched.count()).max(4);
             let bytes = self.bytes.max(MIN_FETCH_BYTES);
             return self.record_miss(Query::Range {
                 row: from.clone(),
@@ -271,10 +240,8 @@ impl RemoteRows {
                 bytes,
             });
         };
-        let all = self
-            .rows
-            .range::<Bytes, _>(start..end)
-            .map(|(row, cell)| (row.clone(), cell.clone()));
+        let fetched = self.rows.range::<Bytes, _>(start..end);
+        let all = fetched.map(|(row, cell)| (row.clone(), cell.clone()));
         let limit = limit.max(1);
         let rows: Vec<_> = if descends {
             all.rev().take(limit).collect()
@@ -326,26 +293,16 @@ impl RowSource for RemoteRows {
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        let known = self
-            .ranks
-            .get(row)
-            .copied()
-            .or_else(|| Some(self.rank_index_of(row)?.rank(row)));
+        let known = self.ranks.get(row).copied();
+        let known = known.or_else(|| Some(self.rank_index_of(row)?.rank(row)));
         known.map_or_else(|| self.record_miss(Query::Rank { row: row.clone() }), Ok)
     }
 
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         let known = self.at_ranks.get(&(kin.clone(), rank)).cloned();
         let known = known.or_else(|| Some(self.rank_index_of(kin)?.at_rank(rank).cloned()));
-        known.map_or_else(
-            || {
-                self.record_miss(Query::AtRank {
-                    row: kin.clone(),
-                    rank,
-                })
-            },
-            Ok,
-        )
+        let query = |row| Query::AtRank { row, rank };
+        known.map_or_else(|| self.record_miss(query(kin.clone())), Ok)
     }
 
     fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
@@ -360,11 +317,8 @@ impl RowSource for RemoteRows {
         {
             return Ok(bytes.slice(range.start - start..range.end - start));
         }
-        let more = parts
-            .iter()
-            .map(|(_, bytes)| bytes.len())
-            .sum::<usize>()
-            .max(MIN_FETCH_BYTES);
+        let fetched: usize = parts.iter().map(|(_, bytes)| bytes.len()).sum();
+        let more = fetched.max(MIN_FETCH_BYTES);
         let (start, end) = if more >= paged.len {
             (0, paged.len)
         } else {
@@ -389,9 +343,7 @@ impl RowSource for RemoteRows {
     fn clock(&self, head: &[u8]) -> Clock {
         let region =
             RowKey::region_of(head, self.replica.partitions()).and_then(|it| self.regions.get(&it));
-        region
-            .map(|(_, dots)| dots.clock.clone())
-            .unwrap_or_default()
+        region.map_or_else(Clock::default, |(_, dots)| dots.clock.clone())
     }
 
     /// Returns the state that a draft needs to write to `region`. If nothing has been fetched from the region yet, the actor and
@@ -459,21 +411,13 @@ pub(super) fn answer_query(
         Query::Row { .. } => {
             let cell = source.read_row(&row)?;
             let parts = cell.summary().map(|summary| &summary.parts[..]);
-            for part in parts
-                .unwrap_or_default()
-                .iter()
-                .filter(|part| part.rows <= SMALL_COLLECTION_ROWS as u64)
-            {
-                let kin = (
-                    RowKey::element(&row, part.kind.tag(), b""),
-                    RowKey::tag_upper_bound(&row, part.kind.tag()),
-                );
-                found.push(read_range(
-                    source,
-                    kin,
-                    false,
-                    (SMALL_COLLECTION_ROWS + 1, 0),
-                )?);
+            for part in parts.unwrap_or_default() {
+                if part.rows <= SMALL_COLLECTION_ROWS as u64 {
+                    let from = RowKey::element(&row, part.kind.tag(), b"");
+                    let to = RowKey::tag_upper_bound(&row, part.kind.tag());
+                    let limits = (SMALL_COLLECTION_ROWS + 1, 0);
+                    found.push(read_range(source, (from, to), false, limits)?);
+                }
             }
             let to = if RowKey::is_head(&row) && parts.is_none() {
                 RowKey::key_upper_bound(&row)
@@ -512,11 +456,8 @@ pub(super) fn answer_query(
             });
             let text =
                 text.ok_or_else(|| Fault::Store("a value changed while it was locked".into()))?;
-            Found::Pages {
-                id,
-                start,
-                bytes: source.read_text(text, start..end)?,
-            }
+            let bytes = source.read_text(text, start..end)?;
+            Found::Pages { id, start, bytes }
         }
     };
     found.push(answer);

@@ -21,7 +21,7 @@ use crate::commands::Answer;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::model::intent::{Intent, Part, replies_in, reply_to};
 use crate::peer::{Attempt, StepRequest, StepResponse};
-use crate::replication::shared::quorum::Nodes;
+use crate::replication::shared::quorum::{Nodes, distinct_nodes};
 use crate::replication::{Finished, Task};
 use crate::resp::Reply;
 
@@ -91,10 +91,8 @@ impl RecentReplies {
         }
         // Copy the replies, so that they do not keep the whole message buffer alive.
         let (replies, mut kept) = (Bytes::copy_from_slice(&replies), self.state.lock());
-        let (now, dots) = (
-            Instant::now(),
-            dots_of(intent.parts().chain(&intent.elsewhere)),
-        );
+        let now = Instant::now();
+        let dots = dots_of(intent.parts().chain(&intent.elsewhere));
         check!(
             !kept.is_answered_by_other_step(&dots, &replies),
             "an attempt has committed in two steps"
@@ -102,11 +100,8 @@ impl RecentReplies {
         kept.bytes += STEP_BYTES + size_of_val(&dots[..]) + replies.len();
         kept.steps.push_back((now, dots, replies));
         kept.drop_long_replies();
-        while (kept.bytes > MAX_STORED_BYTES
-            || kept
-                .steps
-                .front()
-                .is_some_and(|it| it.0 + self.kept_for < now))
+        let is_old = |step: &(Instant, _, _)| step.0 + self.kept_for < now;
+        while (kept.bytes > MAX_STORED_BYTES || kept.steps.front().is_some_and(is_old))
             && let Some((concluded, dots, replies)) = kept.steps.pop_front()
         {
             kept.bytes -= STEP_BYTES + size_of_val(&dots[..]) + replies.len();
@@ -219,10 +214,8 @@ async fn request_later_term(steps: &Arc<StepEngine>, region: Region, term: Term)
         return false;
     };
     let request = StepRequest::Supersede { region, term };
-    matches!(
-        call_with_deadline(steps, node, request, steps.core.call_deadline()).await,
-        StepResponse::Done
-    )
+    let response = call_with_deadline(steps, node, request, steps.core.call_deadline()).await;
+    matches!(response, StepResponse::Done)
 }
 
 /// The outcome of a forwarded write whose reply was lost: `None` if unknown, `Some(None)` if it did not commit, and
@@ -262,28 +255,18 @@ async fn ask_owners(
     sent: Instant,
 ) -> Option<RecoveredOutcome> {
     let (view, deadline) = (steps.core.view.load_full(), steps.core.call_deadline());
-    let mut owners: Nodes = view
-        .joint_owners(region)
-        .into_iter()
-        .chain(then.joint_owners(region))
-        .collect();
-    owners.sort_unstable();
-    owners.dedup();
+    let current = view.joint_owners(region).into_iter();
+    let owners = distinct_nodes(current.chain(then.joint_owners(region)));
     let attempt = attempt.number;
     let asking = |node| async move {
         let request = StepRequest::Recall { attempt };
-        (
-            node,
-            call_with_deadline(steps, node, request, deadline).await,
-        )
+        let response = call_with_deadline(steps, node, request, deadline).await;
+        (node, response)
     };
     let mut answers: FuturesUnordered<_> = owners.into_iter().map(asking).collect();
     let done = |dots: StepDots, reply: Bytes| {
-        Some(
-            Reply::from_bytes(reply)
-                .ok()
-                .map(|reply| Some((dots, reply))),
-        )
+        let reply = Reply::from_bytes(reply).ok();
+        Some(reply.map(|reply| Some((dots, reply))))
     };
     let mut certain = Nodes::new();
     while [then, &view]

@@ -24,7 +24,7 @@ use crate::model::intent::{Intent, Part};
 use crate::model::{Delta, Fault};
 use crate::peer::{StepRequest, StepResponse};
 use crate::replication::read::vetted::CheckedVersions;
-use crate::replication::shared::quorum::{Nodes, check_quorum};
+use crate::replication::shared::quorum::{Nodes, check_quorum, distinct_nodes};
 use crate::replication::shared::write_error::WriteError;
 
 /// The parts of a step that must use a sloppy quorum, because a majority of their regions' owners is unreachable. They are stored
@@ -62,17 +62,10 @@ impl SloppyParts {
 
     fn new(steps: &StepEngine, intent: Intent) -> SloppyParts {
         let view = steps.core.view.load();
-        let mut holders: Nodes = view
-            .replica_slots(intent.id.region)
-            .iter()
-            .map(|slot| slot.node)
-            .chain([view.me])
-            .collect();
-        holders.sort_unstable();
-        holders.dedup();
+        let slots = view.replica_slots(intent.id.region);
         SloppyParts {
             intent,
-            holders,
+            holders: distinct_nodes(slots.iter().map(|slot| slot.node).chain([view.me])),
             is_stored: false,
         }
     }
@@ -86,11 +79,8 @@ impl SloppyParts {
     ) -> Result<(), WriteError> {
         let region = self.intent.id.region;
         let owners = steps.core.view.load().ring.owner_count(region);
-        let need = steps
-            .core
-            .quorums
-            .for_write(region.db, quorum, owners)
-            .replicas;
+        let required = steps.core.quorums.for_write(region.db, quorum, owners);
+        let need = required.replicas;
         let deadline = steps.core.call_deadline();
         let storing = self.holders.iter().map(|node| {
             let intent = self.intent.clone();
@@ -98,10 +88,9 @@ impl SloppyParts {
         });
         let (mut storing, mut have) = (storing.collect::<FuturesUnordered<_>>(), 0);
         while have < need {
-            let answer = storing
-                .next()
-                .await
-                .ok_or(WriteError::FewAcks { have, need })?;
+            let Some(answer) = storing.next().await else {
+                return Err(WriteError::FewAcks { have, need });
+            };
             have += usize::from(matches!(answer, StepResponse::Done));
         }
         self.is_stored = true;
@@ -122,10 +111,8 @@ impl SloppyParts {
         );
         let (intent, mut by_node) = (&self.intent, BTreeMap::<Option<NodeId>, Vec<Region>>::new());
         for part in intent.parts() {
-            by_node
-                .entry(receiver(part.region))
-                .or_default()
-                .push(part.region);
+            let node = receiver(part.region);
+            by_node.entry(node).or_default().push(part.region);
         }
         let deadline = Instant::now() + NESTED_CALL.of(steps.core.timeout);
         let answers = by_node.into_iter().map(|(node, regions)| async move {
@@ -193,10 +180,8 @@ pub(super) async fn apply_and_replicate(
     deltas.retain(|delta| regions.contains(&delta.region));
     let regions: Vec<Region> = deltas.iter().map(|delta| delta.region).collect();
     // Ownership changes wait until this reference to the cluster view is dropped.
-    let (view, _pinned) = (
-        steps.core.view.load_full(),
-        steps.syncs.pin_unowned_regions(&regions),
-    );
+    let view = steps.core.view.load_full();
+    let _pinned = steps.syncs.pin_unowned_regions(&regions);
     for delta in &mut deltas {
         acceptor::drop_overtaken_patches(&steps.replica, delta);
     }
@@ -214,10 +199,8 @@ pub(super) async fn apply_and_replicate(
         check_quorum(&view, region, need)?;
         copies.push(steps.replicator.copy_to_quorum(delta, need));
     }
-    join_all(copies)
-        .await
-        .into_iter()
-        .try_for_each(|copied| copied.map(drop))
+    let copies = join_all(copies).await;
+    copies.into_iter().try_for_each(|copied| copied.map(drop))
 }
 
 /// Reads these keys from a sloppy quorum, and merges their versions locally.
@@ -229,23 +212,18 @@ pub(super) async fn merge_from_sloppy_quorum(
 ) -> Result<CheckedVersions, WriteError> {
     let (view, quorums) = (steps.core.view.load_full(), &steps.core.quorums);
     let owners = view.ring.owner_count(region);
+    let reader = &steps.reader;
     let (_, mut asking) =
-        steps
-            .reader
-            .plan_read(&view, region, quorums.for_read(region.db, quorum, owners));
+        reader.plan_read(&view, region, quorums.for_read(region.db, quorum, owners));
     if writes {
         let need = quorums.for_write(region.db, quorum, owners);
         check_quorum(&view, region, need)
             .inspect_err(|_| metrics::WRITE_QUORUM_FAILURES.increment())?;
-        let others = steps
-            .terms
-            .peers_needed_for_takeover(region, quorums.configured_w(region.db).into());
+        let write = quorums.configured_w(region.db).into();
+        let others = steps.terms.peers_needed_for_takeover(region, write);
         asking.others = others.min(asking.candidates.len());
     }
-    let (responders, vetted) = steps
-        .reader
-        .merge_from_peers(region, heads, &asking)
-        .await?;
+    let (responders, vetted) = reader.merge_from_peers(region, heads, &asking).await?;
     if !writes && responders.len() < asking.others {
         metrics::READ_QUORUM_FAILURES.increment();
         return Err(WriteError::FewAnswers {

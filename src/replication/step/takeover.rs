@@ -103,14 +103,10 @@ impl Fences {
         for partition in new.ring.partitions().iter() {
             let has_moved = old.coordinator(partition) == Some(self.me)
                 && new.coordinator(partition) != Some(self.me);
-            for db in (0..self.core.databases)
-                .map(|db| Db(db as u8))
-                .chain([Db::OWN])
-            {
+            for db in self.core.client_dbs().chain([Db::OWN]) {
                 let region = Region { db, partition };
-                if let Some(place) = self
-                    .term_entry(region)
-                    .filter(|place| place.load(Ordering::SeqCst) > 0)
+                if let Some(place) = self.term_entry(region)
+                    && place.load(Ordering::SeqCst) > 0
                     && (!may_serve
                         || has_moved
                         || !old.owns_region(region)
@@ -286,13 +282,9 @@ pub(crate) async fn confirm_terms(steps: &StepEngine, terms: &[(Region, Term)]) 
         }
     }
     let unleased: Vec<_> = unleased.into_values().collect();
-    (unleased.is_empty()
-        || Box::pin(steps.terms.unconfirmed_regions(&unleased))
-            .await
-            .is_empty())
-        && terms
-            .iter()
-            .all(|(region, term)| steps.fences.term(*region) == Some(*term))
+    let unconfirmed = || Box::pin(steps.terms.unconfirmed_regions(&unleased));
+    let is_held = |&(region, term): &(Region, Term)| steps.fences.term(region) == Some(term);
+    (unleased.is_empty() || unconfirmed().await.is_empty()) && terms.iter().all(is_held)
 }
 
 /// Fences a region with a term later than `term`, so that no further write can commit under `term`.
@@ -303,22 +295,13 @@ pub(super) async fn fence_with_later_term(
 ) -> bool {
     // Refuse while a script runs in the region. A new term would abort the script, and it may be the forwarded command whose
     // outcome the requesting peer awaits.
-    if steps
-        .core
-        .running_scripts
-        .slow_script_holding(region)
-        .is_some()
-    {
+    if steps.core.has_slow_script_in(region) {
         return false;
     }
     steps.terms.adopt(region.partition, term);
     steps.fences.resign(region, term);
-    let fenced = await_own_fence(
-        steps,
-        region,
-        Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout),
-    )
-    .await;
+    let deadline = Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout);
+    let fenced = await_own_fence(steps, region, deadline).await;
     fenced.is_ok_and(|own| own > term)
 }
 
@@ -331,14 +314,9 @@ pub(crate) async fn copy_fences_and_intents(
     if !steps.core.view.load().nodes.contains_key(&peer) {
         return true;
     }
-    let claims = partitions
-        .iter()
-        .map(|partition| (*partition, Term::NONE))
-        .collect();
-    claim_and_merge_from(steps, peer, None, claims)
-        .await
-        .is_some()
-        && steps.core.await_stored().await.is_ok()
+    let claims = partitions.iter().map(|at| (*at, Term::NONE)).collect();
+    let gathered = claim_and_merge_from(steps, peer, None, claims).await;
+    gathered.is_some() && steps.core.await_stored().await.is_ok()
 }
 
 /// Waits asynchronously while a slow script or a long command holds a region.
@@ -385,27 +363,12 @@ async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) ->
             || view.coordinator(*at) == Some(view.me)
                 && view.owner_group(*at) == view.owner_group(wanted.partition))
             && fences.term(region(*at)).is_none()
-            && steps
-                .core
-                .running_scripts
-                .slow_script_holding(region(*at))
-                .is_none()
+            && !steps.core.has_slow_script_in(region(*at))
     };
     // Find the term of each region's existing fence, so that it is not reused. Two fences of the same term could disagree about
     // which parts are accepted.
-    let spent = |at| {
-        (
-            at,
-            log.fence(region(at)).map_or(Term::NONE, |fence| fence.term),
-        )
-    };
-    let spent: Vec<_> = view
-        .ring
-        .partitions()
-        .iter()
-        .filter(is_due)
-        .map(spent)
-        .collect();
+    let spent = |at| (at, log.fence(region(at)).map_or(Term::NONE, |it| it.term));
+    let spent = Vec::from_iter(view.ring.partitions().iter().filter(is_due).map(spent));
     let is_supported = |at, others: &[NodeId]| {
         is_invited || view.is_majority(region(at), |node| node == view.me || others.contains(&node))
     };
@@ -459,34 +422,26 @@ async fn gather_from_majority(
         let gathered = claim_and_merge_from(steps, peer, Some(wanted.db), claims.clone())
             .await
             .filter(|it| it.votes)?;
-        let pulls = gathered
-            .digests
-            .into_iter()
-            .map(|(region, digest)| async move {
-                await_region_release(steps, region).await;
-                let has_all = steps.replica.reclaimer().digest(region) == digest
-                    || steps
-                        .syncs
-                        .sync_region(peer, region, WorkPriority::CatchUp)
-                        .await
-                        .is_ok();
-                (!has_all).then_some(region)
-            });
-        let missed: Vec<_> = stream::iter(pulls.collect::<Vec<_>>())
+        let sync = |(region, digest)| async move {
+            await_region_release(steps, region).await;
+            let has_all = steps.replica.reclaimer().digest(region) == digest
+                || steps
+                    .syncs
+                    .sync_region(peer, region, WorkPriority::CatchUp)
+                    .await
+                    .is_ok();
+            (!has_all).then_some(region)
+        };
+        let pulls = Vec::from_iter(gathered.digests.into_iter().map(sync));
+        let missed: Vec<_> = stream::iter(pulls)
             .buffer_unordered(MAX_CONCURRENT_PULLS)
             .collect()
             .await;
         Box::pin(adopt_watches(steps, peer, wanted.db, claims)).await;
-        Some((
-            peer,
-            missed.into_iter().flatten().collect::<BTreeSet<Region>>(),
-        ))
+        Some((peer, BTreeSet::from_iter(missed.into_iter().flatten())))
     };
-    let mut pulls: FuturesUnordered<_> = view
-        .live_joint_peers(wanted)
-        .into_iter()
-        .map(pull)
-        .collect();
+    let peers = view.live_joint_peers(wanted);
+    let mut pulls: FuturesUnordered<_> = peers.into_iter().map(pull).collect();
     let mut responders = BTreeMap::from([(view.me, BTreeSet::new())]);
     loop {
         let db = wanted.db;
@@ -494,11 +449,8 @@ async fn gather_from_majority(
             .iter()
             .map(|&(partition, term)| (Region { db, partition }, term));
         let is_whole = |(region, _): &(Region, Term)| {
-            view.is_majority(*region, |node| {
-                responders
-                    .get(&node)
-                    .is_some_and(|missed| !missed.contains(region))
-            })
+            let has_sent = |node| responders.get(&node).is_some_and(|it| !it.contains(region));
+            view.is_majority(*region, has_sent)
         };
         let whole: BTreeMap<Region, Term> = terms.filter(is_whole).collect();
         if whole.len() == claims.len() {
@@ -521,12 +473,9 @@ async fn adopt_watches(
     if !steps.core.view.load().supports(peer, WATCHES) {
         return;
     }
-    let regions = claims
-        .iter()
-        .map(|&(partition, _)| Region { db, partition });
-    let request = StepRequest::Watches {
-        regions: regions.collect(),
-    };
+    let region = |&(partition, _): &(Partition, Term)| Region { db, partition };
+    let regions = claims.iter().map(region).collect();
+    let request = StepRequest::Watches { regions };
     if let StepResponse::Watches { watches } =
         call_with_deadline(steps, peer, request, steps.core.call_deadline()).await
     {
@@ -549,32 +498,21 @@ async fn claim_and_merge_from(
     let StepResponse::Gathered { mut gathered } = response else {
         return None;
     };
-    let is_valid = gathered
-        .intents
-        .iter()
-        .all(|intent| acceptor::is_valid(steps, intent))
-        && gathered
-            .digests
-            .iter()
-            .all(|(region, _)| replica.is_valid_region(*region));
+    let (intents, digests) = (&gathered.intents, &gathered.digests);
+    let is_valid = intents.iter().all(|it| acceptor::is_valid(steps, it))
+        && digests.iter().all(|(at, _)| replica.is_valid_region(*at));
     if !is_valid || !calls::fetch_large_data(steps, peer, &mut gathered.intents).await {
         return None;
     }
-    let (fences, intents) = (
-        std::mem::take(&mut gathered.fences),
-        std::mem::take(&mut gathered.intents),
-    );
+    let fences = std::mem::take(&mut gathered.fences);
+    let intents = std::mem::take(&mut gathered.intents);
     // Call `has` only for its side effect: if a dot belongs to this node but it has no record of issuing it, the replica learns
     // that its disk has lost writes. See rule 6 (amnesia).
-    intents
-        .iter()
-        .flat_map(Intent::parts)
-        .for_each(|part| _ = replica.has_seen_dot(part.region, part.dot));
-    replica
-        .intents()
-        .merge(fences, intents)
-        .ok()
-        .map(|_| gathered)
+    for part in intents.iter().flat_map(Intent::parts) {
+        _ = replica.has_seen_dot(part.region, part.dot);
+    }
+    replica.intents().merge(fences, intents).ok()?;
+    Some(gathered)
 }
 
 /// Computes the new fences of these regions, and returns them with the intents that they accept.
@@ -583,10 +521,8 @@ async fn compute_fences(
     mut terms: BTreeMap<Region, Term>,
 ) -> (Vec<(Region, Fence)>, Vec<Intent>) {
     // Read the intents before the clocks: an intent that is applied and removed meanwhile then shows in the clock.
-    let (former, mut intents) = steps
-        .replica
-        .intents()
-        .snapshot_regions(|region| terms.contains_key(&region));
+    let log = steps.replica.intents();
+    let (former, mut intents) = log.snapshot_regions(|region| terms.contains_key(&region));
     let former = BTreeMap::from_iter(former);
     terms.retain(|region, term| former.get(region).is_none_or(|fence| fence.term < *term));
     let mut fences = BTreeMap::new();
@@ -598,11 +534,10 @@ async fn compute_fences(
     }
     intents.retain(|intent| {
         let mut is_kept = false;
-        for part in intent
-            .parts()
-            .filter(|part| !former.get(&part.region).is_some_and(|it| it.rejects(part)))
-        {
-            if let Some(fence) = fences.get_mut(&part.region) {
+        for part in intent.parts() {
+            if !former.get(&part.region).is_some_and(|it| it.rejects(part))
+                && let Some(fence) = fences.get_mut(&part.region)
+            {
                 fence.kept.add(part.dot);
                 is_kept = true;
             }
@@ -639,11 +574,8 @@ async fn store_on_majority(
     };
     // Store the fences locally first, so that this node never reuses their terms.
     let mut stored = Nodes::from_slice(&[store(view.me).await?]);
-    let mut others: FuturesUnordered<_> = view
-        .live_joint_peers(wanted)
-        .into_iter()
-        .map(store)
-        .collect();
+    let peers = view.live_joint_peers(wanted);
+    let mut others: FuturesUnordered<_> = peers.into_iter().map(store).collect();
     while !view.is_majority(wanted, |node| stored.contains(&node)) {
         stored.extend(others.next().await?);
     }
@@ -652,16 +584,11 @@ async fn store_on_majority(
 
 /// Locks an intent's keys until the intent is removed. If it cannot be decoded, locks its whole regions.
 async fn lock_keys_of(steps: &StepEngine, intent: &Intent) {
-    let (locks, deltas) = (
-        &steps.locks,
-        calls::deltas_of(steps, intent).await.unwrap_or_default(),
-    );
+    let locks = &steps.locks;
+    let deltas = calls::deltas_of(steps, intent).await.unwrap_or_default();
     for (at, part) in intent.parts().enumerate() {
-        locks.lock_in_doubt(
-            intent.id,
-            part.region,
-            deltas.get(at).map_or_else(KeySet::all, |it| it.keys()),
-        );
+        let keys = deltas.get(at).map_or_else(KeySet::all, |it| it.keys());
+        locks.lock_in_doubt(intent.id, part.region, keys);
     }
     if steps.replica.intents().get(&intent.id).is_none() {
         locks.resolve_in_doubt(&intent.id);

@@ -25,22 +25,15 @@ pub async fn outcome(steps: &Arc<StepEngine>, parts: &[Part]) -> Option<bool> {
     }
     let mut by_judge = BTreeMap::<Option<NodeId>, Vec<Part>>::new();
     for part in parts {
-        by_judge
-            .entry(steps.core.view.load().coordinator(part.region.partition))
-            .or_default()
-            .push(*part);
+        let judge = steps.core.view.load().coordinator(part.region.partition);
+        by_judge.entry(judge).or_default().push(*part);
     }
     let deadline = steps.core.call_deadline();
     let asking = |(judge, parts): (Option<NodeId>, _)| async move {
         Some(call_with_deadline(steps, judge?, StepRequest::Judge { parts }, deadline).await)
     };
-    let (mut answers, mut all_chosen) = (
-        by_judge
-            .into_iter()
-            .map(asking)
-            .collect::<FuturesUnordered<_>>(),
-        true,
-    );
+    let mut answers: FuturesUnordered<_> = by_judge.into_iter().map(asking).collect();
+    let mut all_chosen = true;
     while let Some(answer) = answers.next().await {
         let verdict = match answer {
             Some(StepResponse::Judged { verdict }) => verdict,
@@ -117,10 +110,8 @@ fn lacks_majority(core: &CoordinatorCore, parts: &[Part]) -> bool {
 /// Returns the state of a step's `parts`, which this node coordinates: already applied, accepted by a majority of owners,
 /// rejected, or still undecided.
 pub(super) async fn state_of_parts(steps: &Arc<StepEngine>, parts: &[Part]) -> PartState {
-    let (deadline, mut verdict) = (
-        Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout),
-        PartState::Chosen,
-    );
+    let deadline = Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout);
+    let mut verdict = PartState::Chosen;
     parts
         .iter()
         .for_each(|part| steps.terms.adopt(part.region.partition, part.term));
@@ -138,26 +129,16 @@ fn state_of_part(steps: &StepEngine, part: &Part) -> Option<PartState> {
     // Read `ballots` before the clock and the fence. A part leaves `ballots` only after its deltas are applied or its fence is
     // given up, so the opposite order could miss a part that commits meanwhile.
     let is_chosen = steps.ballots.is_chosen(part);
-    if steps
-        .core
-        .running_scripts
-        .slow_script_holding(part.region)
-        .is_some()
-    {
+    if steps.core.has_slow_script_in(part.region) {
         return None;
     }
     if steps.replica.has_seen_dot(part.region, part.dot) {
         return Some(PartState::Committed);
     }
-    let term = steps
-        .fences
-        .term(part.region)
-        .filter(|term| *term >= part.term)?;
-    let fence = steps
-        .replica
-        .intents()
-        .fence(part.region)
-        .filter(|it| it.term == term)?;
+    let term = steps.fences.term(part.region);
+    let term = term.filter(|term| *term >= part.term)?;
+    let fence = steps.replica.intents().fence(part.region);
+    let fence = fence.filter(|it| it.term == term)?;
     Some(match is_chosen {
         _ if fence.rejects(part) => PartState::Rejected,
         _ if term > part.term => PartState::Chosen,
@@ -168,10 +149,5 @@ fn state_of_part(steps: &StepEngine, part: &Part) -> Option<PartState> {
 }
 
 fn is_applied(steps: &StepEngine, part: &Part) -> bool {
-    steps
-        .core
-        .running_scripts
-        .slow_script_holding(part.region)
-        .is_none()
-        && steps.replica.has_seen_dot(part.region, part.dot)
+    !steps.core.has_slow_script_in(part.region) && steps.replica.has_seen_dot(part.region, part.dot)
 }

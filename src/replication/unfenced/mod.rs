@@ -36,7 +36,7 @@ use super::shared::evaluator::Evaluator;
 use super::shared::hooks::Subscribers;
 use super::shared::large::Transfers;
 use super::shared::load::LoadGuard;
-use super::shared::quorum::{Nodes, RequiredQuorum, check_quorum, check_replica_slots};
+use super::shared::quorum::{Nodes, RequiredQuorum, check_quorum, check_replica_slots, voters};
 use super::shared::trace::{self, TraceEvent};
 use super::shared::write_error::WriteError;
 use super::step::locks::Mode;
@@ -159,10 +159,10 @@ impl UnfencedWriter {
         region: Region,
         task: Task,
     ) -> UnfencedWrite {
-        let replica_slots = view.replica_slots(region);
+        let slots = view.replica_slots(region);
         let owners = view.ring.owner_count(region);
         let need = self.core.quorums.for_write_task(&task, owners);
-        let slots_filled = check_replica_slots(view, &replica_slots, region, need);
+        let slots_filled = check_replica_slots(view, &slots, region, need);
         if let Err(why) = &slots_filled
             && !self.core.is_view_fresh()
         {
@@ -192,7 +192,7 @@ impl UnfencedWriter {
             return UnfencedWrite::Later(Box::pin(self.clone().write_after_quorum_read(writing)));
         };
         let this = self.clone();
-        match self.evaluate(&writing, &replica_slots, term, |_| Ok(())) {
+        match self.evaluate(&writing, &slots, term, |_| Ok(())) {
             Ok((_, Some(attempt))) => UnfencedWrite::Later(Box::pin(
                 this.await_quorum_and_reply(writing, attempt).map(Ok),
             )),
@@ -207,10 +207,8 @@ impl UnfencedWriter {
         let (view, db) = (self.core.view.load(), crate::base::id::Db(0));
         view.ring.partitions().iter().any(|partition| {
             let region = Region { db, partition };
-            let need = self
-                .core
-                .quorums
-                .default_write(db, view.ring.owner_count(region));
+            let owners = view.ring.owner_count(region);
+            let need = self.core.quorums.default_write(db, owners);
             let slots = view.replica_slots(region);
             need.is_met_by(slots.owners, &slots)
         })
@@ -235,17 +233,14 @@ impl UnfencedWriter {
             answer
         };
         let had_failed = self.core.replica.committer().has_failed();
+        let once_stored = |it| self.core.reply_once_stored(it, Some(region), had_failed);
         match self
             .evaluator
             .evaluate_and_commit(region, task, change, nobody)
         {
             Ok((reply, None)) => {
                 self.publisher.publish_effects(noted);
-                self.core.reply_once_stored(
-                    reported(Finished::done(reply, None)),
-                    Some(region),
-                    had_failed,
-                )
+                once_stored(reported(Finished::done(reply, None)))
             }
             Ok((reply, Some(commit))) => {
                 trace::note(TraceEvent::Replicates(0));
@@ -253,9 +248,7 @@ impl UnfencedWriter {
                 let finished = reported(Finished::done(reply, Some((region, commit.last))));
                 Started::Committed(finished, commit.ticket)
             }
-            Err(error) => self
-                .core
-                .reply_once_stored(error.into(), Some(region), had_failed),
+            Err(error) => once_stored(error.into()),
         }
     }
 
@@ -277,12 +270,9 @@ impl UnfencedWriter {
             return Err(Box::new(writing.task));
         }
         let taking_over = self.take_over(&writing, None, &[]);
-        let (term, vetted) = match self
-            .core
-            .progress
-            .timeout_at(Some(writing.region), writing.deadline, taking_over)
-            .await
-        {
+        let progress = &self.core.progress;
+        let taken = progress.timeout_at(Some(writing.region), writing.deadline, taking_over);
+        let (term, vetted) = match taken.await {
             Ok(Ok(taken)) => taken,
             Ok(Err(why)) => return Ok(quorum_failure(why)),
             Err(_) => return Ok(quorum_failure(WriteError::SlowTakeover)),
@@ -296,7 +286,7 @@ impl UnfencedWriter {
             .await_keys_released(writing.region, || writing.task.key_set())
             .await;
 
-        let replica_slots = self.core.view.load().replica_slots(writing.region);
+        let slots = self.core.view.load().replica_slots(writing.region);
         let mut is_vetted = true;
         let check = |draft: &mut Draft| {
             is_vetted = self
@@ -306,7 +296,7 @@ impl UnfencedWriter {
                 .then_some(())
                 .ok_or_else(|| "ERR ask again".into())
         };
-        let evaluated = self.evaluate(&writing, &replica_slots, term, check);
+        let evaluated = self.evaluate(&writing, &slots, term, check);
         drop(guard);
         match evaluated {
             Ok((_, Some(attempt))) => Ok(self.await_quorum_and_reply(writing, attempt).await),
@@ -354,20 +344,16 @@ impl UnfencedWriter {
     /// timeout, the script runs on the local rows.
     async fn await_authority(&self, writing: &WriteInProgress) {
         let latest = earlier_by(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
-        if self
-            .core
-            .view
-            .load()
-            .owns_partition_but_not_region(writing.region)
-        {
+        let region = writing.region;
+        if self.core.view.load().owns_partition_but_not_region(region) {
             // This node does not own the region, and coordinates it only because no owner is ready. It never becomes
             // authoritative, so it must pull the region from peers before every script.
-            let _ = timeout_at(latest, self.syncs.catch_up(&[writing.region])).await;
+            let _ = timeout_at(latest, self.syncs.catch_up(&[region])).await;
             return;
         }
         while Instant::now() < latest {
             let changed = self.core.view_or_authority_changed();
-            if self.terms.is_authoritative_in(writing.region) {
+            if self.terms.is_authoritative_in(region) {
                 return;
             }
             let _ = timeout_at(latest, changed).await;
@@ -409,11 +395,8 @@ impl UnfencedWriter {
         trace::note(TraceEvent::Claims(region.partition));
         let write = self.core.quorums.configured_w(region.db);
         let others = self.terms.peers_needed_for_takeover(region, write.into());
-        let granted_term = self
-            .terms
-            .get_or_claim_term(region, others)
-            .await
-            .ok_or(WriteError::Rival)?;
+        let claimed = self.terms.get_or_claim_term(region, others).await;
+        let granted_term = claimed.ok_or(WriteError::Rival)?;
         let asking = self.peers_to_read(&granted_term, others, writing, also);
         let rows = head_rows_of(region, &writing.task);
         let (responders, vetted) = self.reader.merge_from_peers(region, &rows, &asking).await?;
@@ -444,11 +427,9 @@ impl UnfencedWriter {
         let others = also.len() + others.saturating_sub(also.len());
         candidates.extend(granted);
         if !writing.need.strict {
-            let replica_slots = view.replica_slots(region);
-            let sitting = replica_slots
-                .iter()
-                .filter(|replica_slot| replica_slot.roles[0] != QuorumRole::Neither);
-            let sitting = sitting.map(|replica_slot| replica_slot.node);
+            let slots = view.replica_slots(region);
+            let sitting = slots.iter().filter(|it| it.roles[0] != QuorumRole::Neither);
+            let sitting = sitting.map(|slot| slot.node);
             let more: Nodes = sitting
                 .filter(|node| *node != view.me && !candidates.contains(node))
                 .collect();
@@ -477,7 +458,7 @@ impl UnfencedWriter {
     fn evaluate(
         &self,
         writing: &WriteInProgress,
-        replica_slots: &ReplicaSlots,
+        slots: &ReplicaSlots,
         term: Term,
         mut check: impl FnMut(&mut Draft) -> Result<(), CommandError>,
     ) -> Result<(Reply, Option<Attempt>), CommandError> {
@@ -488,11 +469,11 @@ impl UnfencedWriter {
         let mut noted = PendingEffects::default();
         let replicate = |delta, conditional| {
             self.replicator
-                .start_fan_out(replica_slots, delta, under, conditional)
+                .start_fan_out(slots, delta, under, conditional)
         };
         let change = |draft: &mut Draft| {
             check(draft)?;
-            draft.set_backing(self.backing_for_write(writing.region, replica_slots));
+            draft.set_backing(self.backing_for_write(writing.region, slots));
             let answer = self.evaluator.fail_if_damaged(&writing.task, || {
                 self.evaluator.run_write(&writing.task, draft, &mut noted)
             });
@@ -507,16 +488,13 @@ impl UnfencedWriter {
             Some(replicate),
         )?;
         self.publisher.publish_effects(noted);
-        Ok(self.reply_and_attempt(writing.region, replica_slots, term, reply, commit))
+        Ok(self.reply_and_attempt(writing.region, slots, term, reply, commit))
     }
 
     /// Returns what an unfenced write to these replicas rests on.
-    fn backing_for_write(&self, region: Region, replica_slots: &ReplicaSlots) -> Backing {
-        let owners = replica_slots.owners[0];
-        let reached = replica_slots
-            .iter()
-            .filter(|it| it.counts_in_quorum(0, true))
-            .count();
+    fn backing_for_write(&self, region: Region, slots: &ReplicaSlots) -> Backing {
+        let owners = slots.owners[0];
+        let reached = voters(slots, 0, true).count();
         let write = usize::from(self.core.quorums.configured_w(region.db)).min(owners);
         if reached + write <= owners && !self.terms.is_authoritative_in(region) {
             Backing::PartialCopy
@@ -532,7 +510,7 @@ impl UnfencedWriter {
     pub(super) fn reply_and_attempt(
         &self,
         region: Region,
-        replica_slots: &ReplicaSlots,
+        slots: &ReplicaSlots,
         term: Term,
         reply: Reply,
         commit: Option<ReplicatingCommit>,
@@ -548,19 +526,17 @@ impl UnfencedWriter {
             return (reply, None);
         };
         self.replicator
-            .add_local_commit(&mut fan_out, replica_slots, ticket);
+            .add_local_commit(&mut fan_out, slots, ticket);
         self.replicator.mark_if_deposed(region, term, &mut fan_out);
-        (
-            reply.clone(),
-            Some(Attempt {
-                reply,
-                outcome: CommandOutcome::Done,
-                term,
-                last,
-                took_sums,
-                fan_out,
-            }),
-        )
+        let attempt = Attempt {
+            reply,
+            outcome: CommandOutcome::Done,
+            term,
+            last,
+            took_sums,
+            fan_out,
+        };
+        (attempt.reply.clone(), Some(attempt))
     }
 
     /// Waits for a write quorum, resolving any conflicts, and returns the write's result.
@@ -569,50 +545,35 @@ impl UnfencedWriter {
         writing: WriteInProgress,
         mut attempt: Attempt,
     ) -> Finished {
-        let RequiredQuorum {
-            replicas, strict, ..
-        } = writing.need;
+        let WriteInProgress { need, deadline, .. } = writing;
         for tried in 0.. {
-            match attempt
-                .fan_out
-                .await_acks(&self.replicator, writing.need, writing.deadline)
-                .await
-            {
+            let acks = attempt.fan_out.await_acks(&self.replicator, need, deadline);
+            match acks.await {
                 FanOutResult::Enough => break,
                 FanOutResult::Short => {
-                    let why = attempt.fan_out.quorum_error(&self.replicator, writing.need);
+                    let why = attempt.fan_out.quorum_error(&self.replicator, need);
                     return self.give_up(writing, attempt, why);
                 }
                 FanOutResult::Doubted => {
-                    if let Err(why) = self
-                        .resolve_before_deadline(&writing, &mut attempt, tried)
-                        .await
-                    {
+                    let resolving = self.resolve_before_deadline(&writing, &mut attempt, tried);
+                    if let Err(why) = resolving.await {
                         return self.give_up(writing, attempt, why);
                     }
                 }
             }
         }
-        let Attempt {
-            reply,
-            outcome,
-            last,
-            fan_out,
-            ..
-        } = attempt;
+        let fan_out = attempt.fan_out;
         fan_out
             .pending_nodes()
             .for_each(|node| trace::note(TraceEvent::Leaves(node)));
-        trace::note(TraceEvent::Enough(fan_out.ack_count(0, strict)));
-        metrics::write_waited(replicas, fan_out.elapsed());
+        trace::note(TraceEvent::Enough(fan_out.ack_count(0, need.strict)));
+        metrics::write_waited(need.replicas, fan_out.elapsed());
         self.record_ack_metrics(fan_out.acked_slots());
         let stored = fan_out.acked_slots().iter().copied();
-        let finished = self.build_result(&writing, reply, Some(last), stored);
+        let mut finished = self.build_result(&writing, attempt.reply, Some(attempt.last), stored);
+        finished.outcome = attempt.outcome;
         self.replicator.finish_fan_out(fan_out);
-        Finished {
-            outcome,
-            ..finished
-        }
+        finished
     }
 
     fn record_ack_metrics(&self, stored: &[ReplicaSlot]) {
@@ -664,23 +625,18 @@ impl UnfencedWriter {
         last: Option<Dot>,
         stored: impl IntoIterator<Item = ReplicaSlot>,
     ) -> Finished {
-        let WriteInProgress {
-            region, task, need, ..
-        } = writing;
-        let finished = Finished::done(reply, last.map(|last| (*region, last)));
-        if !task.quorum.report {
+        let WriteInProgress { region, need, .. } = *writing;
+        let finished = Finished::done(reply, last.map(|last| (region, last)));
+        if !writing.task.quorum.report {
             return finished;
         }
-        let mut nodes: Nodes = stored
-            .into_iter()
-            .map(|replica_slot| replica_slot.node)
-            .collect();
+        let mut nodes: Nodes = stored.into_iter().map(|slot| slot.node).collect();
         if nodes.is_empty() {
             // A write that changed nothing was sent to no replica, so its `REPORT` reply lists only this node.
             nodes.push(self.core.view.load().me);
         }
         self.core
-            .with_quorum_report(finished, *region, need.replicas, nodes)
+            .with_quorum_report(finished, region, need.replicas, nodes)
     }
 }
 

@@ -27,7 +27,7 @@ use crate::commands::CommandError;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::metrics;
-use crate::model::{Delta, Draft, Fault, RowKey, WriteOutcome};
+use crate::model::{Delta, Draft, Fault, RowKey, View, WriteOutcome};
 use crate::replication::fan_out::SendOptions;
 use crate::replication::shared::effects::PendingEffects;
 use crate::replication::shared::trace::{self, TraceEvent};
@@ -58,17 +58,15 @@ impl UnfencedWriter {
         tried: u32,
     ) -> Result<(), WriteError> {
         let region = Some(writing.region);
+        let progress = &self.core.progress;
         let has_time = Instant::now() <= writing.deadline
-            || tried < MAX_LATE_TRIES && self.core.progress.extended_deadline(region).is_some();
+            || tried < MAX_LATE_TRIES && progress.extended_deadline(region).is_some();
         if !has_time {
             return Err(WriteError::Rival);
         }
         trace::note(TraceEvent::ResolvesConflict);
         let resolving = Box::pin(self.resolve_conflict(writing, attempt, tried));
-        let resolved = self
-            .core
-            .progress
-            .timeout_at(region, writing.deadline, resolving);
+        let resolved = progress.timeout_at(region, writing.deadline, resolving);
         resolved.await.unwrap_or(Err(WriteError::Rival))
     }
 
@@ -101,24 +99,20 @@ impl UnfencedWriter {
             // treat the write as that of a deposed coordinator.
             attempt.fan_out.mark_deposed(term);
         }
-        let replica_slots = self.core.view.load().replica_slots(region);
-        let outcome = self.core.replica.outcome_of_attempt(
-            region,
-            attempt.fan_out.delta(),
-            self.core.env.now_ms(),
-        )?;
+        let slots = self.core.view.load().replica_slots(region);
+        let delta = attempt.fan_out.delta();
+        let now = self.core.env.now_ms();
+        let outcome = self.core.replica.outcome_of_attempt(region, delta, now)?;
         let under = SendOptions::without_stand_in_check(Some(term));
         *attempt = match self.decide_conflict(writing, attempt, outcome) {
-            ConflictDecision::Stands => self.replicate_again(&replica_slots, attempt, under, None),
+            ConflictDecision::Stands => self.replicate_again(&slots, attempt, under, None),
             ConflictDecision::Replies(reply) => {
-                self.replicate_again(&replica_slots, attempt, under, Some(reply))
+                self.replicate_again(&slots, attempt, under, Some(reply))
             }
             ConflictDecision::Again if Instant::now() > writing.deadline && !writing.abandoned => {
                 return Err(WriteError::Rival);
             }
-            ConflictDecision::Again => {
-                self.evaluate_again(writing, &replica_slots, attempt, term)?
-            }
+            ConflictDecision::Again => self.evaluate_again(writing, &slots, attempt, term)?,
         };
         Ok(())
     }
@@ -132,11 +126,9 @@ impl UnfencedWriter {
         let (delta, conditional) = (attempt.fan_out.delta(), attempt.fan_out.is_conditional());
         // A pending owner reports a conflict for a stale row too. Then this node has received no new version meanwhile.
         let is_spurious = || {
+            let replica = &self.core.replica;
             attempt.fan_out.deposing_term().is_none()
-                && !self
-                    .core
-                    .replica
-                    .has_remote_changes_since(writing.region, attempt.last)
+                && !replica.has_remote_changes_since(writing.region, attempt.last)
         };
         // A client's context defines what its write replaces, and the write's dot may already be in another client's context.
         if has_client_context(writing) || is_spurious() {
@@ -172,14 +164,11 @@ impl UnfencedWriter {
     /// Returns whether a row that `delta` deletes still holds a concurrent version, which the deleting command had not seen.
     fn has_undeleted_versions(&self, delta: &Delta) -> bool {
         let now = self.core.env.now_ms();
-        delta
-            .rows
-            .iter()
-            .filter(|(_, change)| is_pure_delete(change))
-            .any(|(row, change)| {
-                let cell = self.core.replica.reader().cell(delta.region, row);
-                cell.is_ok_and(|cell| delta.conflicts(change, &cell, now))
-            })
+        let mut deleted = delta.rows.iter().filter(|(_, it)| is_pure_delete(it));
+        deleted.any(|(row, change)| {
+            let cell = self.core.replica.reader().cell(delta.region, row);
+            cell.is_ok_and(|cell| delta.conflicts(change, &cell, now))
+        })
     }
 
     /// Recomputes the reply to the increment in `delta` after other replicas' versions were merged: the counter's current value,
@@ -189,22 +178,16 @@ impl UnfencedWriter {
         let [(row, change)] = delta.rows.as_slice() else {
             return None;
         };
-        let mine = change
-            .new
-            .iter()
-            .find(|version| matches!(version.payload, Payload::Share(_)))?;
+        let is_share = |version: &&Version| matches!(version.payload, Payload::Share(_));
+        let mine = change.new.iter().find(is_share)?;
         let (name, then) = share_of(mine)?;
         let cell = self.core.replica.reader().cell(delta.region, row).ok()?;
         let mut runs = cell.versions().iter().filter_map(share_of);
         let now = runs.find(|(run, _)| *run == name).map(|(_, run)| run.sum)?;
         let key = RowKey::decode(row.clone()).ok()?.key;
-        let shown = self
-            .core
-            .replica
-            .view(delta.region, self.core.env.now_ms(), |view| {
-                view.string_bytes(&key)
-            })
-            .ok()??;
+        let now_ms = self.core.env.now_ms();
+        let read = |view: &mut View| view.string_bytes(&key);
+        let shown = self.core.replica.view(delta.region, now_ms, read).ok()??;
         let shown = i128::from(crate::base::num::parse_i64(&shown)?);
         i64::try_from(shown - (now - then.sum)).ok().map(Reply::Int)
     }
@@ -213,7 +196,7 @@ impl UnfencedWriter {
     /// that owners stop reporting them as conflicts.
     fn replicate_again(
         &self,
-        replica_slots: &ReplicaSlots,
+        slots: &ReplicaSlots,
         attempt: &Attempt,
         under: SendOptions,
         reply: Option<Reply>,
@@ -226,17 +209,13 @@ impl UnfencedWriter {
             self.mark_local_versions_kept(&mut delta);
         }
         let region = delta.region;
-        let mut fan_out = self
-            .replicator
-            .start_fan_out(replica_slots, delta, under, conditional);
+        let replicator = &self.replicator;
+        let mut fan_out = replicator.start_fan_out(slots, delta, under, conditional);
         // Count this node towards the quorum once the delta is committed here. The delta is already in the commit queue, so
         // waiting for the queue's last ticket suffices.
-        self.replicator.add_local_commit(
-            &mut fan_out,
-            replica_slots,
-            self.core.replica.committer().last_submitted(),
-        );
-        self.replicator.mark_if_deposed(region, term, &mut fan_out);
+        let ticket = self.core.replica.committer().last_submitted();
+        replicator.add_local_commit(&mut fan_out, slots, ticket);
+        replicator.mark_if_deposed(region, term, &mut fan_out);
         Attempt {
             reply: reply.unwrap_or_else(|| attempt.reply.clone()),
             term,
@@ -253,10 +232,8 @@ impl UnfencedWriter {
                 continue;
             };
             let own = |dot: &Dot| change.new.iter().any(|version| version.dot == *dot);
-            let known: Vec<Dot> = cell
-                .dots()
-                .filter(|dot| !own(dot) && !delta.kept.contains(dot))
-                .collect();
+            let is_unlisted = |dot: &Dot| !own(dot) && !delta.kept.contains(dot);
+            let known: Vec<Dot> = cell.dots().filter(is_unlisted).collect();
             delta.kept.extend(known);
         }
     }
@@ -265,14 +242,14 @@ impl UnfencedWriter {
     fn evaluate_again(
         &self,
         writing: &WriteInProgress,
-        replica_slots: &ReplicaSlots,
+        slots: &ReplicaSlots,
         attempt: &Attempt,
         term: Term,
     ) -> Result<Attempt, WriteError> {
         let former = attempt.fan_out.delta();
         // Discard the keyspace events of this evaluation, because the command's first evaluation has already published them.
         let change = |draft: &mut Draft| {
-            draft.set_backing(self.backing_for_write(former.region, replica_slots));
+            draft.set_backing(self.backing_for_write(former.region, slots));
             let answer =
                 self.evaluator
                     .run_write(&writing.task, draft, &mut PendingEffects::default());
@@ -281,9 +258,8 @@ impl UnfencedWriter {
         };
         let under = SendOptions::without_stand_in_check(Some(term));
         let (replica, replicator) = (&self.core.replica, &self.replicator);
-        let replicate = Some(|delta, conditional| {
-            replicator.start_fan_out(replica_slots, delta, under, conditional)
-        });
+        let replicate =
+            Some(|delta, conditional| replicator.start_fan_out(slots, delta, under, conditional));
         let now = self.core.env.now_ms();
         let again: Result<_, CommandError> = if writing.abandoned {
             // The client has stopped waiting for this write, so do not evaluate it again. This error causes the first attempt to
@@ -307,9 +283,7 @@ impl UnfencedWriter {
                 (error.into_reply(), commit)
             }
         };
-        let again = self
-            .reply_and_attempt(writing.region, replica_slots, term, reply, commit)
-            .1;
+        let (_, again) = self.reply_and_attempt(writing.region, slots, term, reply, commit);
         let again = again.ok_or(WriteError::NothingToWithdraw)?;
         Ok(Attempt {
             outcome,

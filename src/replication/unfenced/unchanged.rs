@@ -16,7 +16,7 @@ use crate::cluster::ClusterView;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::{Answer, CommandError};
 use crate::replication::read::head_rows_of;
-use crate::replication::shared::quorum::{Nodes, RequiredQuorum};
+use crate::replication::shared::quorum::{Nodes, RequiredQuorum, voters};
 use crate::replication::shared::write_error::WriteError;
 use crate::replication::{Finished, Task};
 
@@ -75,21 +75,14 @@ impl UnfencedWriter {
         if writing.repeats == 0 && self.core.replica.terms().latest(region.partition) != term {
             return self.retry_write(writing).await;
         }
-        if let Err(error) = self
-            .core
-            .replica
-            .committer()
-            .wait(self.core.replica.last_ticket(region))
-            .await
-        {
+        let ticket = self.core.replica.last_ticket(region);
+        if let Err(error) = self.core.replica.committer().wait(ticket).await {
             return Ok(Finished::too_few_replicas(error));
         }
         // During an ownership change, a quorum of the pending owners (side 1) must have the data too.
         for side in [0, 1] {
-            if let Err(finished) = self
-                .read_quorum_of_side(side, region, need, &writing.task)
-                .await
-            {
+            let reading = self.read_quorum_of_side(side, region, need, &writing.task);
+            if let Err(finished) = reading.await {
                 return Ok(finished);
             }
         }
@@ -106,10 +99,8 @@ impl UnfencedWriter {
     /// Returns whether this node is still the coordinator under `term`: enough owners know no later term, or have given it a read
     /// lease.
     async fn is_term_confirmed(&self, region: Region, term: Term) -> bool {
-        self.leases
-            .unconfirmed_regions(&[(region, term)])
-            .await
-            .is_empty()
+        let held = [(region, term)];
+        self.leases.unconfirmed_regions(&held).await.is_empty()
     }
 
     fn answer_unchanged(&self, writing: &WriteInProgress, answer: Answer) -> Finished {
@@ -154,12 +145,9 @@ impl UnfencedWriter {
         task: &Task,
     ) -> Result<(), Finished> {
         let view = self.core.view.load_full();
-        let replica_slots = view.replica_slots(region);
-        let replicas = need.asked.min(replica_slots.owners[side]);
-        let counting = replica_slots
-            .iter()
-            .filter(|replica_slot| replica_slot.counts_in_quorum(side, need.strict))
-            .map(|replica_slot| replica_slot.node);
+        let slots = view.replica_slots(region);
+        let replicas = need.asked.min(slots.owners[side]);
+        let counting = voters(&slots, side, need.strict);
         let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
         let have = here.len();
         let rows = head_rows_of(region, task);

@@ -149,10 +149,8 @@ impl GivenLeases {
                 .filter_map(|it| self.conflicting_lease(it.0, it.1));
             self.time_until(leases.map(|lease| lease.until_ms).max()?)
         };
-        let call = self
-            .core
-            .env
-            .call(holder, &Request::Term(TermRequest::Claim(terms.clone())));
+        let request = Request::Term(TermRequest::Claim(terms.clone()));
+        let call = self.core.env.call(holder, &request);
         if let Ok(Ok(Response::Terms(known))) = timeout(left().unwrap_or_default(), call).await {
             for (partition, known) in known {
                 let is_given_up = |it: &mut GivenLease| it.holder == holder && it.term < known;

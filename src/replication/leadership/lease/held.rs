@@ -110,10 +110,8 @@ impl HeldLeases {
         if !self.is_on.load(Ordering::Relaxed) {
             return false;
         }
-        let (now_ms, length_ms) = (
-            self.core.env.uptime_ms(),
-            lease_duration_ms(self.core.timeout),
-        );
+        let now_ms = self.core.env.uptime_ms();
+        let length_ms = lease_duration_ms(self.core.timeout);
         let until_ms = self.valid_until_ms(view, region);
         if self.wanted_ms.load(Ordering::Relaxed) != now_ms {
             self.wanted_ms.store(now_ms, Ordering::Relaxed);

@@ -47,12 +47,8 @@ impl HeldTerms {
     pub(super) async fn await_former_coordinators(&self, partitions: &[Partition]) {
         let view = self.core.view.load_full();
         let mut former = BTreeMap::<NodeId, Vec<Partition>>::new();
-        let is_busy = |at| {
-            self.core
-                .progress
-                .extended_deadline(Some(any_region(at)))
-                .is_some()
-        };
+        let progress = &self.core.progress;
+        let is_busy = |at| progress.extended_deadline(Some(any_region(at))).is_some();
         let waits = |at: &&Partition| view.is_changing(**at) || is_busy(**at);
         for partition in partitions.iter().filter(waits) {
             let node = self.core.replica.terms().latest(*partition).node;

@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
-use super::{HeldTerms, Nodes};
+use super::{HeldTerms, Nodes, peers_to_ask};
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::timeouts::replication::CLAIM;
 use crate::peer::{Request, Response, TermRequest};
@@ -19,10 +19,8 @@ impl HeldTerms {
     pub(crate) async fn claimable_partitions(&self, partitions: &[Partition]) -> Vec<Partition> {
         let has_term = |at: &Partition| self.held_term(*at).is_some();
         let (mut held, wanting): (Vec<_>, Vec<_>) = partitions.iter().copied().partition(has_term);
-        held.extend(
-            self.pre_vote(&wanting, |at, by| self.meets_all_write_quorums(at, by))
-                .await,
-        );
+        let enough = |at, by: &[NodeId]| self.meets_all_write_quorums(at, by);
+        held.extend(self.pre_vote(&wanting, enough).await);
         held
     }
 
@@ -38,12 +36,7 @@ impl HeldTerms {
         }
         let mut by_peer = BTreeMap::<NodeId, Vec<Partition>>::new();
         for at in partitions {
-            let is_asked = |id: &NodeId| *id != view.me && view.is_live(*id);
-            for peer in view
-                .joint_partition_owners(*at)
-                .into_iter()
-                .filter(is_asked)
-            {
+            for peer in peers_to_ask(&view, *at) {
                 by_peer.entry(peer).or_default().push(*at);
             }
         }

@@ -10,8 +10,8 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::HeldTerms;
-use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::peer::{Request, Response, TermRequest};
+use crate::base::id::{NodeId, Partition, Region, Term};
+use crate::peer::Response;
 use crate::replication::shared::quorum::min_overlapping_owners;
 
 impl HeldTerms {
@@ -23,10 +23,7 @@ impl HeldTerms {
         partitions: &[Partition],
     ) -> Option<bool> {
         let claim_nothing = partitions.iter().map(|at| (*at, Term::NONE)).collect();
-        let call = self
-            .core
-            .env
-            .call(peer, &Request::Term(TermRequest::Claim(claim_nothing)));
+        let call = self.send_claims(peer, claim_nothing);
         match timeout(self.core.timeout, call).await.ok()?.ok()? {
             Response::Terms(terms) => {
                 let (_, ticket) = self.core.replica.terms().grant(&terms).ok()?;
@@ -95,7 +92,7 @@ impl HeldTerms {
     }
 
     fn regions_of(&self, partition: Partition) -> impl Iterator<Item = Region> {
-        let databases = (0..self.core.databases).map(|db| Db(db as u8));
+        let databases = self.core.client_dbs();
         databases.map(move |db| Region { db, partition })
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::{SyncError, SyncVolume, Syncs};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
-use crate::peer::{Request, Response, SyncRequest};
+use crate::peer::{Response, SyncRequest};
 use crate::replica::{ComparisonAction, RangeComparison, Snapshot, described_row_count};
 use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
 
@@ -21,11 +21,13 @@ impl Syncs {
         mut comparison: RangeComparison,
         theirs: &Arc<Snapshot>,
     ) -> Result<SyncVolume, SyncError> {
+        let throttle = &self.core.throttle;
+        let source = (peer, region, work);
         let mut changed = SyncVolume::default();
         loop {
             let replica = self.core.replica.clone();
             let known = theirs.clone();
-            let permit = self.core.throttle.acquire_permit(work).await;
+            let permit = throttle.acquire_permit(work).await;
             let read = blocking(&*self.core.env, move || {
                 let next = comparison.next_action(&replica, region, &known);
                 (comparison, next)
@@ -36,38 +38,29 @@ impl Syncs {
             let key_ranges = match next? {
                 ComparisonAction::Ask(key_ranges) => key_ranges,
                 ComparisonAction::Merge(rows) => {
-                    self.core.throttle.acquire_rows(work, rows.len(), 0).await;
-                    changed.rows += self
-                        .merge_peer_rows((peer, region, work), rows, theirs)
-                        .await?;
+                    throttle.acquire_rows(work, rows.len(), 0).await;
+                    changed.rows += self.merge_peer_rows(source, rows, theirs).await?;
                     continue;
                 }
                 ComparisonAction::Done => return Ok(changed),
             };
             let read = read_cost_bytes(described_row_count(&key_ranges));
-            let request = Request::Sync(SyncRequest::Compare {
+            let request = SyncRequest::Compare {
                 region,
                 key_ranges,
                 catch_up: work == WorkPriority::CatchUp,
-            });
-            let Response::Compared(found) = self.ask_peer(peer, &request).await? else {
+            };
+            let Response::Compared(found) = self.ask(peer, request).await? else {
                 return Err(SyncError::Away);
             };
             if found.incarnation != theirs.incarnation {
                 return Err(SyncError::Changed);
             }
             let (rows, bytes) = found.row_and_byte_counts();
-            self.core
-                .throttle
-                .acquire_rows(work, rows, bytes + read)
-                .await;
+            throttle.acquire_rows(work, rows, bytes + read).await;
             let rows = comparison.handle_findings(found).ok_or(SyncError::Away)?;
-            changed += SyncVolume {
-                rows: self
-                    .merge_peer_rows((peer, region, work), rows, theirs)
-                    .await?,
-                bytes: bytes as u64,
-            };
+            changed.rows += self.merge_peer_rows(source, rows, theirs).await?;
+            changed.bytes += bytes as u64;
         }
     }
 }

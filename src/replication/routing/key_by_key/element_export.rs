@@ -116,16 +116,10 @@ pub(crate) fn parse_key_outline(parts: Vec<Reply>) -> Option<KeyOutline> {
 
 /// `.PARCELS key from`: returns the next cursor (nil at the end), followed by a page of the key's elements.
 fn exported_elements(call: &Call, view: &mut View) -> Answer {
-    let (exported_elements, next) = view.exported_elements(call.arg(1), call.arg(2))?;
-    let exported_elements = exported_elements
-        .iter()
-        .map(|exported| Reply::Bulk(encode(exported)));
-    Ok(Reply::Array(
-        [Reply::bulk_or_nil(next)]
-            .into_iter()
-            .chain(exported_elements)
-            .collect(),
-    ))
+    let (elements, next) = view.exported_elements(call.arg(1), call.arg(2))?;
+    let encoded = elements.iter().map(|it| Reply::Bulk(encode(it)));
+    let parts = [Reply::bulk_or_nil(next)].into_iter().chain(encoded);
+    Ok(Reply::Array(parts.collect()))
 }
 
 /// `.PUT key nx value deadline …`: stores a string and its siblings, winner first, or deletes the key if no value is given.
@@ -135,15 +129,11 @@ fn put_string(call: &Call, draft: &mut Draft) -> Answer {
     if call.arg(2) == "1" && draft.exists(key)? {
         return Ok(Reply::Int(0));
     }
-    let values = call
-        .args
-        .get(3..)
-        .unwrap_or_default()
-        .chunks_exact(2)
-        .map(|pair| {
-            let deadline = parse_i64(&pair[1]).and_then(|ms| u64::try_from(ms).ok());
-            (pair[0].clone(), Deadline::from(deadline))
-        });
+    let pairs = call.args.get(3..).unwrap_or_default().chunks_exact(2);
+    let values = pairs.map(|pair| {
+        let deadline = parse_i64(&pair[1]).and_then(|ms| u64::try_from(ms).ok());
+        (pair[0].clone(), Deadline::from(deadline))
+    });
     match group_siblings(values) {
         Some(image) => draft.put_string_siblings(key, &image)?,
         None => drop(draft.remove(key)?),
@@ -160,10 +150,8 @@ fn put_elements(call: &Call, draft: &mut Draft) -> Answer {
         draft.remove(key)?;
     }
     let decoded = call.args.get(5..).ok_or(SYNTAX)?.iter().map(decode);
-    let exported_elements: Vec<_> = decoded.collect::<Decoded<_>>().map_err(|_| SYNTAX)?;
-    if let Some(kind) = exported_elements
-        .first()
-        .and_then(|exported| exported.tag.kind())
+    let elements: Vec<_> = decoded.collect::<Decoded<_>>().map_err(|_| SYNTAX)?;
+    if let Some(kind) = elements.first().and_then(|it| it.tag.kind())
         && draft.kind(key)?.is_none()
     {
         draft.prepare_write(key, kind)?;
@@ -172,10 +160,8 @@ fn put_elements(call: &Call, draft: &mut Draft) -> Answer {
         let text = call.arg(4) == "1";
         draft.set_copy_deadline(key, text, Deadline::At(ms))?;
     }
-    let count = exported_elements.len();
-    draft
-        .editor()
-        .put_exported_elements(key, exported_elements)?;
+    let count = elements.len();
+    draft.editor().put_exported_elements(key, elements)?;
     Ok(Reply::Int(count as i64))
 }
 
@@ -208,14 +194,11 @@ pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
     let mut reader = Reader::new(raw.clone());
     let tag = Tag::of(reader.u8()?).ok_or(Unknown("tag"))?;
     let name = reader.bytes()?;
-    let values: Vec<_> = (0..reader.count()?)
-        .map(|_| {
-            Ok((
-                reader.bytes()?,
-                Deadline::from(reader.varint()?.checked_sub(1)),
-            ))
-        })
-        .collect::<Decoded<_>>()?;
+    let mut values = Vec::new();
+    for _ in 0..reader.count()? {
+        let data = reader.bytes()?;
+        values.push((data, Deadline::from(reader.varint()?.checked_sub(1))));
+    }
     reader.finish()?;
     let image = group_siblings(values).ok_or(Unknown("parcel"))?;
     Ok(ExportedElement { tag, name, image })
@@ -223,18 +206,12 @@ pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
 
 /// Formats an expiry time as a command argument; -1 means no expiry.
 pub(crate) fn deadline_argument(deadline: Deadline) -> Bytes {
-    deadline
-        .ms()
-        .map_or("-1".to_owned(), |ms| ms.to_string())
-        .into()
+    Bytes::from(deadline.ms().map_or("-1".to_owned(), |ms| ms.to_string()))
 }
 
 fn deadline_reply(deadline: Deadline) -> Reply {
-    Reply::Int(
-        deadline
-            .ms()
-            .map_or(-1, |ms| i64::try_from(ms).unwrap_or(i64::MAX)),
-    )
+    let clamped = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
+    Reply::Int(deadline.ms().map_or(-1, clamped))
 }
 
 fn deadline_of(ms: i64) -> Deadline {

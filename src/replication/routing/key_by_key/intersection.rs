@@ -101,8 +101,6 @@ impl KeyByKeyRunner<'_> {
 /// Returns the `LIMIT` of validated arguments. Only `LIMIT` options can follow the keys, and the last one wins.
 fn parse_limit(args: &[Bytes], keys: usize) -> i64 {
     let given = args.get(2 + keys..).and_then(<[Bytes]>::last);
-    given
-        .and_then(|limit| parse_i64(limit))
-        .filter(|limit| *limit > 0)
-        .unwrap_or(i64::MAX)
+    let limit = given.and_then(|limit| parse_i64(limit));
+    limit.filter(|limit| *limit > 0).unwrap_or(i64::MAX)
 }

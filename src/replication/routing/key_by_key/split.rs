@@ -78,30 +78,18 @@ fn split_by_region(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<S
     let mut parts: Vec<Arguments> = Vec::with_capacity(regions.len().min(256));
     let mut places = Vec::with_capacity(regions.len());
     let mut part_of: BTreeMap<Region, usize> = BTreeMap::new();
-    for (at, region) in task
-        .spec
-        .keys
-        .positions(&task.args)
-        .into_iter()
-        .zip(regions)
-    {
+    let positions = task.spec.keys.positions(&task.args);
+    for (at, region) in positions.into_iter().zip(regions) {
         let part = *part_of.entry(*region).or_insert_with(|| {
             parts.push(arguments([name.clone()]));
             parts.len() - 1
         });
         let end = (at + step).min(task.args.len());
         let args = &mut parts[part];
-        places.push(SplitKeyPosition {
-            part,
-            key: (args.len() - 1) / step,
-        });
-        args.extend(
-            task.args
-                .get_mut(at..end)
-                .unwrap_or_default()
-                .iter_mut()
-                .map(std::mem::take),
-        );
+        let key = (args.len() - 1) / step;
+        places.push(SplitKeyPosition { part, key });
+        let group = task.args.get_mut(at..end).unwrap_or_default();
+        args.extend(group.iter_mut().map(std::mem::take));
     }
     (parts, places)
 }
@@ -121,20 +109,11 @@ fn combined_failure(parts: &[Finished], writes: bool) -> Option<Finished> {
 
 /// Combines the replies of the per-region subcommands into one.
 fn combine_replies(replies: Vec<Reply>, combine: Combine, places: &[SplitKeyPosition]) -> Reply {
+    let count = |reply: &Reply| if let Reply::Int(n) = reply { *n } else { 0 };
     match combine {
-        Combine::Sum => Reply::Int(
-            replies
-                .iter()
-                .map(|reply| if let Reply::Int(n) = reply { *n } else { 0 })
-                .sum(),
-        ),
+        Combine::Sum => Reply::Int(replies.iter().map(count).sum()),
         Combine::AllOk => Reply::ok(),
-        Combine::Interleave => Reply::Array(
-            places
-                .iter()
-                .map(|place| reply_for_key(&replies, place))
-                .collect(),
-        ),
+        Combine::Interleave => Reply::array(places.iter().map(|it| reply_for_key(&replies, it))),
     }
 }
 

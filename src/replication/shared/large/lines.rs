@@ -68,12 +68,8 @@ impl ChangeQueues {
     /// Whether a request for these keys would overtake a request in the region's queue.
     pub(crate) fn has_waiting(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         let overlaps = |last: &QueueTail| last.keys.overlaps(&keys());
-        self.queued_count() > 0
-            && self
-                .last
-                .lock()
-                .get(&(region, Bytes::new()))
-                .is_some_and(overlaps)
+        let line = || (region, Bytes::new());
+        self.queued_count() > 0 && self.last.lock().get(&line()).is_some_and(overlaps)
     }
 
     /// Enters a region's queue for the given keys.
@@ -131,10 +127,8 @@ impl Drop for QueuePosition {
     fn drop(&mut self) {
         let (own, mut last) = (self.own.subscribe(), self.all.last.lock());
         for line in &self.lines {
-            if last
-                .get(line)
-                .is_some_and(|last| last.ended.same_channel(&own))
-            {
+            let is_own = |tail: &QueueTail| tail.ended.same_channel(&own);
+            if last.get(line).is_some_and(is_own) {
                 last.remove(line);
             }
         }

@@ -95,15 +95,8 @@ impl LongReplies {
         let Some(left) = count_remaining(&*self.core.env, &long).await else {
             return Response::Refused(PeerRefusal::Stopping);
         };
-        match encode_next_elements(
-            &*self.core.env,
-            &long,
-            BytesMut::new(),
-            PART_BYTES,
-            |item, _, out| item.put(out),
-        )
-        .await
-        {
+        let put = |item: &Reply, _, out: &mut BytesMut| item.put(out);
+        match encode_next_elements(&*self.core.env, &long, BytesMut::new(), PART_BYTES, put).await {
             Ok((items, _)) => {
                 let items = items.freeze();
                 self.transfers
@@ -133,13 +126,11 @@ impl LongReplies {
     ) -> Finished {
         let mut pairs = Vec::with_capacity(kept.len());
         for (name, shape, number) in kept {
-            match self.open_remote_reply(node, shape, number).await {
-                Finished {
-                    reply: Reply::Long(long),
-                    ..
-                } => pairs.push((name, Reply::Long(long))),
-                failed => return failed,
+            let opened = self.open_remote_reply(node, shape, number).await;
+            if !matches!(opened.reply, Reply::Long(_)) {
+                return opened;
             }
+            pairs.push((name, opened.reply));
         }
         Reply::Named(pairs).into()
     }
@@ -161,13 +152,7 @@ impl LongReplies {
                 let more = move || {
                     let source = source.clone();
                     let broken = |Broken(why)| vec![Reply::error(why)];
-                    async move {
-                        source
-                            .fetch_part()
-                            .await
-                            .map_or_else(broken, |(_, items)| items)
-                    }
-                    .boxed()
+                    async move { source.fetch_part().await.map_or_else(broken, |it| it.1) }.boxed()
                 };
                 Reply::Long(Long::elsewhere(shape, left, first, more)).into()
             }

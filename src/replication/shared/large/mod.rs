@@ -62,13 +62,8 @@ impl Transfers {
             return;
         }
         let keys = keys();
-        while long_work.wait_if_held(region, &keys).await
-            && self
-                .core
-                .running_scripts
-                .slow_script_holding(region)
-                .is_none()
-        {}
+        let has_slow_script = || self.core.has_slow_script_in(region);
+        while long_work.wait_if_held(region, &keys).await && !has_slow_script() {}
     }
 
     /// Whether a long-running command holds any of these keys, or a queued request waits for them.

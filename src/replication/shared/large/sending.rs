@@ -14,7 +14,7 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::{BoxFuture, FutureExt, ready};
+use futures_util::future::{FutureExt, ready};
 use tokio::time::Instant;
 
 use super::loans::{LentValue, chain_buffers};
@@ -31,8 +31,7 @@ use crate::model::text::load_unbudgeted;
 use crate::model::{Delta, Fault, KeySet};
 use crate::peer::response::failure_response;
 use crate::peer::{LargeRequest, PeerRefusal, Request, Response};
-
-type Call = BoxFuture<'static, Result<Response, CallError>>;
+use crate::replication::shared::change_stream::Call;
 
 /// A large forwarded command that the coordinator may fetch. Dropping this guard withdraws the command.
 pub(in crate::replication) struct LentCommand<'a> {
@@ -144,10 +143,7 @@ impl Transfers {
     pub fn end_loan(&self, number: u64) {
         // Free the bytes but keep the loan's entry: this node's timeout for the peer's response runs from the loan's last read,
         // which the entry records.
-        if let Some(text) = self
-            .loans
-            .with(number, |lent| std::mem::take(&mut lent.text))
-        {
+        if let Some(text) = self.loans.with(number, |it| std::mem::take(&mut it.text)) {
             // Freeing hundreds of megabytes is slow, so it happens on another thread.
             self.core.env.drop_aside(text);
         }
@@ -176,14 +172,9 @@ impl Transfers {
         request: &Request,
     ) -> (Call, Option<Loan>) {
         self.core.env.step_aside();
-        let (own, shared) = (
-            |bytes| self.charge_to_budget(bytes),
-            self.max_message_bytes(),
-        );
-        let Some(loan) = self.lend(
-            chain_buffers(request.encode_as_buffers(FEATURES, shared, own)),
-            Some(region),
-        ) else {
+        let own = |bytes| self.charge_to_budget(bytes);
+        let buffers = request.encode_as_buffers(FEATURES, self.max_message_bytes(), own);
+        let Some(loan) = self.lend(chain_buffers(buffers), Some(region)) else {
             return (ready(Err(CallError::NotSent)).boxed(), None);
         };
         let keys = request.keys().map(KeySet::bounded_superset);

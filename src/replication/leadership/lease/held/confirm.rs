@@ -14,9 +14,8 @@ impl HeldLeases {
         held: &[(Region, Term)],
     ) -> Vec<Region> {
         let to_ask = |&(region, term): &(Region, Term)| {
-            let others = self
-                .terms
-                .peers_needed_for_takeover(region, self.write_quorum(region));
+            let write = self.write_quorum(region);
+            let others = self.terms.peers_needed_for_takeover(region, write);
             let is_certain = self.terms.authoritative_term(region.partition) == Some(term)
                 && (others == 0 || self.has_lease_quorum(region));
             (!is_certain).then_some((region, term, others))
