@@ -49,10 +49,9 @@ fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<C
         .stderr(Stdio::piped())
         .spawn()?;
     // Ignore a failed write: if the child has already exited, its standard error reports why.
-    let _ = child
-        .stdin
-        .take()
-        .map(|mut input| input.write_all(stdin.as_bytes()));
+    if let Some(mut input) = child.stdin.take() {
+        let _ = input.write_all(stdin.as_bytes());
+    }
     Ok(child)
 }
 
@@ -60,12 +59,8 @@ fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<C
 fn see_through(mut child: Child, timeout: Duration) -> io::Result<()> {
     let (sender, receiver) = channel();
     let stderr = BufReader::new(child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?);
-    std::thread::spawn(move || {
-        stderr
-            .lines()
-            .map_while(Result::ok)
-            .try_for_each(|line| sender.send(line))
-    });
+    let mut lines = stderr.lines().map_while(Result::ok);
+    std::thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
     let until = Instant::now() + timeout;
     loop {
         match receiver.recv_timeout(until.saturating_duration_since(Instant::now())) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::client::{NodeClient, field, items, text};
+use super::client::{NodeClient, field, is_true, items, text};
 use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::commands::core::known_error::KnownError;
 use crate::node::{BackupCoverage, BackupStage};
@@ -84,11 +84,8 @@ impl NodeOutcome {
             ("took-ms", reported("took-ms")),
             ("error", self.error.clone().map_or(Reply::Nil, Reply::bulk)),
         ];
-        Reply::map(
-            usual
-                .into_iter()
-                .chain(more.iter().map(|name| (*name, reported(*name)))),
-        )
+        let more = more.iter().map(|name| (*name, reported(*name)));
+        Reply::map(usual.into_iter().chain(more))
     }
 }
 
@@ -102,7 +99,7 @@ pub(super) async fn make(
     let members = client.ask(&["DYNAMO.NODES"])?;
     let (own, others): (Vec<&Reply>, _) = items(&members)
         .iter()
-        .partition(|member| *field(member, "myself") == Reply::Bool(true));
+        .partition(|member| is_true(member, "myself"));
     let (mut snapshot, mut begun) = (Reply::Nil, Vec::new());
     for node in own.into_iter().chain(others).map(SurveyedNode::of) {
         let joined = take_part(entrance, &node, name, &mut snapshot, begun.is_empty()).await;
@@ -116,10 +113,8 @@ pub(super) async fn make(
     let (warning, failure) = match shortfall(&outcomes) {
         why if outcomes.iter().all(|one| one.error.is_some()) => (None, why),
         why if partial => (why, None),
-        why => (
-            None,
-            why.map(|why| format!("{why}; add 'partial' to accept that")),
-        ),
+        Some(why) => (None, Some(format!("{why}; add 'partial' to accept that"))),
+        None => (None, None),
     };
     Ok(Report {
         nodes: outcomes.iter().map(|one| one.row(&[])).collect(),
@@ -164,10 +159,8 @@ fn shortfall(outcomes: &[NodeOutcome]) -> Option<String> {
     }
     // Each node reports which backup files were missing when it finished. Use the report with the fewest, since nodes that
     // finished early could not see the files written later.
-    let seen: Vec<BackupCoverage> = outcomes
-        .iter()
-        .map(NodeOutcome::coverage)
-        .collect::<Option<_>>()?;
+    let seen = outcomes.iter().map(NodeOutcome::coverage);
+    let seen: Vec<BackupCoverage> = seen.collect::<Option<_>>()?;
     let best = seen.iter().min_by_key(|coverage| coverage.missing.len())?;
     (best.complete == Some(false)).then(|| {
         format!("the backup is incomplete: {}, so the nodes do not share one backup-location or do not reach each other", best.describe_missing())
@@ -209,17 +202,17 @@ pub(super) async fn restore(
         ["partial"] => true,
         _ => return Err(usage()),
     };
-    let shared = *field(&client.ask(&["DYNAMO.BACKUP"])?, "shared") == Reply::Bool(true);
+    let shared = is_true(&client.ask(&["DYNAMO.BACKUP"])?, "shared");
     let members = client.ask(&["DYNAMO.NODES"])?;
     let reads_all = shared || columns.is_some();
     let words = [&["DYNAMO.RESTORE"], words].concat();
     let (mut outcomes, mut warnings) = (Vec::new(), Vec::new());
     for member in items(&members) {
         let node = SurveyedNode::of(member);
-        if reads_all && *field(member, "myself") != Reply::Bool(true) {
+        if reads_all && !is_true(member, "myself") {
             continue;
         }
-        if partial && *field(member, "live") != Reply::Bool(true) {
+        if partial && !is_true(member, "live") {
             warnings.push(format!(
                 "{} is down: its backup files, if any, were skipped",
                 node.name
@@ -251,23 +244,19 @@ pub(super) async fn restore(
                 warnings.push(format!("These {what} differ from the backup: {names}. 'redynamo restore {name} {mode}' rolls them back"));
             }
         }
-        let doubted = restored
-            .coverage()
-            .filter(|coverage| coverage.complete != Some(true));
-        warnings.extend(
-            doubted.map(|coverage| {
-                format!("The backup may lack keys: {}", coverage.describe_missing())
-            }),
-        );
+        if let Some(coverage) = restored.coverage()
+            && coverage.complete != Some(true)
+        {
+            let missing = coverage.describe_missing();
+            warnings.push(format!("The backup may lack keys: {missing}"));
+        }
     }
     // If some node has restored data, a node whose backup files are all damaged does not make the restore fail.
     let counts = |one: &&NodeOutcome| restored.is_none() || !one.is(KnownError::AllDamaged);
     let why = outcomes.iter().filter(counts).find_map(NodeOutcome::why);
+    let columns = columns.unwrap_or_default();
     Ok(Report {
-        nodes: outcomes
-            .iter()
-            .map(|one| one.row(columns.unwrap_or_default()))
-            .collect(),
+        nodes: outcomes.iter().map(|one| one.row(columns)).collect(),
         warnings,
         failure: why.map(|why| format!("the backup was not fully restored: {why}")),
     })

@@ -23,6 +23,11 @@ const MAX_BYTES: usize = 64 << 20;
 /// The error kind for a node that is still starting.
 pub(crate) const STARTING: ErrorKind = ErrorKind::ResourceBusy;
 
+/// Returns whether a field of a map is the boolean `true`.
+pub(crate) fn is_true(map: &Reply, name: &str) -> bool {
+    *field(map, name) == Reply::Bool(true)
+}
+
 /// A plaintext or TLS socket.
 pub trait Duplex: Read + Write + Send {}
 
@@ -39,10 +44,8 @@ fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
 
 /// The host of `host:port`, without brackets.
 pub fn host(address: &str) -> &str {
-    address
-        .rsplit_once(':')
-        .map_or(address, |(host, _)| host)
-        .trim_matches(['[', ']'])
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_matches(['[', ']'])
 }
 
 enum Socket {
@@ -82,10 +85,8 @@ impl Connection {
 
     /// Uses a socket that is connected already, without timeouts.
     pub fn over(socket: UnixStream) -> io::Result<Connection> {
-        Ok(Connection::new(
-            Box::new(socket.try_clone()?),
-            Socket::Unix(socket),
-        ))
+        let stream = Box::new(socket.try_clone()?);
+        Ok(Connection::new(stream, Socket::Unix(socket)))
     }
 
     fn new(stream: Box<dyn Duplex>, socket: Socket) -> Connection {
@@ -147,10 +148,8 @@ pub(crate) fn silent_for(timeout: Duration, error: Error) -> Error {
     if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) {
         return error;
     }
-    let why = format!(
-        "connected, but the server is silent for {} s",
-        timeout.as_secs()
-    );
+    let seconds = timeout.as_secs();
+    let why = format!("connected, but the server is silent for {seconds} s");
     Error::new(ErrorKind::TimedOut, why)
 }
 
@@ -173,11 +172,8 @@ impl NodeClient {
         let mut words = vec!["HELLO", "3"];
         let (user, password) = (entrance.user.as_deref(), entrance.password.as_deref());
         if user.or(password).is_some() {
-            words.extend([
-                "AUTH",
-                user.unwrap_or(DEFAULT_USER),
-                password.unwrap_or_default(),
-            ]);
+            let user = user.unwrap_or(DEFAULT_USER);
+            words.extend(["AUTH", user, password.unwrap_or_default()]);
         }
         client
             .ask(&words)

@@ -4,7 +4,7 @@ use std::io;
 
 use tokio::time::sleep;
 
-use super::client::{NodeClient, field, int, items, text};
+use super::client::{NodeClient, field, int, is_true, items, text};
 use super::orders::CHECK_INTERVAL;
 use super::output::eprint_line;
 use super::survey::{Entrance, SurveyedNode, connect_to};
@@ -44,10 +44,9 @@ pub(super) async fn until_known_to_all(
 ) -> io::Result<()> {
     // Ignore a failure to list the members, such as a missing permission: the operator's command has already succeeded.
     let members = client.ask(&["DYNAMO.NODES"]).unwrap_or(Reply::Nil);
-    let is = |node: &Reply, name: &str| *field(node, name) == Reply::Bool(true);
     let mut behind: Vec<_> = items(&members)
         .iter()
-        .filter(|node| is(node, "live") && !is(node, "myself"))
+        .filter(|node| is_true(node, "live") && !is_true(node, "myself"))
         .map(SurveyedNode::of)
         .filter_map(|node| Some((connect_to(entrance, &node).ok()?, node.name)))
         .collect();

@@ -4,7 +4,7 @@ use std::io;
 
 use tokio::time::{Instant, sleep};
 
-use super::client::{NodeClient, field, int, items, text};
+use super::client::{NodeClient, field, int, is_true, items, text};
 use super::orders::CHECK_INTERVAL;
 use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::base::timeouts::cli::MEMBER_DOWN_TIMEOUT;
@@ -53,20 +53,16 @@ pub(super) fn turn_to_staying_node(
     leaving: &[String],
 ) -> io::Result<()> {
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let is = |node: &Reply, name: &str| *field(node, name) == Reply::Bool(true);
     let staying = items(&members)
         .iter()
         .filter(|node| !leaving.contains(&text(field(node, "name"))));
-    if staying.clone().any(|node| is(node, "myself")) {
+    if staying.clone().any(|node| is_true(node, "myself")) {
         return Ok(());
     }
     let ours = client.ask(&["DYNAMO.LAYOUT"])?;
-    let agrees = |theirs: Reply| {
-        ["hash", "staged"]
-            .iter()
-            .all(|name| field(&theirs, name) == field(&ours, name))
-    };
-    for node in staying.filter(|node| is(node, "ready")) {
+    let same = |theirs: &Reply, name| field(theirs, name) == field(&ours, name);
+    let agrees = |theirs: Reply| same(&theirs, "hash") && same(&theirs, "staged");
+    for node in staying.filter(|node| is_true(node, "ready")) {
         if let Ok(mut other) = connect_to(entrance, &SurveyedNode::of(node))
             && other.ask(&["DYNAMO.LAYOUT"]).is_ok_and(agrees)
         {

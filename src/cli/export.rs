@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::client::NodeClient;
 use super::output::eprint_line;
 use super::survey::Entrance;
-use super::{Refusal, help, raw_words, take_value};
+use super::{Refusal, help, take_positional, take_value, with_raw_words};
 use crate::base::crc64;
 use crate::base::timeouts::cli::EXPORT_SILENCE_TIMEOUT;
 use crate::commands::node::follow::ANY_VERSION;
@@ -50,35 +50,29 @@ pub enum ExportFileError {
 }
 
 pub(super) fn subcommand() -> Command {
-    Command::new("export")
-        .about("Write all data of a cluster into one RDB file, which Redis and Valkey load")
-        .override_usage("redynamo export FILE [--rdb-version N] [--port 6379] [--bind ADDRESS]")
-        .after_help(format!("{DETAILS}\n\n{}", help::LOGIN))
-        .arg(raw_words())
+    with_raw_words(
+        "export",
+        "redynamo export FILE [--rdb-version N] [--port 6379] [--bind ADDRESS]",
+    )
+    .about("Write all data of a cluster into one RDB file, which Redis and Valkey load")
+    .after_help(format!("{DETAILS}\n\n{}", help::LOGIN))
 }
 
 impl ExportOptions {
     /// Removes and parses the export options from `words`, leaving the connection settings.
     pub(super) fn take(words: &mut Vec<String>) -> Result<ExportOptions, Refusal> {
         let parse = |word: String| {
-            let unknown = || {
-                Refusal::Other(format!(
-                    "redynamo export: --rdb-version is {}",
-                    RdbVersion::NAMES
-                ))
-            };
+            let names = RdbVersion::NAMES;
+            let unknown = || Refusal::Other(format!("redynamo export: --rdb-version is {names}"));
             RdbVersion::named(word.as_bytes()).ok_or_else(unknown)
         };
         let version = take_value(words, "--rdb-version").map(parse).transpose()?;
-        if words.first().is_none_or(|word| word.starts_with("--")) {
+        let Some(path) = take_positional(words).map(PathBuf::from) else {
             return Err(Refusal::Other(
                 "redynamo export: the first argument must be the output file, or - for the standard output".into(),
             ));
-        }
-        Ok(ExportOptions {
-            path: words.remove(0).into(),
-            version,
-        })
+        };
+        Ok(ExportOptions { path, version })
     }
 
     /// Writes the file, and a summary to the standard error.
@@ -106,11 +100,9 @@ impl ExportOptions {
             .map_or(ANY_VERSION.to_owned(), RdbVersion::name);
         client.ask(&["REPLCONF", "export", &version])?;
         let (reply, snapshot) = client.sync()?;
-        Ok((
-            ExportSummary::from_reply(&reply)
-                .ok_or_else(|| io::Error::other("the reply is not from a redynamo node"))?,
-            snapshot,
-        ))
+        let summary = ExportSummary::from_reply(&reply)
+            .ok_or_else(|| io::Error::other("the reply is not from a redynamo node"))?;
+        Ok((summary, snapshot))
     }
 
     fn copy(
@@ -147,24 +139,20 @@ impl ExportOptions {
 }
 
 fn report(summary: &ExportSummary, took: Duration) {
-    let ExportSummary {
-        version,
-        keys,
-        with_siblings,
-        ..
-    } = *summary;
     eprint_line(format_args!(
-        "Exported {keys} keys, {}, in {:.1} s",
+        "Exported {} keys, {}, in {:.1} s",
+        summary.keys,
         bytes(summary.bytes as f64),
         took.as_secs_f64()
     ));
     eprint_line(format_args!(
         "RDB version {}, for {} and later",
-        version.name(),
-        version.servers()
+        summary.version.name(),
+        summary.version.servers()
     ));
     eprint_line(format_args!(
-        "Keys with siblings, exported with the value that a normal read returns: {with_siblings}"
+        "Keys with siblings, exported with the value that a normal read returns: {}",
+        summary.with_siblings
     ));
     summary.warnings().for_each(eprint_line);
 }
@@ -183,20 +171,13 @@ impl Output {
             if io::stdout().is_terminal() {
                 return Err(io::Error::other("the standard output is a terminal"));
             }
-            return Ok(Output {
-                file: rustix::io::dup(io::stdout())?.into(),
-                rename: None,
-            });
+            let file = rustix::io::dup(io::stdout())?.into();
+            return Ok(Output { file, rename: None });
         }
         let existing = fs::metadata(path).ok();
-        if existing
-            .as_ref()
-            .is_some_and(|existing| !existing.is_file())
-        {
-            return Ok(Output {
-                file: File::options().write(true).open(path)?,
-                rename: None,
-            });
+        if existing.as_ref().is_some_and(|found| !found.is_file()) {
+            let file = File::options().write(true).open(path)?;
+            return Ok(Output { file, rename: None });
         }
         // If the path is a symbolic link, replace its target rather than the link.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());

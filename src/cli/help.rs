@@ -132,16 +132,11 @@ pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
     let Some(word) = words.first() else {
         return Err(shown("--help"));
     };
-    if let Some((_, page)) = PAGES
-        .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(word))
-    {
+    let runbook = PAGES.iter().find(|page| page.0.eq_ignore_ascii_case(word));
+    if let Some((_, page)) = runbook {
         return Ok(Invocation::Explain((*page).to_owned()));
     }
-    if let Some((_, render)) = GENERATED
-        .into_iter()
-        .find(|(name, _)| *name == word.as_str())
-    {
+    if let Some((_, render)) = GENERATED.iter().find(|(name, _)| name == word) {
         return Ok(Invocation::Explain(render()));
     }
     if command().find_subcommand(word).is_none() {

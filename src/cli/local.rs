@@ -22,7 +22,7 @@ use super::ping::{is_serving, ping};
 use super::secrets::conceal;
 use super::survey::Entrance;
 use crate::base::timeouts::cli::{LOCAL_PING_TIMEOUT, LOCAL_START_TIMEOUT, LOCAL_STOP_TIMEOUT};
-use crate::config::{Config, Settings, Sources, join_port};
+use crate::config::{Config, Settings, Sources, join_port, without};
 use crate::tls::Tls;
 use crate::tls::authority::Authority;
 
@@ -76,16 +76,14 @@ impl Plan {
         let first = Sources::load_flags(&environment, &directives)?;
         for name in OWN {
             if first.get(&[name]).iter().any(|(_, text)| !text.is_empty()) {
-                return Err(Refusal::Other(format!(
-                    "redynamo local: {name} cannot be set, because each node needs a different value"
-                )));
+                let why =
+                    format!("{name} cannot be set, because each node needs a different value");
+                return Err(refusal(why));
             }
         }
         if first.config().daemonize {
-            return Err(Refusal::Other(
-                "redynamo local: daemonize is not supported; add '&' to run in the background"
-                    .into(),
-            ));
+            let why = "daemonize is not supported; add '&' to run in the background";
+            return Err(refusal(why));
         }
         let nodes = (0..count)
             .map(|index| Node::new(index, &first, &directives, &environment))
@@ -107,35 +105,25 @@ impl Node {
         let config = first.config();
         let name = format!("node-{}", index + 1);
         let dir = config.dir.join(&name).to_string_lossy().into_owned();
-        let mut own = vec![
-            "--node-name".to_owned(),
-            name.clone(),
-            "--dir".to_owned(),
-            dir,
-        ];
+        let mut own = Vec::from(["--node-name", &name, "--dir", &dir].map(str::to_owned));
         for (directive, port) in ports(first, &config) {
-            let port = port
-                .checked_add(if port == 0 { 0 } else { index })
-                .ok_or_else(|| too_high(directive))?;
+            let Some(port) = port.checked_add(if port == 0 { 0 } else { index }) else {
+                let why =
+                    format!("there are not enough ports above {directive} for that many nodes");
+                return Err(refusal(why));
+            };
             own.extend([format!("--{directive}"), port.to_string()]);
         }
         if index > 0 {
-            let host =
-                config
-                    .peer_bind
-                    .first()
-                    .map_or("127.0.0.1", |bind| match bind.host.as_str() {
-                        "0.0.0.0" => "127.0.0.1",
-                        "::" => "::1",
-                        host => host,
-                    });
+            let host = match config.peer_bind.first().map(|bind| bind.host.as_str()) {
+                None | Some("0.0.0.0") => "127.0.0.1",
+                Some("::") => "::1",
+                Some(host) => host,
+            };
             own.extend(["--join".to_owned(), join_port(host, config.peer_port)]);
         }
-        let names: Vec<&str> = own
-            .iter()
-            .filter_map(|word| word.strip_prefix("--"))
-            .collect();
-        let arguments = [crate::config::without(directives, &names)?, own].concat();
+        let names: Vec<&str> = own.iter().filter_map(|it| it.strip_prefix("--")).collect();
+        let arguments = [without(directives, &names)?, own].concat();
         // Validate the node's arguments before any process is started.
         let config = Sources::load_flags(environment, &arguments)?.config();
         Ok(Node {
@@ -150,12 +138,9 @@ impl Node {
 
     /// Returns the shell command with which a user can start this node manually. Secrets are replaced by placeholders.
     fn command(&self, program: &[String]) -> String {
-        program
-            .iter()
-            .chain(&conceal(&self.arguments).0)
-            .map(|word| shell_quoted(word))
-            .collect::<Vec<_>>()
-            .join(" ")
+        let (arguments, _) = conceal(&self.arguments);
+        let words = program.iter().chain(&arguments);
+        Vec::from_iter(words.map(|word| shell_quoted(word))).join(" ")
     }
 }
 
@@ -175,25 +160,15 @@ pub(super) fn with_tls(
         ("--tls-key-file", "local.key"),
         ("--tls-ca-cert-file", "ca.crt"),
     ] {
-        words.extend([
-            flag.to_owned(),
-            dir.join(file).to_string_lossy().into_owned(),
-        ]);
+        let path = dir.join(file).to_string_lossy().into_owned();
+        words.extend([flag.to_owned(), path]);
     }
-    if Tls::default()
-        .configure(&load(&words)?.config().tls)
-        .is_err()
-    {
+    let with_files = load(&words)?.config();
+    if Tls::default().configure(&with_files.tls).is_err() {
         let made = Authority::create(&dir).and_then(|authority| authority.issue("local", 365));
-        made.map_err(|error| {
-            Refusal::Other(format!("redynamo local: {}: {error}", dir.display()))
-        })?;
+        made.map_err(|error| refusal(format!("{}: {error}", dir.display())))?;
     }
-    Ok([
-        words,
-        crate::config::without(&directives, &["port", "tls-port"])?,
-    ]
-    .concat())
+    Ok([words, without(&directives, &["port", "tls-port"])?].concat())
 }
 
 /// Returns the TLS flags for redis-cli, or an empty string if the node has a plaintext port.
@@ -202,11 +177,8 @@ fn tls_flags(config: &Config) -> String {
         return String::new();
     };
     let here = std::env::current_dir().unwrap_or_default();
-    let authority = config
-        .tls
-        .authority_file
-        .as_ref()
-        .unwrap_or(&own.certificate);
+    let authority = config.tls.authority_file.as_ref();
+    let authority = authority.unwrap_or(&own.certificate);
     let [authority, certificate, key] = [authority, &own.certificate, &own.key]
         .map(|path| shell_quoted(&path.strip_prefix(&here).unwrap_or(path).to_string_lossy()));
     format!("--tls --cacert {authority} --cert {certificate} --key {key} ")
@@ -215,10 +187,8 @@ fn tls_flags(config: &Config) -> String {
 /// Returns the ports that must be set explicitly for each node, because they are not derived from another port.
 fn ports(first: &Settings, config: &Config) -> Vec<(&'static str, u16)> {
     let given = |name: &str| {
-        first
-            .get(&[name])
-            .iter()
-            .any(|(_, text)| text != "0" && text != "off")
+        let found = first.get(&[name]);
+        found.iter().any(|(_, text)| text != "0" && text != "off")
     };
     let peer_port = given("peer-port").then_some(config.peer_port);
     let admin_port = config.admin_port.filter(|_| given("admin-port"));
@@ -236,19 +206,14 @@ fn ports(first: &Settings, config: &Config) -> Vec<(&'static str, u16)> {
         .collect()
 }
 
-fn too_high(directive: &str) -> Refusal {
-    Refusal::Other(format!(
-        "redynamo local: there are not enough ports above {directive} for that many nodes"
-    ))
+pub(super) fn refusal(why: impl std::fmt::Display) -> Refusal {
+    Refusal::Other(format!("redynamo local: {why}"))
 }
 
 /// Quotes `word` for a shell if necessary.
 fn shell_quoted(word: &str) -> String {
-    if !word.is_empty()
-        && word
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c))
-    {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
         word.to_owned()
     } else {
         format!("'{}'", word.replace('\'', r"'\''"))
@@ -268,14 +233,9 @@ fn write_line(output: &Output, line: impl AsRef<str>) {
 /// Runs the planned nodes with the current executable until Ctrl-C or SIGTERM.
 pub fn run_until_signal(plan: &Plan) -> Result<(), String> {
     let wrong = |error: io::Error| format!("redynamo local: {error}");
-    let program = std::env::current_exe()
-        .map_err(wrong)?
-        .to_string_lossy()
-        .into_owned();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(wrong)?;
+    let program = std::env::current_exe().map_err(wrong)?;
+    let program = program.to_string_lossy().into_owned();
+    let runtime = super::new_runtime().map_err(wrong)?;
     runtime.block_on(async {
         use tokio::signal::unix::{SignalKind, signal};
         let mut interrupt = signal(SignalKind::interrupt()).map_err(wrong)?;
@@ -308,6 +268,9 @@ pub async fn run(
     result
 }
 
+/// The index of a node whose process has ended, and its exit status.
+type Death = (usize, io::Result<ExitStatus>);
+
 struct Cluster<'p> {
     plan: &'p Plan,
     program: &'p [String],
@@ -316,7 +279,7 @@ struct Cluster<'p> {
     lifelines: Vec<ChildStdin>,
     /// Sending `true` kills the node processes.
     kill: watch::Sender<bool>,
-    deaths: UnboundedReceiver<(usize, io::Result<ExitStatus>)>,
+    deaths: UnboundedReceiver<Death>,
     alive: usize,
     readers: Vec<JoinHandle<()>>,
 }
@@ -342,12 +305,7 @@ impl<'p> Cluster<'p> {
         Ok(cluster)
     }
 
-    fn spawn(
-        &mut self,
-        index: usize,
-        node: &Node,
-        died: UnboundedSender<(usize, io::Result<ExitStatus>)>,
-    ) -> io::Result<()> {
+    fn spawn(&mut self, index: usize, node: &Node, died: UnboundedSender<Death>) -> io::Result<()> {
         let [program, leading @ ..] = self.program else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
@@ -372,13 +330,8 @@ impl<'p> Cluster<'p> {
         self.forward(node, child.stdout.take());
         self.forward(node, child.stderr.take());
         self.alive += 1;
-        let pid = child
-            .id()
-            .map_or_else(|| "?".to_owned(), |pid| pid.to_string());
-        write_line(
-            &self.output,
-            format!("{} is starting, pid {pid}", node.name),
-        );
+        let pid = child.id().map_or("?".to_owned(), |pid| pid.to_string());
+        self.print(format!("{} is starting, pid {pid}", node.name));
         tokio::spawn(attend(index, child, self.kill.subscribe(), died));
         Ok(())
     }
@@ -415,22 +368,19 @@ impl<'p> Cluster<'p> {
     }
 
     fn introduce(&self) {
-        let mut text = format!(
-            "\n{} nodes are ready. Each node accepts any command:\n",
-            self.plan.nodes.len()
-        );
+        let count = self.plan.nodes.len();
+        let mut text = format!("\n{count} nodes are ready. Each node accepts any command:\n");
         for node in &self.plan.nodes {
             text += &format!(
                 "  redis-cli {}-p {:<6} # {}",
                 node.tls_flags, node.port, node.name
             );
-            text += &node
-                .metrics
-                .as_ref()
-                .map_or_else(String::new, |url| format!(", metrics at {url}"));
+            if let Some(url) = &node.metrics {
+                text += &format!(", metrics at {url}");
+            }
             text.push('\n');
         }
-        write_line(&self.output, text + "Ctrl-C stops them all.\n");
+        self.print(text + "Ctrl-C stops them all.\n");
     }
 
     fn report_exit(&self, index: usize, status: &io::Result<ExitStatus>) {
@@ -439,16 +389,13 @@ impl<'p> Cluster<'p> {
         } else {
             format!("{} nodes are left", self.alive)
         };
-        write_line(
-            &self.output,
-            format!(
-                "{} is dead: {}; {others}. To bring it back:",
-                self.name(index),
-                ending(status)
-            ),
-        );
+        let name = self.name(index);
+        let how = ending(status);
+        self.print(format!(
+            "{name} is dead: {how}; {others}. To bring it back:"
+        ));
         if let Some(node) = self.plan.nodes.get(index) {
-            write_line(&self.output, format!("  {}", node.command(self.program)));
+            self.print(format!("  {}", node.command(self.program)));
         }
     }
 
@@ -461,28 +408,30 @@ impl<'p> Cluster<'p> {
                 Ok(Some(_)) => self.alive -= 1,
                 Ok(None) => break,
                 Err(_) => {
-                    write_line(
-                        &self.output,
-                        format!("{} nodes did not stop in time and are killed", self.alive),
-                    );
+                    self.print(format!(
+                        "{} nodes did not stop in time and are killed",
+                        self.alive
+                    ));
                     self.kill.send_replace(true);
                     while self.deaths.recv().await.is_some() {}
                     break;
                 }
             }
         }
-        for reader in self.readers {
+        for reader in self.readers.drain(..) {
             // A node's child process may keep the output pipe open, so limit the wait.
             let _ = timeout(LOCAL_PING_TIMEOUT, reader).await;
         }
-        write_line(&self.output, "All nodes have stopped.");
+        self.print("All nodes have stopped.");
+    }
+
+    fn print(&self, line: impl AsRef<str>) {
+        write_line(&self.output, line);
     }
 
     fn name(&self, index: usize) -> &str {
-        self.plan
-            .nodes
-            .get(index)
-            .map_or("a node", |node| &node.name)
+        let node = self.plan.nodes.get(index);
+        node.map_or("a node", |node| &node.name)
     }
 }
 
@@ -491,7 +440,7 @@ async fn attend(
     index: usize,
     mut child: Child,
     mut kill: watch::Receiver<bool>,
-    died: UnboundedSender<(usize, io::Result<ExitStatus>)>,
+    died: UnboundedSender<Death>,
 ) {
     let signalled = async {
         // An error means that the `Cluster` handle was dropped; kill the node in that case too.
@@ -513,10 +462,8 @@ async fn print(name: String, from: impl AsyncRead + Unpin, output: Output) {
     let mut reader = BufReader::new(from);
     let mut line = Vec::new();
     while let Ok(1..) = reader.read_until(b'\n', &mut line).await {
-        write_line(
-            &output,
-            format!("{name} | {}", String::from_utf8_lossy(&line).trim_end()),
-        );
+        let text = String::from_utf8_lossy(&line);
+        write_line(&output, format!("{name} | {}", text.trim_end()));
         line.clear();
     }
 }

@@ -34,11 +34,8 @@ pub(super) fn check_no_stray_word(subcommand: &str, flags: &[String]) -> Result<
 /// Rejects `host:port` or a URL where a host is expected. An invalid announced address would be stored and gossiped to all
 /// members.
 pub(super) fn check_hosts(config: &Config) -> Result<(), Refusal> {
-    let bound = config
-        .bind
-        .iter()
-        .chain(&config.peer_bind)
-        .map(|bind| &bind.host);
+    let binds = config.bind.iter().chain(&config.peer_bind);
+    let bound = binds.map(|bind| &bind.host);
     // Reject a host that includes a port or a slash. Exactly one colon indicates a port, since an IPv6 address has at least two.
     let is_more = |host: &&String| host.matches(':').count() == 1 || host.contains('/');
     match bound.chain(&config.announce_ip).find(is_more) {
@@ -51,10 +48,9 @@ pub(super) fn check_hosts(config: &Config) -> Result<(), Refusal> {
 
 /// Adds a suggested fix to an error from the initial connection to a node.
 pub(super) fn with_cure(entrance: &Entrance, error: Error) -> Error {
-    let tls = error
-        .get_ref()
-        .and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let (kind, cure) = match (tls, error.kind()) {
+    let tls: Option<&rustls::Error> = error.get_ref().and_then(|inner| inner.downcast_ref());
+    let kind = error.kind();
+    let (kind, cure) = match (tls, kind) {
         (Some(rustls::Error::InvalidCertificate(_)), _) => (
             ErrorKind::PermissionDenied,
             "--cacert must name the authority that signed the node's certificate, and both must be valid now",
@@ -63,22 +59,20 @@ pub(super) fn with_cure(entrance: &Entrance, error: Error) -> Error {
             ErrorKind::PermissionDenied,
             "pass --cert FILE --key FILE, signed by an authority that the node trusts",
         ),
-        (Some(_), kind) => (kind, "check that this is the node's tls-port"),
-        (None, kind @ (ErrorKind::ConnectionRefused | ErrorKind::NotFound))
+        (Some(_), _) => (kind, "check that this is the node's tls-port"),
+        (None, ErrorKind::ConnectionRefused | ErrorKind::NotFound)
             if entrance.address.contains('/') =>
         {
             (kind, "start the node, or give its unixsocket with -s PATH")
         }
-        (None, kind @ ErrorKind::ConnectionRefused) => {
+        (None, ErrorKind::ConnectionRefused) => {
             (kind, "start the node, or name another with -h HOST -p PORT")
         }
         (
             None,
-            kind @ (ErrorKind::NotFound
-            | ErrorKind::HostUnreachable
-            | ErrorKind::NetworkUnreachable),
+            ErrorKind::NotFound | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable,
         ) => (kind, "check the host's name or address"),
-        (None, kind @ (ErrorKind::TimedOut | ErrorKind::InvalidData)) => (
+        (None, ErrorKind::TimedOut | ErrorKind::InvalidData) => (
             kind,
             "check that this is the node's client port, not its peer port or HTTP port",
         ),

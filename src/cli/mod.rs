@@ -31,6 +31,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use tokio::runtime::{Builder, Runtime};
 
 use self::output::eprint_line;
 use crate::base::timeouts::cli::DEFAULT_WAIT;
@@ -144,12 +145,9 @@ pub fn read(
     words: impl IntoIterator<Item = OsString>,
     around: Surroundings<'_>,
 ) -> Result<Invocation, Refusal> {
-    let words = words
-        .into_iter()
-        .map(|word| secrets::reveal(word, &around.environment));
-    let mut words = words
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(Refusal::Other)?;
+    let reveal = |word| secrets::reveal(word, &around.environment);
+    let words: Result<Vec<_>, _> = words.into_iter().map(reveal).collect();
+    let mut words = words.map_err(Refusal::Other)?;
     if words.get(1).is_some_and(|word| names_a_server(word)) {
         words.remove(1);
     }
@@ -160,24 +158,16 @@ pub fn read(
             let mut words = directives(matches);
             let tls = take_flag(&mut words, "--tls");
             let nodes = take_positional(&mut words).unwrap_or_else(|| "3".into());
-            let nodes = nodes
-                .parse()
-                .ok()
-                .filter(|nodes| (1..=local::MOST_NODES).contains(nodes));
-            let nodes = nodes.ok_or_else(|| {
-                Refusal::Other(format!(
-                    "redynamo local: the first argument must be the number of nodes, from 1 to {}",
+            let Ok(nodes @ 1..=local::MOST_NODES) = nodes.parse() else {
+                return Err(local::refusal(format!(
+                    "the first argument must be the number of nodes, from 1 to {}",
                     local::MOST_NODES
-                ))
-            })?;
+                )));
+            };
             if tls {
                 words = local::with_tls(words, &around.environment)?;
             }
-            Ok(Invocation::Local(local::Plan::new(
-                nodes,
-                words,
-                around.environment,
-            )?))
+            local::Plan::new(nodes, words, around.environment).map(Invocation::Local)
         }
         Some(("help", matches)) => help::about(&directives(matches)),
         Some(("version", _)) => Err(shown("--version")),
@@ -191,10 +181,9 @@ pub fn read(
             let user = take_value(&mut flags, "--user");
             let socket = take_value(&mut flags, "-s");
             for (short, long) in REDIS_CLI_FLAGS {
-                flags
-                    .iter_mut()
-                    .filter(|word| *word == short)
-                    .for_each(|word| long.clone_into(word));
+                for word in flags.iter_mut().filter(|word| *word == short) {
+                    long.clone_into(word);
+                }
             }
             let import = (name == "import")
                 .then(|| import::Import::take(&mut flags))
@@ -204,11 +193,7 @@ pub fn read(
             } else {
                 Duration::ZERO
             };
-            let password = around
-                .environment
-                .iter()
-                .find(|(name, _)| name == PASSWORD_VARIABLE);
-            let password = password.map(|(_, password)| password.clone());
+            let password = secrets::variable(&around.environment, PASSWORD_VARIABLE).cloned();
             let export = (name == "export")
                 .then(|| export::ExportOptions::take(&mut flags))
                 .transpose()?;
@@ -252,10 +237,8 @@ pub fn read(
 
 /// Returns whether `word` names `redynamo`, `redis-server` or `valkey-server`.
 fn names_a_server(word: &OsStr) -> bool {
-    word == "redynamo"
-        || Path::new(word)
-            .file_name()
-            .is_some_and(|name| name == "redis-server" || name == "valkey-server")
+    let name = Path::new(word).file_name().unwrap_or_default();
+    word == "redynamo" || name == "redis-server" || name == "valkey-server"
 }
 
 /// Rewrites redis-cli's `-h HOST` to `--bind HOST` in client subcommands. Otherwise `-h` would print help, and a health check
@@ -293,12 +276,9 @@ fn take_seconds(words: &mut Vec<String>) -> Result<Duration, Refusal> {
     let Some(word) = take_positional(words) else {
         return Ok(DEFAULT_WAIT);
     };
-    let why = |_| {
-        Refusal::Other(format!(
-            "redynamo wait: '{word}' is not a number of seconds"
-        ))
-    };
-    word.parse().map(Duration::from_secs).map_err(why)
+    let why = format!("redynamo wait: '{word}' is not a number of seconds");
+    let seconds = word.parse().map_err(|_| Refusal::Other(why))?;
+    Ok(Duration::from_secs(seconds))
 }
 
 /// Returns clap's output for a flag such as `--help` or `--version`.
@@ -318,13 +298,11 @@ fn serve(matches: &ArgMatches, around: Surroundings<'_>) -> Result<Invocation, R
     {
         return Err(shown(flag));
     }
-    let file = words
-        .first()
-        .filter(|word| !word.starts_with('-'))
-        .map(PathBuf::from);
-    if let Some(word) = words.first().filter(|word| is_no_file(word)) {
+    let file = words.first().filter(|word| !word.starts_with('-'));
+    if let Some(word) = file.filter(|word| is_no_file(word)) {
         return Err(Refusal::Other(help::unknown(word)));
     }
+    let file = file.map(PathBuf::from);
     let mut flags = words.split_off(usize::from(file.is_some()));
     let from_stdin = take_dash(&mut flags);
     let stdin = from_stdin.then(|| (around.stdin)()).transpose();
@@ -353,8 +331,7 @@ fn is_no_file(word: &str) -> bool {
 
 /// Removes a leading or trailing `-`, which requests configuration from standard input. Returns whether it was present.
 fn take_dash(flags: &mut Vec<String>) -> bool {
-    if flags.last().is_some_and(|word| word == "-") {
-        flags.pop();
+    if flags.pop_if(|word| word == "-").is_some() {
         return true;
     }
     if flags.first().is_some_and(|word| word == "-") {
@@ -365,26 +342,24 @@ fn take_dash(flags: &mut Vec<String>) -> bool {
 }
 
 fn directives(matches: &ArgMatches) -> Vec<String> {
-    matches
-        .get_many::<String>("directives")
-        .into_iter()
-        .flatten()
-        .cloned()
-        .collect()
+    let words = matches.get_many::<String>("directives");
+    words.into_iter().flatten().cloned().collect()
 }
 
 /// Prints the state of a cluster. The exit code is 1 if there is a serious problem or the node is unreachable.
 pub fn show(view: SurveyView, entrance: &survey::Entrance) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let shown = runtime.and_then(|runtime| {
+    let shown = new_runtime().and_then(|runtime| {
         let shown = runtime.block_on(show_survey(view, entrance));
         // The output is complete, so a node that hangs must not delay the exit.
         runtime.shutdown_background();
         shown
     });
     exit_code(shown)
+}
+
+/// Builds the single-threaded runtime of a subcommand.
+fn new_runtime() -> std::io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().build()
 }
 
 /// Prints the error, if any, and returns the exit code for the outcome of a subcommand.
@@ -418,9 +393,7 @@ async fn show_survey(view: SurveyView, entrance: &survey::Entrance) -> std::io::
     };
     // A reader that closes the pipe early is not an error.
     let _ = std::io::stdout().write_all(text.as_bytes());
-    Ok(findings
-        .iter()
-        .all(|finding| finding.grade != doctor::Grade::Bad))
+    Ok(findings.iter().all(|it| it.grade != doctor::Grade::Bad))
 }
 
 static VERSION: LazyLock<String> = LazyLock::new(|| {
@@ -455,31 +428,23 @@ fn command() -> Command {
         )
         .arg(raw_words())
         .subcommand(
-            Command::new("local")
+            with_raw_words("local", "redynamo local [N] [--tls] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]")
                 .about("Run a cluster of several nodes on this machine, to try things out")
-                .override_usage("redynamo local [N] [--tls] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]")
-                .after_help(help::LOCAL)
-                .arg(raw_words()),
+                .after_help(help::LOCAL),
         )
         .subcommand(
-            Command::new("ping")
-                .about("Check whether a node responds; exit code 0 if so")
-                .override_usage("redynamo ping [--port 6379] [--bind ADDRESS]")
-                .arg(raw_words()),
+            with_raw_words("ping", "redynamo ping [--port 6379] [--bind ADDRESS]")
+                .about("Check whether a node responds; exit code 0 if so"),
         )
         .subcommand(
-            Command::new("wait")
+            with_raw_words("wait", "redynamo wait [SECONDS] [--port 6379] [--bind ADDRESS] [--requirepass PASSWORD]")
                 .about("Wait until a node has caught up and another can safely be stopped; exit code 0 if so")
-                .override_usage("redynamo wait [SECONDS] [--port 6379] [--bind ADDRESS] [--requirepass PASSWORD]")
-                .after_help("SECONDS defaults to 60. With 0, the node is checked once.")
-                .arg(raw_words()),
+                .after_help("SECONDS defaults to 60. With 0, the node is checked once."),
         )
         .subcommand(
-            Command::new("help")
+            with_raw_words("help", "redynamo help [SUBCOMMAND | settings | ALERT]")
                 .about("Explain a subcommand, all settings, or what to do about an alert")
-                .override_usage("redynamo help [SUBCOMMAND | settings | ALERT]")
-                .after_help(help::FILES)
-                .arg(raw_words()),
+                .after_help(help::FILES),
         )
         .subcommand(import::subcommand())
         .subcommand(Command::new("version").about("Show the version"))
@@ -498,11 +463,15 @@ fn shows(name: &'static str, about: &'static str) -> Command {
     let json = if name == "status" { " [--json]" } else { "" };
     let usage =
         format!("redynamo {name}{json} [--port 6379] [--bind ADDRESS] [--requirepass PASSWORD]");
-    Command::new(name)
+    with_raw_words(name, &usage)
         .about(about)
-        .override_usage(usage)
         .after_help(help::LOGIN)
-        .arg(raw_words())
+}
+
+/// Defines a subcommand that parses its own arguments.
+fn with_raw_words(name: &'static str, usage: &str) -> Command {
+    let command = Command::new(name).arg(raw_words());
+    command.override_usage(usage.to_owned())
 }
 
 /// Defines the trailing arguments that clap passes through unparsed.

@@ -7,15 +7,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Command;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::client::{NodeClient, STARTING, field, int, items, text};
+use super::client::{NodeClient, STARTING, field, int, is_true, items, text};
 use super::completion::{until_compared, until_known_to_all};
 use super::departure::{self, DownTimer};
 use super::output::{eprint, eprint_line, print_line};
 use super::survey::{Entrance, connect, named};
-use super::{backup, raw_words};
+use super::{backup, with_raw_words};
 use crate::base::timeouts::cli::JOIN_TIMEOUT;
 use crate::commands::core::known_error::KnownError;
 use crate::resp::Reply;
@@ -109,10 +109,13 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
 
 /// Whether `name` is a subcommand of this module.
 pub(super) fn is_one(name: &str) -> bool {
-    CHANGES
-        .iter()
-        .chain(QUESTIONS)
-        .any(|(one, ..)| *one == name)
+    arguments_of(name).is_some()
+}
+
+/// Returns the syntax of a subcommand's arguments.
+fn arguments_of(name: &str) -> Option<&'static str> {
+    let mut all = CHANGES.iter().chain(QUESTIONS);
+    all.find_map(|(one, words, _)| (*one == name).then_some(*words))
 }
 
 /// The subcommands of this module, for clap.
@@ -121,7 +124,7 @@ pub(super) fn subcommands() -> impl Iterator<Item = Command> {
     let questions = QUESTIONS.iter().map(|about| (about, "[--json]"));
     changes.chain(questions).map(|((name, words, about), flags)| {
         let usage = format!("redynamo {name} {words} {flags} [--port 6379] [--bind ADDRESS] [--requirepass PASSWORD]");
-        Command::new(*name).about(*about).override_usage(usage.replace("  ", " ")).arg(raw_words())
+        with_raw_words(name, &usage.replace("  ", " ")).about(*about)
     })
 }
 
@@ -141,10 +144,7 @@ pub struct Order {
 impl Order {
     /// Removes and parses the subcommand's arguments from `words`, leaving the connection settings.
     pub(super) fn take(name: &str, words: &mut Vec<String>) -> Order {
-        let own = words
-            .iter()
-            .position(|word| word.starts_with("--"))
-            .unwrap_or(words.len());
+        let own = words.iter().take_while(|it| !it.starts_with("--")).count();
         let has_flag = |flag: &str| words.iter().skip(own).any(|word| word == flag);
         let mut order = Order {
             words: vec![name.to_owned()],
@@ -185,14 +185,9 @@ impl Order {
             KnownError::of_text(error),
             Some(KnownError::Syntax | KnownError::WrongArity)
         );
-        let own = CHANGES
-            .iter()
-            .chain(QUESTIONS)
-            .find(|(name, ..)| self.words.first().is_some_and(|word| word == name));
-        match own {
-            Some((name, words, _)) if is_misspelled => {
-                format!("{error}. Usage: redynamo {name} {words}")
-            }
+        let name = self.words.first().map_or("", String::as_str);
+        match arguments_of(name) {
+            Some(words) if is_misspelled => format!("{error}. Usage: redynamo {name} {words}"),
             _ => error.to_owned(),
         }
     }
@@ -259,20 +254,14 @@ impl Order {
                 "layout" | "transfers" | "where" | "sync" | "backup" | "failover",
                 ..,
             ] => {
-                let reply = ask(client, &words)?;
-                self.show(&reply);
+                self.show(&ask(client, &words)?);
                 Ok(true)
             }
             _ => {
                 let plan = [&["DYNAMO.LAYOUT", "PLAN"][..], &words[..]].concat();
                 let name = format!("DYNAMO.{}", words[0]);
-                self.change(
-                    client,
-                    entrance,
-                    &plan,
-                    &[&[name.as_str()][..], &words[1..]].concat(),
-                )
-                .await
+                let begin = [&[name.as_str()][..], &words[1..]].concat();
+                self.change(client, entrance, &plan, &begin).await
             }
         }
     }
@@ -404,10 +393,8 @@ impl Order {
             if self.json {
                 // JSON output has no progress lines.
             } else if live {
-                eprint(format_args!(
-                    "\r\x1b[K{}",
-                    now.as_deref().unwrap_or_default()
-                ));
+                let line = now.as_deref().unwrap_or_default();
+                eprint(format_args!("\r\x1b[K{line}"));
             } else if let Some(now) = now.as_ref().filter(|now| **now != last) {
                 eprint_line(now);
             }
@@ -452,24 +439,16 @@ fn agrees() -> io::Result<bool> {
 /// Returns the layout changes in `plan` that are still staged rather than applied.
 fn left_staged(plan: &Reply, layout: &Reply) -> Option<String> {
     let staged = items(field(layout, "staged"));
-    let left: Vec<String> = items(field(plan, "changes"))
-        .iter()
-        .filter(|one| staged.contains(one))
-        .map(text)
-        .collect();
+    let changes = items(field(plan, "changes")).iter();
+    let left = Vec::from_iter(changes.filter(|one| staged.contains(one)).map(text));
     (!left.is_empty()).then(|| left.join(", "))
 }
 
 /// Returns the live nodes that own no partitions, because they are new or were drained.
 fn without_part(layout: &Reply) -> Vec<String> {
     let nodes = items(field(layout, "nodes")).iter();
-    let has_none = |node: &&Reply| {
-        *field(node, "weight") == Reply::Nil && *field(node, "live") == Reply::Bool(true)
-    };
-    nodes
-        .filter(has_none)
-        .map(|node| text(field(node, "node")))
-        .collect()
+    let idle = nodes.filter(|node| *field(node, "weight") == Reply::Nil && is_true(node, "live"));
+    idle.map(|node| text(field(node, "node"))).collect()
 }
 
 /// Formats the progress of the current layout change, if there is one.
@@ -501,11 +480,10 @@ fn progress(transfers: &Reply) -> Option<String> {
 
 /// Formats a reply for display: maps as name-value lines, and lists of maps as tables.
 fn readable(reply: &Reply) -> String {
-    let Reply::Map(pairs) = reply else {
-        return match reply {
-            Reply::Array(all) => list(all),
-            other => format!("{}\n", text(other)),
-        };
+    let pairs = match reply {
+        Reply::Map(pairs) => pairs,
+        Reply::Array(all) => return list(all),
+        other => return format!("{}\n", text(other)),
     };
     let mut facts = Vec::new();
     let mut parts = String::new();
@@ -526,23 +504,14 @@ fn list(all: &[Reply]) -> String {
     let Some(Reply::Map(first)) = all.first() else {
         return all.iter().map(|one| format!("{}\n", text(one))).collect();
     };
-    let mut rows = vec![
-        first
-            .iter()
-            .map(|(name, _)| text(name).to_uppercase())
-            .collect::<Vec<_>>(),
-    ];
-    rows.extend(all.iter().filter_map(|one| {
-        match one {
-            Reply::Map(pairs) => Some(
-                pairs
-                    .iter()
-                    .map(|(name, value)| in_cell(name, value))
-                    .collect(),
-            ),
-            _ => None,
+    let titles = first.iter().map(|(name, _)| text(name).to_uppercase());
+    let mut rows: Vec<Vec<String>> = vec![titles.collect()];
+    for one in all {
+        if let Reply::Map(pairs) = one {
+            let cells = pairs.iter().map(|(name, value)| in_cell(name, value));
+            rows.push(cells.collect());
         }
-    }));
+    }
     table(&rows)
 }
 
@@ -557,12 +526,10 @@ fn in_cell(name: &Reply, value: &Reply) -> String {
 
 fn to_json(reply: &Reply) -> Value {
     match reply {
-        Reply::Map(pairs) => Value::Object(
-            pairs
-                .iter()
-                .map(|(name, value)| (text(name), to_json(value)))
-                .collect::<Map<_, _>>(),
-        ),
+        Reply::Map(pairs) => pairs
+            .iter()
+            .map(|(name, value)| (text(name), to_json(value)))
+            .collect(),
         Reply::Array(all) => Value::Array(all.iter().map(to_json).collect()),
         Reply::Int(number) => (*number).into(),
         Reply::Double(number) => (*number).into(),

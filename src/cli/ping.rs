@@ -51,10 +51,8 @@ pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
                 Err(error) => error.to_string(),
             };
         if began.elapsed() >= timeout {
-            return Err(format!(
-                "The node at {} is not ready: {lacks}",
-                entrance.address
-            ));
+            let address = &entrance.address;
+            return Err(format!("The node at {address} is not ready: {lacks}"));
         }
         sleep(CHECK_INTERVAL);
     }

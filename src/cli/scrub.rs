@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::client::{NodeClient, field, items, text};
+use super::client::{NodeClient, field, is_true, items, text};
 use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::resp::Reply;
 use crate::storage::DAMAGE_HELP;
@@ -27,14 +27,12 @@ pub(super) async fn run(entrance: &Entrance, client: &mut NodeClient) -> io::Res
             .map_or_else(|error| Some(error.to_string()), problem);
         is_intact &= problem.is_none();
         let status = result.unwrap_or(Reply::Nil);
+        let state = problem.unwrap_or_else(|| "intact".into());
         rows.push(Reply::map([
             ("node", Reply::bulk(node.name)),
             ("read-bytes", field(&status, "read-bytes").clone()),
             ("found", field(&status, "found").clone()),
-            (
-                "state",
-                Reply::bulk(problem.unwrap_or_else(|| "intact".into())),
-            ),
+            ("state", Reply::bulk(state)),
         ]));
     }
     Ok((Reply::Array(rows), is_intact))
@@ -46,7 +44,7 @@ async fn scrub(entrance: &Entrance, node: &SurveyedNode) -> io::Result<Reply> {
     loop {
         sleep(CHECK_INTERVAL).await;
         let status = client.ask(&["DYNAMO.SCRUB"])?;
-        if *field(&status, "running") != Reply::Bool(true) {
+        if !is_true(&status, "running") {
             return Ok(status);
         }
     }
@@ -55,7 +53,7 @@ async fn scrub(entrance: &Entrance, node: &SurveyedNode) -> io::Result<Reply> {
 fn problem(status: &Reply) -> Option<String> {
     if let Some(first) = items(field(status, "damage")).first() {
         Some(format!("damaged: {}; {DAMAGE_HELP}", text(first)))
-    } else if *field(status, "refilling") == Reply::Bool(true) {
+    } else if is_true(status, "refilling") {
         Some("refilling from the other owners".into())
     } else {
         let error = field(status, "error");

@@ -13,11 +13,8 @@ use crate::config::{HIDDEN_PREFIX, find};
 /// Returns the arguments with a placeholder for each secret, and the environment variables that hold the secrets.
 pub(crate) fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) {
     let is_secret = |flag: &str| {
-        matches!(flag, "-a" | "--pass")
-            || flag
-                .strip_prefix("--")
-                .and_then(find)
-                .is_some_and(|directive| directive.concealed)
+        let directive = flag.strip_prefix("--").and_then(find);
+        matches!(flag, "-a" | "--pass") || directive.is_some_and(|directive| directive.concealed)
     };
     let mut shown = words.to_vec();
     let mut variables = Vec::new();
@@ -45,10 +42,13 @@ pub(crate) fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) 
 }
 
 fn number_of(word: &str) -> Option<usize> {
-    word.strip_prefix("(hidden-")?
-        .strip_suffix(')')?
-        .parse()
-        .ok()
+    let number = word.strip_prefix("(hidden-")?.strip_suffix(')')?;
+    number.parse().ok()
+}
+
+pub(super) fn variable<'a>(environment: &'a [(String, String)], name: &str) -> Option<&'a String> {
+    let (_, value) = environment.iter().find(|(known, _)| known == name)?;
+    Some(value)
 }
 
 /// Replaces a `(hidden-N)` placeholder with its secret from the environment.
@@ -56,10 +56,8 @@ pub(super) fn reveal(word: OsString, environment: &[(String, String)]) -> Result
     let Some(number) = word.to_str().and_then(number_of) else {
         return Ok(word);
     };
-    let secret = environment
-        .iter()
-        .find(|(name, _)| *name == format!("{HIDDEN_PREFIX}{number}"));
-    secret.map(|(_, secret)| secret.into()).ok_or(format!(
+    let secret = variable(environment, &format!("{HIDDEN_PREFIX}{number}"));
+    secret.map(OsString::from).ok_or(format!(
         "(hidden-{number}) stands for a secret: replace it with the real value"
     ))
 }
@@ -73,11 +71,8 @@ pub fn hide() {
     let (shown, variables) = conceal(&words);
     if let ([name, words @ ..], false) = (&shown[..], variables.is_empty()) {
         let again = std::env::current_exe().map(|program| {
-            Command::new(program)
-                .arg0(name)
-                .args(words)
-                .envs(variables)
-                .exec()
+            let mut command = Command::new(program);
+            command.arg0(name).args(words).envs(variables).exec()
         });
         let (Ok(error) | Err(error)) = again;
         eprint_line(format_args!(

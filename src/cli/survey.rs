@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use rustls::ClientConfig;
 use tokio::task::spawn_blocking;
 
-use super::client::{NodeClient, STARTING, field, items, text};
+use super::client::{NodeClient, STARTING, is_true, items, text};
 use super::mistakes::with_cure;
 use crate::base::timeouts::cli::NODE_REPLY_TIMEOUT;
 use crate::config::Config;
@@ -43,15 +43,10 @@ impl Entrance {
                 .transpose()?,
             address: address.unwrap_or_else(|| config.client_address()),
             user: None,
-            password: config
-                .requirepass
-                .as_ref()
-                .map(|password| password.as_str().to_owned()),
+            password: config.requirepass.as_ref().map(|it| it.as_str().to_owned()),
         };
-        if let Some(path) = config
-            .unix_socket
-            .as_ref()
-            .filter(|_| !config.has_client_port())
+        if let Some(path) = &config.unix_socket
+            && !config.has_client_port()
         {
             entrance.use_socket(path);
         }
@@ -97,7 +92,7 @@ impl Survey {
             let node = SurveyedNode::of(member);
             // The node that supplied the member list has already reported its status. Do not connect to it again: if it was
             // reached through a tunnel, its announced address may be unreachable.
-            let own = if *field(member, "myself") == Reply::Bool(true) {
+            let own = if is_true(member, "myself") {
                 Ok(own.clone())
             } else {
                 let (entrance, member) = (entrance.at(&node), node.clone());
@@ -123,17 +118,20 @@ pub(super) fn connect(entrance: &Entrance) -> io::Result<NodeClient> {
         .map_err(|error| named(entrance, with_cure(entrance, error)))
 }
 
+/// Returns whether a node that is running has answered with an error.
+fn is_refusal(error: &io::Error) -> bool {
+    [io::ErrorKind::PermissionDenied, io::ErrorKind::Other].contains(&error.kind())
+}
+
 /// Adds the node's address to an error.
 pub(super) fn named(entrance: &Entrance, error: io::Error) -> io::Error {
     let does = match error.kind() {
         STARTING => "is starting",
-        io::ErrorKind::PermissionDenied | io::ErrorKind::Other => "refuses",
+        _ if is_refusal(&error) => "refuses",
         _ => "does not answer",
     };
-    io::Error::new(
-        error.kind(),
-        format!("{} {does}: {error}", entrance.address),
-    )
+    let why = format!("{} {does}: {error}", entrance.address);
+    io::Error::new(error.kind(), why)
 }
 
 /// Connects to a member. Fails if another node has taken its address: see rule 15 (identity).
@@ -147,7 +145,7 @@ pub(super) fn connect_to(entrance: &Entrance, member: &SurveyedNode) -> io::Resu
 
 /// Checks that a `DYNAMO.NODES` reply came from `member`.
 fn check_identity(members: &Reply, member: &SurveyedNode) -> io::Result<()> {
-    let is_itself = |node: &&Reply| *field(node, "myself") == Reply::Bool(true);
+    let is_itself = |node: &&Reply| is_true(node, "myself");
     match items(members).iter().find(is_itself).map(SurveyedNode::of) {
         Some(found) if found.id == member.id => Ok(()),
         Some(found) => Err(io::Error::other(HandshakeRefusal::OtherMember(found.name))),
@@ -166,10 +164,7 @@ fn ask(entrance: &Entrance, member: &SurveyedNode) -> io::Result<Own> {
 pub(super) fn probed_info(client: &mut NodeClient, section: &str) -> io::Result<Reply> {
     // An older node does not know the command, and a monitoring user may lack permission.
     if let Err(error) = client.ask(&["DYNAMO.READY"])
-        && !matches!(
-            error.kind(),
-            io::ErrorKind::PermissionDenied | io::ErrorKind::Other | STARTING
-        )
+        && !(is_refusal(&error) || error.kind() == STARTING)
     {
         return Err(error);
     }
@@ -181,11 +176,9 @@ fn report(client: &mut NodeClient) -> io::Result<(Reply, Own)> {
     let members = client.ask(&["DYNAMO.NODES"])?;
     let info = probed_info(client, "everything")?;
     // CONFIG GET and DYNAMO.HOT are optional: a monitoring user may lack permission, and CONFIG may be renamed.
-    let mut optional = |words: &[&str]| {
-        client.ask(words).or_else(|error| match error.kind() {
-            io::ErrorKind::PermissionDenied | io::ErrorKind::Other => Ok(Reply::Nil),
-            _ => Err(error),
-        })
+    let mut optional = |words: &[&str]| match client.ask(words) {
+        Err(error) if is_refusal(&error) => Ok(Reply::Nil),
+        reply => reply,
     };
     let settings = optional(&["CONFIG", "GET", SETTINGS])?;
     let hot = optional(&["DYNAMO.HOT"])?;

@@ -94,15 +94,10 @@ impl Screen {
         let (Some(now), Some(before)) = (&self.now, &self.before) else {
             return 0.0;
         };
-        let seconds = now
-            .at
-            .saturating_duration_since(before.at)
-            .as_secs_f64()
-            .max(1e-3);
+        let elapsed = now.at.saturating_duration_since(before.at);
+        let seconds = elapsed.as_secs_f64().max(1e-3);
         let grown = now.answered().filter_map(|(node, own)| {
-            let (_, earlier) = before
-                .answered()
-                .find(|(earlier, _)| earlier.name == node.name)?;
+            let (_, earlier) = before.answered().find(|(it, _)| it.name == node.name)?;
             // Clamp the difference at 0, because a restart resets a node's counters.
             Some((own.number(name) - earlier.number(name)).max(0.0))
         });
@@ -113,16 +108,11 @@ impl Screen {
     /// Returns the most accessed keys across all nodes.
     fn hot_keys(&self) -> Vec<(String, f64)> {
         let mut all = std::collections::BTreeMap::<&str, f64>::new();
-        let reported = self
-            .now
-            .iter()
-            .flat_map(Survey::answered)
-            .flat_map(|(_, own)| &own.hot_keys);
-        reported.for_each(|(key, rate)| *all.entry(key).or_default() += rate);
-        let mut all: Vec<_> = all
-            .into_iter()
-            .map(|(key, rate)| (key.to_owned(), rate))
-            .collect();
+        let answered = self.now.iter().flat_map(Survey::answered);
+        for (key, rate) in answered.flat_map(|(_, own)| &own.hot_keys) {
+            *all.entry(key).or_default() += rate;
+        }
+        let mut all = Vec::from_iter(all.into_iter().map(|(key, rate)| (key.to_owned(), rate)));
         all.sort_by(|a, b| b.1.total_cmp(&a.1));
         all.retain(|(_, rate)| *rate >= 1.0);
         all.truncate(HOT_KEYS);
@@ -147,31 +137,17 @@ fn draw(frame: &mut Frame, screen: &Screen) {
     frame.render_widget(Paragraph::new(summary), head);
     frame.render_widget(nodes_table(survey, nodes.width), nodes);
     let [rates, work, keys] = Layout::horizontal([Constraint::Fill(1); 3]).areas(middle);
-    frame.render_widget(
-        pairs(
-            "Cluster, per second",
-            RATES.map(|(title, name)| (title.to_owned(), format!("{:.1}", screen.rate(name)))),
-        ),
-        rates,
-    );
-    frame.render_widget(
-        pairs(
-            "Background work",
-            survey
-                .answered()
-                .map(|(node, own)| (node.name.clone(), work_of(own))),
-        ),
-        work,
-    );
-    let hot = screen
-        .hot_keys()
-        .into_iter()
-        .map(|(key, rate)| (key, format!("{rate:.0}/s")));
+    let per_second =
+        RATES.map(|(title, name)| (title.to_owned(), format!("{:.1}", screen.rate(name))));
+    frame.render_widget(pairs("Cluster, per second", per_second), rates);
+    let answered = survey.answered();
+    let by_node = answered.map(|(node, own)| (node.name.clone(), work_of(own)));
+    frame.render_widget(pairs("Background work", by_node), work);
+    let hot = screen.hot_keys().into_iter();
+    let hot = hot.map(|(key, rate)| (key, format!("{rate:.0}/s")));
     frame.render_widget(pairs("Hot keys", hot), keys);
-    frame.render_widget(
-        Paragraph::new(wrong(screen, survey)).block(Block::bordered().title("Problems")),
-        trouble,
-    );
+    let problems = Paragraph::new(wrong(screen, survey)).block(Block::bordered().title("Problems"));
+    frame.render_widget(problems, trouble);
 }
 
 /// Builds the table of nodes. Trailing columns that do not fit in `width` are omitted rather than truncated.
@@ -243,21 +219,14 @@ fn work_of(own: &Own) -> String {
 
 fn wrong(screen: &Screen, survey: &Survey) -> Vec<Line<'static>> {
     let age = duration(survey.at.elapsed().as_secs_f64());
-    let old = screen
-        .trouble
-        .as_ref()
-        .map(|why| Line::from(format!("BAD   {why}; the display is {age} old")));
-    let found = findings(survey)
-        .into_iter()
-        .filter(|finding| finding.grade != Grade::Good);
-    let lines = found.flat_map(|finding| {
-        finding
-            .to_string()
-            .lines()
-            .map(|line| Line::from(line.to_owned()))
-            .collect::<Vec<_>>()
-    });
-    let mut all: Vec<Line> = old.into_iter().chain(lines).collect();
+    let mut all = Vec::new();
+    if let Some(why) = &screen.trouble {
+        all.push(Line::from(format!("BAD   {why}; the display is {age} old")));
+    }
+    for finding in findings(survey).iter().filter(|it| it.grade != Grade::Good) {
+        let text = finding.to_string();
+        all.extend(text.lines().map(|line| Line::from(line.to_owned())));
+    }
     if all.is_empty() {
         all.push(Line::from("None. Press q to quit."));
     }

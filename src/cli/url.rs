@@ -51,23 +51,19 @@ pub(super) fn parse_url(rest: &str) -> Option<(Entrance, Option<u64>)> {
         (!text.is_empty()).then(|| percent_decode_str(text).decode_utf8_lossy().into_owned())
     };
     let (place, db) = rest.split_once('/').unwrap_or((rest, ""));
-    let db = if db.is_empty() {
-        None
-    } else {
-        Some(db.parse().ok()?)
+    let db = match db {
+        "" => None,
+        number => Some(number.parse().ok()?),
     };
     let (host, port) = match place.rsplit_once(':') {
         Some((host, port)) if !place.ends_with(']') => (host, port.parse::<u16>().ok()?),
         _ => (place, 6379),
     };
-    let address = (!host.is_empty()).then(|| format!("{host}:{port}"))?;
-    Some((
-        Entrance {
-            address,
-            user: decoded(user),
-            password: decoded(password),
-            tls: None,
-        },
-        db,
-    ))
+    let entrance = Entrance {
+        address: (!host.is_empty()).then(|| format!("{host}:{port}"))?,
+        user: decoded(user),
+        password: decoded(password),
+        tls: None,
+    };
+    Some((entrance, db))
 }

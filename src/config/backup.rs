@@ -8,7 +8,7 @@ use super::aws;
 use super::proxies::Proxies;
 use super::role::RoleSource;
 use super::schedule::Schedule;
-use super::texts::{Unfit, Values};
+use super::texts::{Unfit, Values, require};
 use super::types::Secret;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,19 +63,15 @@ impl BackupConfig {
                 path, values,
             )?))),
             Some(_) => {
-                return Err(Unfit::new(
-                    "backup-location",
-                    "must be a directory or s3://BUCKET/PREFIX",
-                ));
+                let why = "must be a directory or s3://BUCKET/PREFIX";
+                return Err(Unfit::new("backup-location", why));
             }
             None => values
                 .file("backup-location")
                 .map(SharedLocation::Directory),
         };
-        let schedule = values
-            .optional("backup-schedule")
-            .map(|text| text.parse::<Schedule>())
-            .transpose();
+        let schedule = values.optional("backup-schedule");
+        let schedule = schedule.as_deref().map(str::parse::<Schedule>).transpose();
         let schedule = schedule.map_err(|why| Unfit::new("backup-schedule", why))?;
         Ok(BackupConfig {
             location,
@@ -90,20 +86,11 @@ impl BucketConfig {
     fn read(path: &str, values: &Values) -> Result<BucketConfig, Unfit> {
         let (name, prefix) = path.split_once('/').unwrap_or((path, ""));
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        if name.is_empty()
-            || !name.chars().all(plain)
-            || path.split('/').any(|part| matches!(part, "." | ".."))
-        {
-            return Err(Unfit::new(
-                "backup-location",
-                "must be s3://BUCKET/PREFIX, without credentials, '.' or '..'",
-            ));
-        }
-        let variable = |name: &&str| {
-            values
-                .bucket_variable(name)
-                .map(|value| value.as_str().to_owned())
-        };
+        let has_dots = path.split('/').any(|part| matches!(part, "." | ".."));
+        let is_valid = !name.is_empty() && name.chars().all(plain) && !has_dots;
+        let why = "must be s3://BUCKET/PREFIX, without credentials, '.' or '..'";
+        require(is_valid, "backup-location", why)?;
+        let variable = |name: &&str| Some(values.bucket_variable(name)?.as_str().to_owned());
         let setting = |name, variables: &[&str]| {
             values
                 .optional(name)
@@ -115,15 +102,9 @@ impl BucketConfig {
             "backup-s3-endpoint",
             &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"],
         );
-        if endpoint
-            .as_deref()
-            .is_some_and(|endpoint| !is_endpoint(endpoint))
-        {
-            return Err(Unfit::new(
-                "backup-s3-endpoint",
-                "must be https://HOST[:PORT] or http://HOST[:PORT]",
-            ));
-        }
+        let is_valid = endpoint.as_deref().is_none_or(is_endpoint);
+        let why = "must be https://HOST[:PORT] or http://HOST[:PORT]";
+        require(is_valid, "backup-s3-endpoint", why)?;
         let virtual_host = match values.named("backup-s3-url-style") {
             // Use path-style URLs for a custom endpoint, and for a bucket name with dots, which Amazon's wildcard TLS certificate
             // does not cover.
@@ -175,10 +156,8 @@ impl BucketConfig {
 }
 
 fn is_endpoint(text: &str) -> bool {
-    !text.contains('@')
-        && text
-            .parse::<Uri>()
-            .is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")))
+    let is_http = |uri: Uri| matches!(uri.scheme_str(), Some("http" | "https"));
+    !text.contains('@') && text.parse().is_ok_and(is_http)
 }
 
 #[cfg(test)]

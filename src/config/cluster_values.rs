@@ -61,10 +61,8 @@ impl ClusterValues {
         let mut new = Vec::new();
         for record in records {
             let setting = record.setting.clone();
-            match self
-                .records
-                .binary_search_by(|it| it.setting.0.cmp(&setting.0))
-            {
+            let by_name = |it: &SettingRecord| it.setting.0.cmp(&setting.0);
+            match self.records.binary_search_by(by_name) {
                 Ok(at) if self.records[at].stamp >= record.stamp => continue,
                 Ok(at) => self.records[at] = record,
                 Err(at) => self.records.insert(at, record),

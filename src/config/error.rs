@@ -4,36 +4,23 @@ use std::fmt;
 use std::path::PathBuf;
 
 /// The source of a configuration statement.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Origin {
     /// A line of a configuration file, counted from 1.
+    #[error("Reading the configuration file, at {path}:{line}")]
     File { path: PathBuf, line: usize },
     /// A line of the standard input, counted from 1.
+    #[error("Reading the configuration from stdin, at line {line}")]
     Stdin { line: usize },
     /// An environment variable.
+    #[error("Reading the environment, at {0}")]
     Environment(String),
     /// The command line.
+    #[error("Reading the command line")]
     Flags,
     /// The configuration as a whole: several settings conflict, and no single statement is at fault.
+    #[error("Checking the configuration as a whole")]
     Whole,
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Origin::File { path, line } => write!(
-                f,
-                "Reading the configuration file, at {}:{line}",
-                path.display()
-            ),
-            Origin::Stdin { line } => {
-                write!(f, "Reading the configuration from stdin, at line {line}")
-            }
-            Origin::Environment(name) => write!(f, "Reading the environment, at {name}"),
-            Origin::Flags => write!(f, "Reading the command line"),
-            Origin::Whole => write!(f, "Checking the configuration as a whole"),
-        }
-    }
 }
 
 /// An invalid configuration. It is printed in redis-server's format, so that existing log searches match.
@@ -47,11 +34,8 @@ pub struct ConfigError {
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "\n*** FATAL CONFIG FILE ERROR (redynamo {}) ***",
-            env!("CARGO_PKG_VERSION")
-        )?;
+        let version = env!("CARGO_PKG_VERSION");
+        writeln!(f, "\n*** FATAL CONFIG FILE ERROR (redynamo {version}) ***")?;
         writeln!(f, "{}", self.origin)?;
         if !self.statement.is_empty() {
             writeln!(f, ">>> '{}'", self.statement)?;
@@ -64,21 +48,14 @@ impl std::error::Error for ConfigError {}
 
 /// The error for an unknown directive, which suggests the nearest known name.
 pub(super) fn unknown(name: &str) -> String {
-    match nearest(name) {
-        Some(known) => {
-            format!("Bad directive or wrong number of arguments. Did you mean '{known}'?")
-        }
-        None => "Bad directive or wrong number of arguments".to_owned(),
-    }
+    let hint = nearest(name).map(|known| format!(". Did you mean '{known}'?"));
+    "Bad directive or wrong number of arguments".to_owned() + &hint.unwrap_or_default()
 }
 
 /// The directive whose name is nearest to `name`.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
     let directives = super::table::all().filter(|directive| !directive.hidden);
-    nearest_of(
-        name,
-        directives.flat_map(|directive| std::iter::once(directive.name).chain(directive.alias)),
-    )
+    nearest_of(name, directives.flat_map(super::Directive::names))
 }
 
 /// Returns the entry of `known` with the smallest edit distance to `name`, if it is close enough to be a typo.

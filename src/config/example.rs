@@ -33,13 +33,8 @@ pub(crate) fn render() -> String {
                 (SettingScope::Node, Mutability::Live) => " *",
                 (SettingScope::Node, _) => "",
             };
-            let _ = write!(
-                text,
-                "\n#{live} {}\n# {} {}\n",
-                directive.doc,
-                directive.name,
-                default(directive)
-            );
+            let Directive { doc, name, .. } = directive;
+            let _ = write!(text, "\n#{live} {doc}\n# {name} {}\n", default(directive));
         }
     }
     text

@@ -3,11 +3,8 @@
 //! clients of Redis 7.2 do not expect them. Defaults are those of Redis 8.8 and Valkey 9.1.
 
 use super::redis::hidden;
-use super::table::{Directive, bytes, int};
-use super::value::SettingKind;
-
-const LONG: i128 = i64::MAX as i128;
-const PORT: SettingKind = int(0, 65535);
+use super::table::{Directive, LONG, PORT, bytes, int};
+use super::value::SettingKind::{Bool, Text};
 
 /// Directives that are accepted and ignored, sorted by name.
 pub(super) const IGNORED: &[Directive] = &[
@@ -16,14 +13,14 @@ pub(super) const IGNORED: &[Directive] = &[
     hidden("array-slice-size", int(0, LONG), "4096"),
     hidden("array-sparse-kmax", int(0, LONG), "10"),
     hidden("array-sparse-kmin", int(0, LONG), "5"),
-    hidden("availability-zone", SettingKind::Text, ""),
-    hidden("cluster-announce-client-ipv4", SettingKind::Text, ""),
-    hidden("cluster-announce-client-ipv6", SettingKind::Text, ""),
+    hidden("availability-zone", Text, ""),
+    hidden("cluster-announce-client-ipv4", Text, ""),
+    hidden("cluster-announce-client-ipv6", Text, ""),
     hidden("cluster-announce-client-port", PORT, "0"),
     hidden("cluster-announce-client-tls-port", PORT, "0"),
     hidden("cluster-blacklist-ttl", int(0, LONG), "60"),
     hidden("cluster-compatibility-sample-ratio", int(0, 100), "0"),
-    hidden("cluster-config-save-behavior", SettingKind::Text, "sync"),
+    hidden("cluster-config-save-behavior", Text, "sync"),
     hidden("cluster-databases", int(1, LONG), "1").fixed(),
     hidden("cluster-manual-failover-timeout", int(0, LONG), "5000"),
     hidden(
@@ -37,43 +34,39 @@ pub(super) const IGNORED: &[Directive] = &[
         int(0, LONG),
         "10000",
     ),
-    hidden("cluster-slot-stats-enabled", SettingKind::Text, "no"),
+    hidden("cluster-slot-stats-enabled", Text, "no"),
     hidden("commandlog-large-reply-max-len", int(0, LONG), "128"),
     hidden("commandlog-large-request-max-len", int(0, LONG), "128"),
     hidden("commandlog-reply-larger-than", int(-1, LONG), "1048576"),
     hidden("commandlog-request-larger-than", int(-1, LONG), "1048576"),
-    hidden("dual-channel-replication-enabled", SettingKind::Bool, "no"),
+    hidden("dual-channel-replication-enabled", Bool, "no"),
     hidden("events-per-io-thread", int(0, LONG), "2"),
-    hidden("extended-redis-compatibility", SettingKind::Bool, "no"),
-    hidden("hash-seed", SettingKind::Text, "").fixed(),
-    hidden("hide-user-data-from-log", SettingKind::Bool, "yes"),
-    hidden("import-mode", SettingKind::Bool, "no"),
-    hidden("key-memory-histograms", SettingKind::Bool, "no"),
-    hidden("log-timestamp-format", SettingKind::Text, "legacy"),
+    hidden("extended-redis-compatibility", Bool, "no"),
+    hidden("hash-seed", Text, "").fixed(),
+    hidden("hide-user-data-from-log", Bool, "yes"),
+    hidden("import-mode", Bool, "no"),
+    hidden("key-memory-histograms", Bool, "no"),
+    hidden("log-timestamp-format", Text, "legacy"),
     hidden("lookahead", int(0, LONG), "16"),
     hidden("max-new-connections-per-cycle", int(1, 1000), "10"),
     hidden("max-new-tls-connections-per-cycle", int(1, 1000), "1"),
-    hidden("mptcp", SettingKind::Bool, "no").fixed(),
+    hidden("mptcp", Bool, "no").fixed(),
     hidden("prefetch-batch-max-size", int(0, 128), "16"),
-    hidden("rdb-version-check", SettingKind::Text, "strict"),
-    hidden("rdma-bind", SettingKind::Text, "").fixed(),
+    hidden("rdb-version-check", Text, "strict"),
+    hidden("rdma-bind", Text, "").fixed(),
     hidden("rdma-completion-vector", int(-1, LONG), "-1").fixed(),
     hidden("rdma-port", PORT, "0").fixed(),
     hidden("rdma-rx-size", bytes(0, LONG), "1048576").fixed(),
-    hidden("repl-mptcp", SettingKind::Bool, "no"),
-    hidden("repl-rdb-channel", SettingKind::Bool, "no"),
+    hidden("repl-mptcp", Bool, "no"),
+    hidden("repl-rdb-channel", Bool, "no"),
     hidden("replica-full-sync-buffer-limit", bytes(0, LONG), "0"),
     hidden("slot-migration-max-failover-repl-bytes", int(-1, LONG), "0"),
     hidden("slowlog-entry-max-argc", int(0, LONG), "32"),
     hidden("slowlog-entry-max-string-len", int(0, LONG), "128"),
     hidden("tcp-keepalive-probes", int(1, LONG), "3"),
     hidden("tls-auto-reload-interval", int(0, LONG), "0"),
-    hidden("unixsocketgroup", SettingKind::Text, "").fixed(),
-    hidden(
-        "vset-force-single-threaded-execution",
-        SettingKind::Bool,
-        "no",
-    ),
+    hidden("unixsocketgroup", Text, "").fixed(),
+    hidden("vset-force-single-threaded-execution", Bool, "no"),
 ];
 
 #[cfg(test)]

@@ -34,9 +34,8 @@ pub(crate) mod users;
 mod value;
 mod words;
 
-pub use backup::BackupConfig;
 pub(crate) use backup::BucketConfig;
-pub use backup::SharedLocation;
+pub use backup::{BackupConfig, SharedLocation};
 pub(crate) use cluster_values::{ClusterValues, SettingRecord, SettingText};
 pub(crate) use error::{ConfigError, Origin, nearest_of};
 pub(crate) use overview::join_port;

@@ -30,17 +30,14 @@ impl Config {
             ("cluster clients", self.cluster_port),
             ("Sentinel clients", self.sentinel_port),
         ];
-        for (who, port) in modes
-            .into_iter()
-            .filter_map(|(who, port)| Some((who, port?)))
-        {
-            facts.push(format!("Serving {who} on {}", addresses(&self.bind, port)));
+        for (who, port) in modes {
+            if let Some(port) = port {
+                facts.push(format!("Serving {who} on {}", addresses(&self.bind, port)));
+            }
         }
         if self.has_client_port() {
-            facts.push(format!(
-                "Serving nodes on {}",
-                addresses(&self.peer_bind, self.peer_port)
-            ));
+            let addresses = addresses(&self.peer_bind, self.peer_port);
+            facts.push(format!("Serving nodes on {addresses}"));
         }
         if !self.join.is_empty() {
             facts.push(format!("Joining {}", self.join.join(", ")));
@@ -53,15 +50,10 @@ impl Config {
 
     /// Returns the local URL of the Prometheus endpoint.
     pub(crate) fn metrics_url(&self) -> Option<String> {
-        let scheme = if self.tls.admin_port == Requirement::Yes {
-            "https"
-        } else {
-            "http"
-        };
-        Some(format!(
-            "{scheme}://{}/metrics",
-            join_port(self.local_host(), self.admin_port?)
-        ))
+        let uses_tls = self.tls.admin_port == Requirement::Yes;
+        let scheme = if uses_tls { "https" } else { "http" };
+        let address = join_port(self.local_host(), self.admin_port?);
+        Some(format!("{scheme}://{address}/metrics"))
     }
 
     /// Returns the `host:port` for local clients: the standalone port, or the cluster-mode port if there is no other.
@@ -76,10 +68,8 @@ impl Config {
 
     /// Returns the main client port, or 0 if there is none.
     pub(crate) fn client_port(&self) -> u16 {
-        self.port
-            .or(self.tls.port)
-            .or(self.cluster_port)
-            .unwrap_or_default()
+        let port = self.port.or(self.tls.port).or(self.cluster_port);
+        port.unwrap_or_default()
     }
 
     /// Returns the `host:port` for local TLS clients, if the node has a TLS port or requires TLS.
@@ -142,14 +132,11 @@ pub(super) fn doubts(values: &Values) -> Vec<String> {
 }
 
 fn addresses(bind: &[Bind], port: u16) -> String {
-    bind.iter()
-        .map(|bind| join_port(&bind.host, port))
-        .collect::<Vec<_>>()
-        .join(", ")
+    Vec::from_iter(bind.iter().map(|bind| join_port(&bind.host, port))).join(", ")
 }
 
 /// Formats `host:port`, with an IPv6 address in brackets.
-pub(crate) fn join_port(host: &str, port: u16) -> String {
+pub(crate) fn join_port(host: &str, port: impl std::fmt::Display) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
     } else {

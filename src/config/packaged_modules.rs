@@ -37,10 +37,8 @@ impl<'a> PackagedModule<'a> {
     pub(super) fn of(path: &'a str, arguments: &'a [String]) -> Result<Self, String> {
         // Downloads have names like `rejson.Linux-x86_64.2.8.8.so`.
         let file = Path::new(path).file_name().and_then(|file| file.to_str());
-        match file
-            .and_then(|file| file.split('.').next())
-            .unwrap_or_default()
-        {
+        let name = file.and_then(|file| file.split('.').next());
+        match name.unwrap_or_default() {
             "redisbloom" => bloom_settings(arguments).map(Self::BuiltIn),
             name if BUILT_IN.contains(&name) => Ok(Self::BuiltIn(Vec::new())),
             name if ABSENT.contains(&name) => Ok(Self::Absent(name)),

@@ -40,10 +40,8 @@ impl Proxies {
         let host = url.host()?.to_ascii_lowercase();
         let port = format!(":{}", url.port_u16().unwrap_or(port));
         let is_exempt = self.exempt.split([',', ' ', '\t']).any(|entry| {
-            covers(entry, &host)
-                || entry
-                    .strip_suffix(&port)
-                    .is_some_and(|entry| covers(entry, &host))
+            let without_port = entry.strip_suffix(&port);
+            covers(entry, &host) || without_port.is_some_and(|entry| covers(entry, &host))
         });
         proxy.as_ref().filter(|_| !is_exempt).map(Secret::as_str)
     }

@@ -19,11 +19,8 @@ impl Schedule {
 
     /// Returns the last scheduled time before `second`.
     pub(crate) fn before(&self, second: u64) -> Option<u64> {
-        to_second(
-            self.0
-                .find_previous_occurrence(&to_utc(second)?, false)
-                .ok()?,
-        )
+        let time = self.0.find_previous_occurrence(&to_utc(second)?, false);
+        to_second(time.ok()?)
     }
 }
 
@@ -52,12 +49,8 @@ fn to_utc(second: u64) -> Option<DateTime> {
 }
 
 fn to_second(time: DateTime) -> Option<u64> {
-    Offset::UTC
-        .to_timestamp(time)
-        .ok()?
-        .as_second()
-        .try_into()
-        .ok()
+    let timestamp = Offset::UTC.to_timestamp(time).ok()?;
+    timestamp.as_second().try_into().ok()
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::table::{self, Directive, Meaning, Mutability, SettingScope};
 use super::texts::Values;
 use super::typed::Config;
 use super::users::FileUsers;
-use super::value::SettingKind;
+use super::value::{SettingKind, read_path};
 use super::{rewrite, statement, users};
 use crate::base::glob;
 use crate::commands::acl::{Declared, User};
@@ -127,10 +127,10 @@ impl Settings {
                 continue;
             }
             for directive in table::all().filter(|directive| !directive.hidden) {
-                let names = std::iter::once(directive.name).chain(directive.alias);
-                names
-                    .filter(|name| glob::matches_nocase(pattern, name.as_bytes()))
-                    .for_each(|name| add(name, directive));
+                let matches = |name: &&str| glob::matches_nocase(pattern, name.as_bytes());
+                for name in directive.names().filter(matches) {
+                    add(name, directive);
+                }
             }
         }
         found
@@ -165,19 +165,13 @@ impl Settings {
         if config.cluster_secret.is_none() && self.config().cluster_secret.is_some() {
             // Refuse to remove the secret: the peer port is already listening, and would then accept unauthenticated remote
             // peers.
-            return Err(failed(
-                "cluster-secret",
-                "the secret of a running node can be changed, but not removed",
-            ));
+            let why = "the secret of a running node can be changed, but not removed";
+            return Err(failed("cluster-secret", why));
         }
         accept(&config)
             .map_err(|why| failed(pairs.first().map_or("", |(_, name, _)| name), &why))?;
-        let changed = |directive: &Directive| values.text(directive) != next.text(directive);
-        let changed: Vec<&'static Directive> = pairs
-            .iter()
-            .map(|(directive, ..)| *directive)
-            .filter(|directive| changed(directive))
-            .collect();
+        let mut changed: Vec<_> = pairs.iter().map(|(directive, ..)| *directive).collect();
+        changed.retain(|directive| values.text(directive) != next.text(directive));
         *values = next;
         let before = self.config.swap(Arc::new(config));
         drop(values);
@@ -257,11 +251,8 @@ impl Settings {
 
     /// Logs new warnings and notifies the watchers. The warnings in `known` have already been logged.
     fn log_changes(&self, changed: &[&'static Directive], known: &[String]) {
-        for directive in changed
-            .iter()
-            .filter(|directive| directive.meaning == Meaning::Ignored)
-        {
-            if self.named.lock().insert(directive.name) {
+        for directive in changed {
+            if directive.meaning == Meaning::Ignored && self.named.lock().insert(directive.name) {
                 tracing::info!(
                     "Directive with no effect in redynamo, kept and ignored: {}",
                     directive.name
@@ -269,15 +260,12 @@ impl Settings {
             }
         }
         let config = self.config();
-        config
-            .doubts
-            .iter()
-            .filter(|doubt| !known.contains(doubt))
-            .for_each(|doubt| tracing::warn!("{doubt}"));
-        self.watchers
-            .lock()
-            .iter()
-            .for_each(|watcher| watcher(&config));
+        for doubt in config.doubts.iter().filter(|doubt| !known.contains(doubt)) {
+            tracing::warn!("{doubt}");
+        }
+        for watcher in self.watchers.lock().iter() {
+            watcher(&config);
+        }
     }
 }
 
@@ -286,20 +274,15 @@ fn find_cluster_wide(name: &[u8]) -> Option<&'static Directive> {
 }
 
 fn text_of(values: &Values, directive: &Directive) -> SettingText {
-    (
-        directive.name.into(),
-        values.text(directive).to_owned().into(),
-    )
+    let text = values.text(directive).to_owned();
+    (directive.name.into(), text.into())
 }
 
 /// Returns a setting's value for clients, with secrets masked.
 fn shown(values: &Values, directive: &Directive) -> String {
     let text = values.text(directive);
     match directive.kind {
-        SettingKind::Path => directive
-            .kind
-            .read(&[text.to_owned()], "")
-            .unwrap_or_else(|_| text.to_owned()),
+        SettingKind::Path => read_path(text).unwrap_or_else(|_| text.to_owned()),
         _ if directive.concealed && !text.is_empty() => "***".to_owned(),
         _ => text.to_owned(),
     }
@@ -324,10 +307,8 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
         {
             continue;
         }
-        let used = directive
-            .alias
-            .filter(|alias| alias.eq_ignore_ascii_case(name))
-            .unwrap_or(directive.name);
+        let alias = directive.alias.filter(|it| it.eq_ignore_ascii_case(name));
+        let used = alias.unwrap_or(directive.name);
         // As in Redis, a name and its alias do not count as duplicates; the later value wins.
         let twice = resolved.iter().any(|(_, known, _)| *known == used);
         let why = match directive.change {

@@ -45,13 +45,8 @@ impl Sources {
     /// Reads all sources, failing at the first invalid statement.
     pub fn load(self) -> Result<Settings, ConfigError> {
         let mut loader = Loader::default();
-        let names_defaults =
-            |name: &str| name.strip_prefix(super::ENVIRONMENT_PREFIX) == Some(DEFAULTS);
-        if let Some((_, path)) = self
-            .environment
-            .iter()
-            .find(|(name, _)| names_defaults(name))
-        {
+        let defaults = format!("{}{DEFAULTS}", super::ENVIRONMENT_PREFIX);
+        if let Some((_, path)) = self.environment.iter().find(|(name, _)| *name == defaults) {
             loader.source(statement::from_file(path.as_ref())?)?;
         }
         if let Some(path) = &self.file {
@@ -88,11 +83,10 @@ fn flags(arguments: &[String]) -> Result<Vec<Statement>, ConfigError> {
             }
         }
     }
-    for statement in statements
-        .iter_mut()
-        .filter(|statement| is_save(statement) && statement.words.len() == 1)
-    {
-        statement.words.push(String::new());
+    for statement in &mut statements {
+        if is_save(statement) && statement.words.len() == 1 {
+            statement.words.push(String::new());
+        }
     }
     Ok(statements)
 }
@@ -118,10 +112,7 @@ fn leaves_save_empty(last: &Statement, next: &str) -> bool {
 }
 
 fn is_save(statement: &Statement) -> bool {
-    statement
-        .words
-        .first()
-        .is_some_and(|name| name.eq_ignore_ascii_case("save"))
+    matches!(&statement.words[..], [name, ..] if name.eq_ignore_ascii_case("save"))
 }
 
 fn push(statement: &mut Statement, argument: &str) {
@@ -165,46 +156,35 @@ struct Loader {
 impl Loader {
     fn source(&mut self, statements: Vec<Statement>) -> Result<(), ConfigError> {
         self.begun.clear();
-        statements
-            .into_iter()
-            .try_for_each(|statement| self.take(&statement))
+        statements.iter().try_for_each(|one| self.take(one))
     }
 
     fn take(&mut self, statement: &Statement) -> Result<(), ConfigError> {
         let [name, arguments @ ..] = statement.words.as_slice() else {
             return Ok(());
         };
-        match table::find(name) {
-            Some(directive) => {
-                self.assign(directive, arguments)
-                    .map_err(|why| statement.wrong(why))?;
-                self.judge(directive, statement);
-                Ok(())
-            }
-            None if name.eq_ignore_ascii_case("user") => {
-                self.users.push(statement.clone());
-                Ok(())
-            }
-            None => self
-                .other(&name.to_ascii_lowercase(), arguments)
-                .map_err(|why| statement.wrong(why)),
+        let wrong = |why| statement.wrong(why);
+        if let Some(directive) = table::find(name) {
+            self.assign(directive, arguments).map_err(wrong)?;
+            self.judge(directive, statement);
+        } else if name.eq_ignore_ascii_case("user") {
+            self.users.push(statement.clone());
+        } else {
+            self.other(&name.to_ascii_lowercase(), arguments)
+                .map_err(wrong)?;
         }
+        Ok(())
     }
 
-    fn assign(
-        &mut self,
-        directive: &'static Directive,
-        arguments: &[String],
-    ) -> Result<(), String> {
+    fn assign(&mut self, directive: &Directive, arguments: &[String]) -> Result<(), String> {
         let afresh = directive.accumulates && !self.begun.contains(&directive.name);
         let previous = if afresh {
             ""
         } else {
             self.values.text(directive)
         };
-        let text = directive
-            .kind
-            .read(&spread(directive, arguments)?, previous)?;
+        let words = spread(directive, arguments)?;
+        let text = directive.kind.read(&words, previous)?;
         if directive.meaning == Meaning::Ignored
             && text != directive.default
             && !self.ignored.contains(&directive.name)
@@ -220,7 +200,7 @@ impl Loader {
 
     /// Records or clears the error for an unsupported value. The error is deferred because a later statement or flag may override
     /// the value.
-    fn judge(&mut self, directive: &'static Directive, statement: &Statement) {
+    fn judge(&mut self, directive: &Directive, statement: &Statement) {
         self.refused.retain(|(name, _)| *name != directive.name);
         if directive.meaning == Meaning::Refused && self.values.text(directive) != directive.default
         {
@@ -264,8 +244,7 @@ impl Loader {
                 continue;
             };
             let is = |name: &str| table::variable_part(name) == part;
-            let directive = table::all()
-                .find(|directive| is(directive.name) || directive.alias.is_some_and(is));
+            let directive = table::all().find(|directive| directive.names().any(is));
             let statement = |name: &str| Statement {
                 origin: Origin::Environment(variable.clone()),
                 text: format!("{variable}={value}"),
@@ -303,13 +282,9 @@ impl Loader {
                 why: unfit.why,
             })?;
         if !self.ignored.is_empty() {
-            self.notes.insert(
-                0,
-                format!(
-                    "Directives with no effect in redynamo, ignored: {}",
-                    self.ignored.join(", ")
-                ),
-            );
+            let names = self.ignored.join(", ");
+            let note = format!("Directives with no effect in redynamo, ignored: {names}");
+            self.notes.insert(0, note);
         }
         if !self.absent.is_empty() {
             self.notes.push(format!(
@@ -318,13 +293,10 @@ impl Loader {
             ));
         }
         let read = |all_channels| users::read(&self.users, &config, all_channels);
+        let is_default = !self.values.is_set("acl-pubsub-default");
         let users = FileUsers {
             declared: read(config.acl_all_channels)?,
-            with_all_channels: if self.values.is_set("acl-pubsub-default") {
-                None
-            } else {
-                read(true).ok()
-            },
+            with_all_channels: is_default.then(|| read(true).ok()).flatten(),
         };
         Ok(Settings::new(
             self.values,

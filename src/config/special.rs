@@ -16,18 +16,15 @@ pub(super) fn bind(words: &[String], _previous: &str) -> Result<String, String> 
     if words.len() > MAX_BIND_ADDRESSES {
         return Err("Too many bind addresses specified.".to_owned());
     }
-    Ok(non_empty(words).join(" "))
+    Ok(Vec::from_iter(non_empty(words)).join(" "))
 }
 
 /// Parses `join`. Statements accumulate. Addresses are separated by spaces or commas, so one environment variable can hold
 /// several.
 pub(super) fn join(words: &[String], previous: &str) -> Result<String, String> {
     let mut addresses: Vec<String> = previous.split_whitespace().map(str::to_owned).collect();
-    for address in words
-        .iter()
-        .flat_map(|word| word.split([',', ' ']))
-        .filter(|address| !address.is_empty())
-    {
+    let given = words.iter().flat_map(|word| word.split([',', ' ']));
+    for address in given.filter(|address| !address.is_empty()) {
         let address = with_port(address)?;
         if !addresses.contains(&address) {
             addresses.push(address);
@@ -83,19 +80,13 @@ pub(super) fn output_limits(words: &[String], previous: &str) -> Result<String, 
             "replica" => "slave".to_owned(),
             class @ ("normal" | "slave" | "pubsub") => class.to_owned(),
             _ => {
-                return Err(
-                    "Invalid client class specified in buffer limit configuration.".to_owned(),
-                );
+                return Err("Invalid client class specified in buffer limit configuration.".into());
             }
         };
-        let (Some(hard), Some(soft), Ok(seconds)) = (
-            value::bytes(hard),
-            value::bytes(soft),
-            seconds.parse::<u32>(),
-        ) else {
+        let sizes = value::bytes(hard).zip(value::bytes(soft));
+        let (Some((hard, soft)), Ok(seconds)) = (sizes, seconds.parse::<u32>()) else {
             return Err(
-                "Error in hard, soft or soft_seconds setting in buffer limit configuration."
-                    .to_owned(),
+                "Error in hard, soft or soft_seconds setting in buffer limit configuration.".into(),
             );
         };
         let limits = [
@@ -104,10 +95,8 @@ pub(super) fn output_limits(words: &[String], previous: &str) -> Result<String, 
             soft.to_string(),
             seconds.to_string(),
         ];
-        match text
-            .chunks_exact_mut(4)
-            .find(|group| group.first() == Some(&class))
-        {
+        let mut known = text.chunks_exact_mut(4);
+        match known.find(|group| group.first() == Some(&class)) {
             Some(group) => group.clone_from_slice(&limits),
             None => text.extend(limits),
         }
@@ -125,20 +114,14 @@ pub(super) fn database_quorums(words: &[String], previous: &str) -> Result<Strin
         return Ok(String::new());
     }
     let previous: Vec<String> = previous.split_whitespace().map(str::to_owned).collect();
-    let (known, given) = (previous.as_chunks::<3>().0, words.as_chunks::<3>());
-    let (given, []) = given else {
+    let (known, _) = previous.as_chunks::<3>();
+    let (given, []) = words.as_chunks::<3>() else {
         return Err("Each database takes three numbers: database, R, W".to_owned());
     };
-    let quorums = known
-        .iter()
-        .chain(given)
-        .map(database_quorum)
-        .collect::<Result<BTreeMap<_, _>, _>>()?;
-    let texts: Vec<String> = quorums
-        .iter()
-        .map(|(db, (read, write))| format!("{db} {read} {write}"))
-        .collect();
-    Ok(texts.join(" "))
+    let quorums = known.iter().chain(given).map(database_quorum);
+    let quorums: BTreeMap<_, _> = quorums.collect::<Result<_, _>>()?;
+    let text = |(db, (read, write))| format!("{db} {read} {write}");
+    Ok(Vec::from_iter(quorums.into_iter().map(text)).join(" "))
 }
 
 fn database_quorum([db, read, write]: &[String; 3]) -> Result<(u8, (u8, u8)), String> {
@@ -164,15 +147,8 @@ pub(super) fn strict_databases(words: &[String], _previous: &str) -> Result<Stri
         word.parse::<u8>()
             .map_err(|_| format!("'{word}' is not a database: specify 0 to 255, or all"))
     };
-    let databases: BTreeSet<u8> = non_empty(words)
-        .iter()
-        .map(|word| number(word))
-        .collect::<Result<_, _>>()?;
-    Ok(databases
-        .iter()
-        .map(u8::to_string)
-        .collect::<Vec<_>>()
-        .join(" "))
+    let databases: BTreeSet<u8> = non_empty(words).map(number).collect::<Result<_, _>>()?;
+    Ok(Vec::from_iter(databases.iter().map(u8::to_string)).join(" "))
 }
 
 /// `cluster-announce-hostname`: letters, digits, hyphens and dots.
@@ -181,13 +157,9 @@ pub(super) fn host_name(words: &[String], _previous: &str) -> Result<String, Str
     if name.len() >= 256 {
         return Err("Hostnames must be less than 256 characters".to_owned());
     }
-    if !name
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.'))
-    {
-        return Err(
-            "Hostnames may only contain alphanumeric characters, hyphens or dots".to_owned(),
-        );
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
+    if !name.chars().all(is_allowed) {
+        return Err("Hostnames may only contain alphanumeric characters, hyphens or dots".into());
     }
     Ok(name)
 }
@@ -197,12 +169,10 @@ pub(super) fn oom_scores(words: &[String], _previous: &str) -> Result<String, St
     if words.len() != 3 {
         return Err("wrong number of arguments".to_owned());
     }
-    if !words.iter().all(|word| {
-        word.parse::<i64>()
-            .is_ok_and(|score| (-2000..=2000).contains(&score))
-    }) {
+    let is_score = |word: &String| matches!(word.parse::<i64>(), Ok(-2000..=2000));
+    if !words.iter().all(is_score) {
         return Err(
-            "Invalid oom-score-adj-values, elements must be between -2000 and 2000.".to_owned(),
+            "Invalid oom-score-adj-values, elements must be between -2000 and 2000.".into(),
         );
     }
     Ok(words.join(" "))
@@ -235,18 +205,11 @@ pub(super) fn keyspace_events(words: &[String], _previous: &str) -> Result<Strin
     let [word] = words else {
         return Err("wrong number of arguments".to_owned());
     };
-    if !word
-        .chars()
-        .all(|class| "AKEmnSTIV".contains(class) || ALL.contains(class))
-    {
+    let is_known = |class: char| "AKEmnSTIV".contains(class) || ALL.contains(class);
+    if !word.chars().all(is_known) {
         return Err("Invalid event class character. Use 'Ag$lshzxeKEtmdnSTIV'.".to_owned());
     }
-    let given = |classes: &str| -> String {
-        classes
-            .chars()
-            .filter(|class| word.contains(*class))
-            .collect()
-    };
+    let given = |classes: &str| classes.replace(|class: char| !word.contains(class), "");
     let all = word.contains('A') || given(ALL) == ALL;
     let events = if all { "A".to_owned() } else { given(ALL) };
     Ok(events + &given("nKEmSTIV"))
@@ -260,9 +223,7 @@ pub(super) fn replica_of(words: &[String], _previous: &str) -> Result<String, St
     if host.eq_ignore_ascii_case("no") && port.eq_ignore_ascii_case("one") {
         return Ok(String::new());
     }
-    let port = port
-        .parse::<u16>()
-        .map_err(|_| "Invalid master port".to_owned())?;
+    let port = port.parse::<u16>().map_err(|_| "Invalid master port")?;
     Ok(format!("{host} {port}"))
 }
 
@@ -275,12 +236,8 @@ pub(super) fn master_names(words: &[String], _previous: &str) -> Result<String, 
     Ok(names.join(" "))
 }
 
-fn non_empty(words: &[String]) -> Vec<String> {
-    words
-        .iter()
-        .filter(|word| !word.is_empty())
-        .cloned()
-        .collect()
+fn non_empty(words: &[String]) -> impl Iterator<Item = &str> {
+    words.iter().map(String::as_str).filter(|it| !it.is_empty())
 }
 
 /// Parses `host`, `host:port`, `[v6]` or `[v6]:port`, adding the default peer port if none is given.
@@ -289,17 +246,11 @@ fn with_port(address: &str) -> Result<String, String> {
         format!("'{address}' is not host:port, the address and peer port of a node of the cluster")
     };
     let (host, port) = match address.rsplit_once(':') {
-        _ if address.ends_with(']') => (address, None),
-        Some((host, port)) => (host, Some(port)),
-        None => (address, None),
+        Some((host, port)) if !address.ends_with(']') => (host, port.parse().map_err(|_| wrong())?),
+        _ => (address, super::typed::DEFAULT_PEER_PORT),
     };
-    let port = port.map_or(Ok(super::typed::DEFAULT_PEER_PORT), |port| {
-        port.parse::<u16>().map_err(|_| wrong())
-    })?;
-    let bare = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'));
-    if port == 0 || host.is_empty() || (bare.is_none() && host.contains([':', '[', ']'])) {
+    let in_brackets = host.starts_with('[') && host.ends_with(']');
+    if port == 0 || host.is_empty() || (!in_brackets && host.contains([':', '[', ']'])) {
         return Err(wrong());
     }
     Ok(format!("{host}:{port}"))

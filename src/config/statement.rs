@@ -41,10 +41,8 @@ impl Statement {
     /// Returns the statement with secrets masked, even if the directive name is misspelled.
     fn shown(&self) -> String {
         let first = self.text.split([' ', '\t', '=']).next().unwrap_or_default();
-        let name = self
-            .words
-            .first()
-            .map_or(first.trim_start_matches('-'), String::as_str);
+        let name = self.words.first();
+        let name = name.map_or(first.trim_start_matches('-'), String::as_str);
         let meant = table::find(name).or_else(|| table::find(super::error::nearest(name)?));
         let is_secret =
             name.eq_ignore_ascii_case("user") || meant.is_some_and(|directive| directive.concealed);
@@ -101,37 +99,25 @@ fn take(
     }
     for path in expand(path) {
         let text = read_file(&path).map_err(|why| statement.wrong(why))?;
-        let included = parse(&text, &|line| line_of(&path, line))?;
-        included
-            .into_iter()
-            .try_for_each(|statement| take(statement, depth + 1, followed))?;
+        for included in parse(&text, &|line| line_of(&path, line))? {
+            take(included, depth + 1, followed)?;
+        }
     }
     Ok(())
 }
 
 fn read_file(path: &Path) -> Result<String, String> {
-    let bytes = fs::read(path);
-    bytes.map(|bytes| decode(&bytes)).map_err(|error| {
-        format!(
-            "Fatal error, can't open config file '{}': {error}",
-            path.display()
-        )
-    })
+    let name = path.display();
+    let unreadable = |error| format!("Fatal error, can't open config file '{name}': {error}");
+    Ok(decode(&fs::read(path).map_err(unreadable)?))
 }
 
 /// Decodes a configuration file as UTF-16 if it has that byte order mark, otherwise as UTF-8. Invalid bytes become U+FFFD, which
 /// is allowed only in comments.
 pub fn decode(bytes: &[u8]) -> String {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(
-            &bytes
-                .as_chunks()
-                .0
-                .iter()
-                .copied()
-                .map(unit)
-                .collect::<Vec<_>>(),
-        )
+        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
+        String::from_utf16_lossy(&units)
     };
     let text = match bytes {
         [0xff, 0xfe, text @ ..] => wide(text, u16::from_le_bytes),
@@ -171,15 +157,9 @@ fn expand(path: &str) -> Vec<PathBuf> {
     for component in Path::new(path).components() {
         let name = component.as_os_str().as_encoded_bytes();
         found = if is_pattern(name) {
-            found
-                .iter()
-                .flat_map(|directory| entries(directory, name))
-                .collect()
+            found.iter().flat_map(|dir| entries(dir, name)).collect()
         } else {
-            found
-                .into_iter()
-                .map(|directory| directory.join(component))
-                .collect()
+            found.iter().map(|dir| dir.join(component)).collect()
         };
     }
     if is_pattern(path.as_bytes()) {

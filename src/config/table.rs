@@ -1,11 +1,8 @@
 //! The table of settings: one row each, in the groups in which the example file shows them. Files, flags, environment,
 //! `CONFIG`, the help and the example file are all derived from it.
 
-use super::later;
-use super::redis;
-use super::schedule;
-use super::special;
-use super::value::SettingKind;
+use super::value::SettingKind::{self, Bool, Choice, Text, Words};
+use super::{later, redis, schedule, special};
 use Mutability::{Fixed, Live, Protected};
 
 /// The declaration of one setting.
@@ -101,11 +98,9 @@ pub struct SettingGroup {
 }
 
 impl Directive {
-    pub(super) const fn alias(self, alias: &'static str) -> Directive {
-        Directive {
-            alias: Some(alias),
-            ..self
-        }
+    pub(super) const fn alias(mut self, alias: &'static str) -> Directive {
+        self.alias = Some(alias);
+        self
     }
 
     const fn doc(self, doc: &'static str) -> Directive {
@@ -113,11 +108,9 @@ impl Directive {
     }
 
     /// Hides the setting from `CONFIG GET` patterns.
-    const fn hidden(self) -> Directive {
-        Directive {
-            hidden: true,
-            ..self
-        }
+    pub(super) const fn hidden(mut self) -> Directive {
+        self.hidden = true;
+        self
     }
 
     pub(super) const fn accumulates(mut self) -> Directive {
@@ -157,11 +150,14 @@ impl Directive {
     }
 
     /// Marks the value as a secret.
-    pub(super) const fn concealed(self) -> Directive {
-        Directive {
-            concealed: true,
-            ..self
-        }
+    pub(super) const fn concealed(mut self) -> Directive {
+        self.concealed = true;
+        self
+    }
+
+    /// Returns the name, and then the alias.
+    pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
+        std::iter::once(self.name).chain(self.alias)
     }
 
     /// Returns the name of the setting's environment variable.
@@ -226,83 +222,57 @@ pub(super) const fn ours(
     }
 }
 
-const INT: i128 = i32::MAX as i128;
-const LONG: i128 = i64::MAX as i128;
+pub(super) const INT: i128 = i32::MAX as i128;
+pub(super) const LONG: i128 = i64::MAX as i128;
 const MEBIBYTE: i128 = 1024 * 1024;
 const OUTPUT_LIMITS: &str = "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60";
-const PORT: SettingKind = int(0, 65535);
+pub(super) const PORT: SettingKind = int(0, 65535);
 
 pub(super) const FSYNC: &[&str] = &["everysec", "always", "no"];
 pub(super) const LOG_FORMAT: &[&str] = &["plain", "json", "legacy", "logfmt"];
 pub(super) const LOG_LEVEL: &[&str] = &["debug", "verbose", "notice", "warning", "nothing"];
 pub(super) const SUPERVISED: &[&str] = &["upstart", "systemd", "auto", "no"];
 
+const fn group(title: &'static str, rows: &'static [Directive]) -> SettingGroup {
+    SettingGroup { title, rows }
+}
+
 /// The implemented settings.
 pub static GROUPS: &[SettingGroup] = &[
-    SettingGroup {
-        title: "Network",
-        rows: NETWORK,
-    },
-    SettingGroup {
-        title: "Cluster",
-        rows: CLUSTER,
-    },
-    SettingGroup {
-        title: "Quorums",
-        rows: QUORUMS,
-    },
-    SettingGroup {
-        title: "Data",
-        rows: DATA,
-    },
-    SettingGroup {
-        title: "Backups",
-        rows: BACKUPS,
-    },
-    SettingGroup {
-        title: "Background work",
-        rows: BACKGROUND,
-    },
-    SettingGroup {
-        title: "Clients",
-        rows: CLIENTS,
-    },
-    SettingGroup {
-        title: "Security",
-        rows: SECURITY,
-    },
-    SettingGroup {
-        title: "TLS",
-        rows: TLS,
-    },
-    SettingGroup {
-        title: "Log and process",
-        rows: PROCESS,
-    },
+    group("Network", NETWORK),
+    group("Cluster", CLUSTER),
+    group("Quorums", QUORUMS),
+    group("Data", DATA),
+    group("Backups", BACKUPS),
+    group("Background work", BACKGROUND),
+    group("Clients", CLIENTS),
+    group("Security", SECURITY),
+    group("TLS", TLS),
+    group("Log and process", PROCESS),
 ];
 
 const NETWORK: &[Directive] = &[
-    ours("bind", SettingKind::Words(special::bind), "127.0.0.1 -::1", Fixed)
+    ours("bind", Words(special::bind), "127.0.0.1 -::1", Fixed)
         .doc("Addresses to listen on for clients. A '-' prefix makes an address optional. '*' and '::*' mean all addresses."),
     ours("port", PORT, "6379", Fixed).doc("Port for clients. On this port the cluster appears as one standalone Redis."),
     ours("cluster-port", PORT, "0", Fixed).doc("Port for Redis Cluster clients. 0: none."),
-    ours("unixsocket", SettingKind::Text, "", Fixed)
+    ours("unixsocket", Text, "", Fixed)
         .doc("Path of a Unix socket for clients. With 'port 0' a single node opens no port at all."),
     ours("unixsocketperm", SettingKind::Octal { max: 0o777 }, "0", Fixed)
         .doc("Permissions of the Unix socket, such as 770. 0: determined by the umask."),
     ours("sentinel-port", PORT, "0", Fixed)
         .doc("Dedicated port for Sentinel clients, usually 26379. 0: none; the client port also serves them."),
-    ours("sentinel-master-name", SettingKind::Words(special::master_names), "", Live)
+    ours("sentinel-master-name", Words(special::master_names), "", Live)
         .cluster_wide()
         .doc("Master names by which Sentinel clients know this cluster. Empty: mymaster, which is listed only to clients of sentinel-port."),
     ours("peer-port", PORT, "0", Fixed).doc("Port for the other nodes. 0: port + 10000."),
-    ours("peer-bind", SettingKind::Words(special::bind), "", Fixed)
+    ours("peer-bind", Words(special::bind), "", Fixed)
         .doc("Addresses to listen on for other nodes. Empty: same as bind if cluster-secret is set, else loopback only."),
     ours("admin-port", SettingKind::PortOrOff, "0", Fixed)
         .doc("HTTP port for /metrics, /health and /ready, on the addresses of bind. 0: port + 20000 if that is free. off: none."),
-    ours("metrics-redis-compat", SettingKind::Bool, "yes", Live)
+    ours("metrics-redis-compat", Bool, "yes", Live)
         .doc("Also expose redis_exporter's metrics at /metrics, for existing Redis dashboards and alerts."),
-    ours("cluster-announce-ip", SettingKind::Text, "", Fixed)
+    ours("cluster-announce-ip", Text, "", Fixed)
         .doc("Address advertised to other nodes and cluster clients. Empty: the address that they see."),
     ours("cluster-announce-port", PORT, "0", Fixed).doc(
         "Port advertised to cluster clients, if a container or proxy remaps it. 0: cluster-port.",
@@ -315,31 +285,31 @@ const NETWORK: &[Directive] = &[
 ];
 
 const CLUSTER: &[Directive] = &[
-    ours("join", SettingKind::Words(special::join), "", Fixed)
+    ours("join", Words(special::join), "", Fixed)
         .accumulates()
         .words_per_line(1)
         .doc(
         "A node of the cluster to join, host:peer-port (default 16379). May be repeated; retried indefinitely. A node whose \
          own address comes first founds the cluster if no other answers.",
     ),
-    ours("found-by-majority", SettingKind::Bool, "no", Fixed).doc(
+    ours("found-by-majority", Bool, "no", Fixed).doc(
         "The first node of join founds the cluster only when a majority of that list, itself included, reports having no \
          cluster. Give all nodes this setting and the same list, with one address for each node.",
     ),
-    ours("join-staged", SettingKind::Bool, "no", Fixed)
+    ours("join-staged", Bool, "no", Fixed)
         .doc("A node that joins a non-empty cluster receives data only after DYNAMO LAYOUT COMMIT."),
-    ours("node-name", SettingKind::Text, "", Fixed)
+    ours("node-name", Text, "", Fixed)
         .doc("Name of this node in logs and listings. Empty: hostname-port."),
-    ours("cluster-name", SettingKind::Text, "redynamo", Fixed)
+    ours("cluster-name", Text, "redynamo", Fixed)
         .doc("Name of the cluster. Nodes with a different cluster name are rejected."),
-    ours("cluster-secret", SettingKind::Text, "", Live).concealed()
+    ours("cluster-secret", Text, "", Live).concealed()
         .doc("Shared secret that authenticates nodes to each other. Required unless all nodes are on loopback."),
-    ours("cluster-secret-file", SettingKind::Text, "", Live).doc("File that holds cluster-secret. The file is read at startup and on each CONFIG SET of this setting."),
-    ours("cluster-secret-alternate", SettingKind::Text, "", Live)
+    ours("cluster-secret-file", Text, "", Live).doc("File that holds cluster-secret. The file is read at startup and on each CONFIG SET of this setting."),
+    ours("cluster-secret-alternate", Text, "", Live)
         .concealed()
         .doc("A second secret accepted from other nodes, so that cluster-secret can be changed one node at a time. Empty: none."),
-    ours("cluster-secret-alternate-file", SettingKind::Text, "", Live).doc("File that holds cluster-secret-alternate."),
-    ours("zone", SettingKind::Text, "default", Fixed)
+    ours("cluster-secret-alternate-file", Text, "", Live).doc("File that holds cluster-secret-alternate."),
+    ours("zone", Text, "default", Fixed)
         .doc("Failure domain of this node (a rack, a data centre). Replicas are spread over zones."),
     ours("weight", int(1, 10_000), "1", Fixed)
         .doc("This node's share of the data, relative to the weights of the other nodes."),
@@ -368,21 +338,21 @@ const QUORUMS: &[Directive] = &[
         "Zones that must store a write before it is acknowledged, unless the client overrides it; capped at the number of \
          zones of the key's owners.",
     ),
-    ours("spread-coordinators", SettingKind::Bool, "no", Fixed).doc(
+    ours("spread-coordinators", Bool, "no", Fixed).doc(
         "Spread coordination over all owners: single-key commands use all machines, but transactions and scripts over \
          several slots take longer. Applies to the whole cluster if any node sets this or cluster-port.",
     ),
-    ours("read-leases", SettingKind::Bool, "yes", Live).cluster_wide().doc(
+    ours("read-leases", Bool, "yes", Live).cluster_wide().doc(
         "A coordinator serves reads locally while it holds leases from the other owners. If the coordinator fails, writes \
          wait for up to 250 ms, or a quarter of peer-timeout-ms if that is less.",
     ),
-    ours("database-quorum", SettingKind::Words(special::database_quorums), "", Live)
+    ours("database-quorum", Words(special::database_quorums), "", Live)
         .cluster_wide()
         .words_per_line(3)
         .reload(Reload::Quorums)
         .doc("Per-database quorums: database number, R, W. May be repeated. Empty: none. R and W are capped at the number of \
              owners."),
-    ours("strict-databases", SettingKind::Words(special::strict_databases), "", Live)
+    ours("strict-databases", Words(special::strict_databases), "", Live)
         .cluster_wide()
         .reload(Reload::StrictDatabases)
         .doc(
@@ -393,7 +363,7 @@ const QUORUMS: &[Directive] = &[
 
 const DATA: &[Directive] = &[
     ours("dir", SettingKind::Path, "data", Protected).doc("Data directory; created if missing. Each node needs its own."),
-    ours("appendfsync", SettingKind::Choice(FSYNC), "everysec", Live)
+    ours("appendfsync", Choice(FSYNC), "everysec", Live)
         .cluster_wide()
         .reload(Reload::SyncPolicy)
         .doc(
@@ -413,7 +383,7 @@ const DATA: &[Directive] = &[
     ours("max-data", SettingKind::BytesOrPercent, "0", Live)
         .cluster_wide()
         .doc("Data that each node may hold, before compression: a size, or a share of its disk such as 40%. 0: no limit."),
-    ours("maxmemory-policy", SettingKind::Choice(redis::EVICTION), "noeviction", Live)
+    ours("maxmemory-policy", Choice(redis::EVICTION), "noeviction", Live)
         .cluster_wide()
         .doc("Which keys are evicted above max-data or on a nearly full disk, such as allkeys-lru. noeviction refuses writes."),
     ours("maxmemory-samples", int(1, INT), "5", Live)
@@ -429,47 +399,47 @@ const DATA: &[Directive] = &[
         .doc("Memory for requests and replies of 1 MB and more; requests beyond it are refused. 0: a quarter of maxmemory if \
               that is set, else 60 % of available memory."),
     ours("databases", int(1, INT), "16", Fixed).doc("Number of databases that SELECT can choose from."),
-    ours("dbfilename", SettingKind::Text, "dump.rdb", Protected)
+    ours("dbfilename", Text, "dump.rdb", Protected)
         .doc("An RDB file in dir, which SAVE and BGSAVE write, and a new node loads if it founds a cluster."),
-    ours("appendonly", SettingKind::Bool, "no", Live)
+    ours("appendonly", Bool, "no", Live)
         .doc("Whether a node that founds a cluster loads Redis' AOF instead of its RDB file. Has no effect on persistence: writes are always stored on disk."),
-    ours("appendfilename", SettingKind::Text, "appendonly.aof", Fixed)
+    ours("appendfilename", Text, "appendonly.aof", Fixed)
         .doc("Name of the Redis AOF to load at the first start."),
-    ours("appenddirname", SettingKind::Text, "appendonlydir", Fixed)
+    ours("appenddirname", Text, "appendonlydir", Fixed)
         .doc("Subdirectory of dir that holds the AOF's manifest and parts."),
-    ours("aof-load-truncated", SettingKind::Bool, "yes", Live)
+    ours("aof-load-truncated", Bool, "yes", Live)
         .doc("Whether an AOF whose last command is cut off is loaded without that command."),
 ];
 
 const BACKUPS: &[Directive] = &[
-    ours("backup-location", SettingKind::Text, "", Fixed)
+    ours("backup-location", Text, "", Fixed)
         .doc("s3://BUCKET/PREFIX, or a directory that all nodes share. Empty: backups/ in each node's own dir."),
-    ours("backup-schedule", SettingKind::Words(schedule::words), "", Live)
+    ours("backup-schedule", Words(schedule::words), "", Live)
         .cluster_wide()
         .doc("When to make backups: a cron expression in UTC, such as 0 3 * * * or @hourly. Empty: never."),
     ours("backup-keep", int(0, INT), "7", Live)
         .cluster_wide()
         .doc("Complete scheduled backups to keep; older scheduled ones are removed. 0: keep all."),
-    ours("backup-s3-endpoint", SettingKind::Text, "", Fixed)
+    ours("backup-s3-endpoint", Text, "", Fixed)
         .doc("URL of the S3 service. Empty: AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, or Amazon's for the region."),
-    ours("backup-s3-region", SettingKind::Text, "", Fixed)
+    ours("backup-s3-region", Text, "", Fixed)
         .doc("Region of the bucket. Empty: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1."),
-    ours("backup-s3-url-style", SettingKind::Choice(&["auto", "path", "virtual"]), "auto", Fixed)
+    ours("backup-s3-url-style", Choice(&["auto", "path", "virtual"]), "auto", Fixed)
         .doc("Whether S3 URLs have the bucket's name in the path (path) or in the host name (virtual). auto: path if an endpoint is given."),
-    ours("backup-s3-access-key", SettingKind::Text, "", Live)
+    ours("backup-s3-access-key", Text, "", Live)
         .concealed()
         .doc("Id of the access key. Empty: AWS_ACCESS_KEY_ID with its secret and token, or the role of the pod or instance."),
-    ours("backup-s3-secret-key", SettingKind::Text, "", Live).concealed().doc("Secret of backup-s3-access-key."),
-    ours("backup-s3-secret-key-file", SettingKind::Text, "", Live).doc("File that holds backup-s3-secret-key."),
-    ours("backup-s3-session-token", SettingKind::Text, "", Live).concealed().doc("Session token for S3, needed if the access key is temporary."),
-    ours("backup-s3-ca-cert-file", SettingKind::Text, "", Fixed)
+    ours("backup-s3-secret-key", Text, "", Live).concealed().doc("Secret of backup-s3-access-key."),
+    ours("backup-s3-secret-key-file", Text, "", Live).doc("File that holds backup-s3-secret-key."),
+    ours("backup-s3-session-token", Text, "", Live).concealed().doc("Session token for S3, needed if the access key is temporary."),
+    ours("backup-s3-ca-cert-file", Text, "", Fixed)
         .doc("Certificate authorities to trust for the S3 service. Empty: AWS_CA_BUNDLE, or those of the system."),
     ours("backup-s3-part-size", bytes(5 * MEBIBYTE, 1024 * MEBIBYTE), "16777216", Live)
         .doc("Part size for multipart uploads to S3. One part is held in memory, and a node's backup file can have at most 10,000 parts."),
 ];
 
 const BACKGROUND: &[Directive] = &[
-    ours("background-throttle", SettingKind::Bool, "yes", Live)
+    ours("background-throttle", Bool, "yes", Live)
         .doc("Throttle background work (syncs, hints, clean-ups) while clients' commands are slow."),
     ours("background-limit-ms", int(0, 600_000), "0", Live).doc(
         "Target p99 command latency in milliseconds; above it, background work is throttled. 0: twice the p99 without background work, relaxed to three times and at \
@@ -489,11 +459,11 @@ const CLIENTS: &[Directive] = &[
     ours("client-query-buffer-limit", bytes(MEBIBYTE, LONG), "1073741824", Live)
         .cluster_wide()
         .doc("Maximum bytes of buffered requests per client."),
-    ours("client-output-buffer-limit", SettingKind::Words(special::output_limits), OUTPUT_LIMITS, Live)
+    ours("client-output-buffer-limit", Words(special::output_limits), OUTPUT_LIMITS, Live)
         .cluster_wide()
         .words_per_line(4)
         .doc("Maximum bytes of buffered replies per client, by class: hard limit, soft limit, seconds above the soft limit."),
-    ours("notify-keyspace-events", SettingKind::Words(special::keyspace_events), "", Live)
+    ours("notify-keyspace-events", Words(special::keyspace_events), "", Live)
         .cluster_wide()
         .unsplit()
         .doc("Classes of keyspace events to publish, as letters."),
@@ -509,7 +479,7 @@ const CLIENTS: &[Directive] = &[
     ours("stream-idmp-maxsize", int(1, 10_000), "100", Live)
         .cluster_wide()
         .doc("Number of entries per idempotent producer that a new stream tracks to detect duplicates."),
-    ours("bf-error-rate", SettingKind::Words(special::error_rate), "0.01", Live)
+    ours("bf-error-rate", Words(special::error_rate), "0.01", Live)
         .cluster_wide()
         .doc("Share of false positives of a Bloom filter that BF.ADD, BF.MADD or BF.INSERT creates; 0.25 at most."),
     ours("bf-initial-size", int(1, 1 << 30), "100", Live)
@@ -518,7 +488,7 @@ const CLIENTS: &[Directive] = &[
     ours("bf-expansion-factor", int(0, 32_768), "2", Live)
         .cluster_wide()
         .doc("Factor by which a new Bloom filter grows when it is full. 0: it does not grow."),
-    ours("redis-version", SettingKind::Choice(&["8.8", "7.2"]), "8.8", Fixed)
+    ours("redis-version", Choice(&["8.8", "7.2"]), "8.8", Fixed)
         .doc("Redis version reported to clients and scripts; with 7.2, XINFO STREAM returns only that version's fields."),
     ours("hash-max-listpack-entries", int(0, LONG), "512", Live)
         .cluster_wide()
@@ -556,12 +526,12 @@ const CLIENTS: &[Directive] = &[
         .reload(Reload::SlowLog)
         .alias("commandlog-execution-slower-than")
         .doc("Minimum duration in microseconds for a command to enter the slow log. 0: every command. -1: none."),
-    ours("slowlog-trace", SettingKind::Bool, "no", Live)
+    ours("slowlog-trace", Bool, "no", Live)
         .reload(Reload::SlowLog)
         .doc(
         "Record an execution trace of each slow command, for DYNAMO.SLOW. Adds a small cost to every command.",
     ),
-    ours("trace-collector", SettingKind::Text, "", Fixed)
+    ours("trace-collector", Text, "", Fixed)
         .doc("host:port of an OpenTelemetry collector that takes OTLP over HTTP, usually 127.0.0.1:4318. Empty: none."),
     ours("trace-one-in", int(0, LONG), "1000", Live)
         .reload(Reload::Tracing)
@@ -573,22 +543,22 @@ const CLIENTS: &[Directive] = &[
     ours("latency-monitor-threshold", int(0, LONG), "0", Live)
         .reload(Reload::LatencyMonitor)
         .doc("Minimum duration in milliseconds of the events that LATENCY records. 0: disabled."),
-    ours("latency-tracking", SettingKind::Bool, "yes", Live)
+    ours("latency-tracking", Bool, "yes", Live)
         .doc("Show in INFO latencystats and LATENCY HISTOGRAM how long the calls of each command took."),
-    ours("latency-tracking-info-percentiles", SettingKind::Words(special::percentiles), "50 99 99.9", Live)
+    ours("latency-tracking-info-percentiles", Words(special::percentiles), "50 99 99.9", Live)
         .doc("Which percentiles INFO latencystats shows. Empty: none."),
 ];
 
 const SECURITY: &[Directive] = &[
-    ours("protected-mode", SettingKind::Bool, "yes", Live).doc("Without a password, serve clients of this machine only."),
-    ours("requirepass", SettingKind::Text, "", Live).concealed().doc("Password of the user 'default' on this node, which clients give with AUTH. Empty: none."),
-    ours("requirepass-file", SettingKind::Text, "", Live).doc("File that holds requirepass. The file is read at startup and on each CONFIG SET of this setting."),
-    ours("sentinel-requirepass", SettingKind::Text, "", Live)
+    ours("protected-mode", Bool, "yes", Live).doc("Without a password, serve clients of this machine only."),
+    ours("requirepass", Text, "", Live).concealed().doc("Password of the user 'default' on this node, which clients give with AUTH. Empty: none."),
+    ours("requirepass-file", Text, "", Live).doc("File that holds requirepass. The file is read at startup and on each CONFIG SET of this setting."),
+    ours("sentinel-requirepass", Text, "", Live)
         .concealed()
         .doc("Password for sentinel-port, where users and requirepass do not apply. Empty: none."),
-    ours("aclfile", SettingKind::Text, "", Fixed)
+    ours("aclfile", Text, "", Fixed)
         .doc("File of users, for ACL LOAD and ACL SAVE, instead of 'user' lines here. A relative path starts at dir, if that is set."),
-    ours("acl-pubsub-default", SettingKind::Choice(&["allchannels", "resetchannels"]), "resetchannels", Live)
+    ours("acl-pubsub-default", Choice(&["allchannels", "resetchannels"]), "resetchannels", Live)
         .cluster_wide()
         .doc("Which channels a new user may use: allchannels, or none (resetchannels)."),
     ours("acllog-max-len", int(0, LONG), "128", Live).doc("How many entries ACL LOG keeps."),
@@ -596,14 +566,14 @@ const SECURITY: &[Directive] = &[
         .doc("Seconds after which a client that must log in, and has not, is disconnected. 0: never."),
     ours("maxclients-unauthenticated", int(1, INT), "1000", Live)
         .doc("Maximum number of clients that stay unauthenticated for over a second; beyond it the oldest are disconnected."),
-    ours("enable-debug-command", SettingKind::Choice(redis::PROTECTED_ACTION), "no", Fixed)
+    ours("enable-debug-command", Choice(redis::PROTECTED_ACTION), "no", Fixed)
         .doc("Who may use DEBUG: nobody (no), clients of this machine (local), everybody (yes)."),
-    ours("check-invariants", SettingKind::Bool, "no", Fixed)
+    ours("check-invariants", Bool, "no", Fixed)
         .doc("Also run the costly assertions about this node's own state, as tests do. The node stops when one fails."),
 ];
 
-const REQUIREMENT: SettingKind = SettingKind::Choice(&["no", "yes", "optional"]);
-const PORT_TLS: SettingKind = SettingKind::Choice(&["auto", "no", "yes", "optional"]);
+const REQUIREMENT: SettingKind = Choice(&["no", "yes", "optional"]);
+const PORT_TLS: SettingKind = Choice(&["auto", "no", "yes", "optional"]);
 
 const TLS: &[Directive] = &[
     ours("tls-port", PORT, "0", Fixed)
@@ -616,31 +586,31 @@ const TLS: &[Directive] = &[
     ours("sentinel-port-tls", PORT_TLS, "auto", Live).doc("TLS on sentinel-port. Accepts the same values as cluster-port-tls."),
     ours("admin-port-tls", PORT_TLS, "auto", Live)
         .doc("HTTPS on admin-port, which accepts the same values as cluster-port-tls. Certificates of clients are not asked for."),
-    ours("tls-cert-file", SettingKind::Text, "", Live)
+    ours("tls-cert-file", Text, "", Live)
         .doc("This node's certificate and its chain, in PEM. All files for TLS are read again when they change."),
-    ours("tls-key-file", SettingKind::Text, "", Live).doc("File that holds the private key for tls-cert-file, in PEM."),
-    ours("tls-key-file-pass", SettingKind::Text, "", Live).concealed().doc("Password of tls-key-file, if that is encrypted."),
-    ours("tls-key-file-pass-file", SettingKind::Text, "", Live).doc("File that holds tls-key-file-pass."),
-    ours("tls-client-cert-file", SettingKind::Text, "", Live)
+    ours("tls-key-file", Text, "", Live).doc("File that holds the private key for tls-cert-file, in PEM."),
+    ours("tls-key-file-pass", Text, "", Live).concealed().doc("Password of tls-key-file, if that is encrypted."),
+    ours("tls-key-file-pass-file", Text, "", Live).doc("File that holds tls-key-file-pass."),
+    ours("tls-client-cert-file", Text, "", Live)
         .doc("The certificate that this node presents when it connects to another node. Empty: tls-cert-file."),
-    ours("tls-client-key-file", SettingKind::Text, "", Live).doc("File that holds the private key for tls-client-cert-file."),
-    ours("tls-client-key-file-pass", SettingKind::Text, "", Live)
+    ours("tls-client-key-file", Text, "", Live).doc("File that holds the private key for tls-client-cert-file."),
+    ours("tls-client-key-file-pass", Text, "", Live)
         .concealed()
         .doc("Password of tls-client-key-file, if that is encrypted."),
-    ours("tls-client-key-file-pass-file", SettingKind::Text, "", Live).doc("File that holds tls-client-key-file-pass."),
-    ours("tls-ca-cert-file", SettingKind::Text, "", Live).doc("File of the certificate authorities trusted to verify clients and nodes."),
-    ours("tls-ca-cert-dir", SettingKind::Text, "", Live).doc("Directory of trusted certificate authorities, prepared with 'openssl rehash'."),
+    ours("tls-client-key-file-pass-file", Text, "", Live).doc("File that holds tls-client-key-file-pass."),
+    ours("tls-ca-cert-file", Text, "", Live).doc("File of the certificate authorities trusted to verify clients and nodes."),
+    ours("tls-ca-cert-dir", Text, "", Live).doc("Directory of trusted certificate authorities, prepared with 'openssl rehash'."),
     ours("tls-auth-clients", REQUIREMENT, "yes", Live)
         .doc("Whether clients must present a certificate: yes, no, optional (verified if presented)."),
-    ours("tls-auth-clients-user", SettingKind::Choice(&["CN", "off"]), "off", Live)
+    ours("tls-auth-clients-user", Choice(&["CN", "off"]), "off", Live)
         .doc("CN: log a TLS client in as the ACL user whose name is its certificate's common name. off: no login by certificate."),
-    ours("tls-protocols", SettingKind::Text, "", Live).doc("TLSv1.2, TLSv1.3, or both in quotes. Empty: both."),
-    ours("tls-ciphersuites", SettingKind::Text, "", Live).doc("TLS 1.3 cipher suites, in OpenSSL notation. Empty: all."),
-    ours("tls-ciphers", SettingKind::Text, "", Live)
+    ours("tls-protocols", Text, "", Live).doc("TLSv1.2, TLSv1.3, or both in quotes. Empty: both."),
+    ours("tls-ciphersuites", Text, "", Live).doc("TLS 1.3 cipher suites, in OpenSSL notation. Empty: all."),
+    ours("tls-ciphers", Text, "", Live)
         .doc("TLS 1.2 cipher suites, in OpenSSL notation; ECDHE with GCM or ChaCha20 is supported. Empty: all."),
-    ours("tls-prefer-server-ciphers", SettingKind::Bool, "no", Live)
+    ours("tls-prefer-server-ciphers", Bool, "no", Live)
         .doc("Prefer this node's cipher suite order to the client's."),
-    ours("tls-session-caching", SettingKind::Bool, "yes", Live)
+    ours("tls-session-caching", Bool, "yes", Live)
         .doc("Let clients resume a TLS session, which saves most of a handshake."),
     ours("tls-session-cache-size", int(0, INT), "20480", Live)
         .doc("Number of cached TLS sessions, up to a million. 0: a million."),
@@ -648,22 +618,22 @@ const TLS: &[Directive] = &[
 ];
 
 const PROCESS: &[Directive] = &[
-    ours("loglevel", SettingKind::Choice(LOG_LEVEL), "notice", Live)
+    ours("loglevel", Choice(LOG_LEVEL), "notice", Live)
         .doc("How much is logged: debug, verbose, notice, warning, nothing."),
-    ours("logfile", SettingKind::Text, "", Fixed)
+    ours("logfile", Text, "", Fixed)
         .doc("File to log to, opened for each line so that it can be rotated. A relative path starts at dir, if that is set. Empty: standard output."),
-    ours("log-format", SettingKind::Choice(LOG_FORMAT), "plain", Fixed)
+    ours("log-format", Choice(LOG_FORMAT), "plain", Fixed)
         .doc("Log format. plain or legacy: as in Redis. json: one object per line. logfmt: as in Valkey."),
-    ours("pidfile", SettingKind::Text, "", Fixed)
+    ours("pidfile", Text, "", Fixed)
         .doc("File that holds the process id while the node runs. A relative path starts at dir, if that is set. Empty: none."),
-    ours("daemonize", SettingKind::Bool, "no", Fixed)
+    ours("daemonize", Bool, "no", Fixed)
         .doc("Run in the background. The command that starts the node exits once the node is ready. Ignored when systemd supervises the node."),
-    ours("supervised", SettingKind::Choice(SUPERVISED), "no", Fixed)
+    ours("supervised", Choice(SUPERVISED), "no", Fixed)
         .doc("Supervisor to notify when the node is ready: systemd, or auto to detect it from the environment."),
     ours("io-threads", int(0, 128), "0", Fixed).doc(
         "Threads that serve clients and peers. 0: one for every two cores; more threads increase contention between commands.",
     ),
-    ours("exit-with-stdin", SettingKind::Bool, "no", Fixed)
+    ours("exit-with-stdin", Bool, "no", Fixed)
         .doc("Stop when the standard input closes, which indicates that the parent process has exited.")
         .hidden(),
 ];

@@ -79,12 +79,8 @@ impl Values {
 
     /// Resolves a path setting relative to `dir`, as in Redis, or to the working directory if `dir` is not set.
     pub(super) fn file(&self, name: &'static str) -> Option<PathBuf> {
-        let path = PathBuf::from(self.optional(name)?);
-        Some(
-            self.given
-                .get("dir")
-                .map_or(path.clone(), |dir| Path::new(dir).join(path)),
-        )
+        let dir = self.given.get("dir").map_or("", String::as_str);
+        Some(Path::new(dir).join(self.optional(name)?))
     }
 
     /// Reads secrets from the `NAME-file` settings selected by `wanted`, stripping the trailing newline.
@@ -97,12 +93,8 @@ impl Values {
                 self.from_files.remove(secret.name);
                 continue;
             };
-            if !self.text(secret).is_empty() {
-                return Err(Unfit::new(
-                    name,
-                    format!("{} and {name} cannot both be set", secret.name),
-                ));
-            }
+            let why = format!("{} and {name} cannot both be set", secret.name);
+            require(self.text(secret).is_empty(), name, &why)?;
             if wanted(name) {
                 let wrong = |why: &str| Unfit::new(name, format!("{}: {why}", path.display()));
                 let text =
@@ -159,4 +151,9 @@ impl Unfit {
             why: why.into(),
         }
     }
+}
+
+/// Fails with `why` for the setting `name` unless the condition holds.
+pub(super) fn require(holds: bool, name: &'static str, why: &str) -> Result<(), Unfit> {
+    holds.then_some(()).ok_or_else(|| Unfit::new(name, why))
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::backup::BackupConfig;
 use super::overview;
 use super::redis_files::RedisFiles;
-use super::texts::{Unfit, Values};
+use super::texts::{Unfit, Values, require};
 use super::tls::TlsConfig;
 use super::types::{
     Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback,
 };
-use super::value::SettingKind;
+use super::value::read_path;
 use crate::base::eviction::{EvictionPolicy, EvictionRules, MaxData};
 use crate::base::type_settings::{BloomDefaults, IdempotencyWindow, TypeSettings};
 use crate::model::compact::{CompactLimits, Listpack};
@@ -381,25 +381,19 @@ impl Config {
     }
 
     fn check_database(&self, name: &'static str, db: u8) -> Result<(), Unfit> {
-        let why = format!(
-            "there is no database {db}: the setting 'databases' is {}",
-            self.databases
-        );
-        require(u32::from(db) < self.databases, name, &why)
+        let count = self.databases;
+        let why = format!("there is no database {db}: the setting 'databases' is {count}");
+        require(u32::from(db) < count, name, &why)
     }
 
     fn check_ports(&self) -> Result<(), Unfit> {
         if !self.has_client_port() && self.unix_socket.is_none() {
-            return Err(Unfit::new(
-                "port",
-                "port and cluster-port cannot both be 0 without a tls-port or a unixsocket",
-            ));
+            let why = "port and cluster-port cannot both be 0 without a tls-port or a unixsocket";
+            return Err(Unfit::new("port", why));
         }
         if !self.has_client_port() && (!self.join.is_empty() || self.sentinel_port.is_some()) {
-            return Err(Unfit::new(
-                "port",
-                "join and sentinel-port need a port or a tls-port besides the unixsocket",
-            ));
+            let why = "join and sentinel-port need a port or a tls-port besides the unixsocket";
+            return Err(Unfit::new("port", why));
         }
         if self.sentinel_port.is_some() && self.sentinel_port == self.admin_port {
             return Err(Unfit::new(
@@ -416,15 +410,11 @@ impl Config {
             ("admin-port", self.admin_port),
         ];
         for (i, (name, port)) in ports.iter().enumerate() {
-            let twin = ports
-                .iter()
-                .take(i)
-                .find(|(_, other)| port.is_some() && other == port);
-            if let (Some(port), Some((other, _))) = (port, twin) {
-                return Err(Unfit::new(
-                    name,
-                    format!("{name} and {other} are both {port}"),
-                ));
+            if let Some(number) = port
+                && let Some((other, _)) = ports.iter().take(i).find(|(_, other)| other == port)
+            {
+                let why = format!("{name} and {other} are both {number}");
+                return Err(Unfit::new(name, why));
             }
         }
         Ok(())
@@ -436,19 +426,11 @@ impl Config {
         if self.cluster_secret.is_some() {
             return Ok(());
         }
-        let open = self.peer_bind.iter().find(|bind| !bind.is_loopback());
-        if let Some(open) = open {
-            let why = format!(
-                "listening for nodes on {} requires a cluster-secret",
-                open.host
-            );
+        if let Some(Bind { host, .. }) = self.peer_bind.iter().find(|bind| !bind.is_loopback()) {
+            let why = format!("listening for nodes on {host} requires a cluster-secret");
             return Err(Unfit::new("peer-bind", why));
         }
-        let remote = self
-            .join
-            .iter()
-            .find(|address| !is_loopback(host_of(address)));
-        if let Some(remote) = remote {
+        if let Some(remote) = self.join.iter().find(|it| !is_loopback(host_of(it))) {
             let why = format!(
                 "joining {remote}, on another machine, needs a cluster-secret, the same on every node"
             );
@@ -456,10 +438,6 @@ impl Config {
         }
         Ok(())
     }
-}
-
-fn require(holds: bool, name: &'static str, why: &str) -> Result<(), Unfit> {
-    holds.then_some(()).ok_or_else(|| Unfit::new(name, why))
 }
 
 const NAME_RULE: &str = "must be 1 to 128 letters, digits, '-', '_', '.' or ':'";
@@ -483,10 +461,8 @@ fn derived_port(
         return Ok(Some(port));
     }
     // The default port is `base + offset`, or `base - offset` if the sum would exceed 65535.
-    Ok(base.map(|base| {
-        base.checked_add(offset)
-            .unwrap_or(base.saturating_sub(offset))
-    }))
+    let below = |base: u16| base.saturating_sub(offset);
+    Ok(base.map(|base| base.checked_add(offset).unwrap_or(below(base))))
 }
 
 fn peer_bind(values: &Values) -> Vec<Bind> {
@@ -507,33 +483,22 @@ fn host_of(address: &str) -> &str {
 
 /// The data directory. Its default is a relative path, which is resolved here.
 fn directory(values: &Values) -> Result<PathBuf, Unfit> {
-    let text = SettingKind::Path.read(&[values.owned("dir")], "");
-    text.map(PathBuf::from)
-        .map_err(|why| Unfit::new("dir", why))
+    let path = read_path(values.named("dir")).map_err(|why| Unfit::new("dir", why))?;
+    Ok(path.into())
 }
 
 /// This machine's name, as the kernel or the environment has it.
 fn host_name() -> String {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    let name = kernel
-        .or_else(|| std::env::var("HOSTNAME").ok())
-        .unwrap_or_default();
-    let name = name.trim();
-    if is_name(name) {
-        name.to_owned()
-    } else {
-        "node".to_owned()
-    }
+    let name = kernel.or_else(|| std::env::var("HOSTNAME").ok());
+    let name = name.as_deref().map(str::trim).filter(|name| is_name(name));
+    name.unwrap_or("node").to_owned()
 }
 
 fn database_quorums(values: &Values) -> Vec<(u8, u8, u8)> {
     let numbers: Vec<u8> = values.list("database-quorum");
-    numbers
-        .as_chunks()
-        .0
-        .iter()
-        .map(|[db, read, write]| (*db, *read, *write))
-        .collect()
+    let (triples, _) = numbers.as_chunks::<3>();
+    triples.iter().map(|&triple| triple.into()).collect()
 }
 
 fn strict_databases(values: &Values) -> StrictDatabases {
@@ -544,20 +509,10 @@ fn strict_databases(values: &Values) -> StrictDatabases {
 }
 
 fn output_limit(values: &Values, class: &str) -> OutputLimit {
-    let words: Vec<&str> = values
-        .named("client-output-buffer-limit")
-        .split_whitespace()
-        .collect();
-    let group = words
-        .chunks_exact(4)
-        .find(|group| group.first() == Some(&class))
-        .unwrap_or_default();
-    let number = |i: usize| {
-        group
-            .get(i)
-            .and_then(|word| word.parse::<u64>().ok())
-            .unwrap_or(0)
-    };
+    let words: Vec<String> = values.list("client-output-buffer-limit");
+    let (groups, _) = words.as_chunks::<4>();
+    let group = groups.iter().find(|[name, ..]| name == class);
+    let number = |at: usize| group.and_then(|it| it.get(at)?.parse().ok()).unwrap_or(0);
     OutputLimit {
         hard: number(1),
         soft: number(2),

@@ -1,6 +1,7 @@
 //! The types of individual settings, parsed from canonical text that is already validated.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// An address to listen on.
@@ -18,17 +19,14 @@ impl Bind {
     }
 
     fn from_word(word: &str) -> Bind {
-        let (host, optional) = word
-            .strip_prefix('-')
-            .map_or((word, false), |host| (host, true));
-        let host = match host {
+        let host = match word.strip_prefix('-').unwrap_or(word) {
             "*" => "0.0.0.0",
             "::*" => "::",
             host => host,
         };
         Bind {
             host: host.to_owned(),
-            optional,
+            optional: word.starts_with('-'),
         }
     }
 
@@ -178,8 +176,5 @@ impl StrictDatabases {
 /// Returns whether `host` is `localhost` or a loopback address, with or without brackets.
 pub(super) fn is_loopback(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
-    host == "localhost"
-        || bare
-            .parse::<std::net::IpAddr>()
-            .is_ok_and(|address| address.is_loopback())
+    host == "localhost" || bare.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }

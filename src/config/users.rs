@@ -22,23 +22,6 @@ pub(super) fn read(
     config: &Config,
     all_channels: bool,
 ) -> Result<Declared, ConfigError> {
-    let users = from_statements(statements, config, all_channels)?;
-    let Some(path) = &config.acl_file else {
-        return Ok(users);
-    };
-    read_file(path, all_channels).map_err(|why| ConfigError {
-        origin: Origin::Whole,
-        statement: "aclfile".to_owned(),
-        why,
-    })
-}
-
-/// Parses the `user` statements of the configuration.
-fn from_statements(
-    statements: &[Statement],
-    config: &Config,
-    all_channels: bool,
-) -> Result<Declared, ConfigError> {
     let mut users = Declared::new();
     for statement in statements {
         if config.acl_file.is_some() {
@@ -54,7 +37,14 @@ fn from_statements(
         declare(&mut users, &words, all_channels)
             .map_err(|why| statement.wrong(format!("Error in user declaration: {why}")))?;
     }
-    Ok(users)
+    let Some(path) = &config.acl_file else {
+        return Ok(users);
+    };
+    read_file(path, all_channels).map_err(|why| ConfigError {
+        origin: Origin::Whole,
+        statement: "aclfile".to_owned(),
+        why,
+    })
 }
 
 /// Parses a user name and its rules into `users`. Errors never contain a password.
@@ -66,24 +56,19 @@ fn declare(users: &mut Declared, words: &[Bytes], all_channels: bool) -> Result<
     let user = User::new(all_channels)
         .with(rules, all_channels)
         .map_err(|bad| bad.cause())?;
-    match users.insert(name.clone(), user) {
-        Some(_) => Err(format!(
-            "Duplicate user '{}' found",
-            String::from_utf8_lossy(name)
-        )),
-        None => Ok(()),
+    if users.insert(name.clone(), user).is_some() {
+        let name = String::from_utf8_lossy(name);
+        return Err(format!("Duplicate user '{name}' found"));
     }
+    Ok(())
 }
 
 /// Reads an ACL file. The error lists each invalid line with its cause.
 pub(crate) fn read_file(path: &Path, all_channels: bool) -> Result<Declared, String> {
-    let bytes = std::fs::read(path).map_err(|error| {
-        format!(
-            "Error loading ACLs, opening file '{}': {error}",
-            path.display()
-        )
-    })?;
-    parse(&bytes, &path.display().to_string(), all_channels)
+    let file = path.display().to_string();
+    let bytes = std::fs::read(path)
+        .map_err(|error| format!("Error loading ACLs, opening file '{file}': {error}"))?;
+    parse(&bytes, &file, all_channels)
 }
 
 /// Parses the content of an ACL file. `file` names it in errors.
@@ -137,11 +122,7 @@ pub(super) fn statements(users: &Declared) -> Result<Vec<String>, String> {
     let statement = |line: Vec<u8>| {
         let line = String::from_utf8(line)
             .map_err(|_| "a user has a name or a pattern that is not UTF-8 text")?;
-        Ok(line
-            .split(' ')
-            .map(words::quote)
-            .collect::<Vec<_>>()
-            .join(" "))
+        Ok(Vec::from_iter(line.split(' ').map(words::quote)).join(" "))
     };
     lines(users)?.into_iter().map(statement).collect()
 }

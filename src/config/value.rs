@@ -56,11 +56,10 @@ impl SettingKind {
             SettingKind::Bool => read_bool(word),
             SettingKind::Int { min, max } => within(integer(word)?, *min, *max),
             SettingKind::Octal { max } => read_octal(word, *max),
-            SettingKind::Bytes { min, max } => within(
-                bytes(word).ok_or("argument must be a memory value")?,
-                *min,
-                *max,
-            ),
+            SettingKind::Bytes { min, max } => {
+                let size = bytes(word).ok_or("argument must be a memory value")?;
+                within(size, *min, *max)
+            }
             SettingKind::BytesOrPercent => read_bytes_or_percent(word),
             SettingKind::PortOrOff if word.eq_ignore_ascii_case("off") => Ok("off".to_owned()),
             SettingKind::PortOrOff => within(integer(word)?, 0, 65535),
@@ -168,16 +167,10 @@ fn read_flags(names: &[&str], words: &[String]) -> Result<String, String> {
     } else {
         words
     };
-    let chosen = words
-        .iter()
-        .map(|word| choose(names, word))
-        .collect::<Result<Vec<_>, _>>()?;
-    let text: Vec<&str> = names
-        .iter()
-        .skip(1)
-        .copied()
-        .filter(|name| chosen.iter().any(|chosen| chosen == name))
-        .collect();
+    let chosen = words.iter().map(|word| choose(names, word));
+    let chosen: Vec<String> = chosen.collect::<Result<_, _>>()?;
+    let mut text: Vec<&str> = names.iter().skip(1).copied().collect();
+    text.retain(|name| chosen.iter().any(|chosen| chosen == name));
     if text.contains(&"save") && text.contains(&"nosave") {
         return Err("shutdown options SAVE and NOSAVE can't be used simultaneously".to_owned());
     }
@@ -188,7 +181,7 @@ fn read_flags(names: &[&str], words: &[String]) -> Result<String, String> {
     })
 }
 
-fn read_path(word: &str) -> Result<String, String> {
+pub(super) fn read_path(word: &str) -> Result<String, String> {
     let path = std::path::absolute(word).map_err(|error| error.to_string())?;
     // Rebuilding the path from its components removes a trailing slash.
     let path: std::path::PathBuf = path.components().collect();

@@ -51,66 +51,45 @@ fn word(bytes: &mut Peekable<Bytes<'_>>) -> Option<Vec<u8>> {
     let mut word = Vec::new();
     while let Some(byte) = bytes.next_if(|byte| !is_blank(byte)) {
         match byte {
-            b'"' => return double_quoted(bytes, word),
-            b'\'' => return single_quoted(bytes, word),
+            b'"' | b'\'' => return quoted(bytes, byte, word),
             byte => word.push(byte),
         }
     }
     Some(word)
 }
 
-fn double_quoted(bytes: &mut Peekable<Bytes<'_>>, mut word: Vec<u8>) -> Option<Vec<u8>> {
+/// Reads the rest of a word, up to the closing `quote`.
+fn quoted(bytes: &mut Peekable<Bytes<'_>>, quote: u8, mut word: Vec<u8>) -> Option<Vec<u8>> {
     loop {
-        match bytes.next()? {
-            b'"' => return ends_here(bytes).then_some(word),
-            b'\\' => escape(bytes, &mut word)?,
-            byte => word.push(byte),
-        }
+        word.push(match bytes.next()? {
+            byte if byte == quote => return bytes.peek().is_none_or(is_blank).then_some(word),
+            b'\\' if quote == b'"' => escape(bytes)?,
+            b'\\' => bytes.next_if_eq(&b'\'').unwrap_or(b'\\'),
+            byte => byte,
+        });
     }
-}
-
-fn single_quoted(bytes: &mut Peekable<Bytes<'_>>, mut word: Vec<u8>) -> Option<Vec<u8>> {
-    loop {
-        match bytes.next()? {
-            b'\'' => return ends_here(bytes).then_some(word),
-            b'\\' => word.push(bytes.next_if_eq(&b'\'').unwrap_or(b'\\')),
-            byte => word.push(byte),
-        }
-    }
-}
-
-fn ends_here(bytes: &mut Peekable<Bytes<'_>>) -> bool {
-    bytes.peek().is_none_or(is_blank)
 }
 
 /// Decodes a backslash escape in double quotes. As in Redis, `\x` without two hexadecimal digits is an `x`.
-fn escape(bytes: &mut Peekable<Bytes<'_>>, word: &mut Vec<u8>) -> Option<()> {
-    let byte = match bytes.next()? {
+fn escape(bytes: &mut Peekable<Bytes<'_>>) -> Option<u8> {
+    Some(match bytes.next()? {
         b'n' => b'\n',
         b'r' => b'\r',
         b't' => b'\t',
         b'b' => 8,
         b'a' => 7,
-        b'x' => return hexadecimal(bytes, word),
+        b'x' => hexadecimal(bytes).unwrap_or(b'x'),
         byte => byte,
-    };
-    word.push(byte);
-    Some(())
+    })
 }
 
-fn hexadecimal(bytes: &mut Peekable<Bytes<'_>>, word: &mut Vec<u8>) -> Option<()> {
-    let digit = |byte: Option<u8>| {
-        byte.and_then(|byte| char::from(byte).to_digit(16))
-            .and_then(|d| u8::try_from(d).ok())
-    };
+/// Consumes two hexadecimal digits, or nothing.
+fn hexadecimal(bytes: &mut Peekable<Bytes<'_>>) -> Option<u8> {
     let mut ahead = bytes.clone();
-    if let (Some(high), Some(low)) = (digit(ahead.next()), digit(ahead.next())) {
-        word.push(high << 4 | low);
-        *bytes = ahead;
-    } else {
-        word.push(b'x');
-    }
-    Some(())
+    let mut digit = || char::from(ahead.next()?).to_digit(16);
+    let (high, low) = (digit()?, digit()?);
+    *bytes = ahead;
+    u8::try_from(high << 4 | low).ok()
 }
 
 #[cfg(test)]

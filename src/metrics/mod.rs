@@ -121,10 +121,8 @@ impl Split {
 
     /// Returns each label value with its count.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
-        self.values
-            .iter()
-            .zip(&self.counts)
-            .map(|(value, count)| (*value, count.load(Ordering::Relaxed)))
+        let counts = self.counts.iter().map(|it| it.load(Ordering::Relaxed));
+        self.values.iter().copied().zip(counts)
     }
 
     /// Increments the counter with this label value.
@@ -419,11 +417,9 @@ families! {
 }
 
 pub fn declared() -> impl Iterator<Item = &'static Metric> {
-    let counts = COUNTS
-        .iter()
-        .map(|count| count.metric())
-        .chain(SPLITS.iter().map(|split| split.metric()));
+    let counts = COUNTS.iter().map(|count| count.metric());
     counts
+        .chain(SPLITS.iter().map(|split| split.metric()))
         .chain(TIMES.iter().map(|times| times.metric()))
         .chain(FAMILIES.iter().copied())
 }

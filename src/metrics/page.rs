@@ -95,13 +95,8 @@ impl MetricsPage {
         check_kind(metric, MetricKind::Fractions);
         self.head(metric, "counter");
         for (labels, value) in all {
-            self.line(
-                metric,
-                None,
-                &label_set(metric, labels.as_ref()),
-                None,
-                value,
-            );
+            let labels = label_set(metric, labels.as_ref());
+            self.line(metric, None, &labels, None, value);
         }
     }
 
@@ -118,23 +113,16 @@ impl MetricsPage {
             for (bound, count) in timings.cumulative {
                 self.line(metric, Some("bucket"), &labels, Some(&bound), count);
             }
-            self.line(
-                metric,
-                Some("bucket"),
-                &labels,
-                Some(&"+Inf"),
-                timings.count,
-            );
+            let total = timings.count;
+            self.line(metric, Some("bucket"), &labels, Some(&"+Inf"), total);
             self.line(metric, Some("sum"), &labels, None, timings.sum);
-            self.line(metric, Some("count"), &labels, None, timings.count);
+            self.line(metric, Some("count"), &labels, None, total);
         }
         self.rest.push('\n');
     }
 
     pub(crate) fn render(self) -> String {
-        let mut text = self.recorder.handle().render();
-        text.push_str(&self.rest);
-        text
+        self.recorder.handle().render() + &self.rest
     }
 
     fn head(&mut self, metric: &Metric, kind: &str) {
@@ -165,11 +153,8 @@ impl Default for MetricsPage {
 static ABOUT: Metadata<'static> = Metadata::new("redynamo", Level::INFO, None);
 
 fn check_kind(metric: &Metric, kind: MetricKind) {
-    check!(
-        metric.kind == kind,
-        "metric {} has a different type",
-        metric.name
-    );
+    let name = metric.name;
+    check!(metric.kind == kind, "metric {} has a different type", name);
 }
 
 fn label_set(metric: &Metric, labels: &[impl AsRef<str>]) -> LabelSet {
@@ -182,13 +167,9 @@ fn key(metric: &Metric, labels: &[impl AsRef<str>]) -> Key {
         "metric {} has different labels",
         metric.name
     );
-    let labels: Vec<Label> = metric
-        .labels
-        .iter()
-        .zip(labels)
-        .map(|(name, value)| Label::new(*name, value.as_ref().to_owned()))
-        .collect();
-    Key::from_parts(metric.name, labels)
+    let pairs = metric.labels.iter().zip(labels);
+    let labels = pairs.map(|(name, value)| Label::new(*name, value.as_ref().to_owned()));
+    Key::from_parts(metric.name, labels.collect::<Vec<_>>())
 }
 
 #[cfg(test)]

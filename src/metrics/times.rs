@@ -85,10 +85,8 @@ impl Times {
 
     /// Returns the label values and a snapshot of each series.
     pub fn all(&self) -> impl Iterator<Item = (&'static [&'static str], Timings)> + '_ {
-        self.series
-            .iter()
-            .zip(&self.sets)
-            .map(|(labels, set)| (*labels, set.timings()))
+        let timings = self.sets.iter().map(Set::timings);
+        self.series.iter().copied().zip(timings)
     }
 
     pub(crate) fn reset(&self) {
@@ -105,18 +103,14 @@ impl Set {
     }
 
     fn timings(&self) -> Timings {
-        let counts = self
-            .buckets
-            .each_ref()
-            .map(|count| count.load(Ordering::Relaxed));
+        let counts = self.buckets.each_ref().map(|it| it.load(Ordering::Relaxed));
         Timings::of(&counts, self.micros.load(Ordering::Relaxed))
     }
 
     fn reset(&self) {
-        self.buckets
-            .iter()
-            .chain([&self.micros])
-            .for_each(|number| number.store(0, Ordering::Relaxed));
+        for number in self.buckets.iter().chain([&self.micros]) {
+            number.store(0, Ordering::Relaxed);
+        }
     }
 }
 
@@ -124,18 +118,13 @@ impl Timings {
     /// Builds a snapshot from the counts for [`BUCKETS_US`] and `+Inf`, and a sum in microseconds.
     pub fn of(counts: &[u64; BUCKETS_US.len() + 1], micros: u64) -> Timings {
         let mut so_far = 0;
-        let mut sum_up = |count: &u64| {
+        let cumulative = BUCKETS_US.iter().zip(counts).map(|(us, count)| {
             so_far += count;
-            so_far
-        };
-        let cumulative = BUCKETS_US
-            .iter()
-            .zip(counts)
-            .map(|(us, count)| (*us as f64 / 1e6, sum_up(count)))
-            .collect();
+            (*us as f64 / 1e6, so_far)
+        });
         // The count is derived from the buckets, so that `+Inf` is never below a lower bucket despite concurrent updates.
         Timings {
-            cumulative,
+            cumulative: cumulative.collect(),
             count: counts.iter().sum(),
             sum: micros as f64 / 1e6,
         }

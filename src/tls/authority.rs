@@ -59,12 +59,8 @@ fn params(name: &str, hosts: &[&str], days: i64) -> io::Result<CertificateParams
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let mut params = CertificateParams::new(hosts).map_err(io::Error::other)?;
     let in_days = |days: i64| {
-        date_time_ymd(1970, 1, 1)
-            + Duration::from_secs(
-                UnixTime::now()
-                    .as_secs()
-                    .saturating_add_signed(days * 86_400),
-            )
+        let now = UnixTime::now().as_secs();
+        date_time_ymd(1970, 1, 1) + Duration::from_secs(now.saturating_add_signed(days * 86_400))
     };
     params.distinguished_name.push(DnType::CommonName, name);
     params.not_before = in_days(days.min(0) - 1);

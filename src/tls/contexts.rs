@@ -32,10 +32,8 @@ impl Contexts {
             .as_ref()
             .ok_or_else(|| TlsError("tls-cert-file is not set; set it and tls-key-file".into()))?;
         let own = files::identity(own_files)?;
-        let dialler = config
-            .client
-            .as_ref()
-            .map_or_else(|| Ok(own.clone()), files::identity)?;
+        let client_files = config.client.as_ref();
+        let dialler = client_files.map_or_else(|| Ok(own.clone()), files::identity)?;
         let authorities = files::authorities(config)?;
         if authorities.is_empty() && config.needs_authority() {
             let why = "tls-ca-cert-file or tls-ca-cert-dir must be set for tls-cluster and for tls-auth-clients";
@@ -44,12 +42,8 @@ impl Contexts {
         let trust = Trust::new(authorities);
         if config.cluster != Requirement::No {
             check_own(&trust, &own, own_files, KeyUsage::server_auth())?;
-            check_own(
-                &trust,
-                &dialler,
-                config.client.as_ref().unwrap_or(own_files),
-                KeyUsage::client_auth(),
-            )?;
+            let dialler_files = client_files.unwrap_or(own_files);
+            check_own(&trust, &dialler, dialler_files, KeyUsage::client_auth())?;
         }
         let of_clients = match config.auth_clients {
             Requirement::Yes => Some(trust.clone()),
@@ -60,9 +54,7 @@ impl Contexts {
             clients: Arc::new(with_sessions(accepting(config, &own, of_clients)?, config)),
             peers: Arc::new(accepting(config, &own, Some(trust.clone()))?),
             admin: Arc::new(accepting(config, &own, None)?),
-            expires: trust
-                .expiry_of(&own.cert)
-                .min(trust.expiry_of(&dialler.cert)),
+            expires: u64::min(trust.expiry_of(&own.cert), trust.expiry_of(&dialler.cert)),
             dialling: dialling(config, Some(dialler), trust)?,
         })
     }
@@ -88,12 +80,8 @@ pub(crate) fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, 
             "TLS needs a trusted certificate authority: pass --cacert FILE".into(),
         ));
     }
-    let own = config
-        .client
-        .as_ref()
-        .or(config.server.as_ref())
-        .map(files::identity)
-        .transpose()?;
+    let own_files = config.client.as_ref().or(config.server.as_ref());
+    let own = own_files.map(files::identity).transpose()?;
     dialling(config, own, Trust::new(trusted))
 }
 
@@ -145,10 +133,8 @@ fn check_own(
         Err(why) => {
             let why = defect::describe(&why);
             let needs = "tls-cluster needs a certificate from the trusted authority that is valid for both server and client use";
-            Err(files::wrong(
-                &from.certificate,
-                format!("other nodes would refuse the certificate ({why}): {needs}"),
-            ))
+            let why = format!("other nodes would refuse the certificate ({why}): {needs}");
+            Err(files::wrong(&from.certificate, why))
         }
     }
 }
@@ -158,18 +144,12 @@ fn provider(
 ) -> Result<(Arc<CryptoProvider>, Vec<&'static SupportedProtocolVersion>), TlsError> {
     let cipher_suites = suites::chosen(&config.protocols, &config.ciphersuites, &config.ciphers)?;
     let mut versions = ALL_VERSIONS.to_vec();
-    versions.retain(|version| {
-        cipher_suites
-            .iter()
-            .any(|suite| suite.version() == *version)
-    });
-    Ok((
-        Arc::new(CryptoProvider {
-            cipher_suites,
-            ..suites::provider()
-        }),
-        versions,
-    ))
+    versions.retain(|version| cipher_suites.iter().any(|it| it.version() == *version));
+    let provider = CryptoProvider {
+        cipher_suites,
+        ..suites::provider()
+    };
+    Ok((Arc::new(provider), versions))
 }
 
 impl From<rustls::Error> for TlsError {
@@ -202,9 +182,8 @@ fn dialling(
     trust: Trust,
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let (provider, versions) = provider(config)?;
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_protocol_versions(&versions)?;
-    let builder = builder
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&versions)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(trust));
     let mut context = match own {

@@ -34,10 +34,8 @@ impl CertificateDefect {
     pub(crate) fn in_signature(certificate: &Certificate) -> Option<CertificateDefect> {
         let body = &certificate.tbs_certificate;
         let id = contents(&body.signature)?;
-        let is_known = SUPPORTED
-            .all
-            .iter()
-            .any(|one| *one.signature_alg_id() == *id);
+        let known = SUPPORTED.all;
+        let is_known = known.iter().any(|one| *one.signature_alg_id() == *id);
         // A root certificate may use an unsupported signature algorithm, because its own signature is never verified.
         (!is_known && body.subject != body.issuer).then(|| CertificateDefect::Signature {
             subject: subject(certificate),
@@ -48,16 +46,10 @@ impl CertificateDefect {
     pub(crate) fn in_key(certificate: &Certificate) -> Option<CertificateDefect> {
         let key = &certificate.tbs_certificate.subject_public_key_info;
         let (id, subject) = (contents(&key.algorithm)?, subject(certificate));
-        if !SUPPORTED
-            .all
-            .iter()
-            .any(|one| *one.public_key_alg_id() == *id)
-        {
-            let curve = key
-                .algorithm
-                .parameters
-                .as_ref()
-                .and_then(|any| any.decode_as().ok());
+        let known = SUPPORTED.all;
+        if !known.iter().any(|one| *one.public_key_alg_id() == *id) {
+            let parameters = key.algorithm.parameters.as_ref();
+            let curve = parameters.and_then(|any| any.decode_as().ok());
             let algorithm = name(curve.unwrap_or(key.algorithm.oid));
             return Some(CertificateDefect::Key { subject, algorithm });
         }

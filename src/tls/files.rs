@@ -25,10 +25,8 @@ pub(crate) fn wrong(path: &Path, why: impl Display) -> TlsError {
 /// Reads a file and strips indentation, such as that left by pasting it into YAML.
 fn text(path: &Path) -> Result<String, TlsError> {
     let unreadable = |error| {
-        wrong(
-            path,
-            format!("{error}; check the path, and that this user may read it"),
-        )
+        let why = format!("{error}; check the path, and that this user may read it");
+        wrong(path, why)
     };
     let text = decode(&fs::read(path).map_err(unreadable)?);
     Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
@@ -70,13 +68,10 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
         .map(read)
         .collect::<Result<Vec<_>, _>>()?;
     if all.is_empty() {
-        Err(wrong(
-            path,
-            "the file holds no certificate in PEM form; name a file with 'BEGIN CERTIFICATE'",
-        ))
-    } else {
-        Ok(all)
+        let why = "the file holds no certificate in PEM form; name a file with 'BEGIN CERTIFICATE'";
+        return Err(wrong(path, why));
     }
+    Ok(all)
 }
 
 fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, TlsError> {
@@ -113,12 +108,9 @@ fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>,
 /// Loads a certificate chain and its key. Checks that they match and that the certificate is currently valid.
 pub(crate) fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
     let chain = certificates(&files.certificate)?;
-    let key = any_supported_type(&key(&files.key, files.password.as_ref())?).map_err(|_| {
-        wrong(
-            &files.key,
-            "the key must be RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519",
-        )
-    })?;
+    let key = key(&files.key, files.password.as_ref())?;
+    let why = "the key must be RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519";
+    let key = any_supported_type(&key).map_err(|_| wrong(&files.key, why))?;
     let leaf =
         Certificate::from_der(&chain[0]).map_err(|error| wrong(&files.certificate, error))?;
     if key.public_key() != public_key(&leaf) {
@@ -145,12 +137,8 @@ pub(crate) fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> 
 
 /// Returns the certificates of `tls-ca-cert-file` and `tls-ca-cert-dir`.
 pub(crate) fn authorities(config: &TlsConfig) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let mut all = config
-        .authority_file
-        .as_deref()
-        .map(certificates)
-        .transpose()?
-        .unwrap_or_default();
+    let file = config.authority_file.as_deref();
+    let mut all = file.map_or(Ok(Vec::new()), certificates)?;
     if let Some(dir) = &config.authority_dir {
         let files = hashed_files(dir).map_err(|error| wrong(dir, error))?;
         if files.is_empty() && all.is_empty() {
@@ -169,33 +157,23 @@ pub(crate) fn authorities(config: &TlsConfig) -> Result<Vec<CertificateDer<'stat
 /// Returns the files of a directory that OpenSSL, and so Redis, trusts: those with names like `5ed36f99.0`.
 fn hashed_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let is_hashed = |path: &PathBuf| {
-        let parts = path
-            .file_name()
-            .and_then(|name| name.to_str()?.split_once('.'));
+        let parts = path.file_name().and_then(|it| it.to_str()?.split_once('.'));
         parts.is_some_and(|(hash, nth)| {
             hash.len() == 8 && u32::from_str_radix(hash, 16).is_ok() && nth.parse::<u8>().is_ok()
         })
     };
     let paths = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
-    let mut files: Vec<PathBuf> = paths
-        .filter(|path| is_hashed(path) && path.is_file())
-        .collect();
+    let mut files = Vec::from_iter(paths.filter(|path| is_hashed(path) && path.is_file()));
     files.sort();
     Ok(files)
 }
 
 /// Hashes the contents of all configured TLS files, to detect changes.
 pub(crate) fn digest(config: &TlsConfig) -> u128 {
-    let own = config
-        .server
-        .iter()
-        .chain(&config.client)
-        .flat_map(|files| [&files.certificate, &files.key]);
-    let hashed = config
-        .authority_dir
-        .as_deref()
-        .and_then(|dir| hashed_files(dir).ok())
-        .unwrap_or_default();
+    let identities = config.server.iter().chain(&config.client);
+    let own = identities.flat_map(|files| [&files.certificate, &files.key]);
+    let hashed = config.authority_dir.as_deref().map(hashed_files);
+    let hashed = hashed.and_then(Result::ok).unwrap_or_default();
     let mut digest = Xxh3::new();
     for path in own.chain(&config.authority_file).chain(&hashed) {
         digest.update(&fs::read(path).unwrap_or_default());

@@ -39,11 +39,8 @@ impl NormalizedLeaf {
     /// Returns signature algorithms that check the issuer's signature against the original certificate. webpki sees only the
     /// normalized copy, which the issuer did not sign.
     pub(crate) fn algorithms(&self) -> Vec<impl SignatureVerificationAlgorithm> {
-        SUPPORTED
-            .all
-            .iter()
-            .map(|&inner| OverOriginal { leaf: self, inner })
-            .collect()
+        let over_original = |&inner| OverOriginal { leaf: self, inner };
+        SUPPORTED.all.iter().map(over_original).collect()
     }
 }
 

@@ -164,10 +164,7 @@ impl Tls {
         required: Requirement,
     ) -> Result<Stream, Refused> {
         let met = self.meet(socket, party, required).await;
-        if met
-            .as_ref()
-            .is_err_and(|refused| refused.error.kind() != io::ErrorKind::UnexpectedEof)
-        {
+        if matches!(&met, Err(refused) if refused.error.kind() != io::ErrorKind::UnexpectedEof) {
             metrics::TLS_HANDSHAKES_FAILED.increment();
         }
         met
@@ -187,12 +184,8 @@ impl Tls {
         } else {
             Duration::MAX
         };
-        if timeout(silence, socket.peek(&mut first))
-            .await
-            .map_err(too_slow)?
-            .unwrap_or(0)
-            == 0
-        {
+        let peeked = timeout(silence, socket.peek(&mut first)).await;
+        if peeked.map_err(too_slow)?.unwrap_or(0) == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         let why = match (first == [HANDSHAKE], required) {
@@ -201,10 +194,8 @@ impl Tls {
             (false, _) => return Ok(Stream::Plain(socket)),
             (true, _) => {
                 let acceptor = TlsAcceptor::from(self.loaded()?.for_accepting(party));
-                let stream = timeout(TLS_HANDSHAKE_TIMEOUT, acceptor.accept(socket))
-                    .await
-                    .map_err(too_slow)?
-                    .map_err(explained)?;
+                let accepted = timeout(TLS_HANDSHAKE_TIMEOUT, acceptor.accept(socket)).await;
+                let stream = accepted.map_err(too_slow)?.map_err(explained)?;
                 return Ok(Stream::Tls(Box::new(stream.into())));
             }
         };

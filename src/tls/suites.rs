@@ -34,12 +34,10 @@ pub(crate) fn chosen(
         }
     }
     if suites.is_empty() {
-        Err(TlsError(
-            "tls-protocols must have TLSv1.2 or TLSv1.3".into(),
-        ))
-    } else {
-        Ok(suites)
+        let why = "tls-protocols must have TLSv1.2 or TLSv1.3";
+        return Err(TlsError(why.into()));
     }
+    Ok(suites)
 }
 
 fn or<'a>(text: &'a str, default: &'a str) -> &'a str {
@@ -121,20 +119,15 @@ fn select(
         } else if item.starts_with('+') {
             chosen.sort_by_key(is_meant);
         } else {
-            let new: Vec<Named> = possible
-                .iter()
-                .filter(|suite| is_meant(suite) && !chosen.contains(suite))
-                .copied()
-                .collect();
+            let mut new = possible.clone();
+            new.retain(|suite| is_meant(suite) && !chosen.contains(suite));
             chosen.extend(new);
         }
     }
     if chosen.is_empty() {
         let names: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
-        return Err(TlsError(format!(
-            "{setting} must leave at least one of {}",
-            names.join(":")
-        )));
+        let why = format!("{setting} must leave at least one of {}", names.join(":"));
+        return Err(TlsError(why));
     }
     Ok(chosen.into_iter().map(|(_, suite)| suite).collect())
 }

@@ -50,16 +50,12 @@ impl Stream {
         };
         match &**stream {
             TlsStream::Client(stream) => {
-                stream
-                    .get_ref()
-                    .1
-                    .export_keying_material(vec![0; 32], LABEL, Some(&[]))
+                let (_, session) = stream.get_ref();
+                session.export_keying_material(vec![0; 32], LABEL, Some(&[]))
             }
             TlsStream::Server(stream) => {
-                stream
-                    .get_ref()
-                    .1
-                    .export_keying_material(vec![0; 32], LABEL, Some(&[]))
+                let (_, session) = stream.get_ref();
+                session.export_keying_material(vec![0; 32], LABEL, Some(&[]))
             }
         }
         .map_err(io::Error::other)

@@ -64,19 +64,15 @@ impl Trust {
     }
 
     /// Makes client certificates optional. A certificate that is presented must still be valid.
-    pub(crate) fn optional(self) -> Trust {
-        Trust {
-            mandatory: false,
-            ..self
-        }
+    pub(crate) fn optional(mut self) -> Trust {
+        self.mandatory = false;
+        self
     }
 
     /// Requires a server's certificate to name its host.
-    pub(crate) fn checking_name(self) -> Trust {
-        Trust {
-            checks_name: true,
-            ..self
-        }
+    pub(crate) fn checking_name(mut self) -> Trust {
+        self.checks_name = true;
+        self
     }
 
     pub(crate) fn verify(
@@ -111,10 +107,8 @@ impl Trust {
         {
             let copy = NormalizedLeaf::of(&parsed).map_err(|_| CertificateError::BadEncoding)?;
             let algorithms = copy.algorithms();
-            let algorithms: Vec<_> = algorithms
-                .iter()
-                .map(|one| one as &dyn SignatureVerificationAlgorithm)
-                .collect();
+            let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
+                algorithms.iter().map(|one| one as _).collect();
             match check(&copy.der, &algorithms) {
                 Ok(()) => return Ok(()),
                 Err(error) => refusal = error,
@@ -139,10 +133,7 @@ impl Trust {
 
     /// Returns the first unsupported key or signature in a chain or its trusted issuers.
     fn defect(&self, leaf: Certificate, chain: &[CertificateDer]) -> Option<CertificateDefect> {
-        let chain = chain
-            .iter()
-            .filter_map(|der| Certificate::from_der(der).ok());
-        std::iter::once(leaf).chain(chain).find_map(|one| {
+        std::iter::once(leaf).chain(decoded(chain)).find_map(|one| {
             CertificateDefect::in_key(&one)
                 .or_else(|| self.issuers(&one).find_map(CertificateDefect::in_key))
                 .or_else(|| CertificateDefect::in_signature(&one))
@@ -162,18 +153,7 @@ impl Trust {
         let (valid, expired): (Vec<_>, Vec<_>) = self
             .issuers(certificate)
             .partition(|issuer| self.is_in_force(issuer, now, depth - 1));
-        expired.is_empty()
-            || valid
-                .iter()
-                .any(|issuer| self.has_signed(issuer, certificate))
-    }
-
-    fn has_signed(&self, issuer: &Certificate, certificate: &Certificate) -> bool {
-        let signed = certificate.tbs_certificate.to_der();
-        let (Ok(signed), Some(signature)) = (signed, certificate.signature.as_bytes()) else {
-            return false;
-        };
-        public_key(issuer).is_some_and(|key| is_signature(&key, SUPPORTED.all, &signed, signature))
+        expired.is_empty() || valid.iter().any(|issuer| has_signed(issuer, certificate))
     }
 
     fn issuers(&self, of: &Certificate) -> impl Iterator<Item = &Certificate> {
@@ -183,33 +163,21 @@ impl Trust {
 
     /// Returns the earliest expiry in a chain or of its trusted issuer, in seconds since the epoch.
     pub(crate) fn expiry_of(&self, chain: &[CertificateDer]) -> u64 {
-        let chain: Vec<Certificate> = chain
-            .iter()
-            .filter_map(|der| Certificate::from_der(der).ok())
-            .collect();
-        let authority = chain
-            .last()
-            .and_then(|last| self.issuers(last).map(expiry).max());
-        chain
-            .iter()
-            .map(expiry)
-            .chain(authority)
-            .min()
-            .unwrap_or_default()
+        let chain: Vec<Certificate> = decoded(chain).collect();
+        let issuers = chain.last().into_iter().flat_map(|last| self.issuers(last));
+        let expiries = chain.iter().map(expiry).chain(issuers.map(expiry).max());
+        expiries.min().unwrap_or_default()
     }
 
     // rustls' signature helpers parse the certificate with webpki, which rejects X.509 version 1, so they are reimplemented here.
     fn verify_tls12(
-        &self,
         message: &[u8],
         leaf: &CertificateDer,
         signed: &DigitallySignedStruct,
     ) -> Signed {
         let key = key_of(leaf)?;
-        let mut named = SUPPORTED
-            .mapping
-            .iter()
-            .filter(|(scheme, _)| *scheme == signed.scheme);
+        let schemes = SUPPORTED.mapping.iter();
+        let mut named = schemes.filter(|(scheme, _)| *scheme == signed.scheme);
         if named.any(|(_, algorithms)| is_signature(&key, algorithms, message, signed.signature()))
         {
             return Ok(HandshakeSignatureValid::assertion());
@@ -220,14 +188,20 @@ impl Trust {
 
 type Signed = Result<HandshakeSignatureValid, Error>;
 
+fn has_signed(issuer: &Certificate, certificate: &Certificate) -> bool {
+    let signed = certificate.tbs_certificate.to_der();
+    let (Ok(signed), Some(signature)) = (signed, certificate.signature.as_bytes()) else {
+        return false;
+    };
+    public_key(issuer).is_some_and(|key| is_signature(&key, SUPPORTED.all, &signed, signature))
+}
+
 /// Returns whether a trusted certificate may act as a CA, by OpenSSL's rules. webpki does not check this, so a client with a
 /// directly trusted certificate could otherwise issue one for any user.
 fn is_authority(certificate: &Certificate) -> bool {
     let body = &certificate.tbs_certificate;
-    match (
-        body.get::<pkix::BasicConstraints>(),
-        body.get::<pkix::KeyUsage>(),
-    ) {
+    let constraints = body.get::<pkix::BasicConstraints>();
+    match (constraints, body.get::<pkix::KeyUsage>()) {
         (Err(_), _) | (_, Err(_)) => false,
         (_, Ok(Some((_, usage)))) if !usage.key_cert_sign() => false,
         (Ok(Some((_, constraints))), _) => constraints.ca,
@@ -250,6 +224,11 @@ fn is_signature(
     })
 }
 
+/// Returns the certificates of a chain that can be parsed.
+fn decoded(chain: &[CertificateDer]) -> impl Iterator<Item = Certificate> {
+    chain.iter().flat_map(|der| Certificate::from_der(der))
+}
+
 fn key_of(leaf: &CertificateDer) -> Result<SubjectPublicKeyInfoDer<'static>, CertificateError> {
     let leaf = Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
     if let Some(defect) = CertificateDefect::in_key(&leaf) {
@@ -259,44 +238,25 @@ fn key_of(leaf: &CertificateDer) -> Result<SubjectPublicKeyInfoDer<'static>, Cer
 }
 
 pub(crate) fn public_key(certificate: &Certificate) -> Option<SubjectPublicKeyInfoDer<'static>> {
-    certificate
-        .tbs_certificate
-        .subject_public_key_info
-        .to_der()
-        .ok()
-        .map(Into::into)
+    let key = &certificate.tbs_certificate.subject_public_key_info;
+    key.to_der().ok().map(Into::into)
 }
 
 fn beginning(certificate: &Certificate) -> u64 {
-    certificate
-        .tbs_certificate
-        .validity
-        .not_before
-        .to_unix_duration()
-        .as_secs()
+    let validity = &certificate.tbs_certificate.validity;
+    validity.not_before.to_unix_duration().as_secs()
 }
 
 fn expiry(certificate: &Certificate) -> u64 {
-    certificate
-        .tbs_certificate
-        .validity
-        .not_after
-        .to_unix_duration()
-        .as_secs()
+    let validity = &certificate.tbs_certificate.validity;
+    validity.not_after.to_unix_duration().as_secs()
 }
 
 /// Returns the first common name of a certificate's subject.
 pub(crate) fn common_name(certificate: &CertificateDer) -> Option<Vec<u8>> {
-    let subject = Certificate::from_der(certificate)
-        .ok()?
-        .tbs_certificate
-        .subject;
-    subject
-        .0
-        .iter()
-        .flat_map(|part| part.0.iter())
-        .find(|part| part.oid == CN)
-        .map(|name| name.value.value().to_vec())
+    let body = Certificate::from_der(certificate).ok()?.tbs_certificate;
+    let mut parts = body.subject.0.iter().flat_map(|part| part.0.iter());
+    Some(parts.find(|part| part.oid == CN)?.value.value().to_vec())
 }
 
 impl ClientCertVerifier for Trust {
@@ -324,7 +284,7 @@ impl ClientCertVerifier for Trust {
         leaf: &CertificateDer,
         signed: &DigitallySignedStruct,
     ) -> Signed {
-        self.verify_tls12(message, leaf, signed)
+        Trust::verify_tls12(message, leaf, signed)
     }
 
     fn verify_tls13_signature(
@@ -363,7 +323,7 @@ impl ServerCertVerifier for Trust {
         leaf: &CertificateDer,
         signed: &DigitallySignedStruct,
     ) -> Signed {
-        self.verify_tls12(message, leaf, signed)
+        Trust::verify_tls12(message, leaf, signed)
     }
 
     fn verify_tls13_signature(

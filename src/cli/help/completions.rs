@@ -122,11 +122,9 @@ fn flags(text: &str) -> Offers {
 /// Returns the literal keywords and flags in a help text, skipping placeholders, numbers and words that need shell quoting.
 fn literals(text: &str) -> impl Iterator<Item = &str> {
     text.split([' ', '\n', '[', ']', '|', ',']).filter(|word| {
-        word.trim_start_matches('-')
-            .starts_with(|c: char| c.is_ascii_lowercase())
-            && word
-                .chars()
-                .all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'))
+        let name = word.trim_start_matches('-');
+        let is_plain = |c| matches!(c, 'a'..='z' | '0'..='9' | '-');
+        name.starts_with(|c: char| c.is_ascii_lowercase()) && name.chars().all(is_plain)
     })
 }
 

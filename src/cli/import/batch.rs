@@ -85,10 +85,8 @@ fn group(name: &Name) -> Group<'_> {
 
 /// Returns the hash-tag groups of a command's keys, except the group of its first key.
 fn other_groups(op: &TargetCommand) -> impl Iterator<Item = Group<'_>> {
-    op.keys[1..]
-        .iter()
-        .map(group)
-        .filter(|other| *other != group(&op.keys[0]))
+    let groups = op.keys[1..].iter().map(group);
+    groups.filter(|other| *other != group(&op.keys[0]))
 }
 
 /// Tracks on which connection, and in what order, a batch's commands for one key or hash tag are sent.
@@ -114,13 +112,12 @@ pub(crate) fn schedule(
     lane_of: impl Fn(&Name) -> usize,
 ) -> Vec<Vec<Unit>> {
     let mut places: HashMap<Group, Place> = HashMap::with_capacity(ops.len());
-    for (op, name) in ops
-        .iter()
-        .flat_map(|op| op.keys.iter().map(move |name| (op, name)))
-    {
-        let place = places.entry(group(name)).or_default();
-        place.ops += 1;
-        place.lane = place.lane.or(other_groups(op).next().map(|_| 0));
+    for op in ops {
+        for name in &op.keys {
+            let place = places.entry(group(name)).or_default();
+            place.ops += 1;
+            place.lane = place.lane.or(other_groups(op).next().map(|_| 0));
+        }
     }
     let mut planned: Vec<Vec<(usize, Unit)>> = vec![Vec::new(); lanes];
     for (at, op) in ops.iter().enumerate() {
@@ -129,9 +126,9 @@ pub(crate) fn schedule(
         let lane = &mut planned[*place.lane.get_or_insert_with(|| lane_of(&op.keys[0]))];
         let joins =
             place.ops >= BUSY && others.is_none() && !op.replaces && op.value_file.is_none();
-        if let Some(open) = place
-            .open
-            .filter(|open| joins && lane[*open].1.len() < LONGEST_UNIT)
+        if joins
+            && let Some(open) = place.open
+            && lane[open].1.len() < LONGEST_UNIT
         {
             lane[open].1.push(at);
             continue;

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use super::batch::{OnError, TargetCommand};
 use super::error::{ImportError, Result};
 use super::job::{Job, PAUSE, now};
-use super::options::Policy;
-use super::progress::ImportProgress;
+use super::options::{Filter, Policy};
+use super::progress::{ImportProgress, ImportStage};
 use super::state::{Checkpoint, Name, Phase, State, Table};
 use super::target::{Failure, ImportTarget, Sent};
 use super::wire::{RedisVersion, args};
@@ -79,12 +79,18 @@ impl<'a> Copier<'a> {
         })
     }
 
+    pub(crate) fn filter(&self) -> &'a Filter {
+        &self.job.options.filter
+    }
+
+    pub(crate) fn begin_stage(&self, stage: ImportStage, total: u64) {
+        self.progress.lock().begin(stage, total);
+    }
+
     pub(crate) fn push(&mut self, op: TargetCommand) -> Result<()> {
-        self.batch_bytes += op
-            .args
-            .iter()
-            .map(|word| word.len() + size_of_val(word))
-            .sum::<usize>();
+        for word in &op.args {
+            self.batch_bytes += word.len() + size_of_val(word);
+        }
         let is_long = op.value_file.is_some();
         self.batch.push(op);
         if is_long || self.batch.len() >= BATCH_OPS || self.batch_bytes >= BATCH_BYTES {
@@ -113,10 +119,9 @@ impl<'a> Copier<'a> {
     /// Waits for all replies, and removes the written keys from the work list `table`. Returns whether all writes succeeded.
     pub(crate) fn tick_off(&mut self, table: Table, names: &[Name]) -> Result<bool> {
         let failed = self.flush()?;
-        names
-            .iter()
-            .filter(|name| !failed.contains(name))
-            .try_for_each(|name| self.state.remove(table, name))?;
+        for name in names.iter().filter(|name| !failed.contains(name)) {
+            self.state.remove(table, name)?;
+        }
         Ok(failed.is_empty())
     }
 
@@ -164,9 +169,7 @@ impl<'a> Copier<'a> {
                 Some(Failure::Rejected(_)) if stale => {}
                 Some(Failure::Rejected(why)) => match op.on_error {
                     OnError::CopyAgain => stale = true,
-                    OnError::Doubt(reason) => written
-                        .iter()
-                        .try_for_each(|name| self.doubt(reason, name))?,
+                    OnError::Doubt(reason) => self.doubt(reason, written)?,
                     OnError::Omit => {
                         let reason = format!("{} was refused ({why})", op.args[0].escape_ascii());
                         written
@@ -190,12 +193,7 @@ impl<'a> Copier<'a> {
         }
         if !troubled {
             self.failing_since = None;
-        } else if self
-            .failing_since
-            .get_or_insert_with(Instant::now)
-            .elapsed()
-            < self.job.options.retry
-        {
+        } else if self.job.may_retry(&mut self.failing_since) {
             sleep(PAUSE);
         } else {
             return Err(self.unavailable());

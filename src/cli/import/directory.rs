@@ -33,16 +33,18 @@ fn create_private(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
+/// Opens a file for reading and writing, and keeps its contents.
+pub(crate) fn open_or_create(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).write(true).create(true).truncate(false);
+    options.open(path)
+}
+
 impl StateDirectory {
     pub(crate) fn open(path: PathBuf, named_by_user: bool) -> Result<StateDirectory> {
         let is_own = !named_by_user || !path.exists();
         create_private(&path)?;
-        let lock = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(path.join(IDENTITY))?;
+        let lock = open_or_create(&path.join(IDENTITY))?;
         match lock.try_lock() {
             Ok(()) => Ok(StateDirectory { path, lock, is_own }),
             Err(TryLockError::WouldBlock) => Err(ImportError::Locked),
@@ -85,10 +87,8 @@ impl StateDirectory {
     }
 
     pub(crate) fn parts(&self) -> Vec<PathBuf> {
-        (0..)
-            .map(|number| self.path_of(number))
-            .take_while(|path| path.exists())
-            .collect()
+        let paths = (0..).map(|number| self.path_of(number));
+        paths.take_while(|path| path.exists()).collect()
     }
 
     pub(crate) fn clear(&self) -> io::Result<()> {

@@ -10,7 +10,7 @@ use super::copier::{BATCH_OPS, Copier};
 use super::error::Result;
 use super::job::now;
 use super::state::{NEVER, Name, Table};
-use super::wire::{Args, args};
+use super::wire::{Args, args, find_option};
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::cli::client::{int, items, text};
@@ -42,20 +42,21 @@ fn absolute(unit: &[u8], amount: &[u8]) -> Option<(u64, bool)> {
         _ => return None,
     };
     let base = if relative { now() } else { 0 };
-    Some((
-        base.saturating_add_signed(parse_i64(amount)?.saturating_mul(factor)),
-        relative,
-    ))
+    let at = base.saturating_add_signed(parse_i64(amount)?.saturating_mul(factor));
+    Some((at, relative))
+}
+
+/// Converts the first expiry among a command's options with [`absolute`].
+fn find_expiry(options: &[impl AsRef<[u8]>]) -> Option<(u64, bool)> {
+    let mut pairs = options.windows(2);
+    pairs.find_map(|pair| absolute(pair[0].as_ref(), pair[1].as_ref()))
 }
 
 /// Returns the options of `SET` without conditions such as `IFEQ`, whose operand could be mistaken for an option.
 fn without_comparison(options: &[Bytes]) -> Vec<&Bytes> {
     let (mut kept, mut words) = (Vec::new(), options.iter());
     while let Some(word) = words.next() {
-        if word
-            .get(..2)
-            .is_some_and(|start| start.eq_ignore_ascii_case(b"IF"))
-        {
+        if matches!(word[..], [b'I' | b'i', b'F' | b'f', ..]) {
             words.next();
         } else {
             kept.push(word);
@@ -67,11 +68,7 @@ fn without_comparison(options: &[Bytes]) -> Vec<&Bytes> {
 /// Splits the arguments after the key of a hash command into its options and `FIELDS count ...`, where each field has
 /// `width` words. Redis 8 accepts options on both sides of the fields, and logs them where they were.
 fn split_fields(words: &[Bytes], width: usize) -> Option<(Args, &[Bytes])> {
-    let (before, rest) = words.split_at(
-        words
-            .iter()
-            .position(|word| word.eq_ignore_ascii_case(b"FIELDS"))?,
-    );
+    let (before, rest) = words.split_at(find_option(words, b"FIELDS")?);
     let count = usize::try_from(parse_i64(rest.get(1)?)?).ok()?;
     let (fields, after) = rest.split_at_checked(count.checked_mul(width)?.checked_add(2)?)?;
     Some(([before, after].concat(), fields))
@@ -104,19 +101,10 @@ impl Copier<'_> {
             (b"SET", [key, value, options @ ..]) => {
                 let set = args!["SET", key.clone(), value.clone()];
                 let options = without_comparison(options);
-                if let Some((at, relative)) = options
-                    .windows(2)
-                    .find_map(|pair| absolute(pair[0], pair[1]))
-                {
-                    (
-                        [set, args!["PXAT", self.deadline(at)]].concat(),
-                        Effect::Overwrites(at),
-                        relative,
-                    )
-                } else if options
-                    .iter()
-                    .any(|option| option.eq_ignore_ascii_case(b"KEEPTTL"))
-                {
+                if let Some((at, relative)) = find_expiry(&options) {
+                    let set = [set, args!["PXAT", self.deadline(at)]].concat();
+                    (set, Effect::Overwrites(at), relative)
+                } else if find_option(&options, b"KEEPTTL").is_some() {
                     ([set, args!["KEEPTTL"]].concat(), Effect::None, false)
                 } else {
                     (set, Effect::Overwrites(NEVER), false)
@@ -124,19 +112,13 @@ impl Copier<'_> {
             }
             (unit @ (b"SETEX" | b"PSETEX"), [key, amount, value]) => {
                 let (at, relative) = absolute(unit, amount)?;
-                (
-                    args!["SET", key.clone(), value.clone(), "PXAT", self.deadline(at)],
-                    Effect::Overwrites(at),
-                    relative,
-                )
+                let set = args!["SET", key.clone(), value.clone(), "PXAT", self.deadline(at)];
+                (set, Effect::Overwrites(at), relative)
             }
             (unit @ (b"EXPIRE" | b"PEXPIRE" | b"EXPIREAT" | b"PEXPIREAT"), [key, amount, ..]) => {
                 let (at, relative) = absolute(unit, amount)?;
-                (
-                    args!["PEXPIREAT", key.clone(), self.deadline(at)],
-                    Effect::Key(at),
-                    relative,
-                )
+                let expire = args!["PEXPIREAT", key.clone(), self.deadline(at)];
+                (expire, Effect::Key(at), relative)
             }
             (
                 unit @ (b"HEXPIRE" | b"HPEXPIRE" | b"HEXPIREAT" | b"HPEXPIREAT"),
@@ -144,31 +126,20 @@ impl Copier<'_> {
             ) => {
                 let (at, _) = absolute(unit, amount)?;
                 let (condition, fields) = split_fields(rest, 1)?;
-                (
-                    [
-                        &args!["HPEXPIREAT", key.clone(), self.deadline(at)],
-                        &condition,
-                        fields,
-                    ]
-                    .concat(),
-                    Effect::Fields(at),
-                    false,
-                )
+                let start = args!["HPEXPIREAT", key.clone(), self.deadline(at)];
+                let expire = [&start, &condition, fields].concat();
+                (expire, Effect::Fields(at), false)
             }
             (b"HSETEX", [key, rest @ ..]) => {
                 let (mut options, fields) = split_fields(rest, 2)?;
-                let expiry = options
-                    .windows(2)
-                    .find_map(|pair| absolute(&pair[0], &pair[1]));
+                let expiry = find_expiry(&options);
                 options.retain(|option| option.eq_ignore_ascii_case(b"KEEPTTL"));
                 if let Some((at, _)) = expiry {
                     options = args!["PXAT", self.deadline(at)];
                 }
-                (
-                    [&args!["HSETEX", key.clone()], &options, fields].concat(),
-                    expiry.map_or(Effect::None, |(at, _)| Effect::Fields(at)),
-                    false,
-                )
+                let set = [&args!["HSETEX", key.clone()], &options, fields].concat();
+                let effect = expiry.map_or(Effect::None, |(at, _)| Effect::Fields(at));
+                (set, effect, false)
             }
             _ => return None,
         };
@@ -217,18 +188,11 @@ impl Copier<'_> {
                 .clone()
                 .map(|field| args!["HPEXPIRETIME", key(), "FIELDS", "1", field])
                 .collect();
-            let set = fields
-                .zip(target.ask_all(name.db, &asked)?)
-                .filter_map(|(field, at)| {
-                    Some(args![
-                        "HPEXPIREAT",
-                        key(),
-                        put_back(items(&at).first()?)?,
-                        "FIELDS",
-                        "1",
-                        field
-                    ])
-                });
+            let pairs = fields.zip(target.ask_all(name.db, &asked)?);
+            let set = pairs.filter_map(|(field, at)| {
+                let at = put_back(items(&at).first()?)?;
+                Some(args!["HPEXPIREAT", key(), at, "FIELDS", "1", field])
+            });
             target.ask_all(name.db, &set.collect::<Vec<_>>()).map(drop)
         })
     }

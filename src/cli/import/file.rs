@@ -62,9 +62,7 @@ impl Copier<'_> {
     /// Scans the input's commands from offset `start`, and returns the offset after the last complete command or transaction,
     /// with any defect that ended the scan.
     pub(crate) fn check_commands(&mut self, input: &Input, start: u64) -> Result<Checked> {
-        self.progress
-            .lock()
-            .begin(ImportStage::Checking, input.size);
+        self.begin_stage(ImportStage::Checking, input.size);
         let mut commands = Commands::new(input.read_from(start)?, start);
         let (mut end, mut in_transaction) = (start, false);
         while end < input.size {
@@ -74,10 +72,8 @@ impl Copier<'_> {
                         command[0] == "MULTI" || (in_transaction && command[0] != "EXEC")
                 }
                 Err(why) => {
-                    return Ok(Checked {
-                        end,
-                        flaw: Some(input.unreadable_at(end, why)),
-                    });
+                    let flaw = Some(input.unreadable_at(end, why));
+                    return Ok(Checked { end, flaw });
                 }
             }
             if !in_transaction {
@@ -116,11 +112,10 @@ impl Copier<'_> {
             self.replay(input, end)?;
             self.review_suspects()?;
             if self.state.is_empty(Table::Stale)? {
-                return if self.job.options.dry_run {
-                    Ok(())
-                } else {
-                    self.put_deadlines_back()
-                };
+                if !self.job.options.dry_run {
+                    self.put_deadlines_back()?;
+                }
+                return Ok(());
             }
             self.at.phase = Phase::Outdated;
         }
@@ -129,15 +124,13 @@ impl Copier<'_> {
 
     /// Replays AOF commands up to offset `end`. Stops early if a failed write leaves a key out of date in the target.
     fn replay(&mut self, input: &Input, end: u64) -> Result<()> {
-        self.progress.lock().begin(ImportStage::Copying, end);
+        self.begin_stage(ImportStage::Copying, end);
         let mut commands = Commands::new(input.read_from(self.at.applied)?, self.at.applied);
         while self.at.applied < end && self.state.is_empty(Table::Stale)? {
             self.progress.lock().done = self.at.applied;
             self.job.check_abort()?;
-            self.apply(
-                read_batch(&mut commands, end).map_err(|why| input.unreadable(why))?,
-                None,
-            )?;
+            let batch = read_batch(&mut commands, end).map_err(|why| input.unreadable(why))?;
+            self.apply(batch, None)?;
         }
         Ok(())
     }

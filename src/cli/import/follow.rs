@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::BufReader;
+use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -52,12 +53,8 @@ impl Copier<'_> {
                 let loaded = self.load_received(&primary, &spool, snapshot_at);
                 let applied = loaded.and_then(|()| self.apply_received(&mut primary, &spool));
                 spool.close();
-                (
-                    applied,
-                    receiver
-                        .join()
-                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-                )
+                let received = receiver.join().unwrap_or_else(|panic| resume_unwind(panic));
+                (applied, received)
             });
             match applied? {
                 End::Finished => return Ok(()),
@@ -72,16 +69,13 @@ impl Copier<'_> {
 
     /// Opens the replication link and downloads a snapshot if necessary, leaving the link at the start of the change stream.
     fn attach(&mut self, primary: &mut Primary, offered: Option<Link>) -> Result<(Link, Spool)> {
-        self.progress.lock().begin(ImportStage::Waiting, 0);
+        self.begin_stage(ImportStage::Waiting, 0);
         let dir = self.state.dir.join("changes");
         let mut spool = Spool::open(dir.clone(), self.at.applied)?;
         let received =
             matches!(self.at.phase, Phase::Snapshot | Phase::Changes).then(|| spool.received());
-        let open = || {
-            self.job
-                .retry(|| Link::open(self.job, primary, &self.at.history, received))
-        };
-        let mut link = offered.map_or_else(open, Ok)?;
+        let open = || Link::open(self.job, primary, &self.at.history, received);
+        let mut link = offered.map_or_else(|| self.job.retry(open), Ok)?;
         let address = &primary.entrance.address;
         if let Some(offset) = link.snapshot_at {
             if self.at.phase != Phase::New {
@@ -117,10 +111,8 @@ impl Copier<'_> {
         if self.at.phase == Phase::Changes {
             return Ok(());
         }
-        let input = Input::open(
-            &self.snapshot_path(),
-            format!("the snapshot of {}", primary.entrance.address),
-        )?;
+        let name = format!("the snapshot of {}", primary.entrance.address);
+        let input = Input::open(&self.snapshot_path(), name)?;
         let checked = self.check_snapshot(&input)?;
         checked.flaw.map_or(Ok(()), Err)?;
         if let Some(offset) = snapshot_at {
@@ -140,11 +132,9 @@ impl Copier<'_> {
         if self.job.options.dry_run {
             return Ok(End::Finished);
         }
-        self.progress.lock().begin(ImportStage::Following, 0);
-        let mut commands = Commands::new(
-            BufReader::with_capacity(BUFFER, spool.reader()),
-            self.at.applied,
-        );
+        self.begin_stage(ImportStage::Following, 0);
+        let changes = BufReader::with_capacity(BUFFER, spool.reader());
+        let mut commands = Commands::new(changes, self.at.applied);
         let (mut rounds, mut round_due) = (Rounds::default(), Instant::now());
         while self.at.phase == Phase::Changes {
             self.job.check_abort()?;
@@ -153,10 +143,8 @@ impl Copier<'_> {
                 Ok(batch) => batch,
                 Err(rdb::RdbError::Truncated) if spool.is_closed() => break,
                 Err(why) => {
-                    return Err(ImportError::Unreadable {
-                        what: format!("the changes of {}", primary.entrance.address),
-                        why,
-                    });
+                    let what = format!("the changes of {}", primary.entrance.address);
+                    return Err(ImportError::Unreadable { what, why });
                 }
             };
             self.at.history = spool.history();
@@ -199,11 +187,7 @@ impl Rounds {
     fn run(&mut self, copier: &mut Copier, primary: &mut Primary, spool: &Spool) -> Result<bool> {
         match self.attempt(copier, primary, spool) {
             Err(ImportError::SourceUnavailable { .. } | ImportError::TargetUnavailable(_))
-                if self
-                    .failing_since
-                    .get_or_insert_with(Instant::now)
-                    .elapsed()
-                    < copier.job.options.retry =>
+                if copier.job.may_retry(&mut self.failing_since) =>
             {
                 Ok(false)
             }

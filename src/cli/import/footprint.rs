@@ -25,11 +25,8 @@ impl Footprint {
     /// Returns the keys that a command reads and writes, or `None` if the command is not supported.
     pub(crate) fn of(db: u64, args: &[Bytes]) -> Option<Footprint> {
         let spec = resolve(args).ok()?;
-        let named = spec
-            .keys
-            .positions(args)
-            .into_iter()
-            .filter_map(|at| args.get(at));
+        let positions = spec.keys.positions(args);
+        let named = positions.into_iter().filter_map(|at| args.get(at));
         let mut keys: Vec<_> = named.map(|key| (db, key.clone())).collect();
         let written = match spec.name {
             "COPY" | "SORT" | "GEORADIUS" | "GEORADIUSBYMEMBER" => {
@@ -66,7 +63,7 @@ impl Footprint {
         let reads_undeclared_keys = matches!(spec.run, Handler::Script(_))
             || spec
                 .reads_undeclared_keys
-                .is_some_and(|reads_undeclared_keys| reads_undeclared_keys(&Call { spec, args }));
+                .is_some_and(|reads| reads(&Call { spec, args }));
         Some(Footprint {
             written: written.min(keys.len()),
             keys,

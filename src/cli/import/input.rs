@@ -138,19 +138,14 @@ impl Input {
 
     /// Returns whether the input begins with an RDB snapshot rather than commands.
     pub(crate) fn has_snapshot(&self) -> Result<bool> {
-        match self
-            .read_from(0)?
-            .fill_buf()
-            .map_err(|error| self.unreadable(error))?
-        {
+        let mut file = self.read_from(0)?;
+        match file.fill_buf().map_err(|error| self.unreadable(error))? {
             start if rdb::is_snapshot(start) => Ok(true),
             [b'*' | b'#', ..] => Ok(false),
             [] => Err(self.unreadable(io::Error::other("the file is empty"))),
             start => {
-                let why = match COMPRESSED
-                    .iter()
-                    .find(|(magic, _)| start.starts_with(magic))
-                {
+                let mut formats = COMPRESSED.iter();
+                let why = match formats.find(|(magic, _)| start.starts_with(magic)) {
                     Some((_, tool)) => {
                         format!("the file is compressed; unpack it first with '{tool}'")
                     }
@@ -186,11 +181,10 @@ fn is_manifest(path: &Path) -> bool {
 
 fn parts_of(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
-        return if is_manifest(path) {
-            listed_in(path)
-        } else {
-            Ok(vec![path.to_owned()])
-        };
+        if is_manifest(path) {
+            return listed_in(path);
+        }
+        return Ok(vec![path.to_owned()]);
     }
     let files = fs::read_dir(path)?.flatten().map(|entry| entry.path());
     match &files.filter(|file| is_manifest(file)).collect::<Vec<_>>()[..] {
@@ -210,15 +204,11 @@ fn listed_in(manifest: &Path) -> io::Result<Vec<PathBuf>> {
     {
         let words = inline::split(line.as_bytes()).unwrap_or_default();
         let value = |name: &str| {
-            words
-                .chunks_exact(2)
-                .find(|pair| pair[0] == name)
-                .and_then(|pair| str::from_utf8(&pair[1]).ok())
+            let pair = words.chunks_exact(2).find(|pair| pair[0] == name)?;
+            str::from_utf8(&pair[1]).ok()
         };
-        match (
-            value("file").filter(|file| !file.contains('/')),
-            value("type"),
-        ) {
+        let file = value("file").filter(|file| !file.contains('/'));
+        match (file, value("type")) {
             (Some(_), Some("h")) => {}
             (Some(file), _) if !manifest.with_file_name(file).exists() => {
                 return Err(io::Error::other(format!(

@@ -49,13 +49,18 @@ impl Job {
         }
     }
 
+    /// Notes when a series of failures began, and returns whether `--retry` allows another attempt.
+    pub(crate) fn may_retry(&self, failing_since: &mut Option<Instant>) -> bool {
+        failing_since.get_or_insert_with(Instant::now).elapsed() < self.options.retry
+    }
+
     /// Retries `attempt` while the source or target is unavailable, up to the `--retry` timeout.
     pub(crate) fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
         let mut since = None;
         loop {
             match attempt() {
                 Err(ImportError::SourceUnavailable { .. } | ImportError::TargetUnavailable(_))
-                    if since.get_or_insert_with(Instant::now).elapsed() < self.options.retry =>
+                    if self.may_retry(&mut since) =>
                 {
                     self.check_abort()?;
                     sleep(PAUSE);

@@ -36,13 +36,12 @@ impl Copier<'_> {
             return Ok(());
         }
         self.state.add(Table::Libraries, &name)?;
-        match self.run_keyless(args!["FUNCTION", "LOAD", "REPLACE", code])? {
-            Some(Reply::Error(why)) => self.omit(
-                &format!("FUNCTION LOAD was refused ({})", one_line(&why)),
-                &name,
-            ),
-            _ => Ok(()),
+        let reply = self.run_keyless(args!["FUNCTION", "LOAD", "REPLACE", code])?;
+        if let Some(Reply::Error(why)) = reply {
+            let reason = format!("FUNCTION LOAD was refused ({})", one_line(&why));
+            self.omit(&reason, &name)?;
         }
+        Ok(())
     }
 
     pub(crate) fn delete_libraries(&mut self) -> Result<()> {
@@ -77,10 +76,8 @@ impl Copier<'_> {
             }
             _ => {}
         }
-        Ok(self.state.omit(
-            "unsupported command",
-            &format!("FUNCTION {}", one_line(subcommand)),
-        )?)
+        let command = format!("FUNCTION {}", one_line(subcommand));
+        Ok(self.state.omit("unsupported command", &command)?)
     }
 
     /// Runs an idempotent command after all queued writes. Returns `None` in a dry run.

@@ -68,10 +68,7 @@ impl Link {
                 ));
             }
             ["+FULLRESYNC", id, offset] => {
-                let offset = offset
-                    .parse::<i64>()
-                    .ok()
-                    .and_then(|offset| u64::try_from(offset).ok());
+                let offset = offset.parse().ok().and_then(|at: i64| at.try_into().ok());
                 link.snapshot_at = Some(offset.ok_or_else(|| link.unexpected(&answer))?);
                 id.clone_into(&mut link.history);
             }
@@ -95,10 +92,8 @@ impl Link {
         loop {
             job.check_abort()?;
             let mut line = Vec::new();
-            match (&mut self.connection.input)
-                .take(BUFFER as u64)
-                .read_until(b'\n', &mut line)
-            {
+            let mut input = (&mut self.connection.input).take(BUFFER as u64);
+            match input.read_until(b'\n', &mut line) {
                 Ok(0) => return Err(self.primary.broken(ErrorKind::UnexpectedEof.into())),
                 Ok(1) => {}
                 Ok(_) => return Ok(one_line(&line)),
@@ -134,9 +129,8 @@ impl Link {
             job.check_abort()?;
             let bytes = match self.connection.input.fill_buf() {
                 Ok([]) => {
-                    return Err(self
-                        .primary
-                        .unavailable("the source closed the connection during the snapshot"));
+                    let why = "the source closed the connection during the snapshot";
+                    return Err(self.primary.unavailable(why));
                 }
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
@@ -166,25 +160,19 @@ impl Link {
                 outcome => return outcome.map(|()| None),
             }
             let reconnected = job.retry(|| {
-                let open = || {
-                    Link::open(
-                        job,
-                        &mut self.primary,
-                        &self.history,
-                        Some(spool.received()),
-                    )
-                };
-                (!spool.is_closed()).then(open).transpose()
+                if spool.is_closed() {
+                    return Ok(None);
+                }
+                let received = Some(spool.received());
+                Link::open(job, &mut self.primary, &self.history, received).map(Some)
             })?;
             match reconnected {
                 Some(link) if link.snapshot_at.is_none() => self = link,
                 other => return Ok(other),
             }
             spool.set_history(&self.history);
-            job.report(&format!(
-                "Reconnected to {}; no change was missed.",
-                self.primary.entrance.address
-            ));
+            let address = &self.primary.entrance.address;
+            job.report(&format!("Reconnected to {address}; no change was missed."));
         }
     }
 

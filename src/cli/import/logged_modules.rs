@@ -3,7 +3,7 @@
 //! Where the writer's rule is known, the command is rewritten to follow it. Otherwise the result is in doubt: a live import
 //! copies the key again, and the import of a file names it in the summary.
 
-use super::wire::{Args, RedisVersion, args};
+use super::wire::{Args, RedisVersion, args, find_option};
 use crate::commands::json::arguments::{PathReach, narrowed};
 
 const EMPTIED: &str = "a document that JSON.DEL emptied was kept, as before Redis 8";
@@ -98,10 +98,7 @@ fn rewrite_json(command: &mut Args, writer: Option<RedisVersion>) -> Option<Repl
                 options.retain(|option| !option.eq_ignore_ascii_case(b"NX"));
             }
             // Store the numbers that a snapshot would hold, and not the shortened ones that `FPHA` gives here.
-            if let Some(at) = options
-                .iter()
-                .position(|option| option.eq_ignore_ascii_case(b"FPHA"))
-            {
+            if let Some(at) = find_option(&options, b"FPHA") {
                 value = narrowed(&value, options.get(at + 1)?)?;
                 options.drain(at..at + 2);
             }

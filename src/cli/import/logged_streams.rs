@@ -37,20 +37,11 @@ pub(crate) fn as_client_commands(command: Args) -> Vec<Args> {
     if id == "*" {
         return Vec::new();
     }
-    let name = name
-        .first()
-        .cloned()
-        .unwrap_or_else(|| automatic_name(fields));
-    let mut commands = vec![
-        [&start[..], creation, rest].concat(),
-        args![
-            "XIDMPRECORD",
-            key.clone(),
-            producer.clone(),
-            name,
-            id.clone()
-        ],
-    ];
+    let name = name.first().cloned();
+    let name = name.unwrap_or_else(|| automatic_name(fields));
+    let [producer, id] = [producer, id].map(Clone::clone);
+    let record = args!["XIDMPRECORD", key.clone(), producer, name, id];
+    let mut commands = vec![[&start[..], creation, rest].concat(), record];
     // Trim last, since trimming may remove the new entry.
     if !bound.is_empty() {
         commands.push([args!["XTRIM", key.clone()], trim].concat());

@@ -88,12 +88,8 @@ impl Import {
             Err(ImportError::TargetUnavailable(_)) if self.dry_run => TargetFacts::default(),
             facts => facts?,
         };
-        if let Some((_, db)) = self
-            .filter
-            .moved
-            .iter()
-            .find(|(_, to)| *to >= facts.databases)
-        {
+        let moved = &self.filter.moved;
+        if let Some((_, db)) = moved.iter().find(|(_, to)| *to >= facts.databases) {
             return Err(ImportError::TargetRefuses(format!(
                 "the server has no database {db}"
             )));
@@ -133,11 +129,8 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<StateDirectory> {
         xxh3_64(format!("{origin} {:?} {}", options.filter, job.facts.cluster_id).as_bytes());
     let name = format!("redynamo-import-{:08x}", digest as u32);
     let path = if options.dry_run {
-        options
-            .state
-            .clone()
-            .unwrap_or_default()
-            .join(format!("{name}-dry"))
+        let parent = options.state.clone().unwrap_or_default();
+        parent.join(format!("{name}-dry"))
     } else {
         options.state.clone().unwrap_or(PathBuf::from(name))
     };
@@ -151,10 +144,8 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<StateDirectory> {
         source: format!("{:?} {}", options.filter, shapes.collect::<String>()),
         skips: options.policy == Policy::Skip,
     };
-    match directory
-        .identity()?
-        .filter(|last| last.cluster_id == identity.cluster_id && !options.dry_run)
-    {
+    let last = directory.identity()?;
+    match last.filter(|last| last.cluster_id == identity.cluster_id && !options.dry_run) {
         None => directory.clear()?,
         // An import cannot resume if the target has been flushed.
         Some(_) if options.restart || ImportTarget::new(job).databases_in_use()?.is_empty() => {
@@ -243,9 +234,7 @@ fn copy_all(
             job.aborting.store(true, Ordering::Relaxed);
         }
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = super::new_runtime()?;
     scope(|threads| {
         let workers = copiers.iter_mut().zip(parts).map(|(copier, part)| {
             threads.spawn(move || match part {
@@ -254,9 +243,8 @@ fn copy_all(
             })
         });
         let workers: Vec<_> = workers.collect();
-        report(runtime.block_on(watch(job, progress, || {
-            workers.iter().all(|worker| worker.is_finished())
-        })));
+        let is_done = || workers.iter().all(|worker| worker.is_finished());
+        report(runtime.block_on(watch(job, progress, is_done)));
     });
     first_error.into_inner().map_or(Ok(()), Err)
 }
@@ -268,10 +256,8 @@ async fn watch(
     progress: &[Mutex<ImportProgress>],
     is_done: impl Fn() -> bool,
 ) -> Result<()> {
-    let (mut interrupt, mut terminate) = (
-        signal(SignalKind::interrupt())?,
-        signal(SignalKind::terminate())?,
-    );
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let (mut display, mut signalled) = (Display::new(job), false);
     while !is_done() {
         display.update(progress);

@@ -9,7 +9,7 @@ use crate::base::glob;
 use crate::base::kind::Kind;
 use crate::cli::survey::Entrance;
 use crate::cli::url::{URL_FORM, parse_url};
-use crate::cli::{Refusal, help, raw_words, take_flag, take_value};
+use crate::cli::{Refusal, help, take_flag, take_value, with_raw_words};
 use crate::config::KeyFiles;
 use crate::tls;
 
@@ -39,11 +39,9 @@ An interrupted import continues when the same command is run again. --port and -
 const RETRY: Duration = Duration::from_secs(30);
 
 pub(crate) fn subcommand() -> Command {
-    Command::new("import")
+    with_raw_words("import", "redynamo import SOURCE [OPTIONS] [--port 6379] [--bind ADDRESS]")
         .about("Copy a running Redis, Valkey or Redis Cluster and follow its changes, or load an RDB or AOF file")
-        .override_usage("redynamo import SOURCE [OPTIONS] [--port 6379] [--bind ADDRESS]")
         .after_help(format!("{HELP}\n\n{}", help::LOGIN))
-        .arg(raw_words())
 }
 
 #[derive(Debug)]
@@ -88,11 +86,8 @@ impl Filter {
     }
 
     pub(crate) fn takes_key(&self, key: &[u8]) -> bool {
-        self.patterns.is_empty()
-            || self
-                .patterns
-                .iter()
-                .any(|pattern| glob::matches(pattern.as_bytes(), key))
+        let matches = |pattern: &String| glob::matches(pattern.as_bytes(), key);
+        self.patterns.is_empty() || self.patterns.iter().any(matches)
     }
 
     pub(crate) fn takes_kind(&self, kind: Kind) -> bool {
@@ -102,19 +97,14 @@ impl Filter {
     /// Returns the target database for source database `db`. Returns `None` if another source database is mapped to that target,
     /// because an import never merges databases.
     pub(crate) fn target_db(&self, db: u64) -> Option<u64> {
-        let target = self
-            .moved
-            .iter()
-            .find(|(from, _)| *from == db)
-            .map_or(db, |(_, to)| *to);
+        let moved = self.moved.iter().find(|(from, _)| *from == db);
+        let target = moved.map_or(db, |(_, to)| *to);
         (self.source_db(target) == db).then_some(target)
     }
 
     pub(crate) fn source_db(&self, db: u64) -> u64 {
-        self.moved
-            .iter()
-            .find(|(_, to)| *to == db)
-            .map_or(db, |(from, _)| *from)
+        let moved = self.moved.iter().find(|(_, to)| *to == db);
+        moved.map_or(db, |(from, _)| *from)
     }
 
     fn take(words: &mut Vec<String>) -> Result<Filter, Refusal> {
@@ -134,11 +124,7 @@ impl Filter {
                 .split_once(':')
                 .and_then(|(from, to)| from.parse().ok().zip(to.parse().ok()));
             let (from, to) = pair.ok_or_else(|| wrong("--db takes two numbers, as in --db 0:3"))?;
-            if filter
-                .moved
-                .iter()
-                .any(|other| other.0 == from || other.1 == to)
-            {
+            if filter.moved.iter().any(|it| it.0 == from || it.1 == to) {
                 return Err(wrong("--db names a database twice"));
             }
             filter.moved.push((from, to));
@@ -166,16 +152,13 @@ impl Import {
     /// Removes and parses the import options from `words`, leaving the target's connection settings.
     pub fn take(words: &mut Vec<String>) -> Result<Import, Refusal> {
         let mut filter = Filter::take(words)?;
-        let policies = [
+        let mut policies = vec![
             ("--fail", Policy::Fail),
             ("--skip", Policy::Skip),
             ("--replace", Policy::Replace),
         ];
-        let policy = match policies
-            .into_iter()
-            .filter(|(flag, _)| take_flag(words, flag))
-            .collect::<Vec<_>>()[..]
-        {
+        policies.retain(|(flag, _)| take_flag(words, flag));
+        let policy = match policies[..] {
             [] => Policy::Fail,
             [(_, policy)] => policy,
             _ => return Err(wrong("specify only one of --fail, --skip and --replace")),
@@ -183,13 +166,11 @@ impl Import {
         let [dry_run, list_omitted, partial, restart] =
             ["--dry-run", "--list-omitted", "--partial", "--restart"]
                 .map(|flag| take_flag(words, flag));
-        let [state, authority, certificate, key] = [
-            "--state",
-            "--source-cacert",
-            "--source-cert",
-            "--source-key",
-        ]
-        .map(|flag| take_value(words, flag).map(PathBuf::from));
+        let mut take_path = |flag| take_value(words, flag).map(PathBuf::from);
+        let state = take_path("--state");
+        let authority = take_path("--source-cacert");
+        let certificate = take_path("--source-cert");
+        let key = take_path("--source-key");
         let retry = take_value(words, "--retry").map_or(Ok(RETRY), |seconds| {
             seconds.parse().map(Duration::from_secs)
         });
@@ -217,8 +198,7 @@ impl Import {
                     _ => return Err(wrong("a URL begins with redis:// or rediss://")),
                 };
                 // The error omits the URL, which may contain a password.
-                let malformed = || wrong(URL_FORM);
-                let (entrance, db) = parse_url(rest).ok_or_else(malformed)?;
+                let (entrance, db) = parse_url(rest).ok_or_else(|| wrong(URL_FORM))?;
                 filter.only_db = db;
                 Origin::Server(Entrance { tls, ..entrance })
             }

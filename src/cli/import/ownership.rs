@@ -7,7 +7,7 @@ use super::copier::{BATCH_OPS, Copier};
 use super::error::{ImportError, Result};
 use super::libraries::{LIBRARIES, library};
 use super::options::Policy;
-use super::state::{Checkpoint, NEVER, Name, Phase, Table};
+use super::state::{Checkpoint, NEVER, Name, Note, Phase, Table};
 use super::target::ImportTarget;
 use super::wire::{args, bulk};
 use crate::base::limits::MAX_KEY_BYTES;
@@ -44,21 +44,19 @@ impl Copier<'_> {
         let mut target = ImportTarget::new(self.job);
         for db in target.databases_in_use()? {
             target.scan(db, &args!["SCAN"], |_, keys| {
-                for key in keys
-                    .into_iter()
-                    .filter(|key| is_of_source(key) && self.job.options.filter.takes_key(key))
-                {
-                    self.state.add(Table::Existing, &Name { db, key })?;
+                for key in keys {
+                    if is_of_source(&key) && self.filter().takes_key(&key) {
+                        self.state.add(Table::Existing, &Name { db, key })?;
+                    }
                 }
                 self.job.check_abort()
             })?;
         }
         let libraries = target.ask(0, args!["FUNCTION", "LIST"])?;
-        for name in items(&libraries)
-            .iter()
-            .filter_map(|listed| bulk(field(listed, "library_name")))
-        {
-            self.state.add(Table::Existing, &library(&name))?;
+        for listed in items(&libraries) {
+            if let Some(name) = bulk(field(listed, "library_name")) {
+                self.state.add(Table::Existing, &library(&name))?;
+            }
         }
         self.has_existing = !self.state.is_empty(Table::Existing)?;
         Ok(())
@@ -66,27 +64,22 @@ impl Copier<'_> {
 
     /// Maps a source database to its target. Returns `None` if it is filtered out or has no valid target.
     pub(crate) fn place_db(&self, db: u64) -> Option<u8> {
-        let filter = &self.job.options.filter;
-        filter
-            .target_db(db)
-            .filter(|to| filter.takes_db(db) && *to < self.job.facts.databases)?
-            .try_into()
-            .ok()
+        let to = self.filter().target_db(db)?;
+        let is_valid = self.filter().takes_db(db) && to < self.job.facts.databases;
+        to.try_into().ok().filter(|_| is_valid)
     }
 
     /// Maps a source key to its target. Returns `None` if the key is filtered out, or cannot be stored and is recorded as
     /// omitted.
     pub(crate) fn place(&self, db: u64, key: &Bytes) -> Result<Option<Name>> {
-        let filter = &self.job.options.filter;
+        let filter = self.filter();
         if !filter.takes_db(db) || !filter.takes_key(key) {
             return Ok(None);
         }
         let reason = match self.place_db(db) {
             Some(db) if key.len() <= MAX_KEY_BYTES => {
-                return Ok(Some(Name {
-                    db,
-                    key: key.clone(),
-                }));
+                let key = key.clone();
+                return Ok(Some(Name { db, key }));
             }
             Some(_) => format!("key longer than {MAX_KEY_BYTES} bytes"),
             None if self.job.own_node.is_some() => {
@@ -132,18 +125,15 @@ impl Copier<'_> {
     }
 
     fn is_still_there(&mut self, name: &Name) -> Result<bool> {
-        Ok(name.db == LIBRARIES
-            || self
-                .target()?
-                .ask(name.db, args!["EXISTS", name.key.clone()])?
-                != Reply::Int(0))
+        let exists = args!["EXISTS", name.key.clone()];
+        Ok(name.db == LIBRARIES || self.target()?.ask(name.db, exists)? != Reply::Int(0))
     }
 
     fn show(&self, name: &Name) -> String {
         if name.db == LIBRARIES {
             format!("the library {}", name.key.escape_ascii())
         } else {
-            show(self.job.options.filter.source_db(name.db.into()), &name.key)
+            show(self.filter().source_db(name.db.into()), &name.key)
         }
     }
 
@@ -151,27 +141,22 @@ impl Copier<'_> {
         Ok(self.state.omit(reason, &self.show(name))?)
     }
 
-    pub(crate) fn doubt(&self, reason: &str, name: &Name) -> Result<()> {
-        Ok(self
-            .state
-            .remark(Table::Doubted, reason, &self.show(name))?)
+    pub(crate) fn doubt(&self, reason: &str, names: &[Name]) -> Result<()> {
+        let remark = |name| self.state.remark(Table::Doubted, reason, &self.show(name));
+        Ok(names.iter().try_for_each(remark)?)
     }
 
     /// Deletes the imported keys of one or all databases, except those copied at replication offset `offset` or later.
     pub(crate) fn delete_imported(&mut self, db: Option<u8>, offset: u64) -> Result<()> {
         self.flush()?;
+        let is_older = |note: Note| note.copied_at < offset;
         let tables = [Table::Notes, Table::Stale].map(|table| self.state.pages(table, BATCH_OPS));
         for page in self.state.ledger().chain(tables.into_iter().flatten()) {
             let mut doomed = Vec::new();
-            for name in page?
-                .into_iter()
-                .filter(|name| db.is_none_or(|db| db == name.db))
-            {
-                if !self.is_existing(&name)?
-                    && self
-                        .state
-                        .note(&name)?
-                        .is_none_or(|note| note.copied_at < offset)
+            for name in page? {
+                if db.is_none_or(|db| db == name.db)
+                    && !self.is_existing(&name)?
+                    && self.state.note(&name)?.is_none_or(is_older)
                 {
                     doomed.push(name);
                 }

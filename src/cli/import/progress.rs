@@ -111,10 +111,8 @@ impl<'a> Display<'a> {
             });
         }
         let line = self.status(&all);
-        if self.job.bar.is_hidden()
-            && self.printed.1.elapsed() >= LINE_EVERY
-            && self.printed.0 != line
-        {
+        let (last_line, printed_at) = &self.printed;
+        if self.job.bar.is_hidden() && printed_at.elapsed() >= LINE_EVERY && *last_line != line {
             self.job.report(&line);
             self.printed = (line.clone(), Instant::now());
         }
@@ -124,11 +122,8 @@ impl<'a> Display<'a> {
     fn status(&mut self, all: &[ImportProgress]) -> String {
         let (done, total) = self.tally.sum(all, self.stage);
         let bar = &self.job.bar;
-        bar.set_length(if total == 0 && self.stage < ImportStage::Following {
-            u64::MAX
-        } else {
-            total
-        });
+        let is_unknown = total == 0 && self.stage < ImportStage::Following;
+        bar.set_length(if is_unknown { u64::MAX } else { total });
         bar.set_position(done);
         let bytes = match total {
             0 => HumanBytes(done).to_string(),
@@ -141,15 +136,11 @@ impl<'a> Display<'a> {
         };
         let keys = HumanCount(all.iter().map(|one| one.at.keys).sum());
         let changes = HumanCount(all.iter().map(|one| one.at.changes).sum());
-        let lags = all
-            .iter()
-            .filter_map(|one| one.spool.as_ref())
-            .map(|spool| spool.lag());
+        let lags = all.iter().filter_map(|one| Some(one.spool.as_ref()?.lag()));
         let lag = lags.reduce(|one, other| (one.0 + other.0, one.1.max(other.1)));
-        let lag = lag.map(|(bytes, time)| {
+        let lag = lag.map_or_else(String::new, |(bytes, time)| {
             format!("; lag {}, {:.1} s", HumanBytes(bytes), time.as_secs_f64())
         });
-        let lag = lag.unwrap_or_default();
         match self.stage {
             ImportStage::Waiting => "Waiting for the snapshot".to_owned(),
             ImportStage::Receiving => format!("Receiving the snapshot: {bytes}"),

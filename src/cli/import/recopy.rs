@@ -43,17 +43,9 @@ impl Copier<'_> {
             let names = page?;
             for name in &names {
                 self.state.add(Table::Stale, name)?;
-                self.push(TargetCommand::new(
-                    name,
-                    args![
-                        "DYNAMO.WITH",
-                        "R",
-                        all.clone(),
-                        "STRICT",
-                        "TYPE",
-                        name.key.clone()
-                    ],
-                ))?;
+                let key = name.key.clone();
+                let read = args!["DYNAMO.WITH", "R", all.clone(), "STRICT", "TYPE", key];
+                self.push(TargetCommand::new(name, read))?;
             }
             if !self.tick_off(Table::Suspect, &names)? {
                 break;
@@ -95,36 +87,25 @@ impl Copier<'_> {
         let Some(note) = self.state.note(name)? else {
             return Ok(());
         };
-        let deadline = fetched.expires.unwrap_or(note.deadline);
-        self.state.set_note(
-            name,
-            Note {
-                deadline,
-                inexact_until: fetched.offset,
-                ..note
-            },
-        )?;
+        let adjusted = Note {
+            deadline: fetched.expires.unwrap_or(note.deadline),
+            inexact_until: fetched.offset,
+            ..note
+        };
+        self.state.set_note(name, adjusted)?;
         let expiry = fetched
             .expires
             .map(|at| args!["PEXPIREAT", name.key.clone(), self.deadline(at)]);
         let groups = items(fetched.reply).iter().filter_map(|group| {
             let field = |name| {
-                items(group)
-                    .chunks_exact(2)
-                    .find(|pair| text(&pair[0]) == name)
-                    .map(|pair| &pair[1])
+                let mut pairs = items(group).chunks_exact(2);
+                pairs.find(|pair| text(&pair[0]) == name)?.last()
             };
             let (group, last) = (bulk(field("name")?)?, bulk(field("last-delivered-id")?)?);
             let read = int(field("entries-read")?).unwrap_or(-1).to_string();
-            Some(args![
-                "XGROUP",
-                "SETID",
-                name.key.clone(),
-                group,
-                last,
-                "ENTRIESREAD",
-                read
-            ])
+            let key = name.key.clone();
+            let set = args!["XGROUP", "SETID", key, group, last, "ENTRIESREAD", read];
+            Some(set)
         });
         groups.chain(expiry).try_for_each(|command| {
             self.push(TargetCommand {
@@ -169,26 +150,17 @@ impl Copier<'_> {
     }
 
     fn request(&self, primary: &Primary, name: &Name, command: &Args) -> Vec<Args> {
-        let (db, key) = (self.job.options.filter.source_db(name.db.into()), || {
-            name.key.clone()
-        });
+        let db = self.filter().source_db(name.db.into());
+        let key = || name.key.clone();
         let mut request = vec![args!["SELECT", db.to_string()], args!["MULTI"]];
         if primary.is_before_7() {
-            request.extend([
-                args!["TIME"],
-                args!["PTTL", key()],
-                args!["TIME"],
-                args!["PTTL", key()],
-                args!["TIME"],
-            ]);
+            let (time, ttl) = (|| args!["TIME"], || args!["PTTL", key()]);
+            request.extend([time(), ttl(), time(), ttl(), time()]);
         } else {
             request.push(args!["PEXPIRETIME", key()]);
         }
-        request.extend([
-            [command.clone(), args![key()]].concat(),
-            args!["INFO", "replication"],
-            args!["EXEC"],
-        ]);
+        request.push([command.clone(), args![key()]].concat());
+        request.extend([args!["INFO", "replication"], args!["EXEC"]]);
         request
     }
 }

@@ -21,7 +21,7 @@ use super::ownership::KeyClaim;
 use super::source::Primary;
 use super::state::{NEVER, Name, Note, Phase, Table};
 use super::values::LONG_VALUE;
-use super::wire::{Args, Commands, args, one_line};
+use super::wire::{Args, Commands, args, find_option, one_line};
 use crate::base::num::parse_u64;
 use crate::rdb;
 
@@ -129,10 +129,7 @@ impl Replay<'_, '_, '_> {
                 self.set_each(pairs, options)?;
             }
             (b"RESTORE-ASKING", _)
-                if self
-                    .primary
-                    .as_ref()
-                    .is_some_and(|primary| primary.is_clustered()) =>
+                if self.primary.as_deref().is_some_and(Primary::is_clustered) =>
             {
                 return Err(RESHARDED);
             }
@@ -204,11 +201,7 @@ impl Replay<'_, '_, '_> {
             return Ok(());
         };
         let mut expires = parse_u64(ttl).filter(|ttl| *ttl > 0);
-        if expires.is_some()
-            && !options
-                .iter()
-                .any(|option| option.eq_ignore_ascii_case(b"ABSTTL"))
-        {
+        if expires.is_some() && find_option(options, b"ABSTTL").is_none() {
             expires = expires.map(|ttl| ttl.saturating_add(now()));
             if self.primary.is_some() {
                 return self.give_up(&name, "relative expiry");
@@ -232,37 +225,30 @@ impl Replay<'_, '_, '_> {
         }
         for key in keys {
             if let Some(name) = self.copier.place(self.copier.at.db, &key)? {
-                self.give_up(
-                    &name,
-                    &format!("a change by the unsupported command {verb}"),
-                )?;
+                let reason = format!("a change by the unsupported command {verb}");
+                self.give_up(&name, &reason)?;
             }
         }
         Ok(())
     }
 
     fn change(&mut self, mut command: Args) -> Result<()> {
-        let (effect, estimated) = self
-            .copier
-            .normalize_expiry(&mut command)
-            .unwrap_or((Effect::None, false));
-        let Some(footprint) =
-            Footprint::of(self.copier.at.db, &command).filter(|found| found.written > 0)
-        else {
+        let expiry = self.copier.normalize_expiry(&mut command);
+        let (effect, estimated) = expiry.unwrap_or((Effect::None, false));
+        let footprint = Footprint::of(self.copier.at.db, &command);
+        let Some(footprint) = footprint.filter(|found| found.written > 0) else {
             return self.unsupported(&command);
         };
-        if footprint
-            .kind
-            .is_some_and(|kind| !self.copier.job.options.filter.takes_kind(kind))
+        if let Some(kind) = footprint.kind
+            && !self.copier.filter().takes_kind(kind)
         {
             // The import filter excludes this command's data type, so it is not replayed. If it overwrites its destination key,
             // delete that key from the target, where it may hold a value of an imported type.
             let overwrites = command[0] == "SET" || footprint.written < footprint.keys.len();
-            return if overwrites {
-                self.delete(&footprint.keys[0].1)
-            } else {
-                Ok(())
-            };
+            if overwrites {
+                self.delete(&footprint.keys[0].1)?;
+            }
+            return Ok(());
         }
         let Some(keys) = self.admit(&command, &footprint)? else {
             return Ok(());
@@ -281,20 +267,18 @@ impl Replay<'_, '_, '_> {
         let ignores_fields =
             before.deadline == NEVER && matches!(&command[0][..], b"HDEL" | b"HSET" | b"HMSET");
         let is_timeless = !live || ignores_fields || matches!(effect, Effect::Overwrites(_));
+        let names: SmallVec<[Name; 1]> = keys.iter().map(|(name, _)| name.clone()).collect();
         if command[0] == "XIDMPRECORD" {
-            self.copier.state.remark(
-                Table::Doubted,
-                NEW_STREAMS,
-                "stream-idmp-duration and stream-idmp-maxsize",
-            )?;
+            let settings = "stream-idmp-duration and stream-idmp-maxsize";
+            let state = &self.copier.state;
+            state.remark(Table::Doubted, NEW_STREAMS, settings)?;
         } else if command[0].starts_with(b"EVAL") {
-            keys.iter()
-                .try_for_each(|(name, _)| self.copier.doubt(SCRIPT, name))?;
+            self.copier.doubt(SCRIPT, &names)?;
         }
         let doubt = follow_writer(&mut command, self.copier.writer);
         let op = TargetCommand {
             db,
-            keys: keys.iter().map(|(name, _)| name.clone()).collect(),
+            keys: names,
             written: footprint.written,
             valid_until: if is_timeless {
                 NEVER
@@ -321,11 +305,8 @@ impl Replay<'_, '_, '_> {
 
     /// Sends a command whose result is in doubt. If the doubt applies, its keys are copied again from a live source, or else named
     /// in the summary.
-    fn push_doubted(
-        &mut self,
-        op: TargetCommand,
-        ReplayDoubt { reason, when }: ReplayDoubt,
-    ) -> Result<()> {
+    fn push_doubted(&mut self, op: TargetCommand, doubt: ReplayDoubt) -> Result<()> {
+        let ReplayDoubt { reason, when } = doubt;
         let (live, names) = (self.primary.is_some(), op.keys.clone());
         let probe = |read| TargetCommand {
             on_error: if live {
@@ -342,9 +323,7 @@ impl Replay<'_, '_, '_> {
                 return names.iter().try_for_each(|name| self.give_up(name, reason));
             }
             DoubtWhen::Always => {
-                names
-                    .iter()
-                    .try_for_each(|name| self.copier.doubt(reason, name))?;
+                self.copier.doubt(reason, &names)?;
                 return self.copier.push(op);
             }
         };
@@ -354,10 +333,9 @@ impl Replay<'_, '_, '_> {
     /// Returns a command's keys with their per-key import state, or `None` if the command cannot be replayed.
     fn admit(&mut self, command: &Args, footprint: &Footprint) -> Result<Option<NotedKeys>> {
         let (live, several) = (self.primary.is_some(), footprint.keys.len() > 1);
-        let by_type = !self.copier.job.options.filter.kinds.is_empty();
-        let too_long = command
-            .iter()
-            .any(|word| word.len() as u64 > self.copier.job.facts.longest_value);
+        let by_type = !self.copier.filter().kinds.is_empty();
+        let longest = self.copier.job.facts.longest_value;
+        let too_long = command.iter().any(|word| word.len() as u64 > longest);
         let mut replayable =
             !(too_long || live && (footprint.reads_undeclared_keys || several && by_type));
         let (mut keys, mut written) = (NotedKeys::new(), 0);

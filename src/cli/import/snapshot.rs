@@ -30,9 +30,7 @@ pub(crate) struct Checked {
 
 impl Copier<'_> {
     pub(crate) fn check_snapshot(&mut self, input: &Input) -> Result<Checked> {
-        self.progress
-            .lock()
-            .begin(ImportStage::Checking, input.size);
+        self.begin_stage(ImportStage::Checking, input.size);
         self.state.clear(Table::Pending)?;
         let mut reader = input.snapshot()?;
         loop {
@@ -43,16 +41,12 @@ impl Copier<'_> {
             let (record, pending) = match read {
                 Ok((Some(record), pending)) => (record, pending),
                 Ok((None, _)) => {
-                    return Ok(Checked {
-                        end: reader.position(),
-                        flaw: None,
-                    });
+                    let end = reader.position();
+                    return Ok(Checked { end, flaw: None });
                 }
                 Err(why @ rdb::RdbError::Truncated) => {
-                    return Ok(Checked {
-                        end: start,
-                        flaw: Some(input.unreadable_at(start, why)),
-                    });
+                    let flaw = Some(input.unreadable_at(start, why));
+                    return Ok(Checked { end: start, flaw });
                 }
                 Err(why @ rdb::RdbError::Checksum) => return Err(input.unreadable(why)),
                 Err(why) => return Err(input.unreadable_at(start, why)),
@@ -78,12 +72,8 @@ impl Copier<'_> {
 
     fn check_conflict(&mut self, record: &SnapshotRecord) -> Result<()> {
         let name = match record {
-            SnapshotRecord::Key(
-                key @ SnapshotKey {
-                    kind: Type::Known(_),
-                    ..
-                },
-            ) if !self.has_expired(key) => self.wanted(key)?,
+            SnapshotRecord::Key(key) if matches!(key.kind, Type::Foreign(_)) => None,
+            SnapshotRecord::Key(key) if !self.has_expired(key) => self.wanted(key)?,
             SnapshotRecord::Library(code) if self.copies_libraries => Some(library_of(code)),
             _ => None,
         };
@@ -92,7 +82,7 @@ impl Copier<'_> {
 
     /// Imports the snapshot's records from the saved checkpoint up to byte offset `end`.
     pub(crate) fn load_snapshot(&mut self, input: &Input, end: u64) -> Result<()> {
-        self.progress.lock().begin(ImportStage::Copying, end);
+        self.begin_stage(ImportStage::Copying, end);
         let mut saved = Instant::now();
         each_record(input, end, |start, record, reader| {
             if start < self.at.position {
@@ -155,15 +145,10 @@ impl Copier<'_> {
     }
 
     fn wanted(&self, key: &SnapshotKey) -> Result<Option<Name>> {
-        let filter = &self.job.options.filter;
-        let is_wanted = match key.kind {
-            Type::Known(kind) => filter.takes_kind(kind),
-            Type::Foreign(_) => filter.kinds.is_empty(),
-        };
-        if is_wanted {
-            self.place(key.db, &key.name)
-        } else {
-            Ok(None)
+        match key.kind {
+            Type::Known(kind) if !self.filter().takes_kind(kind) => Ok(None),
+            Type::Foreign(_) if !self.filter().kinds.is_empty() => Ok(None),
+            _ => self.place(key.db, &key.name),
         }
     }
 
@@ -212,17 +197,14 @@ fn each_record(
         return Ok(());
     }
     let mut reader = input.snapshot()?;
+    let unreadable = |why| input.unreadable(why);
     while reader.position() < end {
         let start = reader.position();
-        let Some(record) = reader.next_record().map_err(|why| input.unreadable(why))? else {
+        let Some(record) = reader.next_record().map_err(unreadable)? else {
             break;
         };
         visit(start, record, &mut reader)?;
-        while reader
-            .next_item()
-            .map_err(|why| input.unreadable(why))?
-            .is_some()
-        {}
+        while reader.next_item().map_err(unreadable)?.is_some() {}
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ use super::wire::{
 use crate::cli::client::{items, text};
 use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::Entrance;
+use crate::config::join_port;
 use crate::resp::Reply;
 use crate::ring::Slot;
 
@@ -103,11 +104,7 @@ impl Primary {
         } else {
             &named
         };
-        Some(if host.contains(':') {
-            format!("[{host}]:{port}")
-        } else {
-            format!("{host}:{port}")
-        })
+        Some(join_port(host, port))
     }
 
     /// Returns whether the source is older than Redis 7, so it lacks `PEXPIRETIME` and replicates relative expiry times.
@@ -142,10 +139,8 @@ impl Primary {
             .into_iter()
             .find(|primary| primary.slots == self.slots)
             .ok_or(RESHARDED)?;
-        let idle = self
-            .idle
-            .take()
-            .filter(|_| found.entrance.address == self.entrance.address);
+        let is_same_node = found.entrance.address == self.entrance.address;
+        let idle = self.idle.take().filter(|_| is_same_node);
         *self = Primary { idle, ..found };
         Ok(())
     }
@@ -175,15 +170,12 @@ impl Primary {
     /// Converts an error reply into a transient or permanent import error.
     pub(crate) fn checked(&self, reply: io::Result<Reply>) -> Result<Reply> {
         match reply.map_err(|error| self.broken(error))? {
-            Reply::Error(why)
-                if matches!(
-                    ErrorCode::of_text(&why),
-                    ErrorCode::Generic | ErrorCode::NoPermission | ErrorCode::NoAuth
-                ) =>
-            {
-                Err(self.refuses(one_line(&why)))
-            }
-            Reply::Error(why) => Err(self.unavailable(one_line(&why))),
+            Reply::Error(why) => Err(match ErrorCode::of_text(&why) {
+                ErrorCode::Generic | ErrorCode::NoPermission | ErrorCode::NoAuth => {
+                    self.refuses(one_line(&why))
+                }
+                _ => self.unavailable(one_line(&why)),
+            }),
             reply => Ok(reply),
         }
     }

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use super::directory::open_or_create;
+
 const SEGMENT: u64 = 16 << 20;
 /// The resolution at which replication lag is measured.
 const TICK: Duration = Duration::from_millis(100);
@@ -43,10 +45,8 @@ impl Spool {
         {
             received += file.len() - received % SEGMENT;
         }
-        let arrivals = (received > applied)
-            .then(|| (received, Instant::now()))
-            .into_iter()
-            .collect();
+        let arrivals =
+            VecDeque::from_iter((received > applied).then(|| (received, Instant::now())));
         let marks = Mutex::new(Marks {
             received,
             applied,
@@ -87,13 +87,8 @@ impl Spool {
     /// Returns the number of unapplied bytes and the age of the oldest.
     pub(crate) fn lag(&self) -> (u64, Duration) {
         let marks = self.marks.lock();
-        (
-            marks.received - marks.applied,
-            marks
-                .arrivals
-                .front()
-                .map_or(Duration::ZERO, |(_, at)| at.elapsed()),
-        )
+        let age = marks.arrivals.front().map(|(_, at)| at.elapsed());
+        (marks.received - marks.applied, age.unwrap_or_default())
     }
 
     /// Records the applied offset, and deletes the segment files before it.
@@ -119,11 +114,8 @@ impl Spool {
     /// Waits until the stream has been received up to `offset`. Returns false on timeout or close.
     pub(crate) fn wait_for(&self, offset: u64, timeout: Duration) -> bool {
         let mut marks = self.marks.lock();
-        self.changed.wait_while_for(
-            &mut marks,
-            |marks| marks.received < offset && !marks.closed,
-            timeout,
-        );
+        let is_behind = |marks: &mut Marks| marks.received < offset && !marks.closed;
+        self.changed.wait_while_for(&mut marks, is_behind, timeout);
         marks.received >= offset
     }
 
@@ -161,15 +153,7 @@ impl SpoolCursor<'_> {
         let position = self.offset % SEGMENT;
         let file = match self.file.take() {
             Some(file) if position > 0 => file,
-            _ => {
-                let path = self.spool.dir.join((self.offset / SEGMENT).to_string());
-                File::options()
-                    .read(true)
-                    .write(true)
-                    .create(true)
-                    .truncate(false)
-                    .open(path)?
-            }
+            _ => open_or_create(&self.spool.dir.join((self.offset / SEGMENT).to_string()))?,
         };
         let count = wanted.min(SEGMENT - position);
         access(self.file.insert(file), position, count as usize)?;

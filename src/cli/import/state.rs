@@ -193,10 +193,8 @@ impl State {
     pub fn flush(&mut self) -> io::Result<()> {
         if !self.unlisted.is_empty() {
             let names = std::mem::take(&mut self.unlisted);
-            self.map.put(
-                &numbered_row(Table::Ledger, xxhash_rust::xxh3::xxh3_128(&names)),
-                &names,
-            )?;
+            let row = numbered_row(Table::Ledger, xxhash_rust::xxh3::xxh3_128(&names));
+            self.map.put(&row, &names)?;
         }
         self.map.flush()
     }
@@ -230,10 +228,8 @@ impl State {
     pub fn names(&self, table: Table) -> impl Iterator<Item = io::Result<Name>> + use<> {
         self.rows(table).map(|row| {
             let mut key = row?.0.slice(1..);
-            Ok(Name {
-                db: key.try_get_u8()?,
-                key,
-            })
+            let db = key.try_get_u8()?;
+            Ok(Name { db, key })
         })
     }
 
@@ -245,10 +241,8 @@ impl State {
     ) -> impl Iterator<Item = io::Result<Vec<Name>>> + use<> {
         let mut names = self.names(table).fuse().peekable();
         std::iter::from_fn(move || {
-            names
-                .peek()
-                .is_some()
-                .then(|| names.by_ref().take(size).collect())
+            names.peek()?;
+            Some(names.by_ref().take(size).collect())
         })
     }
 
@@ -307,30 +301,24 @@ impl State {
             let (mut bytes, mut names) = (row?.1, Vec::new());
             while let Ok(db) = bytes.try_get_u8() {
                 let length = bytes.try_get_u32()? as usize;
-                names.push(Name {
-                    db,
-                    key: bytes.split_to(length.min(bytes.len())),
-                });
+                let key = bytes.split_to(length.min(bytes.len()));
+                names.push(Name { db, key });
             }
             Ok(names)
         })
     }
 
     pub(crate) fn set_pending(&self, position: u64, ids: &[StreamId]) -> io::Result<()> {
-        self.map.put(
-            &numbered_row(Table::Pending, position.into()),
-            &pack(ids.iter().flat_map(|id| [id.ms, id.seq])),
-        )
+        let row = numbered_row(Table::Pending, position.into());
+        let ids = pack(ids.iter().flat_map(|id| [id.ms, id.seq]));
+        self.map.put(&row, &ids)
     }
 
     pub fn pending(&self, position: u64) -> io::Result<Vec<StreamId>> {
-        let mut bytes = self
-            .map
-            .get(&numbered_row(Table::Pending, position.into()))?
-            .unwrap_or_default();
-        Ok(std::iter::from_fn(|| unpack(&mut bytes).ok())
-            .map(|[ms, seq]| StreamId { ms, seq })
-            .collect())
+        let row = numbered_row(Table::Pending, position.into());
+        let mut bytes = self.map.get(&row)?.unwrap_or_default();
+        let ids = std::iter::from_fn(|| unpack(&mut bytes).ok());
+        Ok(ids.map(|[ms, seq]| StreamId { ms, seq }).collect())
     }
 
     /// Records that `subject`, such as a key, was not or only partly imported.

@@ -27,10 +27,8 @@ pub(crate) enum LeftOut {
 
 pub(crate) fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<LeftOut> {
     let sum = |of: fn(&Checkpoint) -> u64| {
-        copiers
-            .iter()
-            .map(|copier| of(&copier.progress.lock().at))
-            .sum::<u64>()
+        let counts = copiers.iter().map(|copier| of(&copier.progress.lock().at));
+        counts.sum::<u64>()
     };
     let mut line = format!(
         "{} {} keys ({}) and {} changes in {:.1} s",
@@ -75,10 +73,7 @@ fn list(
     heading: &str,
 ) -> Result<Vec<String>> {
     let mut reasons = BTreeMap::<String, (u64, Vec<String>)>::new();
-    for remark in copiers
-        .iter()
-        .flat_map(|copier| copier.state.remarks(table))
-    {
+    for remark in copiers.iter().flat_map(|one| one.state.remarks(table)) {
         let (reason, subject) = remark?;
         if job.options.list_omitted {
             job.report(&format!("{label}\t{subject}\t{reason}"));
@@ -97,16 +92,11 @@ fn list(
         job.report(&format!("{heading} (--list-omitted names every key):"));
     }
     for (reason, (count, examples)) in &reasons {
-        let more = if *count > EXAMPLES as u64 {
-            ", ..."
-        } else {
-            ""
-        };
-        job.report(&format!(
-            "  {} x {reason}: {}{more}",
-            HumanCount(*count),
-            examples.join(", ")
-        ));
+        let has_more = *count > EXAMPLES as u64;
+        let more = if has_more { ", ..." } else { "" };
+        let count = HumanCount(*count);
+        let examples = examples.join(", ");
+        job.report(&format!("  {count} x {reason}: {examples}{more}"));
     }
     Ok(reasons.into_keys().collect())
 }

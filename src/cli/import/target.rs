@@ -10,7 +10,7 @@ use super::error::{ImportError, Result};
 use super::job::Job;
 use super::wire::{Args, Connection, args, bulk, describe, info_field, log_in, one_line};
 use crate::base::limits::MAX_STRING_BYTES;
-use crate::cli::client::{field, int, items, text};
+use crate::cli::client::{field, int, is_true, items, text};
 use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::{Entrance, SurveyedNode};
 use crate::resp::Reply;
@@ -45,12 +45,9 @@ impl TargetFacts {
     pub fn ask(entrance: &Entrance, own: Option<&LocalConnector>) -> Result<TargetFacts> {
         let mut node = open(entrance, own)?;
         let info = text(&checked(node.ask(&["INFO", "everything"]))?);
-        let unfit = |what| {
-            ImportError::TargetRefuses(format!(
-                "{} is {what}; name a node's --port",
-                entrance.address
-            ))
-        };
+        let address = &entrance.address;
+        let unfit =
+            |what| ImportError::TargetRefuses(format!("{address} is {what}; name a node's --port"));
         let cluster_id = info_field(&info, "cluster_id")
             .ok_or_else(|| unfit("not a redynamo node"))?
             .to_owned();
@@ -58,10 +55,8 @@ impl TargetFacts {
             return Err(unfit("a port for cluster clients"));
         }
         let settings = checked(node.ask(&["CONFIG", "GET", "databases", "proto-max-bulk-len"]))?;
-        let (setting, usual) = (
-            |name| text(field(&settings, name)).parse(),
-            TargetFacts::default(),
-        );
+        let setting = |name| text(field(&settings, name)).parse();
+        let usual = TargetFacts::default();
         Ok(TargetFacts {
             cluster_id,
             databases: setting("databases").unwrap_or(usual.databases),
@@ -164,10 +159,7 @@ impl<'a> ImportTarget<'a> {
     }
 
     fn connect(&mut self) -> Result<()> {
-        if self
-            .connected
-            .is_some_and(|since| since.elapsed() < ROUTES_LAST)
-        {
+        if self.connected.is_some_and(|at| at.elapsed() < ROUTES_LAST) {
             return Ok(());
         }
         let mut connected = self.connect_through(&self.job.entrance);
@@ -190,9 +182,9 @@ impl<'a> ImportTarget<'a> {
         self.routes = (0..partitions.into()).collect();
         for member in items(&members) {
             let node = SurveyedNode::of(member);
-            if *field(member, "myself") == Reply::Bool(true) {
+            if is_true(member, "myself") {
                 self.add_lanes(first, &node.name)?;
-            } else if *field(member, "live") == Reply::Bool(true) {
+            } else if is_true(member, "live") {
                 // If a member is unreachable from here, other members forward its commands.
                 let _ = self.add_lanes(&first.at(&node), &node.name);
             }
@@ -211,10 +203,8 @@ impl<'a> ImportTarget<'a> {
             // Behind a tunnel, the address that a member announces may lead to another cluster.
             let info = text(&checked(node.ask(&["INFO", "redynamo"]))?);
             if info_field(&info, "cluster_id") != Some(&self.job.facts.cluster_id) {
-                return Err(Failure::Fatal(format!(
-                    "{} belongs to another cluster now",
-                    entrance.address
-                )));
+                let why = format!("{} belongs to another cluster now", entrance.address);
+                return Err(Failure::Fatal(why));
             }
             // Use strict quorums on this connection. Otherwise an imported command could run on a node that missed the previous
             // write.
@@ -224,11 +214,9 @@ impl<'a> ImportTarget<'a> {
         let terms = checked(self.lanes[first].ask(&["DYNAMO.TERMS"]))?;
         let own = items(&terms)
             .iter()
-            .filter(|term| text(field(term, "coordinator")) == name);
-        for (nth, partition) in own
-            .filter_map(|term| int(field(term, "partition")))
-            .enumerate()
-        {
+            .filter(|term| text(field(term, "coordinator")) == name)
+            .filter_map(|term| int(field(term, "partition")));
+        for (nth, partition) in own.enumerate() {
             if let Some(route) = self.routes.get_mut(partition as usize) {
                 *route = first + nth % LANES_PER_NODE;
             }
@@ -239,24 +227,17 @@ impl<'a> ImportTarget<'a> {
     /// Sends a batch. Its replies must be collected before anything else is done with the target.
     pub(crate) fn send(&mut self, ops: Vec<TargetCommand>) -> Result<Sent> {
         self.job.retry(|| self.connect())?;
+        let partitions = self.job.facts.partitions;
         let planned = schedule(&ops, self.lanes.len(), |name| {
-            let partition = self
-                .job
-                .facts
-                .partitions
-                .map_or(0, |all| all.of_key(&name.key).0);
+            let partition = partitions.map_or(0, |all| all.of_key(&name.key).0);
             self.routes[usize::from(partition)] % self.lanes.len()
         });
-        let written: Vec<_> = self
-            .lanes
-            .iter_mut()
-            .zip(&planned)
-            .map(|(lane, order)| write_lane(lane.output(), &ops, order))
-            .collect();
-        Ok(Sent {
-            ops,
-            lanes: planned.into_iter().zip(written).collect(),
-        })
+        let lanes = self.lanes.iter_mut().zip(planned).map(|(lane, order)| {
+            let written = write_lane(lane.output(), &ops, &order);
+            (order, written)
+        });
+        let lanes = lanes.collect();
+        Ok(Sent { ops, lanes })
     }
 
     /// Reads the replies to a batch, and returns the failure, if any, of each command.
@@ -291,10 +272,8 @@ impl<'a> ImportTarget<'a> {
                 }
             }
         }
-        if failures
-            .iter()
-            .any(|failure| matches!(failure, Some(Failure::Uncertain(_))))
-        {
+        let is_uncertain = |failure| matches!(failure, &Some(Failure::Uncertain(_)));
+        if failures.iter().any(is_uncertain) {
             self.connected = None;
         }
         failures
@@ -320,10 +299,8 @@ impl<'a> ImportTarget<'a> {
 
     /// Sends one idempotent command with retries. An error reply becomes an `Err`.
     pub(crate) fn ask(&mut self, db: u8, command: Args) -> Result<Reply> {
-        Ok(checked(Ok(self
-            .ask_all(db, &[command])?
-            .pop()
-            .unwrap_or(Reply::Nil)))?)
+        let reply = self.ask_all(db, &[command])?.pop();
+        Ok(checked(Ok(reply.unwrap_or(Reply::Nil)))?)
     }
 
     /// Repeats `command` (`SCAN` or `HSCAN key`) on the target until the cursor is 0, and calls `visit` with each page.
@@ -335,10 +312,8 @@ impl<'a> ImportTarget<'a> {
     ) -> Result<()> {
         let mut cursor = Bytes::from("0");
         loop {
-            let reply = self.ask(
-                db,
-                [command.clone(), args![cursor, "COUNT", "1000"]].concat(),
-            )?;
+            let scan = [command.clone(), args![cursor, "COUNT", "1000"]].concat();
+            let reply = self.ask(db, scan)?;
             let [Reply::Bulk(next), page] = items(&reply) else {
                 return Err(ImportError::TargetRefuses(
                     "its reply to a scan is malformed".to_owned(),
@@ -366,16 +341,9 @@ impl<'a> ImportTarget<'a> {
     /// Returns the number of target nodes that own data, or `None` unless all of them are up and have caught up.
     pub(crate) fn all_owners_ready(&mut self) -> Result<Option<usize>> {
         let members = self.ask(0, args!["DYNAMO.NODES"])?;
-        let owners = || {
-            items(&members)
-                .iter()
-                .filter(|member| SurveyedNode::of(member).owned > 0)
-        };
-        let is_ready = |member| {
-            ["live", "ready"]
-                .iter()
-                .all(|state| *field(member, state) == Reply::Bool(true))
-        };
+        let is_owner = |member: &&Reply| SurveyedNode::of(member).owned > 0;
+        let owners = || items(&members).iter().filter(is_owner);
+        let is_ready = |member| is_true(member, "live") && is_true(member, "ready");
         Ok(owners().all(is_ready).then(|| owners().count()))
     }
 }

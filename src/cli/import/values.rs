@@ -67,7 +67,7 @@ impl Copier<'_> {
             Type::Foreign(kind) => self
                 .omit(&format!("type {kind} is not supported"), name)
                 .map(|()| None)?,
-            Type::Known(kind) if !self.job.options.filter.takes_kind(kind) => None,
+            Type::Known(kind) if !self.filter().takes_kind(kind) => None,
             Type::Known(Kind::Text) => self.write_string(name, value)?.then_some(NEVER),
             Type::Known(kind) => self.write_collection(name, kind, value)?,
         };
@@ -169,12 +169,9 @@ impl Copier<'_> {
             return Ok(false);
         }
         let mut command = args!["SET", name.key.clone(), last];
-        command.extend(
-            value
-                .expires
-                .into_iter()
-                .flat_map(|at| ["PXAT".into(), self.deadline(at)]),
-        );
+        if let Some(at) = value.expires {
+            command.extend(["PXAT".into(), self.deadline(at)]);
+        }
         self.push(TargetCommand {
             value_file,
             ..TargetCommand::new(name, command)
@@ -220,11 +217,8 @@ impl Copier<'_> {
             .into_iter()
             .try_for_each(|command| writer.push(command))?;
         if let Some(at) = value.expires {
-            writer.push(args![
-                "PEXPIREAT",
-                name.key.clone(),
-                writer.copier.deadline(at)
-            ])?;
+            let at = writer.copier.deadline(at);
+            writer.push(args!["PEXPIREAT", name.key.clone(), at])?;
         }
         Ok(Some(writer.field_deadline))
     }
@@ -330,14 +324,8 @@ impl<'a, 'job> Writer<'a, 'job> {
                 if let Some(at) = expires {
                     self.field_deadline = self.field_deadline.min(at);
                     let at = self.copier.deadline(at);
-                    self.after_chunk.push(args![
-                        "HPEXPIREAT",
-                        self.key(),
-                        at,
-                        "FIELDS",
-                        "1",
-                        name.clone()
-                    ]);
+                    let expire = args!["HPEXPIREAT", self.key(), at, "FIELDS", "1", name.clone()];
+                    self.after_chunk.push(expire);
                 }
                 self.add("HSET", [name, value])
             }
@@ -356,13 +344,8 @@ impl<'a, 'job> Writer<'a, 'job> {
                     self.push(args!["XGROUP", "DESTROY", self.key(), ""])?;
                 }
                 self.add_placeholders(None)?;
-                let set = args![
-                    "XSETID",
-                    self.key(),
-                    last_id.to_string(),
-                    "MAXDELETEDID",
-                    max_deleted.to_string()
-                ];
+                let [last_id, max_deleted] = [last_id, max_deleted].map(|id| id.to_string());
+                let set = args!["XSETID", self.key(), last_id, "MAXDELETEDID", max_deleted];
                 let with_added =
                     |count: u64| [set.clone(), args!["ENTRIESADDED", count.to_string()]].concat();
                 if self.placeholders > 0 {
@@ -379,58 +362,29 @@ impl<'a, 'job> Writer<'a, 'job> {
             } => {
                 self.group = name.clone();
                 let read = entries_read.map_or("-1".to_owned(), |count| count.to_string());
-                self.push(args![
-                    "XGROUP",
-                    "CREATE",
-                    self.key(),
-                    name,
-                    last_id.to_string(),
-                    "ENTRIESREAD",
-                    read
-                ])
+                let create = args!["XGROUP", "CREATE", self.key(), name, last_id.to_string()];
+                self.push([create, args!["ENTRIESREAD", read]].concat())
             }
             Item::Consumer { name, .. } => {
                 self.consumer = Some(name.clone());
-                self.push(args![
-                    "XGROUP",
-                    "CREATECONSUMER",
-                    self.key(),
-                    self.group.clone(),
-                    name
-                ])
+                let group = self.group.clone();
+                self.push(args!["XGROUP", "CREATECONSUMER", self.key(), group, name])
             }
             Item::Pending {
                 id,
                 delivered,
                 deliveries,
             } => {
+                let id = id.to_string();
+                let count = deliveries.to_string();
                 let Some(consumer) = self.consumer.clone() else {
                     let release = args!["XNACK", self.key(), self.group.clone(), "FAIL", "FORCE"];
-                    let which = args![
-                        "RETRYCOUNT",
-                        deliveries.to_string(),
-                        "IDS",
-                        "1",
-                        id.to_string()
-                    ];
+                    let which = args!["RETRYCOUNT", count, "IDS", "1", id];
                     return self.push([release, which].concat());
                 };
-                let claim = args![
-                    "XCLAIM",
-                    self.key(),
-                    self.group.clone(),
-                    consumer,
-                    "0",
-                    id.to_string()
-                ];
-                let how = args![
-                    "TIME",
-                    delivered.to_string(),
-                    "RETRYCOUNT",
-                    deliveries.to_string(),
-                    "FORCE",
-                    "JUSTID"
-                ];
+                let claim = args!["XCLAIM", self.key(), self.group.clone(), consumer, "0", id];
+                let time = delivered.to_string();
+                let how = args!["TIME", time, "RETRYCOUNT", count, "FORCE", "JUSTID"];
                 self.push([claim, how].concat())
             }
             Item::Released => {
@@ -446,23 +400,18 @@ impl<'a, 'job> Writer<'a, 'job> {
                 "IDMP-MAXSIZE",
                 window.size.to_string()
             ]),
-            Item::Message { producer, name, id } => self.push(args![
-                "XIDMPRECORD",
-                self.key(),
-                producer,
-                name,
-                id.to_string()
-            ]),
+            Item::Message { producer, name, id } => {
+                let id = id.to_string();
+                self.push(args!["XIDMPRECORD", self.key(), producer, name, id])
+            }
             Item::MessageTotals { .. } => Ok(()),
         }
     }
 
     /// Adds placeholders for stream entries that are deleted but still pending: those before `next`, or all remaining ones.
     fn add_placeholders(&mut self, next: Option<StreamId>) -> Result<()> {
-        while let Some(id) = self
-            .pending
-            .next_if(|id| next.is_none_or(|next| *id < next))
-        {
+        let is_due = |id: &StreamId| next.is_none_or(|next| *id < next);
+        while let Some(id) = self.pending.next_if(is_due) {
             self.push(args!["XADD", self.key(), id.to_string(), "", ""])?;
             self.placeholders += 1;
             // Queue the placeholder's removal. Use `XTRIM` if no real entry precedes it, because `XDEL` raises the stream's
@@ -488,10 +437,9 @@ impl<'a, 'job> Writer<'a, 'job> {
         self.chunk_bytes += words.iter().map(Bytes::len).sum::<usize>();
         self.chunk.extend(words);
         if self.chunk.len() >= CHUNK_ARGS || self.chunk_bytes >= CHUNK_BYTES {
-            self.end_chunk()
-        } else {
-            Ok(())
+            self.end_chunk()?;
         }
+        Ok(())
     }
 
     fn end_chunk(&mut self) -> Result<()> {

@@ -28,16 +28,17 @@ macro_rules! args {
 }
 pub(super) use args;
 
+/// Returns the position of the first word that is `option`, in any case.
+pub(crate) fn find_option(words: &[impl AsRef<[u8]>], option: &[u8]) -> Option<usize> {
+    let mut words = words.iter();
+    words.position(|word| word.as_ref().eq_ignore_ascii_case(option))
+}
+
 /// Connects and logs in, without `HELLO`, which old servers lack. A refused login is `PermissionDenied`.
 pub(crate) fn log_in(entrance: &Entrance) -> io::Result<Connection> {
     let mut connection = Connection::open(entrance, IMPORT_CONNECT_TIMEOUT)?;
-    let greeting = match (
-        entrance
-            .user
-            .as_deref()
-            .filter(|user| *user != DEFAULT_USER),
-        &entrance.password,
-    ) {
+    let user = entrance.user.as_deref();
+    let greeting = match (user.filter(|it| *it != DEFAULT_USER), &entrance.password) {
         (None, None) => vec!["PING"],
         (None, Some(password)) => vec!["AUTH", password],
         (Some(user), password) => vec!["AUTH", user, password.as_deref().unwrap_or_default()],
@@ -59,11 +60,8 @@ pub(crate) fn log_in(entrance: &Entrance) -> io::Result<Connection> {
 
 /// Truncates a server's message and strips its control characters.
 pub(crate) fn one_line(text: &[u8]) -> String {
-    String::from_utf8_lossy(text)
-        .chars()
-        .filter(|letter| !letter.is_control())
-        .take(300)
-        .collect()
+    let text = String::from_utf8_lossy(text);
+    text.chars().filter(|c| !c.is_control()).take(300).collect()
 }
 
 pub(crate) fn is_timeout(error: &io::Error) -> bool {
