@@ -112,9 +112,9 @@ pub struct RowAnswer {
 impl Cell {
     pub fn from_versions(versions: impl IntoIterator<Item = Version>) -> Cell {
         let mut cell = Cell::default();
-        versions
-            .into_iter()
-            .for_each(|version| cell.insert(version));
+        for version in versions {
+            cell.insert(version);
+        }
         cell
     }
 
@@ -126,13 +126,8 @@ impl Cell {
                 cell.is_visible(version.dot, *known) || !known.contains(version.dot)
             })
         };
-        Cell::from_versions(
-            copies
-                .iter()
-                .flat_map(|(cell, _)| &cell.versions)
-                .filter(stays)
-                .cloned(),
-        )
+        let versions = copies.iter().flat_map(|(cell, _)| &cell.versions);
+        versions.filter(stays).cloned().collect()
     }
 
     /// Returns true if the cell has no versions. Replication treats such a row as absent.
@@ -155,6 +150,11 @@ impl Cell {
     /// Returns the counts and digests of the key's collections, if this is the key's head row.
     pub(crate) fn summary(&self) -> Option<&KeySummary> {
         self.summary.as_deref()
+    }
+
+    /// Returns the dots of the key's hidden rows that are not yet purged from the store.
+    pub(crate) fn unpurged_dots(&self) -> Option<&Clock> {
+        self.summary()?.hidden.as_ref()
     }
 
     pub(crate) fn with_summary(&self, summary: KeySummary) -> Cell {
@@ -183,13 +183,9 @@ impl Cell {
 
     /// Returns the dots that this head row's range tombstones hide in the key's other rows. Nearly always `None`.
     pub fn hidden_dots(&self) -> Option<Cow<'_, Clock>> {
-        let hidden = self
-            .summary
-            .as_ref()
-            .and_then(|summary| summary.hidden.as_ref());
-        let mut all = hidden
-            .into_iter()
-            .chain(self.range_tombstones().map(|(_, clock)| clock));
+        let hidden = self.unpurged_dots();
+        let tombstones = self.range_tombstones().map(|(_, clock)| clock);
+        let mut all = hidden.into_iter().chain(tombstones);
         let first = all.next()?;
         Some(all.fold(Cow::Borrowed(first), |mut hides, more| {
             hides.to_mut().join(more);
@@ -199,10 +195,7 @@ impl Cell {
 
     /// Returns whether this head row records a deleted collection that still needs garbage collection.
     pub(crate) fn needs_collection_cleanup(&self) -> bool {
-        self.summary
-            .as_ref()
-            .is_some_and(|summary| summary.remembers)
-            || self.hidden_dots().is_some()
+        self.summary().is_some_and(|summary| summary.remembers) || self.hidden_dots().is_some()
     }
 
     /// Returns the versions, sorted by dot.
@@ -257,20 +250,14 @@ impl Cell {
 
     /// Adds a version, unless the cell already has one with the same dot.
     pub fn insert(&mut self, version: Version) {
-        match self
-            .versions
-            .binary_search_by_key(&version.dot, |held| held.dot)
-        {
-            Ok(_) => {}
-            Err(at) => self.versions.insert(at, version),
+        let versions = &mut self.versions;
+        if let Err(at) = versions.binary_search_by_key(&version.dot, |held| held.dot) {
+            versions.insert(at, version);
         }
     }
 
     pub fn remove(&mut self, dot: Dot) -> Option<Version> {
-        let at = self
-            .versions
-            .iter()
-            .position(|version| version.dot == dot)?;
+        let at = self.dots().position(|held| held == dot)?;
         Some(self.versions.remove(at))
     }
 
@@ -328,10 +315,8 @@ impl Cell {
             digest: self.summary.as_ref().map_or(0, |summary| summary.digest()),
             ..RowAnswer::default()
         };
-        answer
-            .change
-            .new
-            .extend(self.versions.iter().filter(lacking).cloned());
+        let new = self.versions.iter().filter(lacking).cloned();
+        answer.change.new.extend(new);
         for dot in theirs.iter().filter(|dot| !self.is_visible(**dot, known)) {
             if known.contains(*dot) {
                 answer.change.superseded.push(*dot);

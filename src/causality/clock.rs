@@ -28,8 +28,7 @@ impl Clock {
     }
 
     pub fn contains(&self, dot: Dot) -> bool {
-        self.intervals(dot.actor)
-            .is_some_and(|intervals| contains_interval(intervals, dot.counter, dot.counter))
+        contains_interval(self.intervals(dot.actor), dot.counter, dot.counter)
     }
 
     /// Adds a dot, and returns whether it was new.
@@ -71,17 +70,12 @@ impl Clock {
     pub fn without(&self, other: &Clock) -> Clock {
         let mut left = Clock::new();
         for (actor, intervals) in &self.actors {
-            let taken = other
-                .intervals(*actor)
-                .map_or(&[][..], |taken| taken.as_slice());
+            let taken = other.intervals(*actor);
             for (low, high) in intervals {
                 let mut from = *low;
                 let begin = taken.partition_point(|(_, last)| last < low);
-                for (first, last) in taken
-                    .iter()
-                    .skip(begin)
-                    .take_while(|(first, _)| first <= high)
-                {
+                let later = taken.iter().skip(begin);
+                for (first, last) in later.take_while(|(first, _)| first <= high) {
                     left.add_interval(*actor, from, first.saturating_sub(1));
                     from = last.saturating_add(1);
                 }
@@ -94,9 +88,7 @@ impl Clock {
     /// Returns whether this clock contains every dot of `other`.
     pub fn covers(&self, other: &Clock) -> bool {
         other.actors.iter().all(|(actor, theirs)| {
-            let Some(mine) = self.intervals(*actor) else {
-                return theirs.is_empty();
-            };
+            let mine = self.intervals(*actor);
             theirs
                 .iter()
                 .all(|(low, high)| contains_interval(mine, *low, *high))
@@ -105,31 +97,20 @@ impl Clock {
 
     /// Returns whether this clock contains every dot of `other` that `actor` issued up to `counter`.
     pub(crate) fn covers_until(&self, other: &Clock, actor: ActorId, counter: u64) -> bool {
-        let theirs = other
-            .intervals(actor)
-            .into_iter()
-            .flatten()
-            .filter(|(low, _)| *low <= counter);
-        let mine = self.intervals(actor);
-        theirs
-            .map(|(low, high)| (*low, counter.min(*high)))
-            .all(|(low, high)| mine.is_some_and(|mine| contains_interval(mine, low, high)))
+        let (mine, theirs) = (self.intervals(actor), other.intervals(actor));
+        let mut within = theirs.iter().filter(|(low, _)| *low <= counter);
+        within.all(|(low, high)| contains_interval(mine, *low, counter.min(*high)))
     }
 
     /// Returns the highest counter of `actor` in this clock, or 0.
     pub fn highest_counter(&self, actor: ActorId) -> u64 {
-        self.intervals(actor)
-            .and_then(|intervals| intervals.last())
-            .map_or(0, |(_, high)| *high)
+        self.intervals(actor).last().map_or(0, |(_, high)| *high)
     }
 
     /// Returns whether the clock contains any counter of `actor` in `first..=last`.
     pub(crate) fn overlaps_interval(&self, actor: ActorId, (first, last): (u64, u64)) -> bool {
         let meets = |(low, high): &(u64, u64)| *low <= last && first <= *high;
-        first <= last
-            && self
-                .intervals(actor)
-                .is_some_and(|intervals| intervals.iter().any(meets))
+        first <= last && self.intervals(actor).iter().any(meets)
     }
 
     /// Iterates over the actors and their intervals in ascending order.
@@ -141,18 +122,13 @@ impl Clock {
 
     /// Returns the total number of intervals, a measure of the clock's size.
     pub(crate) fn len_intervals(&self) -> usize {
-        self.actors
-            .iter()
-            .map(|(_, intervals)| intervals.len())
-            .sum()
+        self.iter().map(|(_, intervals)| intervals.len()).sum()
     }
 
-    fn intervals(&self, actor: ActorId) -> Option<&Intervals> {
+    fn intervals(&self, actor: ActorId) -> &[(u64, u64)] {
         // A clock has few actors, so a linear search is faster than a binary one.
-        self.actors
-            .iter()
-            .find(|(id, _)| *id == actor)
-            .map(|(_, intervals)| intervals)
+        let found = self.actors.iter().find(|(id, _)| *id == actor);
+        found.map_or(&[], |(_, intervals)| intervals)
     }
 
     /// Encodes each actor's id and its delta-encoded intervals.
@@ -197,16 +173,12 @@ fn is_in_order(intervals: &[(u64, u64)]) -> bool {
 }
 
 fn read_intervals(reader: &mut Reader) -> Decoded<Intervals> {
+    let add = |base: u64, step| base.checked_add(step).ok_or(DecodeError::Invalid("clock"));
     let mut intervals = Intervals::new();
     for _ in 0..reader.count()? {
         let last: Option<u64> = intervals.last().map(|(_, high)| *high);
-        let low = last
-            .unwrap_or(0)
-            .checked_add(reader.varint()?)
-            .ok_or(DecodeError::Invalid("clock"))?;
-        let high = low
-            .checked_add(reader.varint()?)
-            .ok_or(DecodeError::Invalid("clock"))?;
+        let low = add(last.unwrap_or(0), reader.varint()?)?;
+        let high = add(low, reader.varint()?)?;
         if last.is_some_and(|last| low - last < 2) {
             return Err(DecodeError::Invalid("clock"));
         }
@@ -222,9 +194,7 @@ fn read_intervals(reader: &mut Reader) -> Decoded<Intervals> {
 impl FromIterator<Dot> for Clock {
     fn from_iter<I: IntoIterator<Item = Dot>>(dots: I) -> Self {
         let mut clock = Clock::new();
-        dots.into_iter().for_each(|dot| {
-            clock.add(dot);
-        });
+        dots.into_iter().for_each(|dot| _ = clock.add(dot));
         clock
     }
 }
@@ -239,11 +209,8 @@ fn contains_interval(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
     // Nearly every lookup falls in the last interval.
     let last = intervals.last().filter(|(from, _)| *from <= low);
     let holding = last.or_else(|| {
-        intervals.get(
-            intervals
-                .partition_point(|(from, _)| *from <= low)
-                .checked_sub(1)?,
-        )
+        let after = intervals.partition_point(|(from, _)| *from <= low);
+        intervals.get(after.checked_sub(1)?)
     });
     holding.is_some_and(|(_, to)| high <= *to)
 }

@@ -91,12 +91,9 @@ impl Context {
         name: &[u8],
     ) -> Result<Context, ContextError> {
         let raw = from_hex(text).ok_or(ContextError::Malformed)?;
-        let split = raw
-            .len()
-            .checked_sub(TAG_BYTES)
-            .filter(|at| *at > 0)
-            .ok_or(ContextError::Malformed)?;
-        let (body, given) = raw.split_at(split);
+        let Some((body @ [_, ..], given)) = raw.split_last_chunk::<TAG_BYTES>() else {
+            return Err(ContextError::Malformed);
+        };
         // Compare in constant time.
         if !bool::from(compute_mac(sealer, db, name, body).ct_eq(given)) {
             return Err(ContextError::Foreign);
@@ -127,9 +124,8 @@ impl Context {
         let clear = of_collection
             .then(|| Clock::read(&mut reader))
             .transpose()?;
-        let context = Context { dots, seen, clear };
         reader.finish()?;
-        Ok(context)
+        Ok(Context { dots, seen, clear })
     }
 }
 

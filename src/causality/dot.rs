@@ -29,10 +29,7 @@ impl Dot {
 
     /// Decodes the output of [`Dot::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Dot> {
-        Ok(Dot {
-            actor: ActorId(reader.u64()?),
-            counter: reader.varint()?,
-        })
+        Ok(Dot::new(ActorId(reader.u64()?), reader.varint()?))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Hybrid logical clock (Kulkarni et al. 2014): wall time that does not follow small steps backwards. It is used only to pick the
 //! sibling that a plain read returns, and to decide whether a write came before or after a deadline.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Milliseconds since the Unix epoch in the upper 48 bits, a logical count in the lower 16.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -52,22 +52,10 @@ impl Hlc {
     /// Issues a stamp at wall time `now` (milliseconds) that is greater than every stamp issued or observed so far.
     pub fn tick(&self, now: u64) -> Moment {
         let floor = Stamp::first_in_ms(now).0;
-        let mut last = self.0.load(Ordering::Relaxed);
-        loop {
-            let next = floor.max(last.saturating_add(1));
-            match self
-                .0
-                .compare_exchange_weak(last, next, Ordering::Relaxed, Ordering::Relaxed)
-            {
-                Ok(_) => {
-                    return Moment {
-                        now,
-                        stamp: Stamp(next),
-                    };
-                }
-                Err(seen) => last = seen,
-            }
-        }
+        let next = |last: u64| floor.max(last.saturating_add(1));
+        let (Ok(last) | Err(last)) = self.0.fetch_update(Relaxed, Relaxed, |it| Some(next(it)));
+        let stamp = Stamp(next(last));
+        Moment { now, stamp }
     }
 
     /// Advances the clock to a peer's stamp. Rejects a stamp that is too far ahead, so that one bad clock cannot drag the cluster
@@ -77,19 +65,18 @@ impl Hlc {
         if ahead_ms > max_ahead_ms {
             return Err(TooFarAhead { ahead_ms });
         }
-        self.0.fetch_max(stamp.0, Ordering::Relaxed);
+        self.0.fetch_max(stamp.0, Relaxed);
         Ok(())
     }
 
     /// Sets the clock back to wall time `now`.
     pub(crate) fn rewind(&self, now: u64) {
-        self.0
-            .fetch_min(Stamp::first_in_ms(now).0, Ordering::Relaxed);
+        self.0.fetch_min(Stamp::first_in_ms(now).0, Relaxed);
     }
 
     /// Returns the greatest stamp issued or observed.
     pub fn last(&self) -> Stamp {
-        Stamp(self.0.load(Ordering::Relaxed))
+        Stamp(self.0.load(Relaxed))
     }
 }
 

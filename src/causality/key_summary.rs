@@ -75,11 +75,7 @@ impl KeySummary {
 
     /// Returns the summary of `kind`, creating it if necessary.
     pub(crate) fn kind_summary_mut(&mut self, kind: Kind) -> &mut KindSummary {
-        let at = self
-            .parts
-            .iter()
-            .position(|part| part.kind >= kind)
-            .unwrap_or(self.parts.len());
+        let at = self.parts.iter().take_while(|it| it.kind < kind).count();
         if self.parts.get(at).is_none_or(|part| part.kind != kind) {
             self.parts.insert(at, KindSummary::new(kind));
         }
@@ -166,11 +162,7 @@ impl KindSummary {
     /// Raises the collection's highest dot and last write time to include a new version.
     pub fn record_write(&mut self, dot: Dot, ms: u64) {
         self.latest = self.latest.max(ms);
-        match self
-            .highest
-            .iter_mut()
-            .find(|(actor, _)| *actor == dot.actor)
-        {
+        match self.highest.iter_mut().find(|(id, _)| *id == dot.actor) {
             Some((_, highest)) => *highest = dot.counter.max(*highest),
             None => self.highest.push((dot.actor, dot.counter)),
         }
@@ -186,14 +178,10 @@ impl KindSummary {
             }));
             return;
         };
-        if name >= &bounds.first[..] && name <= &bounds.last[..] {
-            return;
-        }
-        let bounds = Arc::make_mut(bounds);
         if name < &bounds.first[..] {
-            bounds.first = Bytes::copy_from_slice(name);
+            Arc::make_mut(bounds).first = Bytes::copy_from_slice(name);
         } else if name > &bounds.last[..] {
-            bounds.last = Bytes::copy_from_slice(name);
+            Arc::make_mut(bounds).last = Bytes::copy_from_slice(name);
         }
     }
 

@@ -147,6 +147,7 @@ impl Payload {
 
     /// Decodes the output of [`Payload::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Payload> {
+        let share = |first, sum| Payload::Share(CounterShare::new(first, sum));
         Ok(match reader.u8()? {
             VALUE => Payload::Value(Value::plain(reader.bytes()?)),
             tag @ (VALUE_WITH_METADATA | LARGE_VALUE) => Payload::Value(Value {
@@ -158,28 +159,17 @@ impl Payload {
                 generation: read_optional_dot(reader)?,
                 seen: CancelledSums::read(reader)?,
             }),
-            SHARE_FIRST => Payload::Share(CounterShare::new(None, reader.signed()?.into())),
-            SHARE => Payload::Share(CounterShare::new(
-                Some(Dot::read(reader)?),
-                reader.signed()?.into(),
-            )),
-            SHARE_WIDE => Payload::Share(CounterShare::new(
-                read_optional_dot(reader)?,
-                reader.i128()?,
-            )),
-            SHARE_OF_SCORE => {
-                let first = read_optional_dot(reader)?;
-                let sum = reader.u64()?.into();
-                let reached = Some(ScoreReached {
+            SHARE_FIRST => share(None, reader.signed()?.into()),
+            SHARE => share(Some(Dot::read(reader)?), reader.signed()?.into()),
+            SHARE_WIDE => share(read_optional_dot(reader)?, reader.i128()?),
+            SHARE_OF_SCORE => Payload::Share(CounterShare {
+                first: read_optional_dot(reader)?,
+                sum: reader.u64()?.into(),
+                reached: Some(ScoreReached {
                     score: reader.u64()?,
                     beside: reader.u64()?,
-                });
-                Payload::Share(CounterShare {
-                    first,
-                    sum,
-                    reached,
-                })
-            }
+                }),
+            }),
             COUNTER_TOMBSTONE => Payload::CounterTombstone(CancelledSums::read(reader)?),
             EXPIRY => Payload::Expiry(Expiry {
                 deadline: read_deadline(reader)?,

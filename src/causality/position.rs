@@ -55,11 +55,7 @@ impl Position {
         } else {
             signed_counter(dot)
         };
-        let step = |place| PathComponent {
-            place,
-            actor: dot.actor,
-            counter,
-        };
+        let step = |place| PathComponent::new(place, dot.actor, counter);
         let neighbour = if counter < 0 { right } else { left };
         let goes_on = neighbour.sibling_at_depth(neighbour.0.len().saturating_sub(1), |last| {
             last.continue_run(dot, counter)
@@ -70,10 +66,7 @@ impl Position {
         let middle = (0..left.0.len().max(right.0.len()))
             .find_map(|depth| Position::midpoint_at_depth(left, right, depth));
         // If no number fits between the neighbours, extend the path of `left` by a level that still sorts before `right`.
-        let next = right
-            .0
-            .strip_prefix(&left.0[..])
-            .and_then(|below| below.first());
+        let next = right.0.strip_prefix(&left.0[..]).and_then(<[_]>::first);
         let (above, place) =
             middle.unwrap_or((&left.0, next.map_or(0, |step| step.place.saturating_sub(1))));
         Position(above.iter().copied().chain([step(place)]).collect())
@@ -103,11 +96,7 @@ impl Position {
 
     /// Returns a new list position that sorts after this one, by appending one component to this position's path.
     fn child(&self, dot: Dot) -> Position {
-        let step = PathComponent {
-            place: 0,
-            actor: dot.actor,
-            counter: signed_counter(dot),
-        };
+        let step = PathComponent::new(0, dot.actor, signed_counter(dot));
         Position(self.0.iter().copied().chain([step]).collect())
     }
 
@@ -117,10 +106,8 @@ impl Position {
         way: impl FnOnce(PathComponent) -> Option<PathComponent>,
     ) -> Option<Position> {
         let above = self.0.get(..depth)?;
-        let step = *self.0.get(depth)?;
-        Some(Position(
-            above.iter().copied().chain([way(step)?]).collect(),
-        ))
+        let step = way(*self.0.get(depth)?)?;
+        Some(Position(above.iter().copied().chain([step]).collect()))
     }
 
     /// Encodes the position so that byte order equals list order.
@@ -152,38 +139,34 @@ impl Position {
 }
 
 impl PathComponent {
+    fn new(place: i64, actor: ActorId, counter: i64) -> PathComponent {
+        PathComponent {
+            place,
+            actor,
+            counter,
+        }
+    }
+
     /// Returns a list position component that sorts after `self`, for an element that the write `dot` appends. Returns `None` if
     /// the component's integer `place` would overflow.
     fn successor(self, dot: Dot) -> Option<PathComponent> {
-        let next = PathComponent {
-            counter: signed_counter(dot),
-            actor: dot.actor,
-            ..self
-        };
+        let next = PathComponent::new(self.place, dot.actor, signed_counter(dot));
         if dot.actor == self.actor && next > self {
             return Some(next);
         }
-        Some(PathComponent {
-            place: self.place.checked_add(1)?,
-            ..next
-        })
+        let place = self.place.checked_add(1)?;
+        Some(PathComponent { place, ..next })
     }
 
     /// A list position is a sequence of [`PathComponent`]s. Returns one that sorts before `self`, to position an element written with
     /// `dot`; `None` if the field `place` would underflow.
     fn predecessor(self, dot: Dot) -> Option<PathComponent> {
-        let next = PathComponent {
-            counter: -signed_counter(dot),
-            actor: dot.actor,
-            ..self
-        };
+        let next = PathComponent::new(self.place, dot.actor, -signed_counter(dot));
         if dot.actor == self.actor && next < self {
             return Some(next);
         }
-        Some(PathComponent {
-            place: self.place.checked_sub(1)?,
-            ..next
-        })
+        let place = self.place.checked_sub(1)?;
+        Some(PathComponent { place, ..next })
     }
 
     /// Returns the position component for an element inserted next to this one by the same actor: a copy with the new `counter`.

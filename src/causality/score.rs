@@ -26,11 +26,7 @@ pub struct ScoreReached {
 /// changed since a score was computed from them.
 pub(crate) fn hash_other_dots(row: &[Version], own: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
-    for dot in row
-        .iter()
-        .map(|version| version.dot)
-        .filter(|dot| Some(*dot) != own)
-    {
+    for Version { dot, .. } in row.iter().filter(|version| Some(version.dot) != own) {
         hash.update(&dot.actor.0.to_be_bytes());
         hash.update(&dot.counter.to_be_bytes());
     }

@@ -370,10 +370,8 @@ impl EditedText {
 
 /// Copies the overlapping part of the write `(offset, bytes)` into `out`, which holds the value's bytes from `start` on.
 pub(crate) fn copy_overlap(out: &mut [u8], start: usize, (offset, bytes): (usize, &[u8])) {
-    let (from, to) = (
-        start.max(offset),
-        (start + out.len()).min(offset + bytes.len()),
-    );
+    let from = start.max(offset);
+    let to = (start + out.len()).min(offset + bytes.len());
     if from < to {
         out[from - start..to - start].copy_from_slice(&bytes[from - offset..to - offset]);
     }

@@ -5,7 +5,8 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
@@ -72,16 +73,16 @@ impl Budget {
 
     /// Returns the number of active reservations.
     pub fn shares(&self) -> usize {
-        self.shares.load(Ordering::Relaxed)
+        self.shares.load(Relaxed)
     }
 
     /// Waits until there is no reservation.
     pub(crate) async fn until_unused(&self) {
         // `SeqCst` here and in `Share::drop`: either this task reads zero, or the last share reads the flag.
-        self.is_awaited.store(true, Ordering::SeqCst);
+        self.is_awaited.store(true, SeqCst);
         loop {
             let unused = self.unused.notified();
-            if self.shares.load(Ordering::SeqCst) == 0 {
+            if self.shares.load(SeqCst) == 0 {
                 return;
             }
             unused.await;
@@ -90,16 +91,16 @@ impl Budget {
 
     #[inline]
     pub(super) fn limit(&self) -> usize {
-        self.limit.load(Ordering::Relaxed)
+        self.limit.load(Relaxed)
     }
 
     /// Changes the limit. Existing reservations remain valid.
     pub(crate) fn set_limit(&self, bytes: usize) {
-        self.limit.store(bytes, Ordering::Relaxed);
+        self.limit.store(bytes, Relaxed);
     }
 
     pub fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+        self.used.load(Relaxed)
     }
 
     /// Returns whether `bytes` more fit within the limit.
@@ -135,7 +136,7 @@ impl Budget {
 impl<B: Deref<Target = Budget>> Share<B> {
     /// Reserves `bytes` without checking the limit.
     pub(super) fn new(budget: B, bytes: usize) -> Self {
-        budget.shares.fetch_add(1, Ordering::Relaxed);
+        budget.shares.fetch_add(1, Relaxed);
         let mut share = Share { budget, bytes: 0 };
         share.force(bytes);
         share
@@ -143,7 +144,7 @@ impl<B: Deref<Target = Budget>> Share<B> {
 
     /// Reserves more bytes without checking the limit.
     pub(super) fn force(&mut self, bytes: usize) {
-        self.budget.used.fetch_add(bytes, Ordering::Relaxed);
+        self.budget.used.fetch_add(bytes, Relaxed);
         self.bytes += bytes;
     }
 
@@ -158,9 +159,7 @@ impl Share {
         let limit = self.budget.limit();
         let grown = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit);
         let used = &self.budget.used;
-        let fits = used
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, grown)
-            .is_ok();
+        let fits = used.fetch_update(Relaxed, Relaxed, grown).is_ok();
         if fits {
             self.bytes += bytes;
         }
@@ -176,9 +175,9 @@ impl Share {
 impl<B: Deref<Target = Budget>> Drop for Share<B> {
     fn drop(&mut self) {
         let budget = &*self.budget;
-        budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
-        let was_last = budget.shares.fetch_sub(1, Ordering::SeqCst) == 1;
-        if was_last && budget.is_awaited.load(Ordering::SeqCst) {
+        budget.used.fetch_sub(self.bytes, Relaxed);
+        let was_last = budget.shares.fetch_sub(1, SeqCst) == 1;
+        if was_last && budget.is_awaited.load(SeqCst) {
             budget.unused.notify_waiters();
         }
     }

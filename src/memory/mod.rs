@@ -31,10 +31,7 @@ mod turnstile;
 
 pub use budget::NO_MEMORY;
 pub(crate) use budget::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, Share};
-pub use headroom::HEADROOM;
-pub use headroom::Headroom;
-pub use headroom::MemoryGauge;
-pub use headroom::STEP;
 pub(crate) use headroom::{Growth, NoHeadroom};
+pub use headroom::{HEADROOM, Headroom, MemoryGauge, STEP};
 pub(crate) use shares::{MemoryShares, index_bytes, index_limit, max_clients};
 pub(crate) use turnstile::Turnstile;

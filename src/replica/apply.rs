@@ -71,7 +71,7 @@ impl RowUpdate {
 
 /// The changed rows of one region, encoded for storage.
 struct EncodedRows {
-    heads: SmallVec<[RowUpdate; 1]>,
+    heads: RowUpdates,
     /// For each head row: its row cache hash, the value to XOR into the Merkle tree, and its encoded bytes.
     marks: SmallVec<[(u128, u128, Option<Bytes>); 1]>,
     others: Vec<Change>,
@@ -88,15 +88,12 @@ impl EncodedRows {
     #[inline]
     fn take_changes(&mut self) -> (impl Iterator<Item = Change>, usize) {
         let count = self.heads.len() + self.others.len();
-        let heads = self
-            .heads
-            .iter_mut()
-            .zip(&self.marks)
-            .map(|(head, mark)| Change {
-                space: Space::Data,
-                key: std::mem::take(&mut head.row),
-                value: mark.2.clone(),
-            });
+        let heads = self.heads.iter_mut().zip(&self.marks);
+        let heads = heads.map(|(head, mark)| Change {
+            space: Space::Data,
+            key: std::mem::take(&mut head.row),
+            value: mark.2.clone(),
+        });
         (heads.chain(self.others.iter().cloned()), count)
     }
 }
@@ -156,9 +153,9 @@ impl ApplyPath<'_> {
         counter: u64,
         fan_out: Option<bool>,
     ) -> Result<(Delta, Ticket), Fault> {
-        let (delta, row_update, gained) =
+        let (delta, updates, gained) =
             self.updates_of_draft(state, region, changed, counter, fan_out)?;
-        let ticket = self.apply_updates(state, region, row_update, gained, None)?;
+        let ticket = self.apply_updates(state, region, updates, gained, None)?;
         state.counter = counter;
         Ok((delta, ticket))
     }
@@ -172,7 +169,7 @@ impl ApplyPath<'_> {
         changed: SmallVec<[ChangedRow; 1]>,
         counter: u64,
         fan_out: Option<bool>,
-    ) -> Result<(Delta, SmallVec<[RowUpdate; 1]>, GainedDots), Fault> {
+    ) -> Result<(Delta, RowUpdates, GainedDots), Fault> {
         // The dot counter must never go back, or a dot would be issued twice. See rule 6 (amnesia).
         let last = state.dot(state.counter);
         enforce!(
@@ -190,30 +187,22 @@ impl ApplyPath<'_> {
         let mut gained = GainedDots::default();
         (state.counter..counter).for_each(|n| gained.push(state.dot(n + 1)));
         let mut delta = Delta::new(region);
-        let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
+        let mut updates = RowUpdates::new();
         let first = state.dot(state.counter + 1);
         let passed = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
-        delta.first = changed
-            .iter()
-            .any(|changed| changed.superseded.iter().any(passed))
-            .then_some(first);
+        let mut superseded = changed.iter().flat_map(|it| &it.superseded);
+        delta.first = superseded.any(passed).then_some(first);
+        let is_unseen = |dot: &&Dot| !state.clock.contains(**dot);
         for mut changed in changed {
             // Collect the superseded dots that the clock lacks, so that these versions are ignored if they arrive later. They
             // come from a client's context, which may have been read on another replica.
-            for dot in changed
-                .superseded
-                .iter()
-                .filter(|dot| !passed(dot) && !state.clock.contains(**dot))
-            {
-                if !gained.contains(dot) {
+            for dot in &changed.superseded {
+                if !passed(dot) && is_unseen(&dot) && !gained.contains(dot) {
                     gained.push(*dot);
                 }
             }
             if self.watches.any_active() {
-                let unseen = changed
-                    .superseded
-                    .iter()
-                    .filter(|dot| !state.clock.contains(**dot));
+                let unseen = changed.superseded.iter().filter(is_unseen);
                 let cells = (&*changed.before, &*changed.after);
                 self.watches
                     .invalidate_if_unseen_writes(&changed.row, cells, unseen, |_| {
@@ -223,13 +212,12 @@ impl ApplyPath<'_> {
             if let Some(conditional) = fan_out {
                 self.make_values_sendable(state, &mut changed)?;
                 delta.rows.push((changed.row.clone(), changed.change()));
-                delta
-                    .kept
-                    .extend(changed.kept_dots().filter(|_| conditional));
+                let kept = changed.kept_dots().filter(|_| conditional);
+                delta.kept.extend(kept);
             }
-            row_update.push(self.row_update(region, changed.row, changed.before, changed.after)?);
+            updates.push(self.row_update(region, changed.row, changed.before, changed.after)?);
         }
-        Ok((delta, row_update, gained))
+        Ok((delta, updates, gained))
     }
 
     /// Converts the large values that a draft wrote into the form in which they are sent to peers.
@@ -244,9 +232,8 @@ impl ApplyPath<'_> {
         let texts = Arc::make_mut(&mut changed.after).dots_and_texts_mut();
         for (_, text) in texts.filter(|(dot, _)| changed.made.contains(dot)) {
             text.replace_pieces(&mut |piece| {
-                state
-                    .effort
-                    .charge_rows(piece.len() / ROW_BYTES, self.long_work)?;
+                let rows = piece.len() / ROW_BYTES;
+                state.effort.charge_rows(rows, self.long_work)?;
                 self.pages.sendable_form(piece)
             })?;
         }
@@ -259,10 +246,8 @@ impl ApplyPath<'_> {
         for (row, dot, text) in delta.large_texts() {
             if let Some(base) = text.patch().and_then(|patch| patch.base)
                 && !state.clock.contains(dot)
-                && !self
-                    .reader
-                    .hidden_dots(state, row)?
-                    .is_some_and(|it| it.contains(dot))
+                && let hides = self.reader.hidden_dots(state, row)?
+                && !hides.is_some_and(|it| it.contains(dot))
                 && !self.reader.rows(state).read_row(row)?.holds(base)
             {
                 return Err(Fault::NoBase(row.clone()));
@@ -287,12 +272,12 @@ impl ApplyPath<'_> {
         if let Some(clear) = &delta.clear {
             self.apply_peer_tombstone(state, delta.region, clear)?;
         }
-        let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
+        let mut updates = RowUpdates::new();
         let mut gained = GainedDots::default();
         gained.extend(delta.marker_dot().filter(|dot| !state.clock.contains(*dot)));
         for (row, change) in heads_first(&delta.rows) {
             let before = self.reader.rows(state).read_row(row)?;
-            let hides = self.hidden_dots_in_batch(state, row, &row_update)?;
+            let hides = self.hidden_dots_in_batch(state, row, &updates)?;
             let known = gained.len();
             let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, change);
             let stands = after.as_ref().unwrap_or(&before);
@@ -312,7 +297,7 @@ impl ApplyPath<'_> {
             state.report_arrival_to_syncs(row, change, None);
             if let Some(after) = after {
                 self.count_remote_write(row, &before, &after);
-                row_update.push(self.row_update(
+                updates.push(self.row_update(
                     delta.region,
                     row.clone(),
                     before,
@@ -325,8 +310,8 @@ impl ApplyPath<'_> {
         if hint.is_none() {
             missed_updates.extend(delta.counter_rows_to_fetch(&state.clock).cloned());
         }
-        if !row_update.is_empty() || !gained.is_empty() || hint.is_some() {
-            self.apply_updates(state, delta.region, row_update, gained, hint)?;
+        if !updates.is_empty() || !gained.is_empty() || hint.is_some() {
+            self.apply_updates(state, delta.region, updates, gained, hint)?;
         }
         // The clock must now contain every dot that the delta adds or supersedes, because the acknowledgement tells the sender
         // that they have been applied.
@@ -363,13 +348,8 @@ impl ApplyPath<'_> {
             .dots()
             .filter(|dot| !theirs.holds(*dot) && peer.contains(*dot));
         change.superseded.extend(mine_gone);
-        change.new.extend(
-            theirs
-                .versions()
-                .iter()
-                .filter(|version| !before.holds(version.dot))
-                .cloned(),
-        );
+        let new = theirs.versions().iter().filter(|it| !before.holds(it.dot));
+        change.new.extend(new.cloned());
         let mut gained = GainedDots::default();
         let hides = self.reader.hidden_dots(state, row)?;
         let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, &change);
@@ -385,12 +365,12 @@ impl ApplyPath<'_> {
         state
             .syncs_in_flight
             .record_deleted_by_pull(&change.superseded, peer.clock);
-        let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
+        let mut updates = RowUpdates::new();
         if let Some(after) = after {
             self.count_remote_write(row, &before, &after);
-            row_update.push(self.row_update(region, row.clone(), before, Arc::new(after))?);
+            updates.push(self.row_update(region, row.clone(), before, Arc::new(after))?);
         }
-        self.apply_updates(state, region, row_update, gained, None)
+        self.apply_updates(state, region, updates, gained, None)
             .map(Some)
     }
 
@@ -414,11 +394,9 @@ impl ApplyPath<'_> {
         versions: impl Iterator<Item = &'v Version> + Clone,
     ) -> Result<(), Fault> {
         let mut state = self.regions.lock(region);
-        self.identity.reject_unissued_dot(&state, || {
-            versions
-                .clone()
-                .any(|version| version_has_unissued_dot(&state, version))
-        })?;
+        let is_unissued = |version| version_has_unissued_dot(&state, version);
+        self.identity
+            .reject_unissued_dot(&state, || versions.clone().any(is_unissued))?;
         let before = self.reader.rows(&state).read_row(row)?;
         let mut after = Cell::clone(&before);
         let mut gained = GainedDots::default();
@@ -428,15 +406,9 @@ impl ApplyPath<'_> {
         }
         gained.retain(|dot| !state.clock.contains(*dot));
         self.count_remote_write(row, &before, &after);
-        let row_update = self.row_update(region, row.clone(), before, Arc::new(after))?;
-        self.apply_updates(
-            &mut state,
-            region,
-            [row_update].into_iter().collect(),
-            gained,
-            None,
-        )
-        .map(drop)
+        let update = self.row_update(region, row.clone(), before, Arc::new(after))?;
+        self.apply_updates(&mut state, region, [update].into(), gained, None)
+            .map(drop)
     }
 
     /// Applies a peer's range tombstone to a region. If it deletes every local version, the region's key counts and digest are
@@ -447,11 +419,7 @@ impl ApplyPath<'_> {
         region: Region,
         clear: &Clock,
     ) -> Result<(), Fault> {
-        if state
-            .clear
-            .as_ref()
-            .is_some_and(|known| known.covers(clear))
-        {
+        if state.clear.as_ref().is_some_and(|it| it.covers(clear)) {
             return Ok(());
         }
         state.record_remote_change();
@@ -535,22 +503,19 @@ impl ApplyPath<'_> {
         &self,
         state: &RegionState,
         row: &Bytes,
-        row_update: &[RowUpdate],
+        updates: &[RowUpdate],
     ) -> Result<Option<Clock>, Fault> {
         let mut hides = self.reader.hidden_dots(state, row)?;
-        if row_update.is_empty() || RowKey::is_head(row) {
+        if updates.is_empty() || RowKey::is_head(row) {
             return Ok(hides);
         }
         let head = RowKey::head_of(row);
         // The updates are ordered with head rows first, so stop at the first other row.
-        let heads = row_update
-            .iter()
-            .take_while(|row_update| row_update.tag == Tag::HEAD);
-        for row_update in heads.filter(|row_update| Some(&row_update.row) == head.as_ref()) {
-            let clear = added_tombstone_union(&row_update.before, &row_update.after);
-            clear
-                .iter()
-                .for_each(|clear| hides.get_or_insert_default().join(clear));
+        let heads = updates.iter().take_while(|it| it.tag == Tag::HEAD);
+        for update in heads.filter(|it| Some(&it.row) == head.as_ref()) {
+            if let Some(clear) = added_tombstone_union(&update.before, &update.after) {
+                hides.get_or_insert_default().join(&clear);
+            }
         }
         Ok(hides)
     }
@@ -560,12 +525,12 @@ impl ApplyPath<'_> {
         &self,
         state: &mut RegionState,
         region: Region,
-        row_update: SmallVec<[RowUpdate; 1]>,
+        updates: RowUpdates,
         gained: GainedDots,
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
         let mut pages = PageChanges::default();
-        let mut ready = self.encode_updates(state, region, row_update, &gained, &mut pages)?;
+        let mut ready = self.encode_updates(state, region, updates, &gained, &mut pages)?;
         let ticket = self.submit((state, region), &mut ready, pages, &gained, hint)?;
         self.update_memory_state(state, ready, gained, ticket);
         Ok(ticket)
@@ -577,48 +542,43 @@ impl ApplyPath<'_> {
         &self,
         state: &mut RegionState,
         region: Region,
-        row_update: SmallVec<[RowUpdate; 1]>,
+        updates: RowUpdates,
         gained: &[Dot],
         pages: &mut PageChanges,
     ) -> Result<EncodedRows, Fault> {
         if invariant::is_checking() {
-            assert_dots_match_rows(state, region, &row_update, gained);
+            assert_dots_match_rows(state, region, &updates, gained);
         }
-        self.observer.notify_rows_if_observed(region, &row_update);
+        self.observer.notify_rows_if_observed(region, &updates);
         if self.taps.any_open() {
             self.taps
-                .mark_rows_dirty(&mut self.reader.rows(state), region, &row_update);
+                .mark_rows_dirty(&mut self.reader.rows(state), region, &updates);
         }
         if !state.syncs_in_flight.is_empty() {
             state
                 .syncs_in_flight
-                .record_superseded(&superseded_dots(&row_update, gained));
+                .record_superseded(&superseded_dots(&updates, gained));
         }
         let mut growth = DataSize::default();
-        let (mut heads, cells, moved) = if row_update.iter().all(RowUpdate::is_standalone_head) {
-            (row_update, NonHeadRows::new(), RankUpdates::new())
+        let (mut heads, cells, moved) = if updates.iter().all(RowUpdate::is_standalone_head) {
+            (updates, NonHeadRows::new(), RankUpdates::new())
         } else {
-            self.add_derived_rows(state, row_update, &mut growth)?
+            self.add_derived_rows(state, updates, &mut growth)?
         };
         let (mut marks, mut others) = (SmallVec::<[_; 1]>::new(), Vec::with_capacity(cells.len()));
         for head in &mut heads {
             if self.watches.any_active() {
-                self.watches.invalidate_if_changed(
-                    KeyId(region.db, head.token),
-                    &head.before,
-                    &head.after,
-                );
+                let key = KeyId(region.db, head.token);
+                self.watches
+                    .invalidate_if_changed(key, &head.before, &head.after);
             }
             let shown = state.clear.is_none().then_some(&*head.before);
             self.store_large_values(state, pages, (&head.row, shown), &mut head.after)?;
             growth.count_head_change(&head.row, &head.before, &head.after);
             let difference =
                 merkle_hash_change(self.hash_seed, &head.row, &head.before, &head.after);
-            marks.push((
-                self.row_cache.hash(&head.row),
-                difference,
-                stored_form(&head.after),
-            ));
+            let hash = self.row_cache.hash(&head.row);
+            marks.push((hash, difference, stored_form(&head.after)));
         }
         for (row, mut cell) in cells {
             self.store_large_values(state, pages, (&row, None), &mut cell)?;
@@ -636,12 +596,8 @@ impl ApplyPath<'_> {
         let derived_at = notes.len();
         if let Some(mut entries) = begin_derived_note(state, region, &mut notes) {
             for (head, (_, hash, _)) in heads.iter().zip(&marks) {
-                entries.put_head_change(
-                    leaf_of(self.partitions, head.token),
-                    *hash,
-                    &head.before,
-                    &head.after,
-                );
+                let leaf = leaf_of(self.partitions, head.token);
+                entries.put_head_change(leaf, *hash, &head.before, &head.after);
             }
             entries.put_size(&growth);
             entries.finish(self.stamps.latest());
@@ -666,20 +622,11 @@ impl ApplyPath<'_> {
         gained: GainedDots,
         ticket: Ticket,
     ) {
-        let EncodedRows {
-            heads,
-            marks,
-            others,
-            moved,
-            growth,
-            ..
-        } = ready;
-        state.size.add(&growth);
+        state.size.add(&ready.growth);
         state.last = ticket;
-        for (head, (hash, difference, stored)) in heads.into_iter().zip(marks) {
-            state
-                .tree
-                .xor_into_leaf(leaf_of(self.partitions, head.token), difference);
+        for (head, (hash, difference, stored)) in ready.heads.into_iter().zip(ready.marks) {
+            let leaf = leaf_of(self.partitions, head.token);
+            state.tree.xor_into_leaf(leaf, difference);
             if state.count_head_change(head.token, &head.before, &head.after) {
                 metrics::siblings_made(Kind::Text);
             }
@@ -691,22 +638,18 @@ impl ApplyPath<'_> {
             };
             self.row_cache.put_head(new, ticket);
         }
-        for row in others {
+        for row in ready.others {
             self.cache_element(state, row, ticket);
         }
-        if !moved.is_empty() {
-            state
-                .ranks
-                .borrow_mut()
-                .apply(&mut self.reader.rows(state), moved);
+        if !ready.moved.is_empty() {
+            let mut rows = self.reader.rows(state);
+            state.ranks.borrow_mut().apply(&mut rows, ready.moved);
         }
         state.noted |= !gained.is_empty();
         if gained.iter().any(|dot| Some(dot.actor) != state.actor) {
             state.record_remote_change();
         }
-        gained.into_iter().for_each(|dot| {
-            state.clock.add(dot);
-        });
+        gained.into_iter().for_each(|dot| _ = state.clock.add(dot));
     }
 
     /// Rebuilds a region's counts and Merkle tree from the rows that its range tombstone does not hide. Takes linear time.
@@ -737,15 +680,17 @@ impl ApplyPath<'_> {
             return;
         };
         state.update_cleanup_list(row, cell);
-        state.update_merkle_tree(
-            leaf_of(self.partitions, token),
-            self.hash_seed,
-            row,
-            &Cell::default(),
-            cell,
-        );
+        let leaf = leaf_of(self.partitions, token);
+        let hash = merkle_hash_change(self.hash_seed, row, &Cell::default(), cell);
+        state.tree.xor_into_leaf(leaf, hash);
         state.count_head_change(token, &Cell::default(), cell);
         state.size.count_head_change(row, &Cell::default(), cell);
+    }
+
+    /// Adds a stored row of any kind to a derived state that is computed from scratch.
+    pub(super) fn count_stored_row(&self, state: &mut RegionState, row: &Bytes, cell: &Cell) {
+        self.add_head_to_derived_state(state, row, cell);
+        state.size.count_element_change(row, &Cell::default(), cell);
     }
 
     /// Rewrites a row's stored representation. No dot is issued, so peers see no change.
@@ -764,6 +709,8 @@ impl ApplyPath<'_> {
 
 /// The row keys and new contents of changed rows other than head rows.
 type NonHeadRows = SmallVec<[(Bytes, Arc<Cell>); 2]>;
+
+type RowUpdates = SmallVec<[RowUpdate; 1]>;
 
 /// The dots that a change adds to the region's clock.
 type GainedDots = SmallVec<[Dot; 2]>;

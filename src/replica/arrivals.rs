@@ -17,11 +17,8 @@ pub(crate) struct RemoteWriteCounts(Box<[AtomicU32]>);
 
 impl RemoteWriteCounts {
     pub(super) fn new() -> RemoteWriteCounts {
-        RemoteWriteCounts(
-            (0..1 << KEY_GROUP_BITS)
-                .map(|_| AtomicU32::new(0))
-                .collect(),
-        )
+        let counts = (0..1 << KEY_GROUP_BITS).map(|_| AtomicU32::new(0));
+        RemoteWriteCounts(counts.collect())
     }
 
     /// Records that a row received a version from another node. Call it with the key locked, before the version becomes readable.

@@ -95,11 +95,7 @@ impl Replica {
                     "version {dot} is stored in {region} but is missing from its clock"
                 );
             }
-            self.apply_path()
-                .add_head_to_derived_state(&mut derived, row, cell);
-            derived
-                .size
-                .count_element_change(row, &Cell::default(), cell);
+            self.apply_path().count_stored_row(&mut derived, row, cell);
         }
         // The in-memory counts and Merkle tree must match the stored rows. See rule 9 (digests).
         let counts = |state: &RegionState| KeyCounts {
@@ -141,11 +137,7 @@ impl Replica {
         let (mut indexed, mut to_index) = (BTreeSet::new(), Vec::new());
         for (row, cell) in others {
             let mut cell = cell.clone();
-            cell.retain(|version| {
-                !hides
-                    .as_ref()
-                    .is_some_and(|hides| hides.contains(version.dot))
-            });
+            cell.retain(|version| !hides.as_ref().is_some_and(|it| it.contains(version.dot)));
             add_row_to_summary(&mut stored, row, &cell, |row, cell| {
                 row_hash(self.hash_seed, row, cell)
             });
@@ -159,23 +151,14 @@ impl Replica {
         }
         let counts = |summary: &KeySummary| -> Vec<_> {
             let of = |it: &KindSummary| {
-                (
-                    it.kind,
-                    [it.rows, it.count, it.side, it.shares, it.ending],
-                    it.digest,
-                )
+                let counts = [it.rows, it.count, it.side, it.shares, it.ending];
+                (it.kind, counts, it.digest)
             };
-            summary
-                .parts
-                .iter()
-                .filter(|it| it.rows > 0)
-                .map(of)
-                .collect()
+            let parts = summary.parts.iter().filter(|it| it.rows > 0);
+            parts.map(of).collect()
         };
-        let (counted, stored) = (
-            head.summary().map(counts).unwrap_or_default(),
-            counts(&stored),
-        );
+        let counted = head.summary().map(counts).unwrap_or_default();
+        let stored = counts(&stored);
         check!(
             counted == stored,
             "the counters of a key in {region} show {counted:?}, but storage holds {stored:?}"

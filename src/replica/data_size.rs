@@ -91,10 +91,8 @@ impl DataSize {
 
     /// Estimates the bytes of one key from its head row.
     pub(crate) fn estimate_key_bytes(&self, row: &[u8], head: &Cell) -> u64 {
-        self.plus_average_elements(
-            row_bytes(row, head, element_count(head)),
-            element_count(head),
-        )
+        let elements = element_count(head);
+        self.plus_average_elements(row_bytes(row, head, elements), elements)
     }
 
     fn plus_average_elements(&self, bytes: i64, count: i64) -> u64 {

@@ -13,17 +13,10 @@ use crate::model::Delta;
 /// Returns whether a delta contains a dot of this node that the node never issued.
 pub(super) fn delta_has_unissued_dot(state: &RegionState, delta: &Delta) -> bool {
     let unissued = |dot: &Dot| state.is_unissued(*dot);
-    delta
-        .clear
-        .as_ref()
-        .is_some_and(|clear| state.has_unissued_dots(clear))
+    matches!(&delta.clear, Some(clear) if state.has_unissued_dots(clear))
         || delta.kept.iter().chain(&delta.marker_dot()).any(unissued)
         || delta.rows.iter().any(|(_, change)| {
-            change.superseded.iter().any(unissued)
-                || change
-                    .new
-                    .iter()
-                    .any(|version| version_has_unissued_dot(state, version))
+            change.superseded.iter().any(unissued) || any_has_unissued_dot(state, &change.new)
         })
 }
 
@@ -35,20 +28,19 @@ pub(super) fn clock_has_unissued_dot(state: &RegionState, peer: KnownDots<'_>) -
 
 /// Returns whether a peer's row, or its clock at the start of the sync, contains a dot of this node that the node never issued.
 pub(super) fn peer_has_unissued_dot(state: &RegionState, cell: &Cell, peer: KnownDots<'_>) -> bool {
-    cell.versions()
-        .iter()
-        .any(|version| version_has_unissued_dot(state, version))
-        || clock_has_unissued_dot(state, peer)
+    any_has_unissued_dot(state, cell.versions()) || clock_has_unissued_dot(state, peer)
+}
+
+fn any_has_unissued_dot(state: &RegionState, all: &[Version]) -> bool {
+    all.iter().any(|it| version_has_unissued_dot(state, it))
 }
 
 /// Returns whether a version refers to a dot of this node that the node never issued.
 pub(super) fn version_has_unissued_dot(state: &RegionState, version: &Version) -> bool {
     let unissued = |dot: Dot| state.is_unissued(dot);
     let seen_unissued = |seen: &CancelledSums| {
-        let mut stood = seen
-            .iter()
-            .map(|(share, counter, _)| Dot::new(share.actor, *counter));
-        stood.any(unissued) || seen.iter().any(|(share, ..)| unissued(*share))
+        seen.iter()
+            .any(|&(share, counter, _)| unissued(Dot { counter, ..share }) || unissued(share))
     };
     unissued(version.dot)
         || match &version.payload {

@@ -83,27 +83,19 @@ impl ExpiryIndex {
             ..ExpiryIndex::default()
         };
         for (leaf, end) in earliest {
-            index
-                .spilled
-                .get_or_insert_with(SpilledDeadlines::new)
-                .record_deadline(leaf, end);
+            let spilled = index.spilled.get_or_insert_with(SpilledDeadlines::new);
+            spilled.record_deadline(leaf, end);
         }
         index
     }
 
     /// Returns a lower bound for the deadlines of each leaf, or `u64::MAX` if it has none.
     pub(crate) fn earliest_by_leaf(&self, leaf_of: impl Fn(Token) -> usize) -> [u64; LEAVES] {
-        let mut earliest = self
-            .spilled
-            .as_ref()
-            .map_or([u64::MAX; LEAVES], |it| it.earliest);
-        let partly_read = self.spilled.iter().filter_map(|it| Some((it.visit?.0, 1)));
-        for (leaf, end) in self
-            .keys
-            .keys()
-            .map(|(end, token)| (leaf_of(*token), *end))
-            .chain(partly_read)
-        {
+        let spilled = self.spilled.as_ref();
+        let mut earliest = spilled.map_or([u64::MAX; LEAVES], |it| it.earliest);
+        let partly_read = spilled.and_then(|it| Some((it.visit?.0, 1)));
+        let exact = self.keys.keys().map(|(end, token)| (leaf_of(*token), *end));
+        for (leaf, end) in exact.chain(partly_read) {
             earliest[leaf] = earliest[leaf].min(end);
         }
         earliest
@@ -264,24 +256,15 @@ impl ExpiryIndex {
 
     /// Returns the tokens of up to `limit` entries that have expired at `now`, choosing the earliest deadlines.
     pub(crate) fn expired_tokens(&self, now: u64, limit: usize) -> BTreeSet<Token> {
-        self.keys
-            .keys()
-            .take_while(|(end, _)| *end < now)
-            .take(limit)
-            .map(|(_, token)| *token)
-            .collect()
+        let expired = self.keys.keys().take_while(|(end, _)| *end < now);
+        expired.take(limit).map(|(_, token)| *token).collect()
     }
 }
 
 /// Returns the deadline of a head row's key, or of its first expiring element; `None` if the key is absent or never expires.
 pub(crate) fn head_deadline(row: &Cell) -> Option<u64> {
-    string_deadline(row)
-        .into_iter()
-        .chain(
-            row.summary()
-                .and_then(|summary| collections_deadline(row, summary)),
-        )
-        .min()
+    let collections = row.summary().and_then(|it| collections_deadline(row, it));
+    string_deadline(row).into_iter().chain(collections).min()
 }
 
 /// Returns the earliest deadline of a key's collections or their elements. The key's deadline is ignored if elements were written
@@ -293,9 +276,7 @@ fn collections_deadline(row: &Cell, summary: &KeySummary) -> Option<u64> {
         .write_cutoff_ms(row.versions())
         .filter(|reach| there().next().is_some() && there().all(|part| part.latest <= *reach))
         .and(end.ms());
-    let own = there()
-        .filter(|part| part.ending > 0)
-        .map(|part| part.next_end);
+    let own = there().filter(|it| it.ending > 0).map(|it| it.next_end);
     whole.into_iter().chain(own).min()
 }
 

@@ -17,6 +17,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 
 use super::intake::{Intake, IntakeGate};
+use super::read::break_if;
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition};
 use crate::base::invariant::check;
@@ -157,37 +158,23 @@ impl Hints {
         after: Option<u64>,
         limit_bytes: usize,
     ) -> Result<Vec<Hint>, Fault> {
-        let from = after.map_or(Some(0), |after| after.checked_add(1));
-        let Some(from) = from else {
+        let Some(from) = after.map_or(Some(0), |after| after.checked_add(1)) else {
             return Ok(Vec::new());
         };
         let mut hints = Vec::new();
         let mut bytes = 0usize;
         let mut odd = None;
-        let visited = self.store.visit(
-            Space::Hints,
-            &hint_key(owner, from),
-            &key_upper_bound(owner),
-            &mut |key, raw| {
+        let (from, to) = (hint_key(owner, from), key_upper_bound(owner));
+        self.store
+            .visit(Space::Hints, &from, &to, &mut |key, raw| {
                 bytes = bytes.saturating_add(raw.len());
                 match (owner_and_number(key), decode_hint(raw)) {
                     (Some((_, number)), Ok((ms, delta))) => hints.push((number, ms, delta)),
-                    (_, read) => {
-                        odd = Some(Fault::Store(format!(
-                            "a hint cannot be read: {:?}",
-                            read.err()
-                        )))
-                    }
+                    (_, read) => odd = Some(format!("a hint cannot be read: {:?}", read.err())),
                 }
-                if bytes < limit_bytes && odd.is_none() {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
-            },
-        );
-        visited?;
-        odd.map_or(Ok(hints), Err)
+                break_if(bytes >= limit_bytes || odd.is_some())
+            })?;
+        odd.map_or(Ok(hints), |why| Err(Fault::Store(why)))
     }
 
     /// Deletes hints that `owner` has received or will never need.
@@ -197,29 +184,23 @@ impl Hints {
             .iter()
             .map(|number| Change::remove(Space::Hints, hint_key(owner, *number)));
         let ticket = self.intake.submit(removed, &[])?;
-        numbers
-            .iter()
-            .for_each(|number| inner.remove(owner, *number));
+        numbers.iter().for_each(|it| inner.remove(owner, *it));
         Ok(ticket)
     }
 
     /// Returns the hint statistics of each owner. An owner stays listed after all its hints are deleted.
     pub fn stats(&self) -> BTreeMap<NodeId, HintStats> {
-        self.inner
-            .lock()
-            .owners
+        let owners = &self.inner.lock().owners;
+        owners
             .iter()
-            .map(|(owner, queue)| (*owner, queue.stats))
+            .map(|(id, queue)| (*id, queue.stats))
             .collect()
     }
 
     /// Returns whether any hint belongs to this partition.
     pub(crate) fn any_in(&self, partition: Partition) -> bool {
-        self.inner
-            .lock()
-            .partitions
-            .get(usize::from(partition.0))
-            .is_some_and(|count| *count > 0)
+        let counts = &self.inner.lock().partitions;
+        matches!(counts.get(usize::from(partition.0)), Some(1..))
     }
 
     /// Sets the total size of hints at which no more are written.
@@ -244,12 +225,8 @@ impl Hints {
             metrics::HINTS_SKIPPED.increment();
             return self.intake.submit(changes, note);
         }
-        let number = inner
-            .owners
-            .entry(hint.owner)
-            .or_default()
-            .last
-            .saturating_add(1);
+        let queue = inner.owners.entry(hint.owner).or_default();
+        let number = queue.last.saturating_add(1);
         let row = Change::put(Space::Hints, hint_key(hint.owner, number), hint.value);
         let weight = row.size_bytes();
         let ticket = self.intake.submit(changes.into_iter().chain([row]), note)?;
@@ -288,10 +265,7 @@ impl HintIndex {
         let Some(queue) = self.owners.get_mut(&owner) else {
             return;
         };
-        let Ok(at) = queue
-            .entries
-            .binary_search_by_key(&number, |entry| entry.number)
-        else {
+        let Ok(at) = queue.entries.binary_search_by_key(&number, |it| it.number) else {
             return;
         };
         let Some(entry) = queue.entries.get_mut(at).filter(|entry| !entry.gone) else {
@@ -327,18 +301,14 @@ fn hint_key(owner: NodeId, number: u64) -> Bytes {
 
 /// Returns the exclusive upper bound of an owner's hint keys. It is empty (unbounded) for the highest possible node id.
 fn key_upper_bound(owner: NodeId) -> Bytes {
-    owner
-        .0
-        .checked_add(1)
-        .map_or_else(Bytes::new, |next| next.to_be_bytes().to_vec().into())
+    let next = owner.0.checked_add(1);
+    next.map_or_else(Bytes::new, |next| next.to_be_bytes().to_vec().into())
 }
 
 fn owner_and_number(key: &[u8]) -> Option<(NodeId, u64)> {
     let (owner, number) = key.split_first_chunk()?;
-    Some((
-        NodeId(u64::from_be_bytes(*owner)),
-        u64::from_be_bytes(number.try_into().ok()?),
-    ))
+    let owner = NodeId(u64::from_be_bytes(*owner));
+    Some((owner, u64::from_be_bytes(number.try_into().ok()?)))
 }
 
 fn decode_hint(raw: &[u8]) -> Decoded<(u64, Delta)> {

@@ -124,10 +124,8 @@ impl Identity {
         given: StartupConditions,
     ) -> Result<Identity, StoreError> {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
-        let mark = store
-            .mark()?
-            .map(|raw| IdentityRecord::decode(raw).map_err(|error| corruption_error(&error)))
-            .transpose()?;
+        let mark = store.mark()?.map(IdentityRecord::decode).transpose();
+        let mark = mark.map_err(|error| corruption_error(&error))?;
         mark.filter(|mark| mark.clean)
             .map_or(Ok(()), |mark| check_shutdown_marker(&*store, &mark))?;
         let known = mark.filter(|mark| mark.fingerprint == fingerprint);
@@ -194,7 +192,7 @@ impl Identity {
     /// Returns whether this node may have lost acknowledged writes, or another node may be using its actor id. Such a node counts
     /// in no quorum until it has caught up and called [`Identity::mark_recovered`].
     pub fn is_amnesiac(&self) -> bool {
-        self.amnesiac.load(Ordering::Acquire) || self.incarnation().doubted.load(Ordering::Acquire)
+        self.amnesiac.load(Ordering::Acquire) || self.is_actor_suspended()
     }
 
     /// Returns whether the actor is new, or enough peers have confirmed that they know no later dot of it. Until then no dots are
@@ -242,63 +240,47 @@ impl Identity {
     /// Fails unless `actor` may issue dots up to `counter`.
     pub(super) fn check_may_issue_dots(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
         let incarnation = self.incarnation();
-        if incarnation.actor != actor {
-            return Err(Fault::NoDots("this node is switching to a new actor id"));
-        }
-        if incarnation.doubted.load(Ordering::Acquire) {
-            return Err(Fault::NoDots(
-                "a write by this node is known elsewhere but missing from its disk",
-            ));
-        }
-        if !incarnation.proven.load(Ordering::Acquire) {
-            return Err(Fault::NoDots(
-                "this node has not yet verified its state with the other nodes",
-            ));
-        }
-        if counter <= incarnation.ceiling.load(Ordering::Acquire) {
-            Ok(())
+        let why = if incarnation.actor != actor {
+            "this node is switching to a new actor id"
+        } else if incarnation.doubted.load(Ordering::Acquire) {
+            "a write by this node is known elsewhere but missing from its disk"
+        } else if !incarnation.proven.load(Ordering::Acquire) {
+            "this node has not yet verified its state with the other nodes"
+        } else if counter > incarnation.ceiling.load(Ordering::Acquire) {
+            "this node is reserving a new range of version numbers"
         } else {
-            Err(Fault::NoDots(
-                "this node is reserving a new range of version numbers",
-            ))
-        }
+            return Ok(());
+        };
+        Err(Fault::NoDots(why))
     }
 
     /// Reserves more dot counters if `highest`, the highest counter of any region, is near the limit. Blocks on the disk.
     pub(super) fn renew_dot_lease(&self, highest: u64) -> Result<(), StoreError> {
-        let ceiling = self.incarnation().ceiling.load(Ordering::Acquire);
-        let near = highest.saturating_add(DOTS_PER_LEASE / 2) > ceiling;
-        if near {
-            self.extend_dot_lease(highest.max(ceiling).saturating_add(DOTS_PER_LEASE))
-        } else {
-            Ok(())
+        let ceiling = self.dot_lease_limit();
+        if highest.saturating_add(DOTS_PER_LEASE / 2) > ceiling {
+            self.extend_dot_lease(highest.max(ceiling).saturating_add(DOTS_PER_LEASE))?;
         }
+        Ok(())
     }
 
     /// Switches permanently to the actor `fresh`, an unused random id. Each region switches when it is next locked. `amnesiac`
     /// flags possible data loss; false does not clear that flag. Blocks on the disk.
     pub fn switch_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        let before = self.incarnation.load_full();
-        let ceiling = before
-            .ceiling
-            .load(Ordering::Acquire)
-            .saturating_add(DOTS_PER_LEASE);
+        let ceiling = self.dot_lease_limit().saturating_add(DOTS_PER_LEASE);
         let incarnation = ActorIncarnation {
             actor: fresh,
             floor: 0,
             skipped: (1, 0),
-            nonce: before.nonce,
+            nonce: self.incarnation().nonce,
             ceiling: AtomicU64::new(ceiling),
             proven: AtomicBool::new(true),
             doubted: AtomicBool::new(false),
         };
         // An amnesiac node stays amnesiac, because taking a new actor id does not restore lost writes.
         let amnesiac = amnesiac || self.is_amnesiac();
-        let mark = IdentityRecord {
-            amnesiac,
-            ..self.record_for(&incarnation, ceiling)
-        };
+        let mut mark = self.record_for(&incarnation, ceiling);
+        mark.amnesiac = amnesiac;
         self.store.set_mark(&mark.encode())?;
         self.amnesiac.store(amnesiac, Ordering::Release);
         self.incarnation.store(Arc::new(incarnation));
@@ -309,14 +291,9 @@ impl Identity {
     /// Durably records that the node has recovered all acknowledged writes. Blocks on the disk.
     pub fn mark_recovered(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        let now = self.current_record();
-        self.store.set_mark(
-            &IdentityRecord {
-                amnesiac: false,
-                ..now
-            }
-            .encode(),
-        )?;
+        let mut mark = self.current_record();
+        mark.amnesiac = false;
+        self.store.set_mark(&mark.encode())?;
         self.amnesiac.store(false, Ordering::Release);
         Ok(())
     }
@@ -330,15 +307,10 @@ impl Identity {
     /// on the disk.
     pub(super) fn allow_unsynced_writes(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        let now = self.current_record();
-        if now.synced {
-            self.store.set_mark(
-                &IdentityRecord {
-                    synced: false,
-                    ..now
-                }
-                .encode(),
-            )?;
+        let mut mark = self.current_record();
+        if mark.synced {
+            mark.synced = false;
+            self.store.set_mark(&mark.encode())?;
             self.synced.store(false, Ordering::Release);
         }
         Ok(())
@@ -348,11 +320,8 @@ impl Identity {
     pub(super) fn record_clean_shutdown(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.current_record();
-        let last = Change::put(
-            Space::Node,
-            SHUTDOWN_MARKER_KEY,
-            now.ceiling.to_be_bytes().to_vec(),
-        );
+        let ceiling = now.ceiling.to_be_bytes().to_vec();
+        let last = Change::put(Space::Node, SHUTDOWN_MARKER_KEY, ceiling);
         self.store.write(vec![last], Durability::Synced)?;
         self.store
             .set_mark(&IdentityRecord { clean: true, ..now }.encode())

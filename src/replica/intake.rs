@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use super::region::RegionState;
 use crate::model::draft::ChangedRow;
 use crate::model::{Fault, VisibleRow};
-use crate::storage::{Change, Committer, StoreError, Ticket};
+use crate::storage::{Change, Committer, Ticket};
 
 /// Which changes a replica accepts, depending on its free disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -61,9 +61,7 @@ impl IntakeGate {
         changes: impl IntoIterator<Item = Change>,
         note: &[u8],
     ) -> Result<Ticket, Fault> {
-        self.committer
-            .submit(changes, note)
-            .map_err(|error: StoreError| Fault::Store(error.to_string()))
+        Ok(self.committer.submit(changes, note)?)
     }
 
     /// Returns the commit ticket of the most recently queued change.
@@ -97,14 +95,10 @@ impl IntakeGate {
             return Err(Fault::NoWrites("this node is stopping".into()));
         }
         if self.committer.has_failed() {
-            Err(Fault::NoWrites(
-                self.committer
-                    .failure()
-                    .map_or(String::new(), |error| error.to_string()),
-            ))
-        } else {
-            Ok(())
+            let why = self.committer.failure().map(|error| error.to_string());
+            return Err(Fault::NoWrites(why.unwrap_or_default()));
         }
+        Ok(())
     }
 
     #[inline]
@@ -139,13 +133,9 @@ impl IntakeGate {
     /// flush that was never stored.
     #[inline]
     pub(super) fn check_tombstone_stored(&self, state: &RegionState) -> Result<(), Fault> {
-        let unsaved = state
-            .hidden_until
-            .is_some_and(|ticket| ticket > self.committer.committed());
-        if unsaved {
-            self.check_operational()
-        } else {
-            Ok(())
+        match state.hidden_until {
+            Some(ticket) if ticket > self.committer.committed() => self.check_operational(),
+            _ => Ok(()),
         }
     }
 }

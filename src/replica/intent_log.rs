@@ -65,9 +65,8 @@ impl IntentLog {
             let name = key.slice(FENCE_PREFIX.len().min(key.len())..);
             if key.starts_with(FENCE_PREFIX) {
                 let fence = Fence::from_bytes(record).map_err(damaged)?;
-                state
-                    .fences
-                    .insert(Region::from_bytes(name).map_err(damaged)?, fence);
+                let region = Region::from_bytes(name).map_err(damaged)?;
+                state.fences.insert(region, fence);
             } else {
                 let number = u64::from_bytes(name).map_err(damaged)?;
                 let mut intent = Intent::from_bytes(record).map_err(damaged)?;
@@ -101,11 +100,7 @@ impl IntentLog {
         intents: Vec<Intent>,
     ) -> Result<Ticket, Rejection> {
         let mut state = self.state.lock();
-        self.check_terms(
-            fences
-                .iter()
-                .map(|(region, fence)| (region.partition, fence.term)),
-        )?;
+        self.check_terms(fences.iter().map(|(at, fence)| (at.partition, fence.term)))?;
         self.store(&mut state, intents.into_iter().map(Arc::new), fences)
             .map_err(Rejection::Fault)
     }
@@ -116,11 +111,8 @@ impl IntentLog {
         fences: Vec<(Region, Fence)>,
         intents: Vec<Intent>,
     ) -> Result<Ticket, Fault> {
-        self.store(
-            &mut self.state.lock(),
-            intents.into_iter().map(Arc::new),
-            fences,
-        )
+        let intents = intents.into_iter().map(Arc::new);
+        self.store(&mut self.state.lock(), intents, fences)
     }
 
     /// Removes an intent whose deltas are applied, or whose step is aborted. Returns whether it was there.
@@ -130,10 +122,8 @@ impl IntentLog {
         let Some((number, intent)) = state.intents.get(id).cloned() else {
             return Ok(false);
         };
-        let ticket = self.intake.submit(
-            [Change::remove(Space::Node, key(INTENT_PREFIX, &number))],
-            &[],
-        )?;
+        let removal = Change::remove(Space::Node, key(INTENT_PREFIX, &number));
+        let ticket = self.intake.submit([removal], &[])?;
         self.pages.release_intent_blobs(&intent.pieces, ticket);
         state.intents.remove(id);
         state.free.insert(number);
@@ -141,20 +131,13 @@ impl IntentLog {
     }
 
     pub fn get(&self, id: &Part) -> Option<Arc<Intent>> {
-        self.state
-            .lock()
-            .intents
-            .get(id)
-            .map(|(_, intent)| intent.clone())
+        let intents = &self.state.lock().intents;
+        intents.get(id).map(|(_, intent)| intent.clone())
     }
 
     pub fn all(&self) -> Vec<Arc<Intent>> {
-        self.state
-            .lock()
-            .intents
-            .values()
-            .map(|(_, intent)| intent.clone())
-            .collect()
+        let intents = &self.state.lock().intents;
+        intents.values().map(|(_, intent)| intent.clone()).collect()
     }
 
     /// Returns a consistent snapshot of the fences and intents of the regions that `is_wanted` selects. An intent is omitted if
@@ -164,23 +147,15 @@ impl IntentLog {
         is_wanted: impl Fn(Region) -> bool,
     ) -> (Vec<(Region, Fence)>, Vec<Intent>) {
         let state = self.state.lock();
-        let fences = state
-            .fences
-            .iter()
-            .filter(|(region, _)| is_wanted(**region));
+        let fences = state.fences.iter().filter(|(at, _)| is_wanted(**at));
+        let fences = fences.map(|(region, fence)| (*region, fence.clone()));
         let intents = state.intents.values().map(|(_, intent)| &**intent);
-        (
-            fences
-                .map(|(region, fence)| (*region, fence.clone()))
-                .collect(),
-            intents
-                .filter(|it| {
-                    it.parts()
-                        .any(|part| part.is_fenced() && is_wanted(part.region))
-                })
-                .cloned()
-                .collect(),
-        )
+        let intents = intents.filter(|intent| {
+            intent
+                .parts()
+                .any(|it| it.is_fenced() && is_wanted(it.region))
+        });
+        (fences.collect(), intents.cloned().collect())
     }
 
     /// Returns the region's latest locally stored fence.
@@ -221,19 +196,14 @@ impl IntentLog {
             }
             let number = state.free.pop_first().unwrap_or(state.highest + 1);
             state.highest = state.highest.max(number);
-            let record = Change::put(
-                Space::Node,
-                key(INTENT_PREFIX, &number),
-                self.encode_for_storage(&intent)?,
-            );
+            let encoded = self.encode_for_storage(&intent)?;
+            let record = Change::put(Space::Node, key(INTENT_PREFIX, &number), encoded);
             self.intake.submit([record], &[])?;
             state.intents.insert(intent.id, (number, intent));
         }
         fences.retain(|(region, fence)| {
-            state
-                .fences
-                .get(region)
-                .is_none_or(|known| known.term < fence.term)
+            let known = state.fences.get(region);
+            known.is_none_or(|known| known.term < fence.term)
         });
         if !fences.is_empty() {
             let record = |(region, fence): &(Region, Fence)| {
@@ -247,12 +217,9 @@ impl IntentLog {
 
     fn encode_for_storage(&self, intent: &Intent) -> Result<Bytes, Fault> {
         if intent.is_large() {
-            let pieces = self.pages.retain_intent_blobs(&intent.pieces)?;
-            return Ok(Intent {
-                pieces,
-                ..intent.clone()
-            }
-            .to_bytes());
+            let mut stored = intent.clone();
+            stored.pieces = self.pages.retain_intent_blobs(&intent.pieces)?;
+            return Ok(stored.to_bytes());
         }
         let bytes: usize = intent.pieces.iter().map(|piece| piece.len()).sum();
         let parts = 2 + intent.further.len() + intent.elsewhere.len();

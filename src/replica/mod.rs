@@ -237,18 +237,9 @@ impl Replica {
     pub fn run_maintenance(&self) -> Result<(), StoreError> {
         self.row_cache.free_garbage();
         self.policy.apply_pending()?;
-        let farthest = self
-            .regions()
-            .filter_map(|region| {
-                Some(
-                    self.regions
-                        .lock_existing_ignoring_reservation(region)?
-                        .counter,
-                )
-            })
-            .max();
-        self.identity
-            .renew_dot_lease(farthest.unwrap_or_default())?;
+        let counter = |region| self.peek(region, |state| state.counter);
+        let farthest = self.regions().map(counter).max().unwrap_or(0);
+        self.identity.renew_dot_lease(farthest)?;
         if invariant::is_checking() {
             self.audit();
         }
@@ -340,13 +331,8 @@ impl Replica {
     ) -> Result<(T, Option<Commit<S>>), E> {
         let mut change = Some(change);
         let once = |draft: &mut Draft| change.take().ok_or(Fault::Stopped)?(draft);
-        self.update_keys(
-            (region, AccessRequest::WHOLE_REGION),
-            now,
-            || Ok(()),
-            once,
-            replicate,
-        )
+        let whole = (region, AccessRequest::WHOLE_REGION);
+        self.update_keys(whole, now, || Ok(()), once, replicate)
     }
 
     /// Like [`Replica::update`], but `change` may be restarted, and only its last draft is committed. `admit` runs each time the
@@ -405,9 +391,8 @@ impl Replica {
         }
         let fan_out = replicate.is_some().then_some(conditional);
         let took_sums = changed.iter().any(ChangedRow::cancels_increments);
-        let (delta, ticket) = self
-            .apply_path()
-            .commit_draft(state, region, changed, counter, fan_out)?;
+        let path = self.apply_path();
+        let (delta, ticket) = path.commit_draft(state, region, changed, counter, fan_out)?;
         Ok(Commit {
             last,
             ticket,
@@ -437,27 +422,19 @@ impl Replica {
         if let Some(dot) = first {
             self.identity.check_may_issue_dots(dot.actor, dot.counter)?;
         }
-        let mut ticket = self
-            .apply_path()
-            .store_range_tombstone(&mut state, region, &clear)?;
+        let path = self.apply_path();
+        let mut ticket = path.store_range_tombstone(&mut state, region, &clear)?;
         state.reset_derived_state();
         if let Some(dot) = first {
-            (_, ticket) = self.apply_path().commit_draft(
-                &mut state,
-                region,
-                SmallVec::new(),
-                dot.counter,
-                None,
-            )?;
+            (_, ticket) =
+                path.commit_draft(&mut state, region, SmallVec::new(), dot.counter, None)?;
         }
-        Ok(Some((
-            ticket,
-            replicate(Delta {
-                clear: Some(clear),
-                first,
-                ..Delta::new(region)
-            }),
-        )))
+        let delta = Delta {
+            clear: Some(clear),
+            first,
+            ..Delta::new(region)
+        };
+        Ok(Some((ticket, replicate(delta))))
     }
 
     /// Applies a peer's delta. Deltas are idempotent and may arrive in any order. `conditional` means that the write depended on
@@ -528,14 +505,12 @@ impl Replica {
         } else {
             ExpectedDuration::Any
         };
-        self.regions.acquire_access(
-            region,
-            AccessRequest {
-                keys: &keys,
-                length,
-                may_refuse: false,
-            },
-        )
+        let demand = AccessRequest {
+            keys: &keys,
+            length,
+            may_refuse: false,
+        };
+        self.regions.acquire_access(region, demand)
     }
 
     /// Applies the delta of a peer or of a committed step. The caller must have locked the region or reserved the delta's keys.
@@ -555,49 +530,41 @@ impl Replica {
     }
 
     pub fn clock(&self, region: Region) -> Clock {
-        self.regions
-            .lock_existing(region)
-            .map(|state| state.clock.clone())
-            .unwrap_or_default()
+        self.regions.read(region, |state| state.clock.clone())
     }
 
     /// Returns whether the region's clock contains `dot`.
     pub fn has_seen_dot(&self, region: Region, dot: Dot) -> bool {
-        self.regions
-            .lock_existing_ignoring_reservation(region)
-            .is_some_and(|state| {
-                // Check for data loss: if `dot` has this node's actor id but the node has no record of issuing it, this call stops
-                // the node from issuing more dots under that id. The error can be ignored, since the clock lacks such a dot and the
-                // result is false.
-                let _ = self
-                    .identity
-                    .reject_unissued_dot(&state, || state.is_unissued(dot));
-                state.clock.contains(dot)
-            })
+        self.peek(region, |state| {
+            // Check for data loss: if `dot` has this node's actor id but the node has no record of issuing it, this call stops
+            // the node from issuing more dots under that id. The error can be ignored, since the clock lacks such a dot and the
+            // result is false.
+            let _ = self
+                .identity
+                .reject_unissued_dot(state, || state.is_unissued(dot));
+            state.clock.contains(dot)
+        })
     }
 
     /// Returns the commit ticket of a region's latest change.
     pub(crate) fn last_ticket(&self, region: Region) -> Ticket {
-        self.regions
-            .lock_existing_ignoring_reservation(region)
-            .map(|state| state.last)
-            .unwrap_or_default()
+        self.peek(region, |state| state.last)
     }
 
     /// Returns a region's key counts.
     pub fn key_counts(&self, region: Region) -> KeyCounts {
-        self.regions
-            .lock_existing_ignoring_reservation(region)
-            .map(|state| state.key_counts())
-            .unwrap_or_default()
+        self.peek(region, |state| state.key_counts())
     }
 
     /// Returns the number of expiring keys in a region, and the sum of their deadlines.
     pub(crate) fn expiry_sum(&self, region: Region) -> ExpirySum {
-        self.regions
-            .lock_existing_ignoring_reservation(region)
-            .map(|state| state.expiry_index.sum())
-            .unwrap_or_default()
+        self.peek(region, |state| state.expiry_index.sum())
+    }
+
+    /// Calls `read` under the region's lock, without waiting for reserved keys. A region that does not exist gives the default.
+    fn peek<T: Default>(&self, region: Region, read: impl FnOnce(&RegionState) -> T) -> T {
+        let state = self.regions.lock_existing_ignoring_reservation(region);
+        state.map_or_else(T::default, |state| read(&state))
     }
 
     /// Returns the regions that have ever been used.

@@ -44,10 +44,8 @@ impl ObserverSlot {
             let changed = updates
                 .iter()
                 .filter(|it| !it.before.dots().eq(it.after.dots()));
-            observer.before_rows_change(
-                region,
-                &mut changed.map(|it| (&it.row, &*it.before, &*it.after)),
-            );
+            let mut rows = changed.map(|it| (&it.row, &*it.before, &*it.after));
+            observer.before_rows_change(region, &mut rows);
         }
     }
 

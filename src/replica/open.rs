@@ -1,12 +1,12 @@
 //! Opens a replica: its identity, then clocks and [checkpoints](super::checkpoint), then a scan of the regions that have none.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use self::ReplicaOpenError::Damaged;
 use super::Replica;
 use super::cache::row_cache::{RowCache, decode};
 use super::checkpoint::has_blob;
@@ -17,6 +17,7 @@ use super::intake::IntakeGate;
 use super::long_work::LongWorkRegistry;
 use super::pages::{Pages, may_be_paged};
 use super::policy_switch::FsyncPolicySwitch;
+use super::read::break_if;
 use super::region::{RegionState, leaf_of};
 use super::region_table::RegionTable;
 use super::stamps::Stamps;
@@ -69,12 +70,14 @@ pub enum ReplicaOpenError {
 
 impl From<Fault> for ReplicaOpenError {
     fn from(fault: Fault) -> Self {
-        ReplicaOpenError::Damaged(fault.to_string())
+        Damaged(fault.to_string())
     }
 }
 
 impl Replica {
     pub fn open(store: Arc<dyn Store>, options: Options) -> Result<Replica, ReplicaOpenError> {
+        let partitions = options.partitions;
+        let sizes = options.text_sizes;
         let has_rows = !store.range(Space::Data, &[], &[], 1)?.is_empty();
         let given = StartupConditions {
             fresh: options.fresh_actor,
@@ -94,29 +97,20 @@ impl Replica {
         store.sync()?;
         let committer = Committer::new(store.clone(), options.sync)?;
         let intake = Arc::new(IntakeGate::new(committer.clone()));
-        let long_work = LongWorkRegistry::new(options.text_sizes.long_rows);
+        let long_work = LongWorkRegistry::new(sizes.long_rows);
         let incarnation = options.fresh_actor.0.to_be_bytes();
         let first_id = xxh3_64_with_seed(&incarnation, committer.current_batch());
-        let pages = Pages::new(
-            store.clone(),
-            committer.clone(),
-            options.text_sizes,
-            first_id,
-        );
+        let pages = Pages::new(store.clone(), committer.clone(), sizes, first_id);
         let pages = Arc::new(pages);
-        let terms = Arc::new(TermTable::open(
-            &*store,
-            options.partitions,
-            intake.clone(),
-        )?);
+        let terms = Arc::new(TermTable::open(&*store, partitions, intake.clone())?);
         let replica = Replica {
             intents: super::IntentLog::open(&*store, terms.clone(), pages.clone(), intake.clone())?,
-            partitions: options.partitions,
+            partitions,
             sealer: options.sealer,
             hash_seed: options.hash_seed,
             regions: RegionTable::new(
                 options.databases,
-                options.partitions,
+                partitions,
                 identity.clone(),
                 long_work.clone(),
             ),
@@ -127,10 +121,10 @@ impl Replica {
             policy: FsyncPolicySwitch::new(identity.clone(), committer.clone()),
             stamps: Stamps::new(options.max_skew_ms),
             terms,
-            hints: Hints::open(store.clone(), options.partitions, intake.clone())?,
+            hints: Hints::open(store.clone(), partitions, intake.clone())?,
             pins: Default::default(),
             taps: Default::default(),
-            watches: super::Watches::new(options.partitions),
+            watches: super::Watches::new(partitions),
             observer: Default::default(),
             missed: Default::default(),
             overgrown: Default::default(),
@@ -162,14 +156,11 @@ impl Replica {
         let mut states: BTreeMap<Region, RegionState> = BTreeMap::new();
         for (key, record) in self.store.range(Space::Clocks, b"R", b"S", usize::MAX)? {
             let region = region_of_record(&key).ok_or_else(|| {
-                ReplicaOpenError::Damaged(
-                    "the record of a version clock has an invalid database or partition".into(),
-                )
+                Damaged("the record of a version clock has an invalid database or partition".into())
             })?;
             self.check_region_valid(region)?;
-            let state = RegionState::from_record(record).map_err(|error| {
-                ReplicaOpenError::Damaged(format!("cannot read the clock of {region}: {error}"))
-            })?;
+            let state = RegionState::from_record(record)
+                .map_err(|error| Damaged(format!("cannot read the clock of {region}: {error}")))?;
             states.insert(region, state);
         }
         for (region, clock) in gained {
@@ -188,7 +179,7 @@ impl Replica {
         let mut damage = None;
         replay_notes(&*self.store, |batch, notes| {
             if let Err(error) = noted.replay_batch(notes) {
-                damage = Some(ReplicaOpenError::Damaged(format!(
+                damage = Some(Damaged(format!(
                     "cannot read the metadata of batch {batch}: {error}"
                 )));
             }
@@ -202,7 +193,7 @@ impl Replica {
         } else if self.partitions.count() > region.partition.0 {
             Err(ReplicaOpenError::Database(region.db.0))
         } else {
-            Err(ReplicaOpenError::Damaged(format!(
+            Err(Damaged(format!(
                 "a clock is stored for {region}, which does not exist"
             )))
         }
@@ -213,31 +204,25 @@ impl Replica {
         if self.regions.install(region, state) {
             Ok(())
         } else {
-            Err(ReplicaOpenError::Damaged(format!(
-                "{region} was opened twice"
-            )))
+            Err(Damaged(format!("{region} was opened twice")))
         }
     }
 
     fn derive_state_from_rows(&self, from: &[u8], to: &[u8]) -> Result<(), ReplicaOpenError> {
         let mut fault = None;
         let (mut latest, mut rows) = (Stamp::default(), 0u64);
-        self.store
-            .visit(Space::Data, from, to, &mut |row, raw| match self
-                .add_row_to_derived_state(row, raw)
-            {
+        self.store.visit(Space::Data, from, to, &mut |row, raw| {
+            match self.add_row_to_derived_state(row, raw) {
                 Ok(stamp) => {
                     (latest, rows) = (latest.max(stamp), rows + 1);
                     if rows.is_multiple_of(ROWS_UNTIL_SPILL) {
                         self.reclaimer().spill_deadlines(self.row_cache.capacity());
                     }
-                    ControlFlow::Continue(())
                 }
-                Err(error) => {
-                    fault = Some(error);
-                    ControlFlow::Break(())
-                }
-            })?;
+                Err(error) => fault = Some(error),
+            }
+            break_if(fault.is_some())
+        })?;
         if let Some(fault) = fault {
             return Err(fault.into());
         }
@@ -253,21 +238,16 @@ impl Replica {
             Fault::Store("a stored row is outside the configured databases or partitions".into())
         };
         let token = RowKey::token_of(row).ok_or_else(odd)?;
-        let region = Region {
-            db: Db(row.first().copied().unwrap_or_default()),
-            partition: self.partitions.of_token(token),
-        };
-        if !self.is_valid_region(region) {
-            return Err(odd());
-        }
+        let region = RowKey::region_of(row, self.partitions)
+            .filter(|region| self.is_valid_region(*region))
+            .ok_or_else(odd)?;
         let row = Bytes::copy_from_slice(row);
         let cell = Arc::new(decode(raw)?);
         let mut state = self.regions.lock(region);
         if cell.has_large_value() {
             state.has_pages = true;
-            state
-                .blob_leaves
-                .extend(has_blob(&cell).then(|| leaf_of(self.partitions, token)));
+            let leaf = has_blob(&cell).then(|| leaf_of(self.partitions, token));
+            state.blob_leaves.extend(leaf);
             self.pages.count_blob_references(&cell);
         }
         if raw.len() >= self.pages.sizes().message && may_be_paged(&row) {

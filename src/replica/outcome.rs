@@ -15,10 +15,8 @@ impl Replica {
         attempt: &Delta,
         now: u64,
     ) -> Result<WriteOutcome, Fault> {
-        let Some(state) = self
-            .regions
-            .lock_existing_for_keys(region, &|| attempt.keys())?
-        else {
+        let keys = || attempt.keys();
+        let Some(state) = self.regions.lock_existing_for_keys(region, &keys)? else {
             return Ok(WriteOutcome::Replaced);
         };
         let mut worst = WriteOutcome::Stands;

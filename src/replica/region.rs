@@ -22,14 +22,16 @@ use super::sync::in_flight::SyncsInFlight;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
 use crate::base::invariant::{check, enforce};
-use crate::causality::{Cell, Clock, Dot, KeySummary, Moment, Payload, RowChange};
+use crate::causality::{
+    Cell, Clock, Dot, KeySummary, KnownDots, Moment, Payload, RowChange, Version,
+};
 use crate::model::delta::put_region;
 use crate::model::key_reader::{earliest_deadline, kind_of_head};
 use crate::model::{Backing, DraftContext, Fault, KeySet, VisibleRow};
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
 use crate::storage::tree::LEAVES;
-use crate::storage::{HashTree, Ticket};
+use crate::storage::{Change, HashTree, Space, Ticket};
 
 /// A region's in-memory state, apart from its rows.
 #[derive(Debug, Default)]
@@ -152,16 +154,6 @@ impl KeyCounts {
     }
 }
 
-/// One head row's contribution to a region's key counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct RowFacts {
-    present: bool,
-    /// Whether the key's visible value has a deadline.
-    expiring: bool,
-    counter_tombstone: bool,
-    siblings: bool,
-}
-
 impl RegionState {
     pub(crate) fn new(incarnation: &ActorIncarnation) -> Self {
         RegionState {
@@ -194,10 +186,8 @@ impl RegionState {
 
     fn adopt_actor(&mut self, incarnation: &ActorIncarnation) {
         (self.actor, self.skipped) = (Some(incarnation.actor), incarnation.skipped);
-        self.counter = self
-            .counter
-            .max(self.clock.highest_counter(incarnation.actor))
-            .max(incarnation.floor);
+        let highest = self.clock.highest_counter(incarnation.actor);
+        self.counter = self.counter.max(highest).max(incarnation.floor);
         self.forgot = self.forgot.max(incarnation.floor);
         self.learned = self.counter;
     }
@@ -217,13 +207,9 @@ impl RegionState {
         by: Option<&Clock>,
     ) {
         if !self.syncs_in_flight.is_empty() {
-            let new = change
-                .new
-                .iter()
-                .map(|version| version.dot)
-                .filter(|dot| !self.clock.contains(*dot));
-            self.syncs_in_flight
-                .record_arrival(row, &new.collect::<SmallVec<[Dot; 2]>>(), by);
+            let dots = change.new.iter().map(|version| version.dot);
+            let new: SmallVec<[Dot; 2]> = dots.filter(|dot| !self.clock.contains(*dot)).collect();
+            self.syncs_in_flight.record_arrival(row, &new, by);
         }
     }
 
@@ -234,6 +220,17 @@ impl RegionState {
 
     pub(crate) fn dot(&self, counter: u64) -> Dot {
         Dot::new(self.actor.unwrap_or(ActorId(0)), counter)
+    }
+
+    /// Returns whether the region has seen neither a dot nor a range tombstone.
+    pub(crate) fn is_blank(&self) -> bool {
+        self.clock.is_empty() && self.clear.is_none()
+    }
+
+    /// Returns the region's clock together with the dots that range tombstones hide from a row.
+    pub(crate) fn known_dots<'a>(&'a self, clear: Option<&'a Clock>) -> KnownDots<'a> {
+        let clock = &self.clock;
+        KnownDots { clock, clear }
     }
 
     /// Returns whether `dot` belongs to this node's actor but was not issued here (see rule 6 (amnesia)).
@@ -445,36 +442,19 @@ impl RegionState {
 
     /// Adds to the counts, in the order of [`KeyCounts::to_array`].
     pub(crate) fn add_to_key_counts(&mut self, changes: [i64; 4]) {
-        let KeyCounts {
-            keys,
-            expiring,
-            tombstones,
-            siblings,
-            ..
-        } = &mut self.counts;
-        for (count, change) in [keys, expiring, tombstones, siblings]
-            .into_iter()
-            .zip(changes)
-        {
+        let counts = [
+            &mut self.counts.keys,
+            &mut self.counts.expiring,
+            &mut self.counts.tombstones,
+            &mut self.counts.siblings,
+        ];
+        for (count, change) in counts.into_iter().zip(changes) {
             check!(
                 count.checked_add_signed(change).is_some(),
                 "a key count of a region would become negative"
             );
             *count = count.saturating_add_signed(change);
         }
-    }
-
-    /// Updates the Merkle tree for a changed head row. The key's elements are included through its key summary.
-    pub(crate) fn update_merkle_tree(
-        &mut self,
-        leaf: usize,
-        seed: u64,
-        row: &[u8],
-        before: &Cell,
-        after: &Cell,
-    ) {
-        self.tree
-            .xor_into_leaf(leaf, merkle_hash_change(seed, row, before, after));
     }
 
     /// Resets the counts, Merkle tree and indexes to those of an empty region.
@@ -500,6 +480,11 @@ impl RegionState {
         }
         put_varint(&mut out, self.forgot);
         out.into()
+    }
+
+    /// Returns the change that stores the region's record.
+    pub(crate) fn record_change(&self, region: Region) -> Change {
+        Change::put(Space::Clocks, record_key(region), self.to_record())
     }
 
     /// Decodes a stored region record. A checkpoint or a scan then supplies the counts and Merkle tree.
@@ -587,13 +572,10 @@ pub(crate) fn tokens_of_leaf(
 
 /// Returns a partition's first token and number of tokens, or `(0, 1)` if the partition does not exist.
 pub(crate) fn token_span(partitions: Partitions, partition: Partition) -> (u64, u64) {
-    match partitions.tokens(partition) {
-        Some(tokens) => (
-            tokens.start().raw(),
-            tokens.end().raw() - tokens.start().raw() + 1,
-        ),
-        None => (0, 1),
-    }
+    partitions.tokens(partition).map_or((0, 1), |tokens| {
+        let first = tokens.start().raw();
+        (first, tokens.end().raw() - first + 1)
+    })
 }
 
 /// Hashes a row's key and the dots of its versions; an absent row hashes to 0. The cluster's `seed` keeps clients from choosing
@@ -611,12 +593,8 @@ pub(crate) fn row_hash(seed: u64, row: &[u8], cell: &Cell) -> u128 {
     });
     let (key, dots) = bytes.split_at_mut(row.len());
     key.copy_from_slice(row);
-    for (place, dot) in dots
-        .as_chunks_mut::<DOT_BYTES>()
-        .0
-        .iter_mut()
-        .zip(cell.dots())
-    {
+    let (places, _) = dots.as_chunks_mut::<DOT_BYTES>();
+    for (place, dot) in places.iter_mut().zip(cell.dots()) {
         *place = (u128::from(dot.actor.0) << 64 | u128::from(dot.counter)).to_be_bytes();
     }
     xxh3_128_with_seed(bytes, seed)
@@ -641,47 +619,33 @@ fn is_plain_string(cell: &Cell) -> bool {
     lasts && cell.summary().is_none()
 }
 
-/// Returns a head row's contribution to the region's key counts.
-fn key_count_contribution(cell: &Cell) -> RowFacts {
+/// Returns whether a head row counts towards each of a region's key counts, in the order of [`KeyCounts::to_array`].
+fn key_count_contribution(cell: &Cell) -> [bool; 4] {
     if let Some(summary) = cell.summary().filter(|_| cell.versions().is_empty()) {
         // Fast path: the head row of most collections has only a summary, and no versions.
         let there = || summary.parts.iter().filter(|part| part.exists());
         let expiring = there().any(|part| part.ending > 0);
-        return RowFacts {
-            present: there().next().is_some(),
-            expiring,
-            counter_tombstone: false,
-            siblings: false,
-        };
+        return [there().next().is_some(), expiring, false, false];
     }
     // Evaluate at time 0, so that expired keys count until they are deleted.
     let visible = VisibleRow::from_versions(cell.versions(), 0);
     let more = cell.summary().is_some();
     let present = visible.is_some() || (more && kind_of_head(cell, 0).is_some());
-    let counter_tombstone = !present
-        && cell
-            .versions()
-            .iter()
-            .any(|version| matches!(version.payload, Payload::CounterTombstone(_)));
-    RowFacts {
-        present,
-        expiring: if more {
-            earliest_deadline(cell, 0).is_some()
-        } else {
-            visible
-                .as_ref()
-                .is_some_and(|visible| visible.deadline().ms().is_some())
-        },
-        counter_tombstone,
-        siblings: visible.is_some_and(|visible| visible.values().nth(1).is_some()),
-    }
+    let is_tombstone = |it: &Version| matches!(it.payload, Payload::CounterTombstone(_));
+    let counter_tombstone = !present && cell.versions().iter().any(is_tombstone);
+    let deadline = if more {
+        earliest_deadline(cell, 0)
+    } else {
+        visible.as_ref().and_then(|it| it.deadline().ms())
+    };
+    let siblings = visible.is_some_and(|visible| visible.values().nth(1).is_some());
+    [present, deadline.is_some(), counter_tombstone, siblings]
 }
 
 /// Returns whether a change took a row from at most one value to several concurrent values.
 pub(crate) fn makes_siblings(before: &Cell, after: &Cell) -> bool {
-    after.versions().len() > 1
-        && key_count_contribution(after).siblings
-        && !key_count_contribution(before).siblings
+    let has_siblings = |cell| matches!(key_count_contribution(cell), [.., true]);
+    after.versions().len() > 1 && has_siblings(after) && !has_siblings(before)
 }
 
 /// Returns the amounts to add to the key counts ([`KeyCounts::to_array`]) when a head row changes from `before` to `after`, and whether
@@ -691,13 +655,9 @@ pub(crate) fn key_count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool)
     if is_plain_string(after) && (is_plain_string(before) || before.has_nothing_to_store()) {
         return ([before.has_nothing_to_store().into(), 0, 0, 0], false);
     }
-    let [old, new] = [before, after]
-        .map(key_count_contribution)
-        .map(|it| [it.present, it.expiring, it.counter_tombstone, it.siblings]);
-    (
-        std::array::from_fn(|at| i64::from(new[at]) - i64::from(old[at])),
-        true,
-    )
+    let [old, new] = [before, after].map(key_count_contribution);
+    let changes = std::array::from_fn(|at| i64::from(new[at]) - i64::from(old[at]));
+    (changes, true)
 }
 
 #[cfg(test)]

@@ -75,10 +75,8 @@ impl RegionTable {
 
     /// Installs a region's stored state. Returns false if the region already has one.
     pub(crate) fn install(&self, region: Region, mut state: RegionState) -> bool {
-        state.resume_after_restart(
-            &self.identity.incarnation(),
-            self.identity.is_actor_reused(),
-        );
+        let identity = &self.identity;
+        state.resume_after_restart(&identity.incarnation(), identity.is_actor_reused());
         self.states[self.index_of(region)]
             .set(Box::new(Mutex::new(state)))
             .is_ok()
@@ -117,11 +115,8 @@ impl RegionTable {
     /// Locks a region, creating it if necessary. Waits until none of its keys is reserved.
     pub(crate) fn lock(&self, region: Region) -> LockedRegion<'_> {
         loop {
-            if let Some(state) = self.keep_lock_or_wait_for_keys(
-                region,
-                self.lock_ignoring_reservation(region),
-                &KeySet::all,
-            ) {
+            let locked = self.lock_ignoring_reservation(region);
+            if let Some(state) = self.keep_lock_or_wait_for_keys(region, locked, &KeySet::all) {
                 return state;
             }
         }
@@ -130,6 +125,16 @@ impl RegionTable {
     /// Locks a region if it exists.
     pub(crate) fn lock_existing(&self, region: Region) -> Option<LockedRegion<'_>> {
         self.exists(region).then(|| self.lock(region))
+    }
+
+    /// Calls `read` under the region's lock. Returns the default value if the region does not exist.
+    pub(crate) fn read<T: Default>(
+        &self,
+        region: Region,
+        read: impl FnOnce(&RegionState) -> T,
+    ) -> T {
+        let state = self.lock_existing(region);
+        state.map_or_else(T::default, |state| read(&state))
     }
 
     /// Like [`RegionTable::lock`], but does not wait for a long command that has reserved keys in the region. The returned state
@@ -205,25 +210,19 @@ impl RegionTable {
     /// Returns whether a region has ever been used.
     #[inline]
     pub(crate) fn exists(&self, region: Region) -> bool {
-        let state = self.states.get(self.index_of(region));
-        state.is_some_and(|state| state.get().is_some())
+        self.existing(region).is_some()
     }
 
     /// Locks a region if it exists and is free. The caller must issue no dots, because the state's actor may be outdated.
     pub(crate) fn try_lock_existing(&self, region: Region) -> Option<LockedRegion<'_>> {
-        let state = self.states.get(self.index_of(region))?.get()?;
-        state.try_lock().map(LockedRegion)
+        self.existing(region)?.try_lock().map(LockedRegion)
     }
 
     /// Returns whether a slow operation holds the region's lock or any of these keys.
     pub(crate) fn is_held_by_long_work(&self, region: Region, keys: LazyKeys) -> bool {
-        let state = self
-            .states
-            .get(self.index_of(region))
-            .and_then(OnceLock::get);
+        let state = self.existing(region);
         self.long_work.holds_keys(region, keys)
-            || state
-                .is_some_and(|state| state.is_locked() && self.lock_with_timeout(region).is_none())
+            || state.is_some_and(|it| it.is_locked() && self.lock_with_timeout(region).is_none())
     }
 
     /// Returns the lock if none of `keys` is reserved. Otherwise releases it, blocks until the keys are free, and returns `None`.
@@ -264,12 +263,10 @@ impl RegionTable {
     /// Tries to lock a region, waiting at most `USUAL_LOCK_HOLD`. Returns `None` on timeout, or as soon as a long-running
     /// operation holds the whole region.
     pub(crate) fn lock_with_timeout(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
+        let turn = USUAL_LOCK_HOLD / LONG_WORK_CHECKS_PER_WAIT;
         (0..LONG_WORK_CHECKS_PER_WAIT)
             .take_while(|_| !self.long_work.holds_whole_region(region))
-            .find_map(|_| {
-                self.state(region)
-                    .try_lock_for(USUAL_LOCK_HOLD / LONG_WORK_CHECKS_PER_WAIT)
-            })
+            .find_map(|_| self.state(region).try_lock_for(turn))
     }
 
     /// Returns a region's index in `states`. The cluster's internal database always comes last.
@@ -323,6 +320,11 @@ impl RegionTable {
     fn state(&self, region: Region) -> &Mutex<RegionState> {
         self.states[self.index_of(region)]
             .get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.incarnation()))))
+    }
+
+    #[inline]
+    fn existing(&self, region: Region) -> Option<&Mutex<RegionState>> {
+        Some(self.states.get(self.index_of(region))?.get()?)
     }
 
     /// Prepares a region that was just locked: switches it to the node's current actor, and starts counting the rows that the

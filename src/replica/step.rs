@@ -26,7 +26,7 @@ use crate::causality::Dot;
 use crate::causality::context::Sealer;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
-use crate::model::{Backing, ChangedRow, Draft, DraftContext, Fault, KeySet, View};
+use crate::model::{Backing, Draft, DraftContext, Fault, KeySet, View};
 use crate::replica::apply::ApplyPath;
 use crate::replica::cache::row_cache::RowCache;
 use crate::replica::region_table::RegionTable;
@@ -198,10 +198,8 @@ impl StepEvaluator<'_> {
                 surprises += u32::from(regions.insert(region));
                 if surprises >= MAX_UNDECLARED_REGIONS {
                     let all = self.partitions.iter();
-                    regions.extend(all.map(|partition| Region {
-                        partition,
-                        ..region
-                    }));
+                    let db = region.db;
+                    regions.extend(all.map(|partition| Region { db, partition }));
                 }
                 drop(self.regions.lock_for_keys(region, demand.keys)?);
             }
@@ -215,13 +213,9 @@ impl StepEvaluator<'_> {
         changes: &BTreeMap<Region, RegionChanges>,
     ) -> Result<(), Fault> {
         let rows = || changes.values().flat_map(|(changed, _)| changed);
-        let bytes_of = |row: &ChangedRow| {
-            row.after
-                .texts()
-                .map(|text| text.approx_bytes())
-                .sum::<usize>()
-        };
-        let (count, bytes) = (rows().count(), rows().map(bytes_of).sum::<usize>());
+        let count = rows().count();
+        let texts = rows().flat_map(|row| row.after.texts());
+        let bytes: usize = texts.map(|text| text.approx_bytes()).sum();
         held.add_processed_rows(count + bytes / ROW_BYTES)?;
         held.effort.claim_commit_memory(count)?;
         // Refuse to commit a step that was interrupted. This is checked here because a command may have ignored the error that

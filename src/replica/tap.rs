@@ -98,10 +98,7 @@ impl ChangeTrackers {
         stored_rows: impl Fn() -> Result<Vec<Bytes>, Fault>,
     ) {
         self.record_in_each(region, |dirty| {
-            for head in stored_rows()?
-                .into_iter()
-                .filter(|row| RowKey::is_head(row))
-            {
+            for head in stored_rows()?.into_iter().filter(|it| RowKey::is_head(it)) {
                 dirty.bytes += ENTRY_BYTES + head.len();
                 dirty.keys.insert(head, DirtyKey::Whole);
             }
@@ -124,11 +121,8 @@ impl ChangeTrackers {
         let covers = |tap: &Arc<ChangeTracker>| {
             region.db != Db::OWN && tap.partitions.contains(&region.partition)
         };
-        let taps: Vec<Arc<ChangeTracker>> = all
-            .iter()
-            .filter_map(Weak::upgrade)
-            .filter(covers)
-            .collect();
+        let open = all.iter().filter_map(Weak::upgrade);
+        let taps: Vec<_> = open.filter(covers).collect();
         drop(all);
         for tap in taps {
             // Move the region's set of changed keys out of the mutex that all regions share, so that other regions are not
@@ -181,11 +175,8 @@ impl ChangeTracker {
     }
 
     fn with_changes<T>(&self, work: impl FnOnce(&mut RecordedChanges) -> T) -> Result<T, TapError> {
-        self.noted
-            .lock()
-            .as_mut()
-            .map(work)
-            .map_err(|error| error.clone())
+        let mut noted = self.noted.lock();
+        noted.as_mut().map(work).map_err(|error| error.clone())
     }
 }
 
@@ -222,16 +213,10 @@ impl DirtyRegion {
         if was_large || *tag == Tag::HEAD && added_tombstones(before, after).next().is_some() {
             *dirty = DirtyKey::Whole;
         } else if tag.kind() == Some(*kind) && !former.contains_key(row) {
-            let data: usize = before
-                .versions()
-                .iter()
-                .map(|version| version.payload.data_len())
-                .sum();
+            let versions = before.versions();
+            let data: usize = versions.iter().map(|it| it.payload.data_len()).sum();
             self.bytes += ENTRY_BYTES + row.len() + data;
-            let copies = before
-                .versions()
-                .iter()
-                .map(|version| version.copy_out_of_buffer());
+            let copies = versions.iter().map(|version| version.copy_out_of_buffer());
             former.insert(Bytes::copy_from_slice(row), Arc::new(copies.collect()));
         }
         Ok(())

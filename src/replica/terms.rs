@@ -69,11 +69,8 @@ impl TermTable {
 
     /// Returns the latest term of a partition that is known here; [`Term::NONE`] before the first.
     pub fn latest(&self, partition: Partition) -> Term {
-        self.latest
-            .read()
-            .get(usize::from(partition.0))
-            .copied()
-            .unwrap_or(Term::NONE)
+        let known = self.latest.read().get(usize::from(partition.0)).copied();
+        known.unwrap_or(Term::NONE)
     }
 
     /// Grants each claim unless a later term is known, skipping unknown partitions. Returns the partitions' latest terms,
@@ -86,15 +83,11 @@ impl TermTable {
         let submitted = self.advance(claims)?;
         let terms = self.latest.read();
         let known = |(partition, _): &(Partition, Term)| {
-            terms
-                .get(usize::from(partition.0))
-                .map(|term| (*partition, *term))
+            Some((*partition, *terms.get(usize::from(partition.0))?))
         };
         // Return a ticket to wait for even if no term changed: an earlier grant of the same term may not be committed yet.
-        Ok((
-            claims.iter().filter_map(known).collect(),
-            submitted.unwrap_or_else(|| self.intake.last_submitted()),
-        ))
+        let ticket = submitted.unwrap_or_else(|| self.intake.last_submitted());
+        Ok((claims.iter().filter_map(known).collect(), ticket))
     }
 
     /// Records a term that a peer uses. Returns `None` if it is no later than the known one.
@@ -136,11 +129,9 @@ impl TermTable {
             .submit(news.iter().map(term_to_store_change), &[])?;
         *self.unaudited.lock() = Some(ticket);
         for (partition, term) in news {
-            terms
-                .iter_mut()
-                .skip(usize::from(partition.0))
-                .take(1)
-                .for_each(|known| *known = term);
+            if let Some(known) = terms.get_mut(usize::from(partition.0)) {
+                *known = term;
+            }
         }
         Ok(Some(ticket))
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{GainedDots, RowUpdate};
 use crate::base::id::Region;
 use crate::base::invariant::check;
-use crate::causality::{Cell, Clock, Dot, KnownDots, RowChange};
+use crate::causality::{Cell, Clock, Dot, RowChange};
 use crate::model::RowKey;
 use crate::replica::region::RegionState;
 
@@ -35,10 +35,7 @@ pub(super) fn assert_dots_match_rows(
             );
             // A version that `FLUSHDB` deleted must never reappear. See rule 2 (range tombstones).
             check!(
-                !state
-                    .clear
-                    .as_ref()
-                    .is_some_and(|clear| clear.contains(dot)),
+                !state.clear.as_ref().is_some_and(|it| it.contains(dot)),
                 "version {dot} was added to a row of {region} after it was cleared"
             );
         }
@@ -58,34 +55,19 @@ pub(super) fn heads_first(
 const LINEAR_SEARCH_MAX_ROWS: usize = 4;
 
 /// Returns the dots that these updates remove from their rows, and the dots that were superseded before they arrived.
-pub(super) fn superseded_dots(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
-    let mut gone = Clock::new();
-    let mut add = |dot: Dot| _ = gone.add(dot);
+pub(super) fn superseded_dots(updates: &[RowUpdate], gained: &[Dot]) -> Clock {
     // Avoid building a set for few rows: anti-entropy calls this once for every row.
-    let many: BTreeSet<Dot> = match row_update.len() {
+    let many: BTreeSet<Dot> = match updates.len() {
         0..=LINEAR_SEARCH_MAX_ROWS => BTreeSet::new(),
-        _ => row_update
-            .iter()
-            .flat_map(|row_update| row_update.after.dots())
-            .collect(),
+        _ => updates.iter().flat_map(|it| it.after.dots()).collect(),
     };
-    let stays = |dot: &Dot| match row_update.len() {
-        0..=LINEAR_SEARCH_MAX_ROWS => row_update
-            .iter()
-            .any(|row_update| row_update.after.holds(*dot)),
+    let stays = |dot: &Dot| match updates.len() {
+        0..=LINEAR_SEARCH_MAX_ROWS => updates.iter().any(|it| it.after.holds(*dot)),
         _ => many.contains(dot),
     };
-    row_update
-        .iter()
-        .flat_map(|row_update| row_update.before.dots())
-        .filter(|dot| !stays(dot))
-        .for_each(&mut add);
-    gained
-        .iter()
-        .copied()
-        .filter(|dot| !stays(dot))
-        .for_each(&mut add);
-    gone
+    let before = updates.iter().flat_map(|it| it.before.dots());
+    let all = before.chain(gained.iter().copied());
+    all.filter(|dot| !stays(dot)).collect()
 }
 
 /// Applies `change` to a row's versions, or returns `None` if they stay the same. `hides` holds the dots that range tombstones
@@ -97,10 +79,7 @@ pub(super) fn apply_row_change(
     gained: &mut GainedDots,
     change: &RowChange,
 ) -> Option<Cell> {
-    let known = KnownDots {
-        clock: &state.clock,
-        clear: hides,
-    };
+    let known = state.known_dots(hides);
     // Check for duplicates only among the dots that this row adds to `gained`. A dot belongs to one row, and searching those of
     // all rows would take quadratic time.
     let mut after = None;

@@ -15,9 +15,9 @@ use super::ApplyPath;
 use crate::base::id::Region;
 use crate::base::kind::Tag;
 use crate::causality::counter::{cancelled_by_replacing, cancelled_by_versions};
-use crate::causality::{Cell, Dot, KeySummary, Payload, Version};
+use crate::causality::{Cell, Dot, KeySummary, KindSummary, Payload, Version};
 use crate::model::draft::EAGER_COUNTER_DELETE_MAX_ROWS;
-use crate::model::{Delta, Fault, RowKey, RowSource, TouchedRow};
+use crate::model::{Delta, Draft, Fault, RowKey, RowSource, TouchedRow};
 use crate::replica::cache::row_cache::decode;
 use crate::replica::region::RegionState;
 use crate::replica::{Commit, Intake, Replica};
@@ -48,10 +48,9 @@ impl Replica {
         let from = RowKey::element(head, Tag::SEEN, b"");
         let to = RowKey::tag_upper_bound(head, Tag::SEEN);
         let page = self.store.page(Space::Data, &from..&to, false, limit)?;
-        let rows = page.rows;
-        let mut seen = Vec::with_capacity(rows.len());
-        let mut taken = Vec::with_capacity(rows.len());
-        for (row, raw) in &rows {
+        let mut seen = Vec::with_capacity(page.rows.len());
+        let mut taken = Vec::with_capacity(page.rows.len());
+        for (row, raw) in &page.rows {
             let cell = decode(raw)?;
             let element = element_of_sums_row(head, row).ok_or_else(|| {
                 Fault::Store("the row key of a counter does not identify an element".into())
@@ -59,12 +58,8 @@ impl Replica {
             seen.push((element, cancelled_by_versions(cell.versions().iter())));
             taken.push((row, cell));
         }
-        let (_, commit) = self.update(
-            region,
-            now,
-            |draft| draft.editor().subtract_cancelled_sums(head, &seen),
-            Some(replicate),
-        )?;
+        let subtract = |draft: &mut Draft| draft.editor().subtract_cancelled_sums(head, &seen);
+        let (_, commit) = self.update(region, now, subtract, Some(replicate))?;
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok((false, commit));
         };
@@ -77,18 +72,13 @@ impl Replica {
             }
         }
         let mut cell = Cell::clone(&*self.reader().rows(&state).read_row(head)?);
-        let ended_again = cell
-            .summary()
-            .is_some_and(|summary| summary.hidden.is_some());
+        let ended_again = cell.unpurged_dots().is_some();
         let more = page.stopped_at.is_some() && !ended_again;
         if !more && !ended_again {
-            let summary = cell.summary().map(|summary| {
-                Box::new(KeySummary {
-                    remembers: false,
-                    ..summary.clone()
-                })
-            });
-            cell.set_summary(summary);
+            if let Some(mut summary) = cell.summary().cloned() {
+                summary.remembers = false;
+                cell.set_summary(Some(Box::new(summary)));
+            }
             self.apply_path().store_head(&mut state, head, cell)?;
         }
         Ok((more, commit))
@@ -111,19 +101,14 @@ impl ApplyPath<'_> {
         let ended = after
             .range_tombstones()
             .any(|(dot, _)| is_own(dot) && !before.holds(dot));
-        let parts = before
-            .summary()
-            .map(|summary| &summary.parts[..])
-            .filter(|_| ended)
-            .unwrap_or_default();
+        let former = before.summary().filter(|_| ended);
+        let parts = former.map_or(&[][..], |summary| &summary.parts);
         // To resolve concurrent increments, this replica saves other actors' counter sums when it deletes a large collection. A
         // small collection needs no such record, because its deletion sends the sums to the peers.
         let is_large =
             parts.iter().map(|part| part.rows).sum::<u64>() > EAGER_COUNTER_DELETE_MAX_ROWS;
-        summary.remembers |= is_large
-            && parts
-                .iter()
-                .any(|part| part.has_foreign_shares(state.actor, state.forgot));
+        let is_shared = |part: &KindSummary| part.has_foreign_shares(state.actor, state.forgot);
+        summary.remembers |= is_large && parts.iter().any(is_shared);
         let Some(hidden) = summary.hidden.as_ref().filter(|_| summary.remembers) else {
             return Ok(Rows::new());
         };
@@ -138,13 +123,8 @@ impl ApplyPath<'_> {
             seen.retain(|share| !is_own(share) || share.counter <= state.forgot);
             if let Some(Version { dot, stamp, .. }) = hides.last().filter(|_| !seen.is_empty()) {
                 let place = cancelled_sums_row(head, *tag, row);
-                seen.merge(&cancelled_by_versions(
-                    self.reader
-                        .rows(state)
-                        .read_including_hidden(&place)?
-                        .versions()
-                        .iter(),
-                ));
+                let saved = self.reader.rows(state).read_including_hidden(&place)?;
+                seen.merge(&cancelled_by_versions(saved.versions().iter()));
                 let version = Version {
                     dot: *dot,
                     stamp: *stamp,
@@ -159,11 +139,8 @@ impl ApplyPath<'_> {
 
 /// Returns the key of the row that records an element's counter totals at the time its collection was deleted.
 fn cancelled_sums_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
-    RowKey::element(
-        head,
-        Tag::SEEN,
-        &[&[tag.byte()], &RowKey::element_of(row)[..]].concat(),
-    )
+    let name = [&[tag.byte()], &RowKey::element_of(row)[..]].concat();
+    RowKey::element(head, Tag::SEEN, &name)
 }
 
 /// Returns the tag and row key of the deleted element whose counter totals are saved at `place` (the inverse of [`cancelled_sums_row`]), or

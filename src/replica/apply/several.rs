@@ -6,9 +6,6 @@ use super::storing::{COMMIT_BEFORE_CACHING_MIN_ROWS, STAGED_MIN_BYTES, STAGED_MI
 use crate::base::id::{Db, Region};
 use crate::model::Fault;
 use crate::model::draft::RegionChanges;
-use crate::replica::region::record_key;
-use crate::storage::Space;
-
 use crate::replica::pages::PageChanges;
 use crate::replica::region::RegionState;
 use crate::storage::{Change, Ticket};
@@ -36,11 +33,7 @@ impl ApplyPath<'_> {
                 let clear = state.clock.clone();
                 self.extend_range_tombstone(state, *region, &clear)?;
                 state.reset_derived_state();
-                records.push(Change::put(
-                    Space::Clocks,
-                    record_key(*region),
-                    state.to_record(),
-                ));
+                records.push(state.record_change(*region));
             }
             Ok(())
         };
@@ -87,23 +80,13 @@ impl ApplyPath<'_> {
             || changes.iter().map(Change::size_bytes).sum::<usize>() >= STAGED_MIN_BYTES;
         // A staged (separately written) batch stores the region's whole clock. Avoid one while a long command has reserved keys:
         // that command may store the clock too, and each copy would lack the other's dots.
-        let ticket = if is_large
-            && regions
-                .iter()
-                .all(|(state, ..)| state.reserved_keys().is_none())
-        {
-            let records = regions.iter_mut();
-            self.commit_staged_batch(
-                records.map(|(state, region, gained, ready, _)| {
-                    (
-                        &mut **state,
-                        *region,
-                        &*gained,
-                        &ready.notes[ready.derived_at..],
-                    )
-                }),
-                changes,
-            )?
+        let is_unreserved = |state: &RegionState| state.reserved_keys().is_none();
+        let ticket = if is_large && regions.iter().all(|(state, ..)| is_unreserved(state)) {
+            let records = regions.iter_mut().map(|(state, region, gained, ready, _)| {
+                let derived = &ready.notes[ready.derived_at..];
+                (&mut **state, *region, &*gained, derived)
+            });
+            self.commit_staged_batch(records, changes)?
         } else {
             let mut notes = Vec::new();
             for (.., ready, _) in &regions {

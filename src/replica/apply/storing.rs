@@ -8,7 +8,7 @@ use super::{ApplyPath, EncodedRows, GainedDots, Token};
 use crate::base::id::{Db, Region};
 use crate::base::invariant::{check, enforce};
 use crate::base::scratch::carve;
-use crate::causality::Cell;
+use crate::causality::{Cell, Version};
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::row_cache::NewHead;
 use crate::replica::checkpoint::has_blob;
@@ -16,7 +16,7 @@ use crate::replica::checkpoint::region_notes::{begin_derived_note, put_dots_note
 use crate::replica::hints::NewHint;
 use crate::replica::long_work::ROW_BYTES;
 use crate::replica::pages::{PageChanges, may_be_paged};
-use crate::replica::region::{RegionState, leaf_of, record_key};
+use crate::replica::region::{RegionState, leaf_of};
 use crate::storage::{Change, Space, StoreError, Ticket};
 
 /// A change of at least this many rows is committed before it is cached. The row cache cannot evict uncommitted rows, and would
@@ -43,13 +43,9 @@ impl ApplyPath<'_> {
         if !is_large && (!state.has_pages || !may_be_paged(row)) {
             return Ok(());
         }
-        let loaded;
         let stored = match shown {
             Some(shown) => shown,
-            None => {
-                loaded = self.reader.rows(state).read_including_hidden(row)?;
-                &loaded
-            }
+            None => &*self.reader.rows(state).read_including_hidden(row)?,
         };
         if !is_large && !stored.has_large_value() {
             return Ok(());
@@ -162,28 +158,16 @@ impl ApplyPath<'_> {
         if !RowKey::is_head(&row.key) {
             return self.cache_element(state, row, ticket);
         }
-        let (hash, stored) = (
-            self.row_cache.hash(&row.key),
-            &row.value.unwrap_or_default(),
-        );
-        self.row_cache.put_head(
-            NewHead {
-                hash,
-                cell,
-                stored,
-                starts_empty: false,
-            },
-            ticket,
-        );
+        let stored = row.value.unwrap_or_default();
+        let head = NewHead::new(self.row_cache.hash(&row.key), cell, &stored);
+        self.row_cache.put_head(head, ticket);
     }
 
     pub(super) fn cache_element(&self, state: &mut RegionState, row: Change, ticket: Ticket) {
         let stored = row.value.unwrap_or_default();
         self.row_cache.put_element(&row.key, &stored);
-        state
-            .pending
-            .get_mut()
-            .put(row.key, stored, ticket, self.committer.committed());
+        let pending = state.pending.get_mut();
+        pending.put(row.key, stored, ticket, self.committer.committed());
     }
 
     /// Queues one batch for commit: the rows in `ready`, their pages, the clock's new dots and an optional hint.
@@ -236,9 +220,8 @@ impl ApplyPath<'_> {
                     state.counter = state.counter.max(dot.counter);
                 }
             }
-            let record = state.to_record();
+            changes.push(state.record_change(region));
             (state.clock, state.counter) = (clock, counter);
-            changes.push(Change::put(Space::Clocks, record_key(region), record));
             // This batch stores the whole clock, but still needs an entry in the clock log, so log one dot. A reopened store
             // detects lost batches by counting those entries, and would otherwise not notice the loss of this one.
             put_dots_note(region, gained.get(..1).unwrap_or_default(), &mut notes);
@@ -268,8 +251,7 @@ impl ApplyPath<'_> {
             state.clock.highest_counter(state.dot(0).actor) <= state.counter,
             "the clock of {region} has local versions that this node never issued"
         );
-        let record = Change::put(Space::Clocks, record_key(region), state.to_record());
-        let ticket = self.intake.submit([record], &[])?;
+        let ticket = self.intake.submit([state.record_change(region)], &[])?;
         (state.noted, state.last) = (false, ticket);
         Ok(ticket)
     }
@@ -292,10 +274,7 @@ pub(super) fn stored_form(cell: &Cell) -> Option<Bytes> {
             .all(|text| text.large().is_none() || text.paged().is_some()),
         "a row is stored without the bytes of its value"
     );
-    let expect = cell
-        .versions()
-        .iter()
-        .map(|version| version.payload.data_len() + 64)
-        .sum();
+    let size = |version: &Version| version.payload.data_len() + 64;
+    let expect = cell.versions().iter().map(size).sum();
     (!cell.has_nothing_to_store()).then(|| carve(expect, |out| cell.put_stored(out)))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{ApplyPath, NonHeadRows, RowUpdate};
+use super::{ApplyPath, NonHeadRows, RowUpdate, RowUpdates};
 use crate::base::kind::Tag;
 use crate::causality::Cell;
 use crate::metrics;
@@ -21,7 +21,7 @@ use crate::ring::slot::Token;
 
 /// The result of `add_derived_rows`: the updated head rows, the updated element and index rows, and the insertions and removals to
 /// apply to the rank counts.
-type SummarizedUpdates = (SmallVec<[RowUpdate; 1]>, NonHeadRows, RankUpdates);
+type SummarizedUpdates = (RowUpdates, NonHeadRows, RankUpdates);
 
 impl ApplyPath<'_> {
     /// Completes a change to collections with the rows derived from it. Returns each key's head row with its updated key summary,
@@ -29,41 +29,34 @@ impl ApplyPath<'_> {
     pub(super) fn add_derived_rows(
         &self,
         state: &RegionState,
-        row_update: SmallVec<[RowUpdate; 1]>,
+        updates: RowUpdates,
         growth: &mut DataSize,
     ) -> Result<SummarizedUpdates, Fault> {
         let mut keys = KeyUpdates::default();
-        for row_update in row_update {
-            let key = match keys.get_mut(&row_update.row) {
+        for update in updates {
+            let key = match keys.get_mut(&update.row) {
                 Some(key) => key,
                 None => {
-                    let Some(row) = RowKey::head_of(&row_update.row) else {
+                    let Some(row) = RowKey::head_of(&update.row) else {
                         continue;
                     };
                     let head = self.reader.rows(state).read_row(&row)?;
                     keys.add(KeyUpdate {
                         row,
-                        token: row_update.token,
+                        token: update.token,
                         before: head.clone(),
                         after: head,
                         touched: SmallVec::new(),
                     })
                 }
             };
-            let RowUpdate {
-                row,
-                tag,
-                before,
-                after,
-                ..
-            } = row_update;
-            match tag {
-                Tag::HEAD => (key.before, key.after) = (before, after),
+            match update.tag {
+                Tag::HEAD => (key.before, key.after) = (update.before, update.after),
                 tag => key.touched.push(TouchedRow {
                     tag,
-                    row,
-                    before,
-                    after,
+                    row: update.row,
+                    before: update.before,
+                    after: update.after,
                 }),
             }
         }
@@ -91,25 +84,17 @@ impl ApplyPath<'_> {
                 Some(summary) => summary,
                 None => {
                     let mut heads = self.reader.rows(state);
-                    others.extend(reindex::index_updates_for_key(
-                        &mut heads,
-                        &row,
-                        clear.as_ref(),
-                        &touched,
-                    )?);
+                    let index =
+                        reindex::index_updates_for_key(&mut heads, &row, clear.as_ref(), &touched)?;
+                    others.extend(index);
                     heads.recompute_summary(&row, &before, &after, &touched)?
                 }
             };
             if ranked && clear.is_some() {
                 state.ranks.borrow_mut().forget(&row);
             }
-            others.extend(self.save_cancelled_sums(
-                state,
-                &row,
-                (&before, &after),
-                &touched,
-                &mut summary,
-            )?);
+            let cells = (&*before, &*after);
+            others.extend(self.save_cancelled_sums(state, &row, cells, &touched, &mut summary)?);
             summary.under = state.under;
             let after = Arc::new(after.with_summary(summary));
             for TouchedRow {

@@ -110,11 +110,8 @@ impl AccessStats {
     /// Sets a key's access frequency under an LFU policy, and otherwise its last access time.
     pub(crate) fn set_usage(&self, db: Db, key: &[u8], now_ms: u64, usage: KeyUsage) {
         let (hash, all) = (hash(db, key), self.all.load());
-        match (
-            all.as_ref().filter(|all| all.counts),
-            usage.frequency,
-            usage.last_ms,
-        ) {
+        let lfu = all.as_ref().filter(|all| all.counts);
+        match (lfu, usage.frequency, usage.last_ms) {
             (Some(all), Some(count), _) => all.set(hash, count),
             (None, _, Some(ms)) => self
                 .recent_slot(hash)
@@ -126,9 +123,8 @@ impl AccessStats {
     /// Returns a key's last access time and frequency, if known.
     pub(crate) fn usage_of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
         let hash = hash(db, key);
-        let (held, time_of) = (self.recent_slot(hash).load(Relaxed), |it: u64| {
-            u64::from(it as u32) * 1000
-        });
+        let held = self.recent_slot(hash).load(Relaxed);
+        let time_of = |entry: u64| u64::from(entry as u32) * 1000;
         let recent = Some(held).filter(|it| *it != 0 && (it ^ hash) & HASH_TAG_MASK == 0);
         // Another key's entry may have replaced this key's, which was then no later than that one.
         let lost_until = match recent {
@@ -150,11 +146,8 @@ impl AccessStats {
                 let once = |last: u64| {
                     INITIAL_COUNT.saturating_sub(lfu_decay_steps(now_ms.saturating_sub(last), 1))
                 };
-                usage.frequency = Some(
-                    all.lfu_count_or_lru_period(hash)
-                        .or(usage.last_ms.map(once))
-                        .unwrap_or(0),
-                );
+                let count = all.lfu_count_or_lru_period(hash);
+                usage.frequency = Some(count.or(usage.last_ms.map(once)).unwrap_or(0));
             }
             Some(all) if !usage.backdated => {
                 // The LRU table's access times are approximate, because keys may share an entry. If this key's last access is

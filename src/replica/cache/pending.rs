@@ -1,6 +1,7 @@
 //! Collection rows that are still in the commit queue. A read that misses the cache overlays them on the stored rows.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Excluded, Included};
 
 use bytes::Bytes;
 
@@ -25,19 +26,12 @@ pub(crate) struct PendingRows {
 impl PendingRows {
     /// Records a row submitted with `ticket`; an empty `cell` is a deletion. Drops the entries that are already `committed`.
     pub(crate) fn put(&mut self, row: Bytes, cell: Bytes, ticket: Ticket, committed: Ticket) {
-        while self
-            .submitted
-            .front()
-            .is_some_and(|(oldest, ..)| *oldest <= committed)
+        while matches!(self.submitted.front(), Some((oldest, ..)) if *oldest <= committed)
             && let Some((oldest, row, _)) = self.submitted.pop_front()
         {
             if self.sorted > 0 {
                 self.sorted -= 1;
-                if self
-                    .rows
-                    .get(&row)
-                    .is_some_and(|(_, latest)| *latest <= oldest)
-                {
+                if matches!(self.rows.get(&row), Some((_, latest)) if *latest <= oldest) {
                     self.rows.remove(&row);
                 }
             }
@@ -67,10 +61,8 @@ impl PendingRows {
     /// Returns a pending row's encoded value, unless it was submitted after `latest`.
     pub(crate) fn get(&mut self, row: &[u8], latest: Ticket) -> Option<Bytes> {
         if self.submitted.len() > LINEAR_SEARCH_MAX_ROWS {
-            return self
-                .range(row, &next_row_key(row), latest)
-                .pop()
-                .map(|(_, cell)| cell);
+            let mut found = self.range(row, &next_row_key(row), latest);
+            return found.pop().map(|(_, cell)| cell);
         }
         let (ticket, _, cell) = self.submitted.iter().rfind(|(_, other, _)| other == row)?;
         (*ticket <= latest).then(|| cell.clone())
@@ -82,17 +74,11 @@ impl PendingRows {
             self.rows.insert(row.clone(), (cell.clone(), *ticket));
         }
         self.sorted = self.submitted.len();
-        let bounds = (
-            std::ops::Bound::Included(from),
-            std::ops::Bound::Excluded(to),
-        );
-        let empty = from >= to || self.rows.is_empty();
-        let rows = (!empty).then(|| self.rows.range::<[u8], _>(bounds));
-        let submitted = rows
-            .into_iter()
-            .flatten()
-            .filter(|(_, (_, ticket))| *ticket <= latest);
-        submitted
+        if from >= to || self.rows.is_empty() {
+            return Vec::new();
+        }
+        let rows = self.rows.range::<[u8], _>((Included(from), Excluded(to)));
+        rows.filter(|(_, (_, ticket))| *ticket <= latest)
             .map(|(row, (cell, _))| (row.clone(), cell.clone()))
             .collect()
     }

@@ -56,18 +56,13 @@ impl RankIndex {
     }
 
     /// Returns the rank of `row` in its collection or index.
-    pub(crate) fn rank(
-        &mut self,
-        row_source: &mut impl RowSource,
-        row: &Bytes,
-    ) -> Result<u64, Fault> {
+    pub(crate) fn rank(&mut self, source: &mut impl RowSource, row: &Bytes) -> Result<u64, Fault> {
         let Some((first, end)) = RowKey::collection_bounds(row) else {
             return Ok(0);
         };
-        let (mut rank, chunk) = self
-            .get_or_count_chunks(row_source, first, &end)?
-            .chunk_start_of_row(row);
-        scan_elements(row_source, &chunk, row, |_| {
+        let chunks = self.get_or_count_chunks(source, first, &end)?;
+        let (mut rank, chunk) = chunks.chunk_start_of_row(row);
+        scan_elements(source, &chunk, row, |_| {
             rank += 1;
             ControlFlow::Continue(())
         })?;
@@ -77,27 +72,25 @@ impl RankIndex {
     /// Returns the row at `rank` in the collection or index whose rows have the prefix `kin`.
     pub(crate) fn row_at_rank(
         &mut self,
-        row_source: &mut impl RowSource,
+        source: &mut impl RowSource,
         kin: &Bytes,
         rank: u64,
     ) -> Result<Option<Bytes>, Fault> {
         let Some((first, end)) = RowKey::collection_bounds(kin) else {
             return Ok(None);
         };
-        let Some((chunk, left)) = self
-            .get_or_count_chunks(row_source, first, &end)?
-            .chunk_at_rank(rank)
-        else {
+        let chunks = self.get_or_count_chunks(source, first, &end)?;
+        let Some((chunk, left)) = chunks.chunk_at_rank(rank) else {
             return Ok(None);
         };
-        nth_row(row_source, &chunk, &end, left)
+        nth_row(source, &chunk, &end, left)
     }
 
     /// Returns how many rows each chunk of `[first, end)` has, for lookups by rank. The rows are counted on first use;
     /// [`Fault::Uncounted`] means that the count is unfinished and continues on the next call.
     fn get_or_count_chunks(
         &mut self,
-        row_source: &mut impl RowSource,
+        source: &mut impl RowSource,
         first: Bytes,
         end: &Bytes,
     ) -> Result<&ChunkCounts, Fault> {
@@ -106,25 +99,17 @@ impl RankIndex {
             self.retain_most_recent(MAX_CACHED_COLLECTIONS - 1);
             // Copy the key: a slice could keep a large buffer alive.
             let first = Bytes::copy_from_slice(&first);
-            self.known.insert(
-                first.clone(),
-                ChunkCounts {
-                    rest: Some(first),
-                    ..ChunkCounts::default()
-                },
-            );
+            let chunks = self.known.entry(first.clone()).or_default();
+            chunks.rest = Some(first);
         }
         let chunks = self.known.entry(first).or_default();
         chunks.asked = self.asked;
-        chunks.count_more_rows(
-            row_source,
-            end,
-            if self.in_turns {
-                COUNT_BATCH_ROWS
-            } else {
-                u64::MAX
-            },
-        )?;
+        let most = if self.in_turns {
+            COUNT_BATCH_ROWS
+        } else {
+            u64::MAX
+        };
+        chunks.count_more_rows(source, end, most)?;
         self.stopped = chunks.rest.is_some();
         if self.stopped {
             Err(Fault::Uncounted)
@@ -158,7 +143,7 @@ impl RankIndex {
     }
 
     /// Updates the rank counts for the added and removed rows in `moved`, and splits the chunks that have become too large.
-    pub(crate) fn apply(&mut self, row_source: &mut impl RowSource, moved: RankUpdates) {
+    pub(crate) fn apply(&mut self, source: &mut impl RowSource, moved: RankUpdates) {
         let grown: BTreeSet<Bytes> = moved
             .into_iter()
             .filter(|(row, came)| self.count_row_change(row, *came))
@@ -167,7 +152,7 @@ impl RankIndex {
         for row in grown {
             // Splitting an oversized chunk reads rows, and a read error must not fail the write. Discard the collection's rank
             // counts instead; the next rank query rebuilds them and reports any error.
-            if self.split_oversized_chunk(row_source, &row).is_err()
+            if self.split_oversized_chunk(source, &row).is_err()
                 && let Some((first, _)) = RowKey::collection_bounds(&row)
             {
                 self.known.remove(&first);
@@ -193,14 +178,14 @@ impl RankIndex {
     /// Splits the chunk that contains `row` if it is too large.
     fn split_oversized_chunk(
         &mut self,
-        row_source: &mut impl RowSource,
+        source: &mut impl RowSource,
         row: &Bytes,
     ) -> Result<(), Fault> {
         let Some((first, end)) = RowKey::collection_bounds(row) else {
             return Ok(());
         };
         self.known.get_mut(&first).map_or(Ok(()), |chunks| {
-            chunks.split_oversized_chunk(row_source, row, end)
+            chunks.split_oversized_chunk(source, row, end)
         })
     }
 }
@@ -214,11 +199,8 @@ pub(crate) fn rank_updates(
     after: Option<Bytes>,
 ) -> impl Iterator<Item = (Bytes, bool)> {
     let stays = before == after;
-    let moved = before
-        .map(|row| (row, false))
-        .into_iter()
-        .chain(after.map(|row| (row, true)));
-    moved.filter(move |_| !stays)
+    let moved = [before.map(|row| (row, false)), after.map(|row| (row, true))];
+    moved.into_iter().flatten().filter(move |_| !stays)
 }
 
 /// The row counts used to find ranks in one collection or index. Consecutive rows are counted in chunks, and chunks in groups. No
@@ -272,14 +254,14 @@ impl ChunkCounts {
     /// Counts up to `most` more rows. `end` is the collection's upper bound.
     fn count_more_rows(
         &mut self,
-        row_source: &mut impl RowSource,
+        source: &mut impl RowSource,
         end: &Bytes,
         most: u64,
     ) -> Result<(), Fault> {
         let Some(rest) = &self.rest else {
             return Ok(());
         };
-        let (chunks, rest) = build_chunks(row_source, rest, end, most)?;
+        let (chunks, rest) = build_chunks(source, rest, end, most)?;
         self.groups.extend(ChunkGroup::pack_chunks(&chunks));
         self.rest = rest;
         Ok(())
@@ -292,47 +274,31 @@ impl ChunkCounts {
             .groups
             .partition_point(|group| group.chunks.first().is_some_and(begins))
             .saturating_sub(1);
-        let chunks = self
-            .groups
-            .get(group)
-            .map_or(&[][..], |group| &group.chunks[..]);
+        let chunks = self.chunks_of(group);
         (group, chunks.partition_point(begins).saturating_sub(1))
+    }
+
+    fn chunks_of(&self, group: usize) -> &[Chunk] {
+        self.groups.get(group).map_or(&[], |group| &group.chunks)
     }
 
     /// Returns the number of rows before the chunk that contains `row`, and that chunk's lower bound.
     fn chunk_start_of_row(&self, row: &[u8]) -> (u64, Bytes) {
         let (group, at) = self.locate_chunk(row);
         let before: u64 = self.groups.iter().take(group).map(|group| group.rows).sum();
-        let chunks = self
-            .groups
-            .get(group)
-            .map_or(&[][..], |group| &group.chunks[..]);
-        let within: u64 = chunks
-            .iter()
-            .take(at)
-            .map(|chunk| u64::from(chunk.rows))
-            .sum();
-        (
-            before + within,
-            chunks
-                .get(at)
-                .map(|chunk| chunk.first.clone())
-                .unwrap_or_default(),
-        )
+        let chunks = self.chunks_of(group);
+        let within: u64 = chunks.iter().take(at).map(|it| u64::from(it.rows)).sum();
+        let first = chunks.get(at).map(|chunk| chunk.first.clone());
+        (before + within, first.unwrap_or_default())
     }
 
     /// Returns the lower bound of the chunk that holds the row at `rank`, and the row's rank within it; `None` if there are too
     /// few rows.
     fn chunk_at_rank(&self, rank: u64) -> Option<(Bytes, u64)> {
         let mut left = rank;
-        let group = self
-            .groups
-            .iter()
-            .find(|group| contains_rank_or_skip(&mut left, group.rows))?;
-        let chunk = group
-            .chunks
-            .iter()
-            .find(|chunk| contains_rank_or_skip(&mut left, chunk.rows.into()))?;
+        let mut contains = |rows| contains_rank_or_skip(&mut left, rows);
+        let group = self.groups.iter().find(|it| contains(it.rows))?;
+        let chunk = group.chunks.iter().find(|it| contains(it.rows.into()))?;
         Some((chunk.first.clone(), left))
     }
 
@@ -379,31 +345,22 @@ impl ChunkCounts {
     /// Splits the chunk that contains `row`, and then its group, if they are too large. `end` is the collection's upper bound.
     fn split_oversized_chunk(
         &mut self,
-        row_source: &mut impl RowSource,
+        source: &mut impl RowSource,
         row: &[u8],
         end: Bytes,
     ) -> Result<(), Fault> {
         let ((at, chunk), end) = (self.locate_chunk(row), self.rest.clone().unwrap_or(end));
-        let next = self
-            .groups
-            .get(at + 1)
-            .and_then(|group| group.chunks.first())
-            .map_or(end, |next| next.first.clone());
+        let next = self.chunks_of(at).get(chunk + 1);
+        let next = next.or(self.chunks_of(at + 1).first());
+        let next = next.map_or(end, |next| next.first.clone());
         let Some(group) = self.groups.get_mut(at) else {
             return Ok(());
         };
-        let Some(Chunk { first, .. }) = group
-            .chunks
-            .get(chunk)
-            .filter(|chunk| chunk.rows > MAX_CHUNK_ROWS)
-        else {
+        let is_oversized = |chunk: &&Chunk| chunk.rows > MAX_CHUNK_ROWS;
+        let Some(Chunk { first, .. }) = group.chunks.get(chunk).filter(is_oversized) else {
             return Ok(());
         };
-        let next = group
-            .chunks
-            .get(chunk + 1)
-            .map_or(next, |next| next.first.clone());
-        let (pieces, _) = build_chunks(row_source, first, &next, u64::MAX)?;
+        let (pieces, _) = build_chunks(source, first, &next, u64::MAX)?;
         group.chunks.splice(chunk..=chunk, pieces);
         if group.chunks.len() > MAX_GROUP_CHUNKS {
             let upper: Vec<ChunkGroup> =
@@ -425,7 +382,7 @@ fn contains_rank_or_skip(left: &mut u64, rows: u64) -> bool {
 /// Builds the rank index's chunks (first row key and row count) for the first `most` rows of `[from, to)`. Chunks are filled only
 /// halfway, leaving room for insertions. Also returns the first row that was not counted, if any.
 fn build_chunks(
-    row_source: &mut impl RowSource,
+    source: &mut impl RowSource,
     from: &Bytes,
     to: &Bytes,
     most: u64,
@@ -438,7 +395,7 @@ fn build_chunks(
     let mut chunks = vec![chunk(from, 0)];
     let mut left = most;
     let mut rest = None;
-    scan_elements(row_source, from, to, |row| {
+    scan_elements(source, from, to, |row| {
         if left == 0 {
             rest = Some(Bytes::copy_from_slice(row));
             return ControlFlow::Break(());

@@ -16,7 +16,7 @@ use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
 use crate::causality::text::PagedText;
-use crate::causality::{Cell, Clock, KeySummary, Text};
+use crate::causality::{Cell, Clock, KeySummary, KindSummary, Text};
 use crate::memory::Budget;
 use crate::model::compact::CompactLimits;
 use crate::model::key_reader::RowPage;
@@ -72,10 +72,8 @@ impl<'a> RegionRows<'a> {
             return Ok(Arc::default());
         };
         let shown = |head: &Cell, stored: &[u8]| {
-            Ok(without_hidden(
-                decode_into_scratch(stored)?,
-                head.hidden_dots().as_deref(),
-            ))
+            let cell = decode_into_scratch(stored)?;
+            Ok(without_hidden(cell, head.hidden_dots().as_deref()))
         };
         let cached = self.cache.read_rows(kin, |head, rows| {
             Some(shown(head, rows.get(&row[kin.len() - 1..])?))
@@ -95,11 +93,8 @@ impl<'a> RegionRows<'a> {
     }
 
     fn read_uncached(&self, row: &[u8]) -> Result<Bytes, Fault> {
-        let pending = self
-            .state
-            .pending
-            .borrow_mut()
-            .get(row, self.cache.latest_readable_ticket());
+        let latest = self.cache.latest_readable_ticket();
+        let pending = self.state.pending.borrow_mut().get(row, latest);
         pending.map_or_else(|| read_stored(self.store, row), Ok)
     }
 
@@ -108,8 +103,8 @@ impl<'a> RegionRows<'a> {
         self.state.effort.charge_rows(rows, self.long_work)
     }
 
-    fn charge_page(&self, page: Result<RowPage, Fault>) -> Result<RowPage, Fault> {
-        page.and_then(|page| self.charge_rows(page.0.len()).map(|()| page))
+    fn charge_page(&self, page: RowPage) -> Result<RowPage, Fault> {
+        self.charge_rows(page.0.len()).map(|()| page)
     }
 }
 
@@ -136,13 +131,11 @@ impl RowSource for RegionRows<'_> {
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let page = self.scan_visible_rows(Scan::new(from, to, false), limit);
-        self.charge_page(page)
+        self.charge_page(self.scan_visible_rows(Scan::new(from, to, false), limit)?)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let page = self.scan_visible_rows(Scan::new(from, to, true), limit);
-        self.charge_page(page)
+        self.charge_page(self.scan_visible_rows(Scan::new(from, to, true), limit)?)
     }
 
     fn cached_end_row(
@@ -246,7 +239,7 @@ impl RegionRows<'_> {
         self.state.clear.is_some()
             && head
                 .summary()
-                .is_some_and(|summary| summary.under != self.state.under)
+                .is_some_and(|it| it.under != self.state.under)
     }
 
     /// Returns the head row with its key summary corrected for the region's range tombstone.
@@ -254,11 +247,8 @@ impl RegionRows<'_> {
         let (Some(clear), Some(summary)) = (&self.state.clear, head.summary()) else {
             return Ok(head);
         };
-        let mut sound = if summary
-            .parts
-            .iter()
-            .all(|part| part.is_covered_by(clear, &self.state.clock))
-        {
+        let is_covered = |part: &KindSummary| part.is_covered_by(clear, &self.state.clock);
+        let mut sound = if summary.parts.iter().all(is_covered) {
             KeySummary {
                 parts: Default::default(),
                 ..summary.clone()
@@ -280,11 +270,8 @@ impl RegionRows<'_> {
         after: &Cell,
         touched: &[TouchedRow],
     ) -> Result<KeySummary, Fault> {
-        let fresh =
-            summarize::added_tombstones(before, after).fold(Clock::new(), |mut all, clear| {
-                all.join(clear);
-                all
-            });
+        let mut fresh = Clock::new();
+        summarize::added_tombstones(before, after).for_each(|clear| fresh.join(clear));
         let mut summary = summarize::summary_for_recount(before, after);
         let mut count = |row: &[u8], cell: &Arc<Cell>| {
             let left = without_hidden(cell.clone(), Some(&fresh));
@@ -304,14 +291,10 @@ impl RegionRows<'_> {
             page.iter()
                 .filter(|(row, _)| !changes.contains(row))
                 .for_each(|(row, cell)| count(row, cell));
-            match next {
-                Some(next) => from = next,
-                None => break,
-            }
+            let Some(next) = next else { break };
+            from = next;
         }
-        touched
-            .iter()
-            .for_each(|touched| count(&touched.row, &touched.after));
+        touched.iter().for_each(|it| count(&it.row, &it.after));
         Ok(summary)
     }
 }

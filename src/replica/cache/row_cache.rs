@@ -35,7 +35,7 @@ use crate::base::codec::Reader;
 use crate::base::lanes::Lanes;
 use crate::base::scratch;
 use crate::base::type_settings::TypeSettings;
-use crate::causality::{Cell, Clock};
+use crate::causality::{Cell, Clock, Text};
 use crate::metrics::COUNTS_ANYTHING;
 use crate::model::compact::CompactLimits;
 use crate::model::{Fault, RowKey, SharedFeatures};
@@ -94,6 +94,18 @@ pub(crate) struct NewHead<'a> {
     pub(crate) stored: &'a [u8],
     /// Whether the key has no visible elements yet, so that the cache will hold all of them without reading the store.
     pub(crate) starts_empty: bool,
+}
+
+impl<'a> NewHead<'a> {
+    /// Describes the head row of a key that may already have elements.
+    pub(crate) fn new(hash: u128, cell: Arc<Cell>, stored: &'a [u8]) -> Self {
+        NewHead {
+            hash,
+            cell,
+            stored,
+            starts_empty: false,
+        }
+    }
 }
 
 const EVICTION_STEPS_PER_SHARD: usize = 16;
@@ -179,33 +191,19 @@ impl RowCache {
     pub(in crate::replica) fn preload_head(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
         if !self.shard(hash).rows.read().has_evicted() {
-            self.put_head(
-                NewHead {
-                    hash,
-                    cell: cell.clone(),
-                    stored,
-                    starts_empty: false,
-                },
-                Ticket(0),
-            );
+            self.put_head(NewHead::new(hash, cell.clone(), stored), Ticket(0));
         }
     }
 
     /// Caches a head row that was submitted to storage with `ticket`.
     pub(in crate::replica) fn put_head(&self, head: NewHead, ticket: Ticket) {
-        let NewHead {
-            hash,
-            mut cell,
-            stored,
-            starts_empty,
-        } = head;
+        let NewHead { hash, stored, .. } = head;
+        let mut cell = head.cell;
         let is_packed = cell.summary().is_none() && stored.len() <= MAX_PACKED_HEAD_BYTES;
-        let starts_empty = starts_empty || cell.summary().is_none();
-        if !is_packed
-            && cell
-                .texts()
-                .any(|it| it.large().is_none() && it.approx_bytes() <= MAX_PACKED_HEAD_BYTES)
-        {
+        let starts_empty = head.starts_empty || cell.summary().is_none();
+        let is_small =
+            |it: &Text| it.large().is_none() && it.approx_bytes() <= MAX_PACKED_HEAD_BYTES;
+        if !is_packed && cell.texts().any(is_small) {
             // Copy the cell: it may point into a scratch buffer, and would keep that whole buffer alive.
             cell = decode_zero_copy(Bytes::copy_from_slice(stored)).unwrap_or(cell);
         }
@@ -417,10 +415,7 @@ impl RowCache {
 
     /// Returns the number of point reads served from memory since startup.
     pub(crate) fn hits(&self) -> u64 {
-        self.hits
-            .all()
-            .map(|hits| hits.load(Ordering::Relaxed))
-            .sum()
+        self.hits.all().map(|it| it.load(Ordering::Relaxed)).sum()
     }
 
     /// Returns the number of reads that went to the store since startup.
@@ -472,15 +467,7 @@ impl RowCache {
         let stored = read_stored(store, &RowKey::head_of(kin).unwrap_or_default())?;
         let cell = decode_zero_copy(Bytes::copy_from_slice(&stored))?;
         if !self.has_commit_failed() {
-            self.put_head(
-                NewHead {
-                    hash,
-                    cell: cell.clone(),
-                    stored: &stored,
-                    starts_empty: false,
-                },
-                Ticket(0),
-            );
+            self.put_head(NewHead::new(hash, cell.clone(), &stored), Ticket(0));
         }
         Ok(cell)
     }
@@ -498,8 +485,7 @@ impl RowCache {
 
 /// Reads an encoded row from the store. The result is empty if the row is absent.
 pub(super) fn read_stored(store: &dyn Store, row: &[u8]) -> Result<Bytes, Fault> {
-    let stored = store.get(Space::Data, row);
-    Ok(stored?.unwrap_or_default())
+    Ok(store.get(Space::Data, row)?.unwrap_or_default())
 }
 
 /// Decodes a cached cell for use within one command. Empty input yields a blank cell.

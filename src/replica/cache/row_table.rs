@@ -91,11 +91,8 @@ impl TableSlot {
     /// Returns whether the entry is committed. Only the low bits of its ticket are kept, so a very old entry may briefly appear
     /// uncommitted.
     fn is_committed(&self, UncommittedTickets { committed, last }: UncommittedTickets) -> bool {
-        let ahead = self
-            .mark
-            .load(Ordering::Relaxed)
-            .wrapping_sub(committed.0 as u32)
-            & TICKET_MASK;
+        let mark = self.mark.load(Ordering::Relaxed);
+        let ahead = mark.wrapping_sub(committed.0 as u32) & TICKET_MASK;
         ahead == 0 || u64::from(ahead) > last.0.saturating_sub(committed.0)
     }
 }
@@ -256,10 +253,7 @@ impl RowTable {
 
     fn rebuild(&mut self, count: usize) {
         let former = std::mem::replace(&mut self.places, empty_slots(count));
-        for place in former
-            .into_iter()
-            .filter(|place| place.has_flag(OCCUPIED_BIT))
-        {
+        for place in former.into_iter().filter(|it| it.has_flag(OCCUPIED_BIT)) {
             let at = self.find(u128::from(place.high) << 64 | u128::from(place.low));
             self.places[at] = place;
         }

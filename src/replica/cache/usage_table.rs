@@ -61,18 +61,12 @@ impl UsageTable {
         let needed = (keys / WAYS as u64 * 3 / 2).next_power_of_two();
         let allowed = 1u64 << (most_bytes / size_of::<Bucket>() as u64).checked_ilog2()?;
         let count = usize::try_from(needed.min(allowed)).ok()?;
-        let copy = |at: usize| {
-            self.bucket(at as u64)
-                .each_ref()
-                .map(|it| AtomicU16::new(it.load(Relaxed)))
-        };
+        let copy_entry = |entry: &AtomicU16| AtomicU16::new(entry.load(Relaxed));
+        let copy = |at: usize| self.bucket(at as u64).each_ref().map(copy_entry);
         (count > self.buckets.len()).then(|| UsageTable {
             buckets: (0..count).map(copy).collect(),
             counts: self.counts,
-            starts: self
-                .starts
-                .each_ref()
-                .map(|it| AtomicU64::new(it.load(Relaxed))),
+            starts: self.starts.each_ref().map(|it| it.load(Relaxed).into()),
             current: AtomicU8::new(self.current.load(Relaxed)),
             is_current_used: AtomicBool::new(true),
             periods: Mutex::new(self.periods.lock().clone()),

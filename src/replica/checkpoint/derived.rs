@@ -40,14 +40,9 @@ impl DerivedStateWriter<'_> {
         self.put_size(&state.size);
         let sum = state.expiry_index.sum();
         self.put_deadline_sum(sum.keys.cast_signed(), sum.ms.cast_signed());
-        let earliest = state
-            .expiry_index
-            .earliest_by_leaf(|token| leaf_of(partitions, token));
-        for (leaf, deadline) in earliest
-            .into_iter()
-            .enumerate()
-            .filter(|it| it.1 != u64::MAX)
-        {
+        let leaf_of = |token| leaf_of(partitions, token);
+        let earliest = state.expiry_index.earliest_by_leaf(leaf_of);
+        for (leaf, deadline) in (0..).zip(earliest).filter(|it| it.1 != u64::MAX) {
             self.put_leaf_deadline(leaf, deadline);
         }
         if state.has_pages {

@@ -64,11 +64,15 @@ pub(super) struct CheckpointProgress {
 /// Writes, restores and verifies the checkpoints of a replica.
 pub struct Checkpoints<'a> {
     replica: &'a Replica,
+    progress: &'a CheckpointProgress,
 }
 
 impl Replica {
     pub fn checkpoints(&self) -> Checkpoints<'_> {
-        Checkpoints { replica: self }
+        Checkpoints {
+            replica: self,
+            progress: &self.checkpoint_progress,
+        }
     }
 }
 
@@ -81,24 +85,16 @@ impl Checkpoints<'_> {
 
     /// Returns whether replaying the changes since the last checkpoint would slow startup: by default, after a million writes.
     pub(crate) fn is_due(&self) -> bool {
-        let written_at = self.replica.checkpoint_progress.written_at.load(Relaxed);
-        self.replica
-            .committer
-            .last_submitted()
-            .0
-            .saturating_sub(written_at)
-            > self.min_region_rows().saturating_pow(2)
+        let written_at = self.progress.written_at.load(Relaxed);
+        let Ticket(last) = self.replica.committer.last_submitted();
+        last.saturating_sub(written_at) > self.min_region_rows().saturating_pow(2)
     }
 
     /// Checkpoints each changed region, and deletes the incremental records that the checkpoints cover. Blocks.
     pub fn write(&self) -> Result<Ticket, Fault> {
-        let Replica {
-            intake,
-            committer,
-            regions,
-            ..
-        } = self.replica;
-        intake.check_accepts(Intake::Removals)?;
+        let committer = &self.replica.committer;
+        let regions = &self.replica.regions;
+        self.replica.intake.check_accepts(Intake::Removals)?;
         let (before, mut written) = (committer.current_batch(), 0);
         for region in regions.all().collect::<Vec<_>>() {
             written += usize::from(self.write_region(&mut regions.lock(region), region)?);
@@ -110,10 +106,7 @@ impl Checkpoints<'_> {
         loop {
             let (ticket, has_more) = committer.checkpoint([], before)?;
             if !has_more {
-                self.replica
-                    .checkpoint_progress
-                    .written_at
-                    .store(ticket.0, Relaxed);
+                self.progress.written_at.store(ticket.0, Relaxed);
                 return Ok(ticket);
             }
             committer.commit_pending();
@@ -142,25 +135,20 @@ impl Checkpoints<'_> {
             entries.put_region(state, replica.partitions);
             entries.finish(replica.stamps.latest());
             let change = Change::put(Space::Clocks, checkpoint_key(region), record);
-            replica
-                .intake
-                .submit([change], &region_notes::checkpointed_note(region))?;
+            let note = region_notes::checkpointed_note(region);
+            replica.intake.submit([change], &note)?;
             state.checkpoint = CheckpointState::Current;
         } else if !state.noted {
             return Ok(false);
         }
-        replica
-            .apply_path()
-            .write_region_record(state, region)
-            .map(|_| true)
+        replica.apply_path().write_region_record(state, region)?;
+        Ok(true)
     }
 
     /// Identifies the hash seed and partition count that a Merkle tree depends on.
     fn merkle_config_hash(&self) -> u64 {
-        xxh3_64_with_seed(
-            &self.replica.partitions.count().to_be_bytes(),
-            self.replica.hash_seed,
-        )
+        let partitions = self.replica.partitions.count();
+        xxh3_64_with_seed(&partitions.to_be_bytes(), self.replica.hash_seed)
     }
 
     /// Restores the regions that have a checkpoint, and returns their row ranges in ascending order.
@@ -192,16 +180,11 @@ impl Checkpoints<'_> {
             };
             derived.replay_entries(&mut reader).map_err(damaged)?;
             let mut state = replica.regions.lock(region);
-            replica
-                .stamps
-                .resume_after(derived.restore_into(&mut state, checkpoint));
+            let latest = derived.restore_into(&mut state, checkpoint);
+            replica.stamps.resume_after(latest);
             self.count_blob_references(&mut state, region)?;
             let bounds = row_bounds(replica.partitions, region);
-            replica
-                .checkpoint_progress
-                .cold
-                .lock()
-                .push((region, bounds[0].clone()));
+            self.progress.cold.lock().push((region, bounds[0].clone()));
             restored.push(bounds);
         }
         replica.row_cache.set_cold(!restored.is_empty());
@@ -231,7 +214,7 @@ impl Checkpoints<'_> {
     /// Loads the next keys of a region that was opened from its checkpoint into the row cache, the expiry index and the list of
     /// range tombstones. Returns false when all regions are done. Blocks.
     pub(crate) fn warm_next_keys(&self) -> Result<bool, Fault> {
-        let mut cold = self.replica.checkpoint_progress.cold.lock();
+        let mut cold = self.progress.cold.lock();
         let Some((region, from)) = cold.last_mut() else {
             self.replica.row_cache.set_cold(false);
             return Ok(false);
@@ -297,18 +280,13 @@ impl Checkpoints<'_> {
     pub fn verify(&self, region: Region) -> Result<usize, Fault> {
         let (replica, reader) = (self.replica, self.replica.reader());
         let lock = || {
-            reader
-                .lock_and_commit(region)
-                .map(|state| state.filter(|it| it.checkpoint != CheckpointState::Absent))
+            let state = reader.lock_and_commit(region)?;
+            Ok::<_, Fault>(state.filter(|it| it.checkpoint != CheckpointState::Absent))
         };
         let rows = || self.rows(row_bounds(replica.partitions, region));
         let totals = |it: &RegionState| {
-            (
-                it.tree.root(),
-                it.key_counts().to_array(),
-                it.size,
-                it.expiry_index.sum(),
-            )
+            let counts = it.key_counts().to_array();
+            (it.tree.root(), counts, it.size, it.expiry_index.sum())
         };
         let Some((expected, snapshot)) = lock()?.map(|state| (totals(&state), rows())) else {
             return Ok(0);
@@ -333,15 +311,10 @@ impl Checkpoints<'_> {
 
     fn derive_region_state(&self, rows: RowIterator) -> Result<(RegionState, usize), Fault> {
         let (mut state, mut bytes) = (RegionState::default(), 0);
+        let apply_path = self.replica.apply_path();
         for row in rows {
             let (row, raw) = row?;
-            let cell = decode(&raw)?;
-            self.replica
-                .apply_path()
-                .add_head_to_derived_state(&mut state, &row, &cell);
-            state
-                .size
-                .count_element_change(&row, &Cell::default(), &cell);
+            apply_path.count_stored_row(&mut state, &row, &decode(&raw)?);
             bytes += row.len() + raw.len();
         }
         Ok((state, bytes))

@@ -293,11 +293,8 @@ impl HeldKeysGuard {
     /// Reports that the operation has become long-running, by calling [`OnLongWork`] on the operation's thread. May block
     /// briefly.
     pub(crate) fn report_long_running(&mut self) {
-        self.announcement = self
-            .all
-            .on_begin
-            .get()
-            .map(|announce| announce(self.region));
+        let on_begin = self.all.on_begin.get();
+        self.announcement = on_begin.map(|announce| announce(self.region));
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) struct Blob {
 }
 
 /// The blobs that stored rows refer to, with reference counts. A clone is cheap, and keeps all its blobs alive.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct BlobTable(RedBlackTreeMapSync<u64, (Arc<Blob>, usize)>);
 
 /// A blob that is being written. Dropped unfinished, it is deleted.
@@ -80,12 +80,6 @@ impl Drop for Blob {
     }
 }
 
-impl Default for BlobTable {
-    fn default() -> Self {
-        BlobTable(RedBlackTreeMapSync::new_sync())
-    }
-}
-
 impl BlobTable {
     pub(crate) fn get(&self, id: u64) -> Result<Arc<Blob>, Fault> {
         let found = self.0.get(&id).map(|(blob, _)| blob.clone());
@@ -106,16 +100,18 @@ impl BlobTable {
     pub(crate) fn add_references(&mut self, stored: &Cell, store: &Arc<BlobStore>) {
         let texts = stored.texts().filter_map(Text::paged);
         for extent in texts.flat_map(|paged| &paged.extents) {
-            let (id, len) = (extent.blob, extent.len);
-            let unknown = |_| {
-                Arc::new(Blob {
-                    id,
-                    len,
-                    store: store.clone(),
-                })
-            };
-            self.add(self.get(id).unwrap_or_else(unknown));
+            self.add_stored(extent.blob, extent.len, store);
         }
+    }
+
+    /// Counts a reference to a blob that is already on disk, and returns the blob.
+    pub(crate) fn add_stored(&mut self, id: u64, len: usize, store: &Arc<BlobStore>) -> Arc<Blob> {
+        let blob = self.get(id).unwrap_or_else(|_| {
+            let store = store.clone();
+            Arc::new(Blob { id, len, store })
+        });
+        self.add(blob.clone());
+        blob
     }
 
     /// Decrements a blob's reference count, and returns the blob.
@@ -136,14 +132,11 @@ impl BlobTable {
 
 impl NewBlob {
     pub(super) fn begin(store: &Arc<BlobStore>, id: u64, len: usize) -> Result<NewBlob, Fault> {
+        let store = store.clone();
         Ok(NewBlob {
             writer: store.files.create(id, len).map_err(to_write_fault)?,
             written: 0,
-            blob: Blob {
-                id,
-                len,
-                store: store.clone(),
-            },
+            blob: Blob { id, len, store },
         })
     }
 

@@ -7,12 +7,11 @@ use bytes::Bytes;
 
 use super::blob::BlobTable;
 use super::layout::{self, PageRows, PageSource};
-use super::to_store_fault;
 use crate::causality::text::{PagedText, TextError, TextSource};
 use crate::causality::{Cell, Text};
 use crate::model::Fault;
 use crate::model::text::load_unbudgeted;
-use crate::storage::{Damage, KeyspaceSnapshot};
+use crate::storage::{Damage, KeyspaceSnapshot, Space, Store};
 
 /// A snapshot of a region's paged values, taken under its lock.
 pub(in crate::replica) struct PagesSnapshot {
@@ -57,19 +56,15 @@ impl PagesSnapshot {
 }
 
 /// Loads a cell's paged values into memory, reading directly from `store`.
-pub fn load_paged_values(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
+pub fn load_paged_values(store: &dyn Store, cell: &mut Cell) -> Result<(), Fault> {
     if !cell.has_large_value() {
         return Ok(());
     }
     let mut blobs = BlobTable::default();
     blobs.add_references(cell, &super::blob::BlobStore::new(store));
-    let stored = store
-        .snapshot_keyspace(crate::storage::Space::Pages)
-        .map_err(to_store_fault)?;
-    let (stored, pending) = (Some(stored), PageRows::new());
     Arc::new(PagesSnapshot {
-        stored,
-        pending,
+        stored: Some(store.snapshot_keyspace(Space::Pages)?),
+        pending: PageRows::new(),
         blobs,
         damage: store.damage(),
     })
@@ -80,17 +75,14 @@ impl PageSource for PagesSnapshot {
     fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Fault> {
         match (self.pending.get(key), &self.stored) {
             (Some(row), _) => Ok(row.clone()),
-            (None, Some(stored)) => stored.get(key).map_err(to_store_fault),
+            (None, Some(stored)) => Ok(stored.get(key)?),
             (None, None) => Ok(None),
         }
     }
 
     fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault> {
         let stored = self.stored.as_ref().map(|stored| stored.range(from, to));
-        let stored = stored
-            .transpose()
-            .map_err(to_store_fault)?
-            .unwrap_or_default();
+        let stored = stored.transpose()?.unwrap_or_default();
         let pending = self.pending.range::<Bytes, _>(from..to);
         Ok(layout::merge_pending(stored, pending))
     }

@@ -54,10 +54,8 @@ pub(super) fn sector_key(id: u64, offset: usize) -> Bytes {
 
 /// Returns the key range of all pages and sectors of a value.
 pub(super) fn value_key_range(id: u64) -> Range<Bytes> {
-    page_key(id, 0)
-        ..[&[PAGE_PREFIX][..], &id.to_be_bytes(), &[u8::MAX]]
-            .concat()
-            .into()
+    let end = [&[PAGE_PREFIX][..], &id.to_be_bytes(), &[u8::MAX]].concat();
+    page_key(id, 0)..end.into()
 }
 
 /// Returns the key of a value's deletion marker.
@@ -123,11 +121,8 @@ pub(super) fn read(
             "the tables in rows/keyspaces lack a page of value {:016x}",
             paged.id
         );
-        return Err(super::to_store_fault(
-            source
-                .damage()
-                .record_failed_read(DamagedPart::Value(paged.id), what),
-        ));
+        let part = DamagedPart::Value(paged.id);
+        return Err(source.damage().record_failed_read(part, what).into());
     }
     let mut out = vec![0; range.len()];
     for (offset, bytes) in layers {
@@ -138,10 +133,7 @@ pub(super) fn read(
 
 /// Returns the first offset from `start` on that none of the `(offset, bytes)` ranges in `layers` covers.
 fn first_uncovered_offset(layers: &[(usize, Bytes)], start: usize) -> usize {
-    let mut spans: Vec<_> = layers
-        .iter()
-        .map(|(at, bytes)| (*at, at + bytes.len()))
-        .collect();
+    let mut spans: Vec<_> = layers.iter().map(|(at, it)| (*at, at + it.len())).collect();
     spans.sort_unstable();
     let extend =
         |end: usize, (from, to): (usize, usize)| if from <= end { end.max(to) } else { end };

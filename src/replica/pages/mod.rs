@@ -42,7 +42,7 @@ use crate::causality::text::{LargeText, PagedText};
 use crate::memory::Budget;
 use crate::model::text::{load_unbudgeted, split_range};
 use crate::model::{Fault, RowKey, TextSizes};
-use crate::storage::{Committer, Damage, DamagedPart, Space, Store, StoreError, Ticket};
+use crate::storage::{Committer, Damage, DamagedPart, Space, Store, Ticket};
 
 pub struct Pages {
     store: Arc<dyn Store>,
@@ -169,7 +169,7 @@ impl Pages {
         let has_rows = paged.has_pages || paged.has_sectors;
         let stored = has_rows.then(|| self.store.snapshot_keyspace(Space::Pages));
         let frozen = PagesSnapshot {
-            stored: stored.transpose().map_err(to_store_fault)?,
+            stored: stored.transpose()?,
             pending,
             blobs,
             damage: self.damage.clone(),
@@ -181,11 +181,7 @@ impl Pages {
     pub(super) fn snapshot(&self) -> Result<Arc<PagesSnapshot>, Fault> {
         let pending = self.pending_in(&(Bytes::new()..Bytes::from_static(&[u8::MAX])));
         Ok(Arc::new(PagesSnapshot {
-            stored: Some(
-                self.store
-                    .snapshot_keyspace(Space::Pages)
-                    .map_err(to_store_fault)?,
-            ),
+            stored: Some(self.store.snapshot_keyspace(Space::Pages)?),
             pending,
             blobs: self.blobs(),
             damage: self.damage.clone(),
@@ -264,17 +260,14 @@ impl PageSource for Pages {
         let pending = self.pending.lock().rows.get(key).cloned();
         match pending.filter(|(_, ticket)| *ticket <= self.latest_readable_ticket()) {
             Some((row, _)) => Ok(row),
-            None => self.store.get(Space::Pages, key).map_err(to_store_fault),
+            None => Ok(self.store.get(Space::Pages, key)?),
         }
     }
 
     fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault> {
         let pending = self.pending_in(&(from.clone()..to.clone()));
         let stored = self.store.range(Space::Pages, from, to, usize::MAX);
-        Ok(layout::merge_pending(
-            stored.map_err(to_store_fault)?,
-            pending.iter(),
-        ))
+        Ok(layout::merge_pending(stored?, pending.iter()))
     }
 
     fn damage(&self) -> &Damage {
@@ -299,10 +292,8 @@ impl UncommittedPages {
 
 impl Drop for PreparedBlob {
     fn drop(&mut self) {
-        self.pages
-            .prepared
-            .lock()
-            .remove(&buffer_identity(&self.bytes));
+        let buffer = buffer_identity(&self.bytes);
+        self.pages.prepared.lock().remove(&buffer);
     }
 }
 
@@ -321,10 +312,6 @@ pub(super) fn may_be_paged(row: &[u8]) -> bool {
 /// Returns a buffer's address and length, which identify it for as long as it is alive.
 fn buffer_identity(bytes: &Bytes) -> (usize, usize) {
     (bytes.as_ptr().addr(), bytes.len())
-}
-
-fn to_store_fault(error: StoreError) -> Fault {
-    Fault::Store(error.to_string())
 }
 
 #[cfg(test)]

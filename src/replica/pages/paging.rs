@@ -193,9 +193,8 @@ impl PageWriter<'_> {
             let removed = sectors.map(|sector| (sector_key(paged.id, sector), None));
             self.changes.rows.extend(removed);
         }
-        self.changes
-            .rows
-            .insert(page_key(paged.id, page), Some(bytes));
+        let key = page_key(paged.id, page);
+        self.changes.rows.insert(key, Some(bytes));
         paged.has_pages = true;
     }
 
@@ -219,9 +218,8 @@ impl PageWriter<'_> {
             copy_overlap(&mut row, sector, (at, &bytes));
             row.into()
         };
-        self.changes
-            .rows
-            .insert(sector_key(paged.id, sector), Some(row));
+        let key = sector_key(paged.id, sector);
+        self.changes.rows.insert(key, Some(row));
         paged.has_sectors = true;
         Ok(())
     }

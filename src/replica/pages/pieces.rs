@@ -1,8 +1,6 @@
 //! Stores the large values in intents as blobs. When an intent is applied, its rows refer to the same blobs, so the values are
 //! not copied.
 
-use std::sync::Arc;
-
 use super::blob::Blob;
 use super::{Pages, may_be_paged};
 use crate::causality::Text;
@@ -58,15 +56,7 @@ impl Pages {
         let mut blobs = self.blobs.lock();
         for piece in pieces {
             if let Some(LargeText::Lent(named)) = piece.large() {
-                let unknown = |_| {
-                    Arc::new(Blob {
-                        id: named.number,
-                        len: named.len,
-                        store: self.blob_store.clone(),
-                    })
-                };
-                let blob = blobs.get(named.number).unwrap_or_else(unknown);
-                blobs.add(blob.clone());
+                let blob = blobs.add_stored(named.number, named.len, &self.blob_store);
                 *piece = Text::from_source(blob);
             }
         }
@@ -74,10 +64,8 @@ impl Pages {
 
     /// Releases the blobs of an intent whose deletion was submitted with `ticket`.
     pub(in crate::replica) fn release_intent_blobs(&self, pieces: &[Text], ticket: Ticket) {
-        for blob in pieces
-            .iter()
-            .filter_map(|piece| Blob::from_backed_text(piece, &self.blob_store))
-        {
+        let blob_of = |piece| Blob::from_backed_text(piece, &self.blob_store);
+        for blob in pieces.iter().filter_map(blob_of) {
             self.blobs.lock().release(blob.id);
             self.garbage.lock().add(vec![blob], Vec::new(), ticket);
         }

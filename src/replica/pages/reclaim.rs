@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::Pages;
 use super::blob::Blob;
 use super::layout::{DELETED_KEYS, deletion_marker_key, parse_deletion_marker, value_key_range};
-use super::{Pages, to_store_fault};
 use crate::causality::Cell;
 use crate::model::Fault;
 use crate::model::row::next_row_key;
@@ -91,7 +91,7 @@ impl Pages {
         let is_due = |(ticket, _): &(Ticket, _)| *ticket <= committed;
         if self.garbage.lock().blobs.iter().any(is_due) {
             // Sync first, so that a power failure cannot restore a row whose blob is deleted.
-            self.committer.sync().map_err(to_store_fault)?;
+            self.committer.sync()?;
             self.garbage.lock().blobs.retain(|blob| !is_due(blob));
         }
         let unused = std::mem::take(&mut *self.blob_store.unused.lock());
@@ -109,25 +109,23 @@ impl Pages {
         let mut has_more = false;
         while !has_more && let Some(mut text) = self.pop_deleted_value(committed) {
             let (from, to) = (text.from.clone(), value_key_range(text.id).end);
-            let visited = self.store.visit(Space::Pages, &from, &to, &mut |key, row| {
-                has_more = removed.len() >= RECLAIM_BATCH_ROWS || bytes >= RECLAIM_BATCH_BYTES;
-                if has_more {
-                    return ControlFlow::Break(());
-                }
-                removed.push(Change::remove(Space::Pages, Bytes::copy_from_slice(key)));
-                (text.from, bytes) = (next_row_key(key), bytes + row.len());
-                ControlFlow::Continue(())
-            });
-            visited.map_err(to_store_fault)?;
+            self.store
+                .visit(Space::Pages, &from, &to, &mut |key, row| {
+                    has_more = removed.len() >= RECLAIM_BATCH_ROWS || bytes >= RECLAIM_BATCH_BYTES;
+                    if has_more {
+                        return ControlFlow::Break(());
+                    }
+                    removed.push(Change::remove(Space::Pages, Bytes::copy_from_slice(key)));
+                    (text.from, bytes) = (next_row_key(key), bytes + row.len());
+                    ControlFlow::Continue(())
+                })?;
             if has_more {
                 self.garbage.lock().texts.push_front(text);
             } else {
                 removed.push(Change::remove(Space::Pages, deletion_marker_key(text.id)));
             }
         }
-        self.committer
-            .submit(removed, &[])
-            .map_err(to_store_fault)?;
+        self.committer.submit(removed, &[])?;
         Ok(has_more)
     }
 

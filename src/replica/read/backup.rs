@@ -36,10 +36,9 @@ impl RowReader<'_> {
         row: &Bytes,
         said: &Cell,
     ) -> Result<bool, Fault> {
-        let seen = self
-            .regions
-            .lock_existing(region)
-            .is_some_and(|state| said.dots().all(|dot| state.clock.contains(dot)));
+        let seen = self.regions.read(region, |state| {
+            said.dots().all(|dot| state.clock.contains(dot))
+        });
         Ok(seen && self.cell(region, row)?.versions().is_empty())
     }
 
@@ -49,17 +48,14 @@ impl RowReader<'_> {
         let Some(state) = self.lock_and_commit(region)? else {
             return Ok(None);
         };
-        let (clock, clear) = (state.clock.clone(), state.clear.clone());
         let known = Snapshot {
             incarnation: state.incarnation,
-            clock,
-            clear,
+            clock: state.clock.clone(),
+            clear: state.clear.clone(),
             branches: Vec::new(),
         };
-        Ok(Some(RegionCopy {
-            known,
-            rows: self.copy_rows(region, &state, self.pages.sizes().blob)?,
-        }))
+        let rows = self.copy_rows(region, &state, self.pages.sizes().blob)?;
+        Ok(Some(RegionCopy { known, rows }))
     }
 
     /// Returns two identical snapshots of a region's rows, so that an export can read them twice. Values are fully loaded. The
@@ -77,10 +73,8 @@ impl RowReader<'_> {
             // `take_dirty_keys` returns the same error.
             let _ = tap.take_dirty_keys(region);
         }
-        Ok(Some([
-            self.copy_rows(region, &state, usize::MAX)?,
-            self.copy_rows(region, &state, usize::MAX)?,
-        ]))
+        let copy = || self.copy_rows(region, &state, usize::MAX);
+        Ok(Some([copy()?, copy()?]))
     }
 
     /// Locks a region and commits its pending writes. Returns `None` if the region has no history.
@@ -94,7 +88,7 @@ impl RowReader<'_> {
         let Some(state) = self.regions.lock_existing(region) else {
             return Ok(None);
         };
-        if state.clock.is_empty() && state.clear.is_none() {
+        if state.is_blank() {
             return Ok(None);
         }
         while self.committer.committed() < state.last {

@@ -6,6 +6,7 @@ mod sendable;
 pub(super) mod shown;
 pub(super) mod walk;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -53,11 +54,8 @@ impl<'a> RowReader<'a> {
     /// Returns the rows of a region whose lock the caller holds.
     #[inline]
     pub(super) fn rows(&self, state: &'a RegionState) -> RegionRows<'a> {
-        RegionRows::new(
-            (self.row_cache, self.store, self.pages),
-            state,
-            self.long_work,
-        )
+        let sources = (self.row_cache, self.store, &**self.pages);
+        RegionRows::new(sources, state, self.long_work)
     }
 
     /// Returns the dots that range tombstones hide in a row: the region's tombstone and, for a collection element, the key's.
@@ -66,35 +64,25 @@ impl<'a> RowReader<'a> {
         state: &RegionState,
         row: &Bytes,
     ) -> Result<Option<Clock>, Fault> {
-        let of_key = if !RowKey::is_head(row)
+        if !RowKey::is_head(row)
             && let Some(head) = RowKey::head_of(row)
+            && let Some(hides) = self.rows(state).read_row(&head)?.hidden_dots()
         {
-            let head = self.rows(state).read_row(&head)?;
-            head.hidden_dots().map(std::borrow::Cow::into_owned)
-        } else {
-            None
-        };
-        Ok(match (of_key, &state.clear) {
-            (Some(mut hides), Some(clear)) => {
-                hides.join(clear);
-                Some(hides)
-            }
-            (hides, clear) => hides.or_else(|| clear.clone()),
-        })
+            let mut hides = hides.into_owned();
+            state.clear.iter().for_each(|clear| hides.join(clear));
+            return Ok(Some(hides));
+        }
+        Ok(state.clear.clone())
     }
 
     /// Returns the local versions of a row.
     pub fn cell(&self, region: Region, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        match self
-            .regions
-            .lock_existing_for_keys(region, &|| KeySet::of_row(row))?
-        {
-            Some(state) => {
-                self.intake.check_tombstone_stored(&state)?;
-                self.rows(&state).read_row(row)
-            }
-            None => Ok(Arc::default()),
-        }
+        let keys = || KeySet::of_row(row);
+        let Some(state) = self.regions.lock_existing_for_keys(region, &keys)? else {
+            return Ok(Arc::default());
+        };
+        self.intake.check_tombstone_stored(&state)?;
+        self.rows(&state).read_row(row)
     }
 }
 
@@ -102,4 +90,13 @@ impl<'a> RowReader<'a> {
 pub(super) fn row_bounds(partitions: Partitions, region: Region) -> [Bytes; 2] {
     let (first, width) = token_span(partitions, region.partition);
     [first, first + width].map(|token| RowKey::token_bound(region.db, token))
+}
+
+/// Ends a scan if `is_done`.
+pub(super) fn break_if(is_done: bool) -> ControlFlow<()> {
+    if is_done {
+        ControlFlow::Break(())
+    } else {
+        ControlFlow::Continue(())
+    }
 }

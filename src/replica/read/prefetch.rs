@@ -39,10 +39,8 @@ impl RowReader<'_> {
         let mut row = Vec::with_capacity(128);
         for some in keys.chunks(PREFETCH_BATCH_ROWS) {
             let stats = self.row_cache.access_stats();
-            black_box(
-                some.iter()
-                    .fold(0, |seen, it| seen ^ stats.prefetch(db, it.1)),
-            );
+            let entries = some.iter().map(|(_, key)| stats.prefetch(db, key));
+            black_box(entries.fold(0, |seen, entry| seen ^ entry));
             self.row_cache.prefetch(some.iter().map(|(token, key)| {
                 row.clear();
                 RowKey::put_head_at(db, *token, key, &mut row);

@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::RowReader;
 use super::walk::SKIPPED_ROWS_BEFORE_SEEK;
+use super::{RowReader, break_if};
 use crate::base::id::Region;
 use crate::base::kind::RowRole;
 use crate::causality::{Cell, Clock};
@@ -23,10 +23,7 @@ impl RowReader<'_> {
         most: usize,
         mut each: impl FnMut(&[u8], Cell) -> ControlFlow<()>,
     ) -> Result<Option<Bytes>, Fault> {
-        let clear = self
-            .regions
-            .lock_existing(region)
-            .and_then(|state| state.clear.clone());
+        let clear = self.regions.read(region, |state| state.clear.clone());
         let mut hiding = self.tombstone_filter_at(from, clear.as_ref())?;
         let mut left = most;
         let mut from = Some(Bytes::copy_from_slice(from));
@@ -42,11 +39,7 @@ impl RowReader<'_> {
                     from = RowKey::head_of(row)
                         .filter(|_| passed >= SKIPPED_ROWS_BEFORE_SEEK)
                         .map(|head| RowKey::key_upper_bound(&head));
-                    return if from.is_some() {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    };
+                    return break_if(from.is_some());
                 }
                 passed = 0;
                 let step = match hiding.decode_visible(row, raw, clear.as_ref()) {
@@ -116,10 +109,7 @@ impl TombstoneFilter {
         };
         match (tag.role(), &self.0) {
             (RowRole::Head, _) => {
-                let key = row
-                    .split_last()
-                    .map(|(_, key)| key.to_vec())
-                    .unwrap_or_default();
+                let key = row.split_last().map_or(Vec::new(), |(_, key)| key.to_vec());
                 self.0 = cell.hidden_dots().map(|hides| (key, hides.into_owned()));
                 cell.set_summary(None);
             }

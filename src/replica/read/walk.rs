@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::RowReader;
+use super::{RowReader, break_if, row_bounds};
 use crate::base::id::Region;
 use crate::base::kind::Kind;
 use crate::causality::{Cell, Clock};
@@ -13,7 +13,6 @@ use crate::model::key_reader::kind_of_head;
 use crate::model::{Fault, RowKey, RowSource};
 use crate::replica::cache::row_cache::{decode, without_hidden};
 use crate::replica::expiry_index::head_deadline;
-use crate::replica::read::row_bounds;
 use crate::replica::region::{RegionState, token_span, tokens_of_leaf};
 use crate::ring::slot::Token;
 use crate::storage::Space;
@@ -75,19 +74,13 @@ impl RowReader<'_> {
     ) -> Result<Vec<Bytes>, Fault> {
         let (mut spans, mut keys) = (Vec::new(), Vec::new());
         if let Some(state) = self.regions.lock_existing(region) {
-            let tokens = state
-                .expiry_index
-                .tokens_expiring_in(period.clone())
-                .into_iter();
+            let index = &state.expiry_index;
+            let tokens = index.tokens_expiring_in(period.clone()).into_iter();
             spans.extend(tokens.map(|token| (token.raw(), token.raw() + 1)));
             if self.row_cache.is_cold() {
-                let leaves = state
-                    .expiry_index
-                    .leaves_due_for_scan(period.end)
-                    .into_iter();
-                spans.extend(
-                    leaves.map(|leaf| tokens_of_leaf(self.partitions, region.partition, leaf)),
-                );
+                for leaf in index.leaves_due_for_scan(period.end) {
+                    spans.push(tokens_of_leaf(self.partitions, region.partition, leaf));
+                }
             }
         }
         if !spans.is_empty() {
@@ -189,11 +182,7 @@ impl RowReader<'_> {
                 next = RowKey::head_of(row)
                     .filter(|_| passed >= SKIPPED_ROWS_BEFORE_SEEK)
                     .map(|head| RowKey::key_upper_bound(&head));
-                return if next.is_some() {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
-                };
+                return break_if(next.is_some());
             }
             passed = 0;
             match self.decode_scanned_head(region, held, row, raw, clear.as_ref()) {

@@ -18,7 +18,7 @@ use crate::base::invariant::enforce;
 use crate::model::Fault;
 use crate::replica::checkpoint::{self, region_notes::discard_dots_note};
 use crate::replica::pages::{PageChanges, may_be_paged};
-use crate::replica::region::{RegionState, record_key};
+use crate::replica::region::RegionState;
 use crate::replica::{Intake, Replica};
 use crate::storage::{Change, Space, Ticket};
 
@@ -58,15 +58,9 @@ impl Replica {
 impl Reclaimer<'_> {
     /// Returns the regions for which this node holds data without owning them, as a stand-in does.
     pub fn unowned_regions(&self, owns: impl Fn(Region) -> bool) -> Vec<Region> {
-        let holds = |state: &RegionState| !state.clock.is_empty() || state.clear.is_some();
+        let holds = |region: &Region| self.regions.read(*region, |state| !state.is_blank());
         let outside = self.regions.all().filter(|region| !owns(*region));
-        outside
-            .filter(|region| {
-                self.regions
-                    .lock_existing(*region)
-                    .is_some_and(|state| holds(&state))
-            })
-            .collect()
+        outside.filter(holds).collect()
     }
 
     /// Returns a region's Merkle root and a hash of its clock and range tombstone, for detecting changes during a handoff.
@@ -91,31 +85,25 @@ impl Reclaimer<'_> {
             return Ok(None);
         };
         let wanted = wanted() || self.pins.0.lock().contains_key(&region);
-        if wanted
-            || state.root_and_clock_hash() != expected
-            || (state.clock.is_empty() && state.clear.is_none())
-        {
+        if wanted || state.root_and_clock_hash() != expected || state.is_blank() {
             return Ok(None);
         }
         self.observer.notify_region_cleared(region);
         let rows = self.reader.stored_rows(region)?;
         let mut pages = PageChanges::default();
-        for row in rows
-            .iter()
-            .filter(|row| state.has_pages && may_be_paged(row))
-        {
+        for row in rows.iter().filter(|it| state.has_pages && may_be_paged(it)) {
             pages.free_all(&*self.reader.rows(&state).read_including_hidden(row)?);
         }
         let after = state.state_after_drop();
         enforce!(
-            after.clock.is_empty() && after.clear.is_none(),
+            after.is_blank(),
             "{region} dropped its rows but kept its clock"
         );
         enforce!(
             after.dot(after.counter) == state.dot(state.counter),
             "{region} lost its write counter when its rows were dropped, and could reuse version numbers"
         );
-        let record = Change::put(Space::Clocks, record_key(region), after.to_record());
+        let record = after.record_change(region);
         let removed = rows
             .iter()
             .map(|row| Change::remove(Space::Data, row.clone()))
@@ -130,12 +118,9 @@ impl Reclaimer<'_> {
         // Cache the rows as blank instead of evicting them: a miss would find them in the store
         // until the deletion is committed.
         for row in rows {
-            self.apply_path.cache_row(
-                &mut state,
-                Change::remove(Space::Data, row),
-                Arc::default(),
-                ticket,
-            );
+            let removal = Change::remove(Space::Data, row);
+            self.apply_path
+                .cache_row(&mut state, removal, Arc::default(), ticket);
         }
         Ok(Some(ticket))
     }

@@ -12,6 +12,7 @@ use super::Reclaimer;
 use crate::base::id::Region;
 use crate::model::{Fault, RowKey};
 use crate::replica::expiry_index::{DEADLINE_BYTES, head_deadline};
+use crate::replica::read::break_if;
 use crate::replica::region::{leaf_of, tokens_of_leaf};
 use crate::ring::slot::Token;
 
@@ -30,13 +31,8 @@ impl Reclaimer<'_> {
         let most = usize::try_from(cache_bytes / CACHE_TO_EXPIRY_INDEX_RATIO / DEADLINE_BYTES)
             .unwrap_or(usize::MAX);
         let entries = |region| {
-            Some((
-                region,
-                self.regions
-                    .try_lock_existing(region)?
-                    .expiry_index
-                    .entry_count(),
-            ))
+            let state = self.regions.try_lock_existing(region)?;
+            Some((region, state.expiry_index.entry_count()))
         };
         let mut regions: Vec<(Region, usize)> = self.regions.all().filter_map(entries).collect();
         // Starting with the smallest, each region keeps at most an equal share of the remaining budget.
@@ -100,11 +96,8 @@ impl Reclaimer<'_> {
     /// Frees memory by shrinking each region's cache for rank lookups and its list of keys with range tombstones. Call it when
     /// the row cache cannot shrink further.
     pub(crate) fn shrink_region_caches(&self) {
-        for mut state in self
-            .regions
-            .all()
-            .filter_map(|region| self.regions.try_lock_existing(region))
-        {
+        let try_lock = |region| self.regions.try_lock_existing(region);
+        for mut state in self.regions.all().filter_map(try_lock) {
             // Keep the rank counts of the most recently used collection, because a query may still be building them.
             state.ranks.get_mut().retain_most_recent(1);
             while state.ended.len() > CLEANUP_KEYS_KEPT {
@@ -127,15 +120,10 @@ impl Reclaimer<'_> {
         self.committer.commit_pending();
         let mut found: Vec<Bytes> = Vec::new();
         let walked = self.reader.walk_heads(region, 0, u64::MAX, |_, key, cell| {
-            found.extend(
-                cell.needs_collection_cleanup()
-                    .then(|| RowKey::head(region.db, &key)),
-            );
-            if found.len() < CLEANUP_KEYS_PER_RELOAD {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
+            if cell.needs_collection_cleanup() {
+                found.push(RowKey::head(region.db, &key));
             }
+            break_if(found.len() >= CLEANUP_KEYS_PER_RELOAD)
         });
         let mut state = self.regions.lock(region);
         state.has_unlisted |= walked.is_err() || found.len() >= CLEANUP_KEYS_PER_RELOAD;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::Reclaimer;
 use crate::base::id::Region;
 use crate::base::kind::{Kind, RowRole, Tag};
-use crate::causality::{Cell, Clock, Dot, KeySummary, KindSummary};
+use crate::causality::{Cell, Clock, Dot, KindSummary};
 use crate::model::key_reader::{PAGE_ROWS, kind_of_head};
 use crate::model::row::next_row_key;
 use crate::model::{Fault, KeyReader, RowKey, RowSource};
@@ -36,11 +36,8 @@ impl Reclaimer<'_> {
         now: u64,
         limit: usize,
     ) -> Result<Vec<ExpiredKey>, Fault> {
-        let mut due = self
-            .regions
-            .lock_existing(region)
-            .map(|state| state.expiry_index.expired_tokens(now, limit))
-            .unwrap_or_default();
+        let expired = |state: &RegionState| state.expiry_index.expired_tokens(now, limit);
+        let mut due = self.regions.read(region, expired);
         due.append(&mut self.find_spilled_expired(region, now, limit)?);
         if due.is_empty() {
             return Ok(Vec::new());
@@ -54,14 +51,9 @@ impl Reclaimer<'_> {
                 .walk_heads(region, token.raw(), token.raw() + 1, |_, key, cell| {
                     let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
                     if kind_of_head(cell, now).is_none() && kind_of_head(cell, 0).is_some() {
-                        keys.push(ExpiredKey {
-                            key,
-                            fields: BTreeSet::new(),
-                        });
-                    } else if cell
-                        .summary()
-                        .is_some_and(|summary| summary.parts.iter().any(is_due))
-                    {
+                        let fields = BTreeSet::new();
+                        keys.push(ExpiredKey { key, fields });
+                    } else if cell.summary().is_some_and(|it| it.parts.iter().any(is_due)) {
                         doubtful.push(key);
                     }
                     ControlFlow::Continue(())
@@ -79,10 +71,8 @@ impl Reclaimer<'_> {
                 let mut view = view_of(&mut rows, self.sealer, region.db, now);
                 let fields = view.expired_fields(&key, Kind::Hash, PAGE_ROWS as u64)?;
                 field_count += fields.len();
-                keys.push(ExpiredKey {
-                    key,
-                    fields: fields.into_iter().collect(),
-                });
+                let fields = fields.into_iter().collect();
+                keys.push(ExpiredKey { key, fields });
             }
         }
         Ok(keys)
@@ -125,9 +115,7 @@ impl Reclaimer<'_> {
     /// Returns the commit ticket to wait for before purging the rows that the region's range tombstone hides; by then all of them
     /// are in the store. Returns `None` if no purge is due.
     pub(crate) fn pending_purge_ticket(&self, region: Region) -> Option<Ticket> {
-        self.regions
-            .lock_existing(region)
-            .and_then(|state| state.hidden_until)
+        self.regions.read(region, |state| state.hidden_until)
     }
 
     /// Scans up to `limit` rows starting at `from`, and deletes the versions that the region's range tombstone hides. Returns the
@@ -153,9 +141,7 @@ impl Reclaimer<'_> {
         };
         for (row, raw) in &page.rows {
             let cell = decode(raw)?;
-            let doubtful = cell
-                .summary()
-                .is_some_and(|summary| summary.under != state.under);
+            let doubtful = cell.summary().is_some_and(|it| it.under != state.under);
             if doubtful || cell.dots().any(|dot| clear.contains(dot)) {
                 self.purge_row(&mut state, region, row, &clear)?;
             }
@@ -173,10 +159,7 @@ impl Reclaimer<'_> {
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(());
         };
-        let covered = state
-            .clear
-            .as_ref()
-            .is_some_and(|clear| state.clock.covers(clear));
+        let covered = matches!(&state.clear, Some(clear) if state.clock.covers(clear));
         if covered && state.hidden_until.is_none() {
             state.set_range_tombstone(None);
             self.apply_path.write_region_record(&mut state, region)?;
@@ -190,16 +173,11 @@ impl Reclaimer<'_> {
             return Vec::new();
         };
         // Keys deleted by the region's range tombstone need no further cleanup.
-        let left = |head: &Bytes| {
+        let left = |head: &&Bytes| {
             let cell = self.reader.rows(&state).read_row(head);
             cell.map_or(true, |cell| cell.needs_collection_cleanup())
         };
-        let ended: BTreeSet<Bytes> = state
-            .ended
-            .iter()
-            .filter(|head| left(head))
-            .cloned()
-            .collect();
+        let ended: BTreeSet<Bytes> = state.ended.iter().filter(left).cloned().collect();
         state.ended = ended.clone();
         ended.into_iter().collect()
     }
@@ -225,7 +203,7 @@ impl Reclaimer<'_> {
             return Ok(None);
         };
         let cell = self.reader.rows(&state).read_row(head)?;
-        let Some(hidden) = cell.summary().and_then(|summary| summary.hidden.clone()) else {
+        let Some(hidden) = cell.unpurged_dots().cloned() else {
             return Ok(None);
         };
         for (row, raw) in &page.rows {
@@ -243,11 +221,7 @@ impl Reclaimer<'_> {
         region: Region,
         head: &Bytes,
     ) -> Result<Option<Clock>, Fault> {
-        Ok(self
-            .reader
-            .cell(region, head)?
-            .summary()
-            .and_then(|summary| summary.hidden.clone()))
+        Ok(self.reader.cell(region, head)?.unpurged_dots().cloned())
     }
 
     /// Updates a key's summary after the versions with the dots in `hidden` were purged from the store. If a range tombstone has
@@ -263,16 +237,13 @@ impl Reclaimer<'_> {
             return Ok(());
         };
         let before = self.reader.rows(&state).read_row(head)?;
-        let Some(summary) = before
+        let summary = before
             .summary()
-            .filter(|summary| summary.hidden.as_ref() == Some(hidden))
-        else {
+            .filter(|it| it.hidden.as_ref() == Some(hidden));
+        let Some(mut summary) = summary.cloned() else {
             return Ok(());
         };
-        let summary = KeySummary {
-            hidden: None,
-            ..summary.clone()
-        };
+        summary.hidden = None;
         let after = before.with_summary(summary);
         self.apply_path.store_head(&mut state, head, after)
     }
@@ -285,21 +256,14 @@ impl Reclaimer<'_> {
         head: &Bytes,
     ) -> Result<Vec<(Dot, Clock)>, Fault> {
         let cell = self.reader.cell(region, head)?;
-        let hidden = cell
-            .summary()
-            .is_some_and(|summary| summary.hidden.is_some());
-        Ok(cell
-            .range_tombstones()
-            .filter(|_| !hidden)
-            .map(|(dot, clock)| (dot, clock.clone()))
-            .collect())
+        let is_purged = cell.unpurged_dots().is_none();
+        let removable = cell.range_tombstones().filter(|_| is_purged);
+        Ok(removable.map(|(dot, clock)| (dot, clock.clone())).collect())
     }
 
     /// Returns whether a region's clock contains every dot of `clear`.
     pub fn clock_covers(&self, region: Region, clear: &Clock) -> bool {
-        self.regions
-            .lock_existing(region)
-            .is_some_and(|state| state.clock.covers(clear))
+        self.regions.read(region, |it| it.clock.covers(clear))
     }
 
     /// Rewrites a row without the versions in `hidden`.
@@ -337,8 +301,6 @@ impl Reclaimer<'_> {
     /// earlier writes.
     pub(crate) fn has_cancelled_sums(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.reader.cell(region, head)?;
-        Ok(cell
-            .summary()
-            .is_some_and(|summary| summary.remembers && summary.hidden.is_none()))
+        Ok(matches!(cell.summary(), Some(it) if it.remembers && it.hidden.is_none()))
     }
 }

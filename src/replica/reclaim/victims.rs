@@ -4,7 +4,6 @@
 //! around, and contributes in proportion to its number of keys.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
@@ -20,6 +19,7 @@ use crate::model::{RowKey, VisibleRow};
 use crate::replica::Replica;
 use crate::replica::cache::usage_table::{INITIAL_COUNT, lfu_decay_steps};
 use crate::replica::data_size::DataSize;
+use crate::replica::read::break_if;
 use crate::replica::region::RegionState;
 
 /// The minimum number of consecutive keys that eviction samples from a region, to amortize the cost of the seek.
@@ -87,10 +87,7 @@ impl Reclaimer<'_> {
         };
         match self.regions.try_lock_existing(region) {
             Some(state) => Some(size(&state)),
-            None if waits => self
-                .regions
-                .lock_with_timeout(region)
-                .map(|state| size(&state)),
+            None if waits => self.regions.lock_with_timeout(region).as_deref().map(size),
             None => None,
         }
     }
@@ -166,32 +163,25 @@ impl VictimPicker {
         now: u64,
     ) -> Vec<Victim> {
         let (mut found, db) = (Vec::new(), region.db);
+        let reader = replica.reader();
         let cursor = self.cursors.entry(region).or_default();
         for (from, to) in [(*cursor, u64::MAX), (0, *cursor)] {
-            let walked = replica
-                .reader()
-                .walk_heads(region, from, to, |token, key, head| {
-                    *cursor = token.raw() + 1;
-                    left -= u64::from(kind_of_head(head, 0).is_some());
-                    if let Some(rank) =
-                        eviction_priority(replica, (db, &key, head), rules, now, &mut self.rng)
-                    {
-                        found.push(Victim {
-                            db,
-                            bytes: size
-                                .data
-                                .estimate_key_bytes(&RowKey::head_at(db, token, &key), head),
-                            key,
-                            written_ms: last_write_ms(head).unwrap_or(0),
-                            rank,
-                        });
-                    }
-                    if left == 0 {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    }
-                });
+            let walked = reader.walk_heads(region, from, to, |token, key, head| {
+                *cursor = token.raw() + 1;
+                left -= u64::from(kind_of_head(head, 0).is_some());
+                let rank = eviction_priority(replica, (db, &key, head), rules, now, &mut self.rng);
+                if let Some(rank) = rank {
+                    let row = RowKey::head_at(db, token, &key);
+                    found.push(Victim {
+                        db,
+                        bytes: size.data.estimate_key_bytes(&row, head),
+                        key,
+                        written_ms: last_write_ms(head).unwrap_or(0),
+                        rank,
+                    });
+                }
+                break_if(left == 0)
+            });
             if let Err(fault) = walked {
                 tracing::debug!(%region, %fault, "could not sample keys for eviction");
             }
@@ -221,23 +211,17 @@ fn eviction_priority(
     let policy = rules
         .policy
         .filter(|it| !it.is_volatile || deadline.is_some())?;
-    let (written, usage) = (
-        last_write_ms(head)?,
-        replica.access_stats().usage_of(db, key, now),
-    );
+    let written = last_write_ms(head)?;
+    let usage = replica.access_stats().usage_of(db, key, now);
     Some(match policy.order {
         EvictionOrder::Lru => (0, usage.last_access_ms(written)),
         EvictionOrder::Lfu => {
             // After a restart or a failover, a key's last write is its only known access. So use at least the LFU counter of a
             // key created at that time.
-            let least = INITIAL_COUNT.saturating_sub(lfu_decay_steps(
-                now.saturating_sub(written),
-                rules.decay_minutes,
-            ));
-            (
-                usage.frequency.unwrap_or(0).max(least),
-                usage.last_access_ms(written),
-            )
+            let decay = lfu_decay_steps(now.saturating_sub(written), rules.decay_minutes);
+            let least = INITIAL_COUNT.saturating_sub(decay);
+            let frequency = usage.frequency.unwrap_or(0).max(least);
+            (frequency, usage.last_access_ms(written))
         }
         EvictionOrder::Lrm => (0, written),
         EvictionOrder::Ttl => (0, deadline?),

@@ -54,10 +54,8 @@ impl<'a> HeldRegions<'a> {
         used: Option<&'a RefCell<Vec<KeyId>>>,
     ) -> Self {
         let mut effort = WorkMeter::default();
-        effort.allow_interrupts(
-            demand.length == ExpectedDuration::Unknown,
-            demand.may_refuse,
-        );
+        let when_long = demand.length == ExpectedDuration::Unknown;
+        effort.allow_interrupts(when_long, demand.may_refuse);
         HeldRegions {
             evaluator,
             // Check memory once for the whole step, not per region. Usage is measured per thread, so each region would also count
@@ -93,33 +91,26 @@ impl<'a> HeldRegions<'a> {
     }
 
     fn acquire(&self, region: Region) -> Option<RegionAccess<'a>> {
-        let (evaluator, AccessRequest { keys, length, .. }) = (self.evaluator, self.demand);
-        let in_order = self
-            .states
-            .last_key_value()
-            .is_none_or(|(last, _)| *last < region);
+        let AccessRequest { keys, length, .. } = self.demand;
+        let regions = self.evaluator.regions;
+        let last = self.states.last_key_value();
+        let in_order = last.is_none_or(|(last, _)| *last < region);
         if self.states.is_empty() || length == ExpectedDuration::Long {
             // The `BUSY` error for a region held by a slow script can be dropped here. The step waits for the region before it
             // restarts, and gets the same error then.
-            return in_order.then(|| evaluator.regions.acquire_access(region, self.demand).ok())?;
+            return in_order.then(|| regions.acquire_access(region, self.demand).ok())?;
         }
-        let mut state = evaluator
-            .regions
-            .try_lock_additional(region, keys, in_order)?;
-        state
-            .effort
-            .allow_interrupts(length == ExpectedDuration::Unknown, false);
+        let mut state = regions.try_lock_additional(region, keys, in_order)?;
+        let when_long = length == ExpectedDuration::Unknown;
+        state.effort.allow_interrupts(when_long, false);
         Some(RegionAccess::Locked(state))
     }
 
     /// Returns why the step's evaluation was interrupted, for example for lack of memory; `None` if it was not. Failure to get a
     /// lock is not reported here.
     pub(crate) fn stop_reason(&self) -> Option<InterruptReason> {
-        let of_regions = || {
-            self.states
-                .values()
-                .find_map(|state| state.effort.interrupt_reason())
-        };
+        let mut states = self.states.values();
+        let of_regions = || states.find_map(|state| state.effort.interrupt_reason());
         self.effort.interrupt_reason().or_else(of_regions)
     }
 
@@ -142,10 +133,8 @@ impl<'a> HeldRegions<'a> {
         self.effort.charge_rows(rows, long_work)?;
         let share = self.effort.rows() / self.entered.len().clamp(1, MAX_RESERVED_REGIONS);
         while long_work.is_long(share)
-            && let Some(state) = self
-                .entered
-                .get(self.noted)
-                .and_then(|it| self.states.get(it))
+            && let Some(region) = self.entered.get(self.noted)
+            && let Some(state) = self.states.get(region)
         {
             self.noted += 1;
             state
@@ -353,16 +342,12 @@ impl RowSource for HeldRegions<'_> {
     }
 
     fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
-        self.evaluator
-            .row_cache
-            .access_stats()
-            .usage_of(db, key, now)
+        let stats = self.evaluator.row_cache.access_stats();
+        stats.usage_of(db, key, now)
     }
 
     fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
-        self.evaluator
-            .row_cache
-            .access_stats()
-            .set_usage(db, key, now, usage);
+        let stats = self.evaluator.row_cache.access_stats();
+        stats.set_usage(db, key, now, usage);
     }
 }

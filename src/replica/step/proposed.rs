@@ -32,10 +32,8 @@ impl StepEvaluator<'_> {
                 self.check_may_commit(held, &changes)?;
                 for (region, state) in &held.states {
                     let unchanged = || (Default::default(), state.counter);
-                    issue_marker_dot(
-                        state.dot(0).actor,
-                        changes.entry(*region).or_insert_with(unchanged),
-                    );
+                    let changed = changes.entry(*region).or_insert_with(unchanged);
+                    issue_marker_dot(state.dot(0).actor, changed);
                 }
                 if !held.try_claim_dots(&changes) {
                     continue;

@@ -16,6 +16,7 @@ use super::region_snapshot::Snapshot;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::invariant::enforce;
 use crate::causality::{Cell, Dot, KnownDots, RowAnswer, RowChange};
+use crate::model::row::next_row_key;
 use crate::model::{Fault, KeySet, RowSource};
 use crate::replica::Intake;
 use crate::replica::doubt::{clock_has_unissued_dot, peer_has_unissued_dot};
@@ -48,10 +49,8 @@ impl AntiEntropy<'_> {
         let dbs = (0..databases).map(|db| Db(db as u8)).chain([Db::OWN]);
         let regions = dbs.map(|db| Region { db, partition });
         let digest = |region| {
-            let state = self
-                .regions
-                .lock_existing(region)
-                .filter(|state| !state.clock.is_empty() || state.clear.is_some())?;
+            let state = self.regions.lock_existing(region);
+            let state = state.filter(|state| !state.is_blank())?;
             let mut clock = Vec::new();
             state.clock.put(&mut clock);
             Some((region, state.tree.root(), xxh3_64(&clock)))
@@ -69,9 +68,7 @@ impl AntiEntropy<'_> {
     /// Returns the current leaf hashes under one Merkle branch.
     pub fn leaf_hashes(&self, region: Region, branch: usize) -> Vec<u128> {
         self.regions
-            .lock_existing(region)
-            .map(|state| state.tree.leaves(branch).to_vec())
-            .unwrap_or_default()
+            .read(region, |state| state.tree.leaves(branch).to_vec())
     }
 
     /// Returns a number that changes when the region is dropped or reopened.
@@ -96,11 +93,9 @@ impl AntiEntropy<'_> {
             let mut state = self.regions.lock(region);
             self.identity
                 .reject_unissued_dot(&state, || peer_has_unissued_dot(&state, theirs, peer))?;
-            changed += u64::from(
-                self.apply_path
-                    .merge_locked(&mut state, region, row, theirs, peer)?
-                    .is_some(),
-            );
+            let path = &self.apply_path;
+            let merged = path.merge_locked(&mut state, region, row, theirs, peer)?;
+            changed += u64::from(merged.is_some());
         }
         Ok(changed)
     }
@@ -181,17 +176,13 @@ impl AntiEntropy<'_> {
         theirs: &[Dot],
     ) -> Result<RowAnswer, Fault> {
         self.intake.check_operational()?;
-        let state = self
-            .regions
-            .lock_for_keys(region, &|| KeySet::of_row(row))?;
+        let keys = || KeySet::of_row(row);
+        let state = self.regions.lock_for_keys(region, &keys)?;
         self.identity
             .reject_unissued_dot(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
         let cell = self.reader.rows(&state).read_row(row)?;
         let hides = self.reader.hidden_dots(&state, row)?;
-        let known = KnownDots {
-            clock: &state.clock,
-            clear: hides.as_ref(),
-        };
+        let known = state.known_dots(hides.as_ref());
         let mut answer = cell.compare_dots(known, theirs);
         self.reader.make_sendable(&state, &mut answer.change.new)?;
         Ok(answer)
@@ -204,15 +195,11 @@ impl AntiEntropy<'_> {
         row: &Bytes,
         answer: &RowAnswer,
     ) -> Result<RowChange, Fault> {
-        let state = self
-            .regions
-            .lock_for_keys(region, &|| KeySet::of_row(row))?;
+        let keys = || KeySet::of_row(row);
+        let state = self.regions.lock_for_keys(region, &keys)?;
         let cell = self.reader.rows(&state).read_row(row)?;
         let hides = self.reader.hidden_dots(&state, row)?;
-        let known = KnownDots {
-            clock: &state.clock,
-            clear: hides.as_ref(),
-        };
+        let known = state.known_dots(hides.as_ref());
         let mut change = cell.change_for_peer(known, answer);
         self.reader.make_sendable(&state, &mut change.new)?;
         Ok(change)
@@ -229,9 +216,7 @@ impl AntiEntropy<'_> {
         known: KnownDots,
     ) -> Result<Bytes, Fault> {
         let [start, end] = row_bounds(self.partitions, region);
-        let to = rows
-            .last()
-            .map_or(end, |(last, _)| [&last[..], &[0]].concat().into());
+        let to = rows.last().map_or(end, |(last, _)| next_row_key(last));
         let mut next = Some(from.clone().max(start));
         let named: BTreeMap<Bytes, Cell> = rows.into_iter().collect();
         while let Some(from) = next {

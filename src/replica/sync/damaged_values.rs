@@ -32,11 +32,7 @@ impl AntiEntropy<'_> {
     /// Searches a region for large values, beginning at the row `from`. Blocks.
     pub(crate) fn large_rows(&self, region: Region, from: Bytes) -> Result<LargeRows, Fault> {
         let (mut found, mut fault) = (LargeRows::default(), None);
-        if !self
-            .regions
-            .lock_existing(region)
-            .is_some_and(|it| it.has_pages)
-        {
+        if !self.regions.read(region, |it| it.has_pages) {
             return Ok(found);
         }
         let [start, to] = row_bounds(self.partitions, region);

@@ -98,6 +98,12 @@ impl SyncsInFlight {
         self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
     }
 
+    /// Returns the pulls whose peer snapshot holds this very clock.
+    fn pulls_by(&mut self, clock: &Clock) -> impl Iterator<Item = &mut Pull> {
+        let is_by = move |pull: &&mut Pull| std::ptr::eq(clock, &pull.peer.clock);
+        self.0.iter_mut().filter(is_by)
+    }
+
     /// Returns an empty record for each sync in progress. A reservation notes the versions that it removes there, since it works
     /// without the region's lock. No sync begins or ends until [`SyncsInFlight::merge_back`] merges the records back.
     pub(crate) fn split_off(&self) -> SyncsInFlight {
@@ -126,11 +132,7 @@ impl SyncsInFlight {
     /// Records that a pull deleted the local versions `dots` because its peer appeared not to hold them. `by` identifies the
     /// pull: it is the clock in that peer's snapshot.
     pub(crate) fn record_deleted_by_pull(&mut self, dots: &[Dot], by: &Clock) {
-        for pull in self
-            .0
-            .iter_mut()
-            .filter(|pull| std::ptr::eq(by, &pull.peer.clock))
-        {
+        for pull in self.pulls_by(by) {
             dots.iter().for_each(|dot| _ = pull.dropped.add(*dot));
         }
     }
@@ -157,11 +159,7 @@ impl SyncsInFlight {
 
     /// Records that a row was just compared with the peer whose clock is `by`, and needs no further comparison.
     pub(crate) fn mark_compared(&mut self, row: &Bytes, by: &Clock) {
-        for pull in self
-            .0
-            .iter_mut()
-            .filter(|pull| std::ptr::eq(by, &pull.peer.clock))
-        {
+        for pull in self.pulls_by(by) {
             pull.doubtful.as_mut().map(|rows| rows.remove(row));
         }
     }

@@ -57,20 +57,18 @@ impl AntiEntropy<'_> {
             if key_range.to <= *from {
                 continue;
             }
-            let first = from.max(&key_range.from);
-            next = self
-                .reader
-                .each_row(region, (first, &key_range.to), left, |row, cell| {
-                    if rows.len() >= MAX_RETURNED_ROWS {
-                        return ControlFlow::Break(());
-                    }
-                    left = left.saturating_sub(1);
-                    let dots: Vec<Dot> = cell.dots().filter(|dot| due.contains(*dot)).collect();
-                    if !dots.is_empty() {
-                        rows.push((Bytes::copy_from_slice(row), dots));
-                    }
-                    ControlFlow::Continue(())
-                })?;
+            let range = (&from.max(&key_range.from)[..], &key_range.to[..]);
+            next = self.reader.each_row(region, range, left, |row, cell| {
+                if rows.len() >= MAX_RETURNED_ROWS {
+                    return ControlFlow::Break(());
+                }
+                left = left.saturating_sub(1);
+                let dots: Vec<Dot> = cell.dots().filter(|dot| due.contains(*dot)).collect();
+                if !dots.is_empty() {
+                    rows.push((Bytes::copy_from_slice(row), dots));
+                }
+                ControlFlow::Continue(())
+            })?;
             if next.is_some() {
                 break;
             }
@@ -102,10 +100,7 @@ impl AntiEntropy<'_> {
             let at = usize::from(*leaf) % LEAVES_PER_BRANCH;
             self.leaf_hashes(region, branch).get(at).unwrap_or(&0) == hash
         };
-        leaves
-            .iter()
-            .filter(|leaf| !is_same(leaf))
-            .map(|(leaf, _)| *leaf)
-            .collect()
+        let differing = leaves.iter().filter(|leaf| !is_same(leaf));
+        differing.map(|(leaf, _)| *leaf).collect()
     }
 }

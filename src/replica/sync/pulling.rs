@@ -87,9 +87,7 @@ impl PullGuard {
     /// their dots.
     pub fn restore_versions(&self, row: &Bytes, versions: &[Version]) -> Result<(), Fault> {
         let lacking = self.missing_dots(row, versions.iter().map(|version| version.dot))?;
-        let versions = versions
-            .iter()
-            .filter(|version| lacking.contains(&version.dot));
+        let versions = versions.iter().filter(|it| lacking.contains(&it.dot));
         self.replica
             .apply_path()
             .insert_missing_versions(self.region, row, versions)
@@ -109,9 +107,7 @@ impl PullGuard {
         let is_here =
             |dot: Dot| cell.holds(dot) || hides.as_ref().is_some_and(|hides| hides.contains(dot));
         let is_gone = |dot: Dot| pull.gone.contains(dot) && !pull.dropped.contains(dot);
-        Ok(dots
-            .filter(|dot| !is_here(*dot) && !is_gone(*dot))
-            .collect())
+        Ok(dots.filter(|&dot| !is_here(dot) && !is_gone(dot)).collect())
     }
 }
 

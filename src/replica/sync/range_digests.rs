@@ -173,11 +173,8 @@ impl DigestedRange {
 
     /// Returns the approximate memory usage in bytes.
     fn memory_bytes(&self) -> usize {
-        let names = self
-            .named
-            .iter()
-            .flatten()
-            .map(|(row, _)| row.len() + size_of::<u128>());
+        let named = self.named.iter().flatten();
+        let names = named.map(|(row, _)| row.len() + size_of::<u128>());
         self.key_range.to.len() + size_of::<u128>() + names.sum::<usize>()
     }
 
@@ -232,11 +229,9 @@ impl RangeComparison {
                     let (pieces, rest) = replica.anti_entropy().split_range(region, key_range)?;
                     // A scan that stopped early has reached the row limit, even if it read only hidden rows. Charge the whole
                     // limit to this request.
-                    read += if rest.is_some() {
-                        MAX_ROWS_READ_PER_RANGE
-                    } else {
-                        0
-                    };
+                    if rest.is_some() {
+                        read += MAX_ROWS_READ_PER_RANGE;
+                    }
                     self.left.extend(rest.map(PendingRange::Unread));
                     pieces
                 }
@@ -244,11 +239,8 @@ impl RangeComparison {
             for mut piece in pieces {
                 read += piece.rows_read();
                 said += piece.memory_bytes();
-                if !self
-                    .asked
-                    .last_mut()
-                    .is_some_and(|last| last.try_append(&mut piece))
-                {
+                let last = self.asked.last_mut();
+                if !last.is_some_and(|last| last.try_append(&mut piece)) {
                     self.asked.push(piece);
                 }
             }
@@ -268,13 +260,9 @@ impl RangeComparison {
         theirs: &Snapshot,
     ) -> Result<ComparisonAction, Fault> {
         let (sync, known) = (replica.anti_entropy(), theirs.known_dots());
-        let (rows, rest) = sync.rows_deleted_by_peer(
-            known,
-            region,
-            (&at.from, &at.to),
-            MAX_ROWS_READ_PER_RANGE,
-            |_| false,
-        )?;
+        let range = (&at.from[..], &at.to[..]);
+        let most = MAX_ROWS_READ_PER_RANGE;
+        let (rows, rest) = sync.rows_deleted_by_peer(known, region, range, most, |_| false)?;
         self.left
             .extend(rest.map(|from| PendingRange::Gone(KeyRange { from, to: at.to })));
         Ok(ComparisonAction::Merge(rows))
@@ -285,17 +273,14 @@ impl RangeComparison {
     pub fn handle_findings(&mut self, found: RangeFindings) -> Option<LeafRows> {
         let asked = std::mem::take(&mut self.asked);
         let end = match found.reached {
-            Some(reached) => Some(ComparisonCutoff::validate(reached, &asked)?),
+            Some(reached) => Some(reached.validate(&asked)?),
             None => None,
         };
         let is_compared =
             |at: usize, row: &Bytes| end.as_ref().is_none_or(|end| end.was_compared(at, row));
         let is_answer = |(row, _): &(Bytes, Cell)| {
             let at = asked.partition_point(|piece| piece.key_range.to <= *row);
-            asked
-                .get(at)
-                .is_some_and(|piece| piece.key_range.from <= *row)
-                && is_compared(at, row)
+            asked.get(at).is_some_and(|it| it.key_range.from <= *row) && is_compared(at, row)
         };
         if !found.rows.iter().all(is_answer) {
             return None;
@@ -307,22 +292,19 @@ impl RangeComparison {
         let lacking = found
             .lacking
             .iter()
-            .filter_map(|place| named.get(*place as usize));
-        let lacking = lacking
+            .filter_map(|place| named.get(*place as usize))
             .filter(|(at, row)| is_compared(*at, row))
             .map(|(_, row)| (Bytes::clone(row), Cell::default()));
         let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
         // Rows whose local version the peer lacks were entered above as empty cells. Overwrite those for which the peer sent its
         // own version.
         rows.extend(found.rows);
-        let (differing, empty): (BTreeSet<u32>, BTreeSet<u32>) = (
-            found.differing.into_iter().collect(),
-            found.empty.into_iter().collect(),
-        );
+        let differing = BTreeSet::from_iter(found.differing);
+        let empty = BTreeSet::from_iter(found.empty);
         for (at, mut piece) in asked.into_iter().enumerate().rev() {
             let left = match &end {
-                Some(end) if at > end.at => Some(PendingRange::Unsaid(piece)),
-                Some(end) if at == end.at => piece
+                Some(end) if at > end.key_range as usize => Some(PendingRange::Unsaid(piece)),
+                Some(end) if at == end.key_range as usize => piece
                     .trim_start(&end.row)
                     .then_some(PendingRange::Unsaid(piece)),
                 _ if piece.named.is_some() => None,
@@ -338,31 +320,19 @@ impl RangeComparison {
     }
 }
 
-/// The position at which a peer stopped comparing the requested key ranges, checked to lie within them.
-struct ComparisonCutoff {
-    /// The index, among the requested key ranges, of the range in which the response ended.
-    at: usize,
-    /// The first row in range `at` that the peer did not compare.
-    row: Bytes,
-}
-
-impl ComparisonCutoff {
+impl PageEnd {
     /// Validates the position at which a peer's partial response stopped. Returns `None` if it lies outside the requested key
     /// ranges, or at their very start, so that the comparison would not advance.
-    fn validate(
-        PageEnd { key_range, row }: PageEnd,
-        asked: &[DigestedRange],
-    ) -> Option<ComparisonCutoff> {
-        let at = key_range as usize;
-        let KeyRange { from, to } = &asked.get(at)?.key_range;
-        let gets_on = at > 0 || *from < row;
-        (gets_on && *from <= row && row < *to).then_some(ComparisonCutoff { at, row })
+    fn validate(self, asked: &[DigestedRange]) -> Option<PageEnd> {
+        let KeyRange { from, to } = &asked.get(self.key_range as usize)?.key_range;
+        let gets_on = self.key_range > 0 || *from < self.row;
+        (gets_on && (from..to).contains(&&self.row)).then_some(self)
     }
 
     /// Returns whether `row` lies before the point at which the peer stopped comparing. `at` is the index of the row's key range
     /// in the request.
     fn was_compared(&self, at: usize, row: &Bytes) -> bool {
-        at < self.at || (at == self.at && *row < self.row)
+        (at, row) < (self.key_range as usize, &self.row)
     }
 }
 
@@ -382,21 +352,16 @@ impl AntiEntropy<'_> {
         key_range: KeyRange,
     ) -> Result<(Vec<DigestedRange>, Option<KeyRange>), Fault> {
         let mut cutter = RangeSplitter::default();
-        let rest = self.reader.each_row(
-            region,
-            (&key_range.from, &key_range.to),
-            MAX_ROWS_READ_PER_RANGE,
-            |row, cell| {
-                cutter.add(row, row_hash(self.hash_seed, row, &cell));
-                ControlFlow::Continue(())
-            },
-        )?;
         let KeyRange { from, to } = key_range;
+        let range = (&from[..], &to[..]);
+        let most = MAX_ROWS_READ_PER_RANGE;
+        let rest = self.reader.each_row(region, range, most, |row, cell| {
+            cutter.add(row, row_hash(self.hash_seed, row, &cell));
+            ControlFlow::Continue(())
+        })?;
         let end = rest.clone().unwrap_or_else(|| to.clone());
-        Ok((
-            cutter.finish(from, end),
-            rest.map(|from| KeyRange { from, to }),
-        ))
+        let pieces = cutter.finish(from, end);
+        Ok((pieces, rest.map(|from| KeyRange { from, to })))
     }
 
     /// Compares a peer's range descriptions with the local rows, until the response holds about `limit` bytes.
@@ -423,25 +388,19 @@ impl AntiEntropy<'_> {
                     let mut lacking: BTreeMap<u128, u32> =
                         hashes.iter().copied().zip(named..).collect();
                     named = named.saturating_add(hashes.len() as u32);
-                    let stopped = self.reader.each_row(
-                        region,
-                        range,
-                        MAX_ROWS_READ_PER_RANGE,
-                        |row, cell| {
-                            if lacking
-                                .remove(&row_hash(self.hash_seed, row, &cell))
-                                .is_some()
-                            {
-                                return ControlFlow::Continue(());
-                            }
-                            if size >= limit {
-                                return ControlFlow::Break(());
-                            }
-                            size += row_cost_bytes(row, &cell);
-                            found.rows.push((Bytes::copy_from_slice(row), cell));
-                            ControlFlow::Continue(())
-                        },
-                    )?;
+                    let most = MAX_ROWS_READ_PER_RANGE;
+                    let stopped = self.reader.each_row(region, range, most, |row, cell| {
+                        let hash = row_hash(self.hash_seed, row, &cell);
+                        if lacking.remove(&hash).is_some() {
+                            return ControlFlow::Continue(());
+                        }
+                        if size >= limit {
+                            return ControlFlow::Break(());
+                        }
+                        size += row_cost_bytes(row, &cell);
+                        found.rows.push((Bytes::copy_from_slice(row), cell));
+                        ControlFlow::Continue(())
+                    })?;
                     found.lacking.extend(lacking.into_values());
                     found.reached = stopped.map(|row| PageEnd { key_range: at, row });
                 }
@@ -496,11 +455,8 @@ struct RangeSplitter {
 impl RangeSplitter {
     fn add(&mut self, row: &[u8], hash: u128) {
         let length = ((MAX_LISTED_ROWS / MAX_SUBRANGES) as u64) << self.doubled;
-        if self
-            .pieces
-            .last()
-            .is_none_or(|(_, rows, _)| *rows >= length)
-        {
+        let last = self.pieces.last();
+        if last.is_none_or(|(_, rows, _)| *rows >= length) {
             if self.pieces.len() == MAX_SUBRANGES {
                 self.pieces = self.pieces.chunks(2).map(merge_subranges).collect();
                 self.doubled += 1;
@@ -528,13 +484,8 @@ impl RangeSplitter {
                 named: Some(self.named),
             }];
         }
-        let ends: Vec<Bytes> = self
-            .pieces
-            .iter()
-            .skip(1)
-            .map(|(from, ..)| from.clone())
-            .chain([to])
-            .collect();
+        let starts = self.pieces.iter().skip(1).map(|(from, ..)| from.clone());
+        let ends: Vec<Bytes> = starts.chain([to]).collect();
         let mut begin = from;
         let pieces = self.pieces.into_iter().zip(ends);
         let piece = |((_, rows, digest), to): (_, Bytes)| {
@@ -551,10 +502,7 @@ impl RangeSplitter {
 }
 
 fn merge_subranges(pair: &[(Bytes, u64, u128)]) -> (Bytes, u64, u128) {
-    let begin = pair
-        .first()
-        .map(|(from, ..)| from.clone())
-        .unwrap_or_default();
+    let begin = pair.first().map_or(Bytes::new(), |(from, ..)| from.clone());
     pair.iter()
         .fold((begin, 0, 0), |(from, rows, digest), (_, more, other)| {
             (from, rows + more, digest ^ other)
@@ -563,10 +511,6 @@ fn merge_subranges(pair: &[(Bytes, u64, u128)]) -> (Bytes, u64, u128) {
 
 /// Returns a shortest key that is greater than `last` and at most `row`.
 fn shortest_separator(last: &[u8], row: &[u8]) -> Bytes {
-    let same = last
-        .iter()
-        .zip(row)
-        .take_while(|(last, row)| last == row)
-        .count();
+    let same = last.iter().zip(row).take_while(|(a, b)| a == b).count();
     Bytes::copy_from_slice(row.get(..=same).unwrap_or(row))
 }

@@ -14,18 +14,12 @@ pub(super) fn row_cost_bytes(row: &[u8], cell: &Cell) -> usize {
 
 /// Returns the number of rows and their approximate size in bytes.
 pub(crate) fn row_and_byte_counts(rows: &LeafRows) -> (usize, usize) {
-    (
-        rows.len(),
-        rows.iter()
-            .map(|(row, cell)| row.len() + cell_bytes(cell))
-            .sum(),
-    )
+    let bytes = rows.iter().map(|(row, cell)| row.len() + cell_bytes(cell));
+    (rows.len(), bytes.sum())
 }
 
 /// Returns a cell's approximate size in bytes.
 fn cell_bytes(cell: &Cell) -> usize {
-    cell.versions()
-        .iter()
-        .map(|version| 32 + version.payload.data_len())
-        .sum()
+    let versions = cell.versions().iter();
+    versions.map(|it| 32 + it.payload.data_len()).sum()
 }

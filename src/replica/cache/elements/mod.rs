@@ -164,10 +164,8 @@ impl CachedRows {
         for piece in self.blocks_down_from(&LowerBound::from_name(to)) {
             piece.mark_used();
             let (at, is_bound) = piece.find(to);
-            for entry in (0..at + usize::from(!is_bound))
-                .rev()
-                .map(|at| piece.entry(at))
-            {
+            let end = at + usize::from(!is_bound);
+            for entry in (0..end).rev().map(|at| piece.entry(at)) {
                 if !entry.is_known {
                     return WalkEnd::Unknown(reached.to_vec());
                 } else if !entry.value.is_empty()
@@ -188,11 +186,7 @@ impl CachedRows {
     pub(crate) fn evict_next(&mut self) -> bool {
         let next = match self.hand.take() {
             None => Some(LowerBound::from_name(b"")),
-            Some(last) => self
-                .others
-                .range((Excluded(*last), Unbounded))
-                .next()
-                .map(|(bound, _)| bound.clone()),
+            Some(last) => self.bound_after(&last),
         };
         let Some(bound) = next else { return false };
         self.modify_block(&bound.2, |piece| {
@@ -207,14 +201,16 @@ impl CachedRows {
     fn mark_range_cached(&mut self, from: &[u8], to: &[u8]) {
         let mut next = Some(LowerBound::from_name(from));
         while let Some(bound) = next.filter(|bound| &bound.2[..] < to) {
-            let mut later = self.others.range((Excluded(&bound), Unbounded));
-            next = later
-                .next()
-                .map(|(next, _)| next.clone())
-                .filter(|next| &next.2[..] <= to);
+            next = self.bound_after(&bound).filter(|next| &next.2[..] <= to);
             let end = next.is_none().then_some(to);
             self.modify_block(&bound.2, |piece| piece.mark_range_cached(&bound.2, end));
         }
+    }
+
+    /// Returns the lower bound of the first block that begins after `name`.
+    fn bound_after(&self, name: &LowerBound) -> Option<LowerBound> {
+        let mut later = self.others.range((Excluded(name), Unbounded));
+        later.next().map(|(bound, _)| bound.clone())
     }
 
     /// Returns the block of cached rows that covers `name`, then all lower blocks in descending order.
@@ -222,21 +218,15 @@ impl CachedRows {
         &'s self,
         name: &LowerBound,
     ) -> impl Iterator<Item = &'s RowBlock> + use<'s> {
-        self.others
-            .range(..=name)
-            .rev()
-            .map(|(_, piece)| piece)
-            .chain([&self.first])
+        let others = self.others.range(..=name).rev();
+        others.map(|(_, piece)| piece).chain([&self.first])
     }
 
     /// Modifies the block of cached rows that covers `name`, then splits the block if too large or drops it if redundant.
     fn modify_block<T>(&mut self, name: &[u8], change: impl FnOnce(&mut RowBlock) -> T) -> T {
         let name = LowerBound::from_name(name);
-        let piece = self
-            .others
-            .range_mut(..=&name)
-            .next_back()
-            .map_or(&mut self.first, |(_, piece)| piece);
+        let found = self.others.range_mut(..=&name).next_back();
+        let piece = found.map_or(&mut self.first, |(_, piece)| piece);
         self.weight -= piece.memory_bytes();
         let result = change(piece);
         let upper = piece.split();
@@ -246,16 +236,11 @@ impl CachedRows {
             self.others
                 .insert(LowerBound::from_name(upper.entry(0).name), upper);
         } else if piece.has_no_rows() {
-            let (bound, is_known) = (
-                LowerBound::from_name(piece.entry(0).name),
-                piece.entry(0).is_known,
-            );
+            let bound = LowerBound::from_name(piece.entry(0).name);
+            let is_known = piece.entry(0).is_known;
             let before = self.blocks_down_from(&bound).nth(1);
             if before.is_some_and(|it| it.entry(it.len() - 1).is_known == is_known) {
-                self.weight -= self
-                    .others
-                    .remove(&bound)
-                    .map_or(0, |piece| piece.memory_bytes());
+                self.weight -= self.others.remove(&bound).map_or(0, |it| it.memory_bytes());
             }
         }
         result

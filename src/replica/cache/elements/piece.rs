@@ -80,20 +80,13 @@ impl RowBlock {
     pub(crate) fn find(&self, name: &[u8]) -> (usize, bool) {
         let (common, hint) = (usize::from(self.common), search_prefix(name, self.common));
         // A linear scan avoids the dependent memory loads of a binary search.
-        let below = self
-            .places
-            .iter()
-            .take_while(|place| place.hint < hint)
-            .count();
+        let below = self.places.iter().take_while(|it| it.hint < hint).count();
         if !name.starts_with(&self.name_of(&self.places[0])[..common]) {
             return (self.len() - 1, false);
         }
-        let alike = self.places[below..]
-            .iter()
-            .take_while(|place| place.hint == hint)
-            .count();
-        match self.places[below..][..alike].binary_search_by(|place| self.name_of(place).cmp(name))
-        {
+        let rest = &self.places[below..];
+        let alike = rest.iter().take_while(|place| place.hint == hint).count();
+        match rest[..alike].binary_search_by(|place| self.name_of(place).cmp(name)) {
             Ok(at) => (below + at, true),
             Err(next) => ((below + next).saturating_sub(1), false),
         }
@@ -152,10 +145,7 @@ impl RowBlock {
     /// Marks `[from, to)` as completely cached. Without `to`, the range extends to the end of the piece.
     pub(crate) fn mark_range_cached(&mut self, from: &[u8], to: Option<&[u8]>) {
         let start = self.ensure_entry_at(from);
-        let end = match to {
-            Some(to) => self.ensure_entry_at(to),
-            None => self.len(),
-        };
+        let end = to.map_or(self.len(), |to| self.ensure_entry_at(to));
         self.places[start..end]
             .iter_mut()
             .for_each(|place| place.is_known = true);

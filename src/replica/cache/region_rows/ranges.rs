@@ -110,9 +110,8 @@ impl RegionRows<'_> {
         let (from, to) = concat_row(kin, b"", &[key, &[tag.saturating_add(1)]]);
         let mut scan = Scan { from, to, descends };
         let head = self.head_of_range(&scan)?;
-        Ok(self
-            .decode_visible(&head, self.read_cached(&mut scan, (1, usize::MAX)).0)?
-            .pop())
+        let (rows, _) = self.read_cached(&mut scan, (1, usize::MAX));
+        Ok(self.decode_visible(&head, rows)?.pop())
     }
 
     /// Returns an iterator over a snapshot of the rows in a range.
@@ -135,15 +134,10 @@ impl RegionRows<'_> {
             };
             merge_pending(stored, self.pending_in(&scan), scan.descends)
         });
-        let (clear, hides) = (
-            self.state.clear.clone(),
-            head.hidden_dots().map(Cow::into_owned),
-        );
-        let pages = self
-            .state
-            .has_pages
-            .then(|| self.pages.snapshot())
-            .transpose()?;
+        let state = self.state;
+        let clear = state.clear.clone();
+        let hides = head.hidden_dots().map(Cow::into_owned);
+        let pages = state.has_pages.then(|| self.pages.snapshot()).transpose()?;
         let show = move |read: Result<StoredRow, Fault>| {
             let (row, stored) = read?;
             let cell = without_hidden(decode_zero_copy(stored)?, clear.as_ref());
@@ -219,10 +213,8 @@ impl RegionRows<'_> {
         });
         let (mut rows, next) = self.read_stored_range(&read, limit.max(READ_AHEAD_ROWS))?;
         if head.hidden_dots().is_some() || self.state.clear.is_some() {
-            let mut visible = self
-                .decode_visible(head, rows.clone())?
-                .into_iter()
-                .peekable();
+            let visible = self.decode_visible(head, rows.clone())?;
+            let mut visible = visible.into_iter().peekable();
             rows.retain(|(row, _)| visible.next_if(|(shown, _)| shown == row).is_some());
         }
         if let Some(next) = &next {
@@ -233,10 +225,8 @@ impl RegionRows<'_> {
             cached.cache_range(&read.from[len..], &read.to[len..], rows);
         });
         rows.retain(|(row, _)| (&scan.from..&scan.to).contains(&row));
-        Ok((
-            rows,
-            next.filter(|next| scan.from < *next && *next < scan.to),
-        ))
+        let next = next.filter(|next| scan.from < *next && *next < scan.to);
+        Ok((rows, next))
     }
 
     /// Returns up to `limit` stored rows of a range, including hidden ones, overlaid with uncommitted rows. Also returns the
@@ -254,11 +244,8 @@ impl RegionRows<'_> {
         if let Some(next) = &next {
             read.end_at(next.clone());
         }
-        let rows = merge_pending(
-            page.rows.into_iter().map(Ok),
-            self.pending_in(&read),
-            scan.descends,
-        );
+        let stored = page.rows.into_iter().map(Ok);
+        let rows = merge_pending(stored, self.pending_in(&read), scan.descends);
         Ok((rows.collect::<Result<_, _>>()?, next))
     }
 
@@ -296,15 +283,12 @@ impl RegionRows<'_> {
 /// buffer, to avoid an allocation per row.
 fn concat_row(prefix: &[u8], name: &[u8], rest: &[&[u8]]) -> StoredRow {
     let len = prefix.len() + name.len();
-    let mut both = carve(
-        len + rest.iter().map(|part| part.len()).sum::<usize>(),
-        |out| {
-            [prefix, name]
-                .iter()
-                .chain(rest)
-                .for_each(|part| out.extend_from_slice(part));
-        },
-    );
+    let rest_len: usize = rest.iter().map(|part| part.len()).sum();
+    let mut both = carve(len + rest_len, |out| {
+        for part in [prefix, name].iter().chain(rest) {
+            out.extend_from_slice(part);
+        }
+    });
     (both.split_to(len), both)
 }
 
