@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::acl::categories;
-use super::core::call::{Call, int_reply};
+use super::core::call::{Call, int_reply, is_one_of};
 use super::core::errors::{Answer, SYNTAX};
 use super::core::host::CommandQuery;
 use super::core::modules::MODULES;
@@ -29,13 +29,10 @@ pub fn run(query: CommandQuery, call: &Call) -> Answer {
 fn docs(call: &Call) -> Answer {
     match call.cursor(2).rest() {
         [] => Ok(all_docs()),
-        names => Ok(Reply::Map(
-            names
-                .iter()
-                .filter_map(|name| by_full_name(name))
-                .map(named_docs)
-                .collect(),
-        )),
+        names => {
+            let specs = names.iter().filter_map(|name| by_full_name(name));
+            Ok(Reply::Map(specs.map(named_docs).collect()))
+        }
     }
 }
 
@@ -73,21 +70,14 @@ fn list(call: &Call) -> Answer {
                     .iter()
                     .any(|(name, group)| *arg == name.as_bytes() && spec.group == *group)
             }),
-            b"aclcat" => Box::new(|spec| {
-                categories(spec)
-                    .iter()
-                    .any(|name| arg.eq_ignore_ascii_case(name.as_bytes()))
-            }),
+            b"aclcat" => Box::new(|spec| is_one_of(arg, &categories(spec))),
             b"pattern" => Box::new(|spec| glob::matches_nocase(arg, spec.full_name().as_bytes())),
             _ => return Err(SYNTAX.into()),
         },
         _ => return Err(SYNTAX.into()),
     };
-    Ok(Reply::array(
-        everything()
-            .filter(|spec| fits(spec))
-            .map(|spec| Reply::bulk(spec.full_name())),
-    ))
+    let names = everything().filter(|spec| fits(spec)).map(Spec::full_name);
+    Ok(Reply::array(names.map(Reply::bulk)))
 }
 
 /// Resolves the command passed to `COMMAND GETKEYS`, and extracts its keys.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::acl::{access_words, access_words_of_call, categories};
 use super::all;
+use super::core::call::signed;
 use super::core::spec::{Combine, KeyByKey, KeySearch, Keys, Spec};
 use super::core::syntax::{Argument, ArgumentKind, parse};
 use crate::resp::Reply;
@@ -99,10 +100,8 @@ fn docs(spec: &'static Spec) -> Reply {
         pairs.push(("arguments", Reply::array(arguments)));
     }
     if !shown_children(spec).is_empty() {
-        pairs.push((
-            "subcommands",
-            Reply::Map(shown_children(spec).iter().map(named_docs).collect()),
-        ));
+        let children = shown_children(spec).iter().map(named_docs);
+        pairs.push(("subcommands", Reply::Map(children.collect())));
     }
     Reply::map(pairs)
 }
@@ -147,15 +146,11 @@ fn argument(argument: Argument, key_spec: i64) -> Reply {
 fn range(spec: &Spec) -> (i64, i64, i64) {
     let shortest = vec![Bytes::new(); spec.arity.unsigned_abs().into()];
     match spec.keys {
-        Keys::Found(find, _) if let [only] = find(&shortest)[..] => (int(only), int(only), 1),
-        Keys::Range { first, last, step } => (int(first), last as i64, int(step)),
+        Keys::Found(find, _) if let [only] = find(&shortest)[..] => (signed(only), signed(only), 1),
+        Keys::Range { first, last, step } => (signed(first), last as i64, signed(step)),
         Keys::Counted { beside: true, .. } => (1, 1, 1),
         Keys::None | Keys::Counted { .. } | Keys::Found(..) => (0, 0, 0),
     }
-}
-
-fn int(value: usize) -> i64 {
-    value.try_into().unwrap_or(i64::MAX)
 }
 
 /// Returns the command tips for `COMMAND INFO`: the declared ones, plus routing tips for multi-key commands.
@@ -170,10 +165,6 @@ fn tips(spec: &Spec) -> impl Iterator<Item = &'static str> {
         _ => &[],
     };
     spec.tips.iter().chain(derived).copied()
-}
-
-fn access(spec: &Spec, at: usize) -> Reply {
-    flags(access_words(spec, at))
 }
 
 /// Returns the access flags (`RW`, `update` ...) of a call's key number `at`, as a reply.
@@ -201,11 +192,8 @@ fn key_specs(spec: &Spec) -> Vec<Reply> {
                 } else {
                     0
                 };
-                key_spec(
-                    access(spec, at),
-                    index(first.saturating_add(at)),
-                    within(last, 1, 0),
-                )
+                let begin = index(first.saturating_add(at));
+                key_spec(access_words(spec, at), begin, within(last, 1, 0))
             })
             .collect(),
         Keys::Range { first, last, step } => {
@@ -213,32 +201,24 @@ fn key_specs(spec: &Spec) -> Vec<Reply> {
             let last = if last < 0 {
                 last as i64
             } else {
-                (last as i64).saturating_sub(int(first))
+                (last as i64).saturating_sub(signed(first))
             };
-            vec![key_spec(
-                access(spec, 0),
-                index(first),
-                within(last, int(step), 0),
-            )]
+            let find = within(last, signed(step), 0);
+            vec![key_spec(access_words(spec, 0), index(first), find)]
         }
     }
 }
 
 fn searched(spec: &Spec, searches: &[KeySearch]) -> Vec<Reply> {
     let keyword = |word, from| {
-        typed(
-            "keyword",
-            vec![
-                ("keyword", Reply::bulk_static(word)),
-                ("startfrom", Reply::Int(from)),
-            ],
-        )
+        let word = ("keyword", Reply::bulk_static(word));
+        typed("keyword", vec![word, ("startfrom", Reply::Int(from))])
     };
     let described = |(nth, search): (usize, &KeySearch)| {
         let (begin, find) = match *search {
             KeySearch::At(at) => (index(at), within(0, 1, 0)),
             KeySearch::Counted(at, step) => {
-                let number = [("keynumidx", 0), ("firstkey", 1), ("keystep", int(step))];
+                let number = [("keynumidx", 0), ("firstkey", 1), ("keystep", signed(step))];
                 let number = number.map(|(name, value)| (name, Reply::Int(value)));
                 (index(at), typed("keynum", number.into()))
             }
@@ -250,21 +230,21 @@ fn searched(spec: &Spec, searches: &[KeySearch]) -> Vec<Reply> {
         let mut words = access_words(spec, nth).to_vec();
         // Flag a backward keyword search as `incomplete`: it can stop early, at a key whose name equals the keyword.
         words.extend(matches!(search, KeySearch::AllAfter(_, ..0)).then_some("incomplete"));
-        key_spec(flags(&words), begin, find)
+        key_spec(&words, begin, find)
     };
     searches.iter().enumerate().map(described).collect()
 }
 
-fn key_spec(flags: Reply, begin: Reply, find: Reply) -> Reply {
+fn key_spec(access: &[&'static str], begin: Reply, find: Reply) -> Reply {
     Reply::map([
-        ("flags", flags),
+        ("flags", flags(access)),
         ("begin_search", begin),
         ("find_keys", find),
     ])
 }
 
 fn index(first: usize) -> Reply {
-    typed("index", vec![("index", Reply::Int(int(first)))])
+    typed("index", vec![("index", Reply::Int(signed(first)))])
 }
 
 fn within(last: i64, step: i64, limit: i64) -> Reply {

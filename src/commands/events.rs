@@ -62,18 +62,14 @@ impl Classes {
 
     /// Parses a value of `notify-keyspace-events`.
     pub fn of(text: &str) -> Classes {
-        const ALL: &str = "g$lshzxetd";
-        let letters = text.chars().flat_map(|letter| match letter {
-            'A' => ALL.chars().collect::<Vec<_>>(),
-            letter => vec![letter],
-        });
-        letters.fold(Classes::default(), |classes, letter| {
+        text.chars().fold(Classes::default(), |classes, letter| {
             Classes(classes.0 | Classes::letter(letter).0)
         })
     }
 
     fn letter(letter: char) -> Classes {
         match letter {
+            'A' => Classes::of("g$lshzxetd"),
             'K' => Classes::KEYSPACE,
             'E' => Classes::KEYEVENT,
             'S' => Classes::SUBKEYSPACE,
@@ -219,12 +215,8 @@ pub(crate) fn of_reaping(draft: &Draft) -> Vec<Event> {
 /// The event for the expired key or fields that a change has removed.
 fn of_expired(row: &RowKey, became: &KeyTransition, now: u64) -> Option<Event> {
     if became.has_expired(now) {
-        return Some(Event::new(
-            Classes::EXPIRED,
-            "expired".into(),
-            row.db,
-            &row.key,
-        ));
+        let event = Event::new(Classes::EXPIRED, "expired".into(), row.db, &row.key);
+        return Some(event);
     }
     of_fields(row, "hexpired", became.expired_fields(now))
 }
@@ -249,11 +241,9 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &KeyTransition) -> SmallV
         events.extend(before.is_none().then(|| event(Classes::NEW, word(b"new"))));
         let own = own(call, became, now).into_iter();
         events.extend(own.filter_map(|(name, fields)| of_fields(row, name, fields)));
-        events.extend(
-            after
-                .is_none()
-                .then(|| event(Classes::GENERIC, word(b"del"))),
-        );
+        if after.is_none() {
+            events.push(event(Classes::GENERIC, word(b"del")));
+        }
         return events;
     }
     let mut add = |class, name| events.push(event(class, name));
@@ -261,7 +251,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &KeyTransition) -> SmallV
     match (before, after) {
         (None, None) => {}
         (Some(_), None) => {
-            let edits = match spec.events {
+            match spec.events {
                 Some(Events::Moves(from, _)) => {
                     add(Classes::GENERIC, from.into());
                     return events;
@@ -271,21 +261,20 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &KeyTransition) -> SmallV
                     return events;
                 }
                 Some(Events::Inner) => return events,
-                Some(Events::Edits(_) | Events::Computed(_)) => true,
-                Some(Events::Fields(_)) => false,
+                Some(Events::Edits(_) | Events::Computed(_)) => {
+                    for name in own_events(call, became, now) {
+                        add(class, name);
+                    }
+                }
                 Some(
-                    Events::Writes(_)
+                    Events::Fields(_)
+                    | Events::Writes(_)
                     | Events::WritesList(_)
                     | Events::Amends(_)
                     | Events::Expiry
                     | Events::StoringInner,
                 )
-                | None => false,
-            };
-            if edits {
-                for name in own_events(call, became, now) {
-                    add(class, name);
-                }
+                | None => {}
             }
             // Redis sends no `del` event when a module deletes its key.
             if class != Classes::MODULE {
@@ -367,14 +356,10 @@ fn own_events(call: &Call, became: &KeyTransition, now: u64) -> SmallVec<[Bytes;
             .map(Bytes::from)
             .collect(),
         Some(Events::Amends(name)) => smallvec![name(call).into()],
-        _ => smallvec![own_event(call.spec)],
-    }
-}
-
-fn own_event(spec: &Spec) -> Bytes {
-    match spec.events {
-        Some(Events::Writes(name) | Events::WritesList(name) | Events::Edits(name)) => name.into(),
-        _ => spec.full_name().replace('|', "-").into(),
+        Some(Events::Writes(name) | Events::WritesList(name) | Events::Edits(name)) => {
+            smallvec![name.into()]
+        }
+        _ => smallvec![call.spec.full_name().replace('|', "-").into()],
     }
 }
 #[cfg(test)]

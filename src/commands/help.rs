@@ -24,26 +24,15 @@ pub(crate) fn help(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 
 /// Builds the help text: a usage line, then two lines per subcommand, with `HELP` last as in Redis.
 pub fn of(container: &Spec) -> Reply {
-    let opening = format!(
-        "{} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        container.name
-    );
-    let others = container
-        .children
-        .iter()
-        .filter(|child| child.name != "HELP")
-        .flat_map(|child| {
-            let call = format!("{} {}", child.name, child.syntax);
-            [call.trim_end().to_owned(), format!("    {}", child.summary)]
-        });
-    let own = ["HELP".to_owned(), "    Print this help.".to_owned()];
-    Reply::array(
-        [opening]
-            .into_iter()
-            .chain(others)
-            .chain(own)
-            .map(|line| Reply::Simple(line.into())),
-    )
+    let name = container.name;
+    let opening = format!("{name} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:");
+    let mut lines = vec![opening];
+    for child in container.children.iter().filter(|it| it.name != "HELP") {
+        let call = format!("{} {}", child.name, child.syntax);
+        lines.extend([call.trim_end().to_owned(), format!("    {}", child.summary)]);
+    }
+    lines.extend(["HELP".to_owned(), "    Print this help.".to_owned()]);
+    Reply::array(lines.into_iter().map(|line| Reply::Simple(line.into())))
 }
 
 #[cfg(test)]

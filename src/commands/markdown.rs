@@ -13,12 +13,8 @@ pub fn commands_markdown() -> String {
          while you type.\n",
     );
     for group in GROUPS {
-        let rows: Vec<String> = commands()
-            .iter()
-            .copied()
-            .filter(|spec| spec.group == group)
-            .flat_map(rows)
-            .collect();
+        let specs = commands().iter().filter(|spec| spec.group == group);
+        let rows: Vec<String> = specs.copied().flat_map(rows).collect();
         if !rows.is_empty() {
             // Writing to a String cannot fail.
             let _ = write!(
@@ -57,12 +53,8 @@ const GROUPS: [Group; 19] = [
 /// Renders the table rows of a command and its subcommands. A command that only groups subcommands has no row.
 fn rows(spec: &Spec) -> impl Iterator<Item = String> {
     let own = (!matches!(spec.run, Handler::Container)).then(|| row(spec));
-    own.into_iter().chain(
-        spec.children
-            .iter()
-            .filter(|child| child.name != "HELP")
-            .map(row),
-    )
+    let children = spec.children.iter().filter(|child| child.name != "HELP");
+    own.into_iter().chain(children.map(row))
 }
 
 fn row(spec: &Spec) -> String {

@@ -14,20 +14,15 @@ pub use crate::commands::core::session::{Multi, WatchedKey};
 use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
-    Spec::new(
-        "DISCARD",
-        "",
-        Group::Transactions,
-        Handler::Session(discard),
-    )
-    .doc(
-        "Discards a transaction.",
-        "2.0.0",
-        "O(N), when N is the number of queued commands",
-    )
-    .flags(CHEAP)
-    .in_multi(InMulti::AtOnce),
-    Spec::new("EXEC", "", Group::Transactions, Handler::Session(exec))
+    command("DISCARD", "", Handler::Session(discard))
+        .doc(
+            "Discards a transaction.",
+            "2.0.0",
+            "O(N), when N is the number of queued commands",
+        )
+        .flags(CHEAP)
+        .in_multi(InMulti::AtOnce),
+    command("EXEC", "", Handler::Session(exec))
         .doc(
             "Runs the commands of a transaction: isolated and all or nothing, over any keys.",
             "1.2.0",
@@ -35,7 +30,7 @@ pub static TABLE: &[Spec] = &[
         )
         .flags(ALWAYS.and(Flags::SKIP_SLOWLOG))
         .in_multi(InMulti::Executes),
-    Spec::new("MULTI", "", Group::Transactions, Handler::Session(multi))
+    command("MULTI", "", Handler::Session(multi))
         .doc(
             "Begins a transaction: commands are queued until EXEC.",
             "1.2.0",
@@ -43,30 +38,24 @@ pub static TABLE: &[Spec] = &[
         )
         .flags(CHEAP)
         .in_multi(InMulti::AtOnce),
-    Spec::new(
-        "UNWATCH",
-        "",
-        Group::Transactions,
-        Handler::Session(unwatch),
-    )
-    .doc("Stops watching all keys.", "2.2.0", "O(1)")
-    .flags(CHEAP),
-    Spec::new(
-        "WATCH",
-        "key [key ...]",
-        Group::Transactions,
-        Handler::Cluster(watch),
-    )
-    .doc(
-        "Watches keys, so that the next EXEC aborts if any of them changes.",
-        "2.2.0",
-        "O(1) for every key.",
-    )
-    .flags(CHEAP)
-    .keys(Keys::ALL)
-    .access(&[&["RO"]])
-    .in_multi(InMulti::AtOnce),
+    command("UNWATCH", "", Handler::Session(unwatch))
+        .doc("Stops watching all keys.", "2.2.0", "O(1)")
+        .flags(CHEAP),
+    command("WATCH", "key [key ...]", Handler::Cluster(watch))
+        .doc(
+            "Watches keys, so that the next EXEC aborts if any of them changes.",
+            "2.2.0",
+            "O(1) for every key.",
+        )
+        .flags(CHEAP)
+        .keys(Keys::ALL)
+        .access(&[&["RO"]])
+        .in_multi(InMulti::AtOnce),
 ];
+
+const fn command(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
+    Spec::new(name, syntax, Group::Transactions, run)
+}
 
 const ALWAYS: Flags = Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE);
 const CHEAP: Flags = ALWAYS.and(Flags::FAST).and(Flags::ALLOW_BUSY);

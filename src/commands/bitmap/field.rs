@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::offset;
-use crate::base::num::parse_i64;
 use crate::causality::Text;
-use crate::commands::core::call::{Call, Cursor, int_reply, keyword};
+use crate::commands::core::call::{Call, Cursor, int_as, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Draft, Fault, ReadText, View};
 use crate::resp::Reply;
@@ -28,32 +27,19 @@ impl Width {
             Some(b'u') => (false, 63),
             _ => return Err(BAD_TYPE.into()),
         };
-        let bits = arg
-            .get(1..)
-            .and_then(parse_i64)
-            .filter(|bits| (1..=most).contains(bits));
-        Ok(Width {
-            signed,
-            bits: bits
-                .and_then(|bits| u32::try_from(bits).ok())
-                .ok_or(BAD_TYPE)?,
-        })
+        let bits = arg.get(1..).and_then(int_as).ok_or(BAD_TYPE)?;
+        if !(1..=most).contains(&bits) {
+            return Err(BAD_TYPE.into());
+        }
+        Ok(Width { signed, bits })
     }
 
     fn least(self) -> i128 {
-        if self.signed {
-            -(1 << (self.bits - 1))
-        } else {
-            0
-        }
+        if self.signed { -self.most() - 1 } else { 0 }
     }
 
     fn most(self) -> i128 {
-        if self.signed {
-            (1 << (self.bits - 1)) - 1
-        } else {
-            (1 << self.bits) - 1
-        }
+        (1 << (self.bits - u32::from(self.signed))) - 1
     }
 
     /// Truncates `number` to this width, wrapping on overflow.
@@ -204,11 +190,8 @@ impl Step {
             return Reply::Nil;
         };
         self.write(text, new);
-        int_reply(if matches!(self.action, FieldOperation::Set(..)) {
-            old
-        } else {
-            new
-        })
+        let is_set = matches!(self.action, FieldOperation::Set(..));
+        int_reply(if is_set { old } else { new })
     }
 }
 
@@ -256,11 +239,10 @@ fn run_all(
         let byte = |at| written.get(&at).copied().or(old(at)).unwrap_or(0);
         let mut bytes: Vec<u8> = step.bytes().map(byte).collect();
         replies.push(step.within_bytes().run(&mut bytes));
-        for (at, byte) in step
-            .bytes()
-            .zip(bytes)
-            .filter(|_| step.action != FieldOperation::Get)
-        {
+        if step.action == FieldOperation::Get {
+            continue;
+        }
+        for (at, byte) in step.bytes().zip(bytes) {
             if old(at) == Some(byte) {
                 written.remove(&at);
             } else {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::range::{Span, Unit};
-use super::core::call::{Call, Cursor, int, keyword};
+use super::core::call::{Call, Cursor, int, int_as, keyword};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
@@ -102,10 +102,8 @@ const BAD_BIT: &str = "ERR bit is not an integer or out of range";
 
 /// Parses a bit offset, multiplies it by `times`, and checks it against the maximum string length.
 fn offset(arg: &[u8], times: u64) -> Result<u64, CommandError> {
-    let number = parse_i64(arg)
-        .and_then(|number| u64::try_from(number).ok())
-        .and_then(|at| at.checked_mul(times));
-    number
+    int_as::<u64>(arg)
+        .and_then(|at| at.checked_mul(times))
         .filter(|at| at >> 3 < MAX_STRING_BYTES as u64)
         .ok_or(BAD_OFFSET.into())
 }
@@ -172,15 +170,13 @@ fn bitcount(call: &Call, view: &mut View) -> Answer {
 
 /// Parses `BYTE` (the default) or `BIT`.
 fn unit(args: &mut Cursor) -> Result<Unit, CommandError> {
-    let unit = if args.take("BIT") {
-        Unit::Bit
-    } else {
-        Unit::Byte
-    };
-    if unit == Unit::Byte && !args.take("BYTE") {
+    if args.take("BIT") {
+        return Ok(Unit::Bit);
+    }
+    if !args.take("BYTE") {
         args.finish()?;
     }
-    Ok(unit)
+    Ok(Unit::Byte)
 }
 
 fn bitpos(call: &Call, view: &mut View) -> Answer {

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use crate::commands::core::call::from_front;
+
 /// The unit of a range's bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unit {
@@ -27,15 +29,8 @@ impl Span {
     pub(super) fn of(len: usize, start: i64, end: Option<i64>, unit: Unit) -> Option<Span> {
         let bits = if unit == Unit::Byte { 8 } else { 1 };
         let len = len as i64 * 8 / bits;
-        let from_front = |at: i64| {
-            if at < 0 {
-                at.saturating_add(len).max(0)
-            } else {
-                at
-            }
-        };
-        let start = from_front(start);
-        let last = from_front(end.unwrap_or(-1)).min(len - 1);
+        let start = from_front(start, len).max(0);
+        let last = from_front(end.unwrap_or(-1), len).max(0).min(len - 1);
         (start <= last).then(|| Span {
             first: (start * bits) as u64,
             after: ((last + 1) * bits) as u64,

@@ -44,16 +44,39 @@ impl<'a> Call<'a> {
 
     pub fn keys(&self) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let args = self.args;
-        self.spec
-            .keys
-            .positions(args)
-            .into_iter()
-            .filter_map(move |at| args.get(at))
+        let positions = self.spec.keys.positions(args);
+        positions.into_iter().filter_map(move |at| args.get(at))
+    }
+
+    /// Returns the argument that follows the last key.
+    pub(crate) fn arg_after_keys(&self) -> &'a Bytes {
+        let keys = self.spec.keys.positions(self.args);
+        self.arg(keys.last().map_or(0, |last| last + 1))
     }
 }
 
 pub(crate) fn int(arg: &[u8]) -> Result<i64, CommandError> {
     parse_i64(arg).ok_or(NOT_AN_INTEGER.into())
+}
+
+/// Parses a 64-bit integer that also fits `T`.
+pub(crate) fn int_as<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
+    parse_i64(arg)?.try_into().ok()
+}
+
+/// Resolves a position among `len` items. A negative one counts from the end, and stays negative if it precedes the start.
+pub(crate) fn from_front(at: i64, len: i64) -> i64 {
+    if at < 0 { at.saturating_add(len) } else { at }
+}
+
+/// Parses an integer in `least..=most`, with Redis' error message.
+pub(crate) fn ranged(arg: &[u8], least: i64, most: i64) -> Result<i64, CommandError> {
+    let number = int(arg)?;
+    if (least..=most).contains(&number) {
+        return Ok(number);
+    }
+    // Redis' message also lacks the "be" in "must between".
+    Err(format!("ERR value is out of range, value must between {least} and {most}").into())
 }
 
 /// Parses an integer greater than 0.
@@ -76,7 +99,12 @@ pub(crate) fn is_one_of(arg: &[u8], keywords: &[&str]) -> bool {
 
 /// Returns a count as an integer reply, or `i64::MAX` if it does not fit.
 pub(crate) fn int_reply(count: impl TryInto<i64>) -> Reply {
-    Reply::Int(count.try_into().unwrap_or(i64::MAX))
+    Reply::Int(signed(count))
+}
+
+/// Converts a count or a time, or returns `i64::MAX` if it does not fit.
+pub(crate) fn signed(count: impl TryInto<i64>) -> i64 {
+    count.try_into().unwrap_or(i64::MAX)
 }
 
 /// Consumes arguments from left to right.
@@ -87,9 +115,7 @@ pub(crate) struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     pub(crate) fn next_arg(&mut self) -> Option<&'a Bytes> {
-        let (first, rest) = self.rest.split_first()?;
-        self.rest = rest;
-        Some(first)
+        self.rest.split_off_first()
     }
 
     /// Consumes `count` arguments; returns `None` if fewer remain.
@@ -107,16 +133,23 @@ impl<'a> Cursor<'a> {
         int(self.expect()?)
     }
 
+    /// Like [`Self::expect_int`], but returns `None` for an integer that is not positive.
+    pub(crate) fn expect_above_zero(&mut self) -> Result<Option<u64>, CommandError> {
+        Ok(u64::try_from(self.expect_int()?).ok().filter(|it| *it > 0))
+    }
+
     /// Consumes the next argument if it equals `word`, ignoring case.
     pub(crate) fn take(&mut self, word: &str) -> bool {
-        let is_word = self
-            .rest
-            .first()
-            .is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
+        let is_word = matches!(self.rest, [arg, ..] if arg.eq_ignore_ascii_case(word.as_bytes()));
         if is_word {
             self.rest = &self.rest[1..];
         }
         is_word
+    }
+
+    /// Consumes the next argument if it is one of `words`, and returns that word.
+    pub(crate) fn take_any(&mut self, words: &[&'static str]) -> Option<&'static str> {
+        words.iter().copied().find(|word| self.take(word))
     }
 
     /// Returns the remaining arguments.

@@ -26,13 +26,9 @@ pub struct PasswordHash(pub(in crate::commands) [u8; 64]);
 impl PasswordHash {
     pub fn of(password: &[u8]) -> PasswordHash {
         let mut digits = [0; 64];
-        for (pair, byte) in digits
-            .chunks_exact_mut(2)
-            .zip(digest(&SHA256, password).as_ref())
-        {
-            pair.copy_from_slice(
-                &[byte >> 4, byte & 15].map(|half| b"0123456789abcdef"[usize::from(half)]),
-            );
+        let hash = digest(&SHA256, password);
+        for (pair, byte) in digits.as_chunks_mut().0.iter_mut().zip(hash.as_ref()) {
+            *pair = [byte >> 4, byte & 15].map(|half| b"0123456789abcdef"[usize::from(half)]);
         }
         PasswordHash(digits)
     }

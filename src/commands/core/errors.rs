@@ -34,10 +34,8 @@ pub type Answer = Result<Reply, CommandError>;
 impl CommandError {
     /// Creates the error for `obstacle`, inserting `detail` if the message has a placeholder.
     pub(crate) fn hindered(obstacle: Obstacle, detail: impl Display) -> CommandError {
-        CommandError::Hindered(
-            obstacle,
-            CommandOutcome::NotDone(obstacle).text(detail).into(),
-        )
+        let text = CommandOutcome::NotDone(obstacle).text(detail);
+        CommandError::Hindered(obstacle, text.into())
     }
 
     /// Returns the outcome, which is always "not done": a failed command commits nothing.
@@ -131,11 +129,8 @@ pub(crate) const NO_SUCH_KEY: &str = "ERR no such key";
 
 /// Returns the error for an out-of-range expiry time. `name` is the command's name.
 pub(crate) fn invalid_expire(name: &str) -> CommandError {
-    format!(
-        "ERR invalid expire time in '{}' command",
-        name.to_lowercase()
-    )
-    .into()
+    let name = name.to_lowercase();
+    format!("ERR invalid expire time in '{name}' command").into()
 }
 
 pub(crate) fn unknown_command(args: &[Bytes]) -> CommandError {
@@ -146,10 +141,7 @@ pub(crate) fn unknown_command(args: &[Bytes]) -> CommandError {
         }
         shown.push_str(&format!("'{}' ", quoted(arg, MAX_SHOWN - shown.len())));
     }
-    let name = args
-        .first()
-        .map(|name| quoted(name, MAX_SHOWN))
-        .unwrap_or_default();
+    let name = quoted(args.first().map_or(&[], |name| name), MAX_SHOWN);
     // Start with Redis' `ERR unknown command`, which clients look for when they test whether a module is installed.
     if let Some(family) = super::left_out::family_of(&name) {
         return format!("ERR unknown command '{name}', since redynamo does not support {family}")
@@ -188,11 +180,8 @@ const MAX_SHOWN: usize = 128;
 
 /// Truncates an argument for an error message, at the first NUL or after `most` bytes.
 pub(crate) fn quoted(word: &[u8], most: usize) -> Cow<'_, str> {
-    let end = word
-        .iter()
-        .position(|&byte| byte == 0)
-        .unwrap_or(word.len())
-        .min(most);
+    let nul = word.iter().position(|&byte| byte == 0);
+    let end = nul.unwrap_or(word.len()).min(most);
     String::from_utf8_lossy(word.get(..end).unwrap_or_default())
 }
 

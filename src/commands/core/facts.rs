@@ -64,11 +64,7 @@ pub(crate) struct ReplicationFacts {
 impl ReplicationFacts {
     /// Returns the single replication offset that Redis tools expect: the most bytes sent to any Redis replica.
     pub(crate) fn offset(&self) -> u64 {
-        self.followers
-            .iter()
-            .map(|follower| follower.sent)
-            .max()
-            .unwrap_or(0)
+        self.followers.iter().map(|it| it.sent).max().unwrap_or(0)
     }
 
     /// Returns the replication offset to report for a Redis replica: this node's offset, minus the bytes that the replica has not

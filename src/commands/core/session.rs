@@ -301,18 +301,13 @@ impl Session {
 
     /// Returns whether to send the last command's reply. Must be called exactly once after each command.
     pub fn wants_reply(&mut self) -> bool {
-        match self.reply_mode {
-            ReplyMode::On => true,
-            ReplyMode::Off => false,
-            ReplyMode::SkipNext => {
-                self.reply_mode = ReplyMode::Skip;
-                false
-            }
-            ReplyMode::Skip => {
-                self.reply_mode = ReplyMode::On;
-                false
-            }
-        }
+        let mode = self.reply_mode;
+        self.reply_mode = match mode {
+            ReplyMode::On | ReplyMode::Skip => ReplyMode::On,
+            ReplyMode::Off => ReplyMode::Off,
+            ReplyMode::SkipNext => ReplyMode::Skip,
+        };
+        mode == ReplyMode::On
     }
 }
 

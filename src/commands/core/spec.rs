@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 pub(crate) use super::across::{Combine, KeyByKey};
 use super::arity::arity_of;
-use super::call::Call;
+use super::call::{Call, int_as};
 use super::errors::{Answer, CommandError};
 use super::handling::{InMulti, InScript, Mark, Secrets};
 use super::host::Host;
@@ -15,7 +15,6 @@ use super::session::{Quorum, Session};
 use super::syntax::ArgumentKind;
 use super::waiting::Waits;
 use crate::base::id::Db;
-use crate::base::num::parse_i64;
 use crate::model::{Draft, View};
 use crate::ring::Slot;
 
@@ -339,14 +338,8 @@ impl Keys {
                     .collect()
             }
             Keys::Counted { at, beside } => {
-                let count = args
-                    .get(at)
-                    .and_then(|arg| parse_i64(arg))
-                    .and_then(|count| usize::try_from(count).ok());
-                let end = at
-                    .saturating_add(1)
-                    .saturating_add(count.unwrap_or(0))
-                    .min(args.len());
+                let count = args.get(at).and_then(|arg| int_as(arg)).unwrap_or(0);
+                let end = at.saturating_add(1).saturating_add(count).min(args.len());
                 beside.then_some(1).into_iter().chain(at + 1..end).collect()
             }
             Keys::Found(find, _) => find(args),
@@ -564,11 +557,8 @@ impl Spec {
     }
 
     /// Sets the test for whether a call reads keys that its arguments do not name.
-    pub(crate) const fn reads_undeclared_keys(
-        mut self,
-        reads_undeclared_keys: fn(&Call) -> bool,
-    ) -> Spec {
-        self.reads_undeclared_keys = Some(reads_undeclared_keys);
+    pub(crate) const fn reads_undeclared_keys(mut self, reads: fn(&Call) -> bool) -> Spec {
+        self.reads_undeclared_keys = Some(reads);
         self
     }
 
@@ -686,12 +676,7 @@ impl Spec {
             } => count.saturating_sub(first).is_multiple_of(step),
             _ => true,
         };
-        let count = count as i64;
-        whole
-            && if self.arity < 0 {
-                count >= -i64::from(self.arity)
-            } else {
-                count == i64::from(self.arity)
-            }
+        let least = usize::from(self.arity.unsigned_abs());
+        whole && (count == least || self.arity < 0 && count > least)
     }
 }

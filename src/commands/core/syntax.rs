@@ -60,11 +60,8 @@ pub struct Argument {
 /// Parses a command's syntax string. An unclosed bracket extends to the end.
 pub fn parse(spec: &Spec) -> Vec<Argument> {
     let mut words = words(spec.syntax).into_iter();
-    let nodes = alternatives(&mut words)
-        .into_iter()
-        .next()
-        .unwrap_or_default();
-    Builder { spec }.sequence(&nodes)
+    let nodes = alternatives(&mut words).into_iter().next();
+    Builder { spec }.sequence(&nodes.unwrap_or_default())
 }
 
 /// An element of a command's parsed syntax string: a word, `...`, an optional group or a choice.
@@ -162,7 +159,7 @@ impl Builder<'_> {
                     rest = later;
                 }
                 (Node::Word(token), _) if is_token(token) => out.push(pure_token(token)),
-                (Node::Word(name), _) => out.push(self.value(name)),
+                (Node::Word(name), _) => out.push(leaf(name, self.kind(name))),
             }
         }
         out
@@ -172,12 +169,8 @@ impl Builder<'_> {
     fn repeat(&self, body: &[Node], out: &mut Vec<Argument>) {
         let body = self.sequence(body);
         let before = out.len().saturating_sub(body.len());
-        let same =
-            |one: &Argument, other: &Argument| one.name == other.name && one.kind == other.kind;
-        let repeats = out[before..]
-            .iter()
-            .zip(&body)
-            .all(|(one, other)| same(one, other))
+        let mut pairs = out[before..].iter().zip(&body);
+        let repeats = pairs.all(|(one, other)| one.name == other.name && one.kind == other.kind)
             && out.len() >= body.len();
         let optional = !repeats;
         if repeats {
@@ -194,10 +187,7 @@ impl Builder<'_> {
 
     /// Converts alternatives to a `OneOf` argument. A single alternative is not wrapped.
     fn choice(&self, all: &[Vec<Node>]) -> Argument {
-        let multiple = all.len() > 1
-            && all
-                .last()
-                .is_some_and(|last| last.last() == Some(&Node::Dots));
+        let multiple = matches!(all, [_, .., last] if last.last() == Some(&Node::Dots));
         let mut arguments: Vec<Argument> =
             all.iter().map(|nodes| self.alternative(nodes)).collect();
         match arguments.len() {
@@ -232,13 +222,6 @@ impl Builder<'_> {
             [] | [Node::Dots] => pure_token(token),
             [next, ..] if next.has_token() => together(self.sequence(nodes)),
             _ => with_token(token, self.sequence(values)),
-        }
-    }
-
-    fn value(&self, name: &'static str) -> Argument {
-        Argument {
-            kind: self.kind(name),
-            ..leaf(name)
         }
     }
 
@@ -329,10 +312,10 @@ fn takes(value: &Node) -> bool {
     }
 }
 
-fn leaf(name: &str) -> Argument {
+fn leaf(name: &str, kind: ArgumentKind) -> Argument {
     Argument {
         name: name.to_lowercase(),
-        kind: ArgumentKind::String,
+        kind,
         token: None,
         optional: false,
         multiple: false,
@@ -343,9 +326,8 @@ fn leaf(name: &str) -> Argument {
 
 fn pure_token(token: &'static str) -> Argument {
     Argument {
-        kind: ArgumentKind::PureToken,
         token: Some(token),
-        ..leaf(token)
+        ..leaf(token, ArgumentKind::PureToken)
     }
 }
 
@@ -366,20 +348,11 @@ fn together(mut arguments: Vec<Argument>) -> Argument {
 }
 
 fn group(kind: ArgumentKind, arguments: Vec<Argument>) -> Argument {
-    let names: Vec<&str> = arguments
-        .iter()
-        .map(|argument| argument.name.as_str())
-        .collect();
+    let names: Vec<&str> = arguments.iter().map(|it| it.name.as_str()).collect();
+    let name = names.join("_");
     Argument {
-        kind,
-        ..leaf(&names.join("_"))
-    }
-    .with(arguments)
-}
-
-impl Argument {
-    fn with(self, arguments: Vec<Argument>) -> Argument {
-        Argument { arguments, ..self }
+        arguments,
+        ..leaf(&name, kind)
     }
 }
 

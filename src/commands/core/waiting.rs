@@ -53,11 +53,8 @@ impl Waits {
 /// Rewrites the call to name only the key at position `at`. `number` is the position of `numkeys`.
 pub(crate) fn counted_alone(call: &Call, number: usize, at: usize) -> Arguments {
     let keys = call.spec.keys.positions(call.args).len();
-    with_arguments(
-        call,
-        number..number + 1 + keys,
-        [Bytes::from_static(b"1"), call.arg(at).clone()],
-    )
+    let key = [Bytes::from_static(b"1"), call.arg(at).clone()];
+    with_arguments(call, number..number + 1 + keys, key)
 }
 
 pub(crate) fn last_as_seconds(call: &Call) -> Result<Option<BlockTimeout>, CommandError> {

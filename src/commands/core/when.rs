@@ -1,6 +1,6 @@
 //! Parsing of expiry times: `EX`, `PX`, `EXAT`, `PXAT`, and the arguments of the `EXPIRE` family.
 
-use super::call::int;
+use super::call::{int, keyword, signed};
 use super::errors::{CommandError, invalid_expire};
 use super::spec::Spec;
 
@@ -38,15 +38,12 @@ impl When {
     /// Parses `EX`, `PX`, `EXAT` or `PXAT`, ignoring case.
     pub(crate) fn option(word: &[u8]) -> Option<When> {
         let options = [
-            (&b"EX"[..], When::EX),
-            (b"PX", When::PX),
-            (b"EXAT", When::EXAT),
-            (b"PXAT", When::PXAT),
+            ("EX", When::EX),
+            ("PX", When::PX),
+            ("EXAT", When::EXAT),
+            ("PXAT", When::PXAT),
         ];
-        options
-            .into_iter()
-            .find(|(name, _)| word.eq_ignore_ascii_case(name))
-            .map(|(_, when)| when)
+        keyword(word, &options)
     }
 
     /// Converts `arg` to milliseconds since the epoch, the unit of `now`. The result may be negative.
@@ -55,11 +52,7 @@ impl When {
     /// Fails if `arg` is not an integer, or the result overflows 64 bits.
     pub(crate) fn time(self, arg: &[u8], now: u64, spec: &Spec) -> Result<i64, CommandError> {
         let scaled = int(arg)?.checked_mul(self.unit);
-        let base = if self.absolute {
-            0
-        } else {
-            i64::try_from(now).unwrap_or(i64::MAX)
-        };
+        let base = if self.absolute { 0 } else { signed(now) };
         scaled
             .and_then(|ms| ms.checked_add(base))
             .ok_or_else(|| invalid_expire(&spec.full_name()))

@@ -73,12 +73,11 @@ impl Changes {
             .min(holds.ends)
             .ms()
             .is_some_and(|ms| ms < view.now());
-        let held = holds
+        let Some(&held) = holds
             .parts
             .last()
-            .copied()
-            .filter(|held| held.kind == *kind && !has_expired);
-        let Some(held) = held else {
+            .filter(|it| it.kind == *kind && !has_expired)
+        else {
             return Ok(Patch::Impossible);
         };
         let patch = match kind {
@@ -130,19 +129,13 @@ impl Changes {
             self.command(&[b"DEL", key]);
             return Ok(());
         };
-        let expiry = encoded.expires_ms.unwrap_or(0).to_string();
+        let expiry = encoded.expires_ms.unwrap_or(0).to_string().into_bytes();
         match (encoded.value.as_string(), encoded.expires_ms) {
             (Some(text), None) => self.command(&[b"SET", key, text]),
-            (Some(text), Some(_)) => self.command(&[b"SET", key, text, b"PXAT", expiry.as_bytes()]),
+            (Some(text), Some(_)) => self.command(&[b"SET", key, text, b"PXAT", &expiry]),
             (None, _) => {
-                self.command(&[
-                    b"RESTORE",
-                    key,
-                    expiry.as_bytes(),
-                    &encoded.value.payload(),
-                    b"REPLACE",
-                    b"ABSTTL",
-                ]);
+                let payload = encoded.value.payload();
+                self.command(&[b"RESTORE", key, &expiry, &payload, b"REPLACE", b"ABSTTL"]);
             }
         }
         // Send the hash field expiries that the `RESTORE` payload omits as `HPEXPIREAT` commands. Both Redis and Valkey accept

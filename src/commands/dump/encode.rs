@@ -77,25 +77,19 @@ impl KeyEncoder {
             return Ok(());
         }
         let hidden_until = elements_hidden_until(self.head.versions(), self.now);
-        let Some(cell) = unexpired_cell(
-            cell,
-            CollectionInfo {
-                kind,
-                count: 0,
-                hidden_until,
-            },
-            self.now,
-        ) else {
+        let held = CollectionInfo {
+            kind,
+            count: 0,
+            hidden_until,
+        };
+        let Some(cell) = unexpired_cell(cell, held, self.now) else {
             return Ok(());
         };
         // Record whether the export drops siblings. Bloom filters drop none, because their siblings are merged.
         self.had_siblings |=
             tag.role() == RowRole::Element && kind != Kind::Bloom && has_siblings(&cell, self.now);
         // If concurrent writes gave the key several types, export the type that reads return: the one whose rows come last.
-        self.had_siblings |= self
-            .collection
-            .take_if(|collection| collection.kind != kind)
-            .is_some();
+        self.had_siblings |= self.collection.take_if(|it| it.kind != kind).is_some();
         let collection = self
             .collection
             .get_or_insert_with(|| Collection::new(kind, self.version));
@@ -112,13 +106,8 @@ impl KeyEncoder {
                 key_level_deadline(self.head.versions()),
             ),
             None => text.map(|text| {
-                (
-                    (
-                        EncodedValue::string(text.resolved_value().inline_bytes().clone()),
-                        0,
-                    ),
-                    text.deadline(),
-                )
+                let value = EncodedValue::string(text.resolved_value().inline_bytes().clone());
+                ((value, 0), text.deadline())
             })?,
         };
         // Omit an expiry time that has passed. Data that is still visible was written after that time, so the expiry does not

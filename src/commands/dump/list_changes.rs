@@ -45,13 +45,9 @@ pub(super) fn list_changes(
     let popped_left = removed.extract_if(.., |position| *position < first).count();
     let popped_right = removed.extract_if(.., |position| *position > last).count();
     if popped_left + popped_right > 0 {
+        let start = popped_left.to_string();
         let end = format!("-{}", popped_right + 1);
-        out.command(&[
-            b"LTRIM",
-            key,
-            popped_left.to_string().as_bytes(),
-            end.as_bytes(),
-        ]);
+        out.command(&[b"LTRIM", key, start.as_bytes(), end.as_bytes()]);
     }
     left.iter()
         .rev()
@@ -70,12 +66,8 @@ pub(super) fn list_changes(
             let index = view.rank(key, held, Kind::List.tag(), position)? + marked;
             out.command(&[b"LSET", key, index.to_string().as_bytes(), mark.as_bytes()]);
         }
-        out.command(&[
-            b"LREM",
-            key,
-            removed.len().to_string().as_bytes(),
-            mark.as_bytes(),
-        ]);
+        let count = removed.len().to_string();
+        out.command(&[b"LREM", key, count.as_bytes(), mark.as_bytes()]);
     }
     for (position, element) in rewritten {
         let index = view.rank(key, held, Kind::List.tag(), &position)?;
@@ -91,11 +83,7 @@ fn kept_ends(
     held: CollectionInfo,
     added: &[Placed],
 ) -> Result<Option<(Bytes, Bytes)>, Fault> {
-    let is_kept = |position: &Bytes| {
-        added
-            .binary_search_by(|(other, _)| other.cmp(position))
-            .is_err()
-    };
+    let is_kept = |position: &Bytes| added.binary_search_by_key(&position, |it| &it.0).is_err();
     let limit = (added.len() + 1).min(PAGE_ROWS);
     let mut outermost = |backwards: bool| {
         let mut resume: Option<Bytes> = None;
@@ -103,12 +91,8 @@ fn kept_ends(
             let (page, next) = if backwards {
                 view.page_back(key, held, ElementRange::new(b"", resume.as_deref()), limit)?
             } else {
-                view.page(
-                    key,
-                    held,
-                    ElementRange::new(resume.as_deref().unwrap_or_default(), None),
-                    limit,
-                )?
+                let from = resume.as_deref().unwrap_or_default();
+                view.page(key, held, ElementRange::new(from, None), limit)?
             };
             let found = page.into_iter().map(|element| element.name).find(is_kept);
             if found.is_some() || next.is_none() {

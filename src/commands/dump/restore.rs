@@ -82,13 +82,8 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
         return Err(BAD_FORMAT.into());
     };
     let mut items = bounded_items(payload, key);
-    let expires_ms = (ttl > 0).then(|| {
-        if options.absolute {
-            ttl
-        } else {
-            ttl.saturating_add(draft.now())
-        }
-    });
+    let origin = if options.absolute { 0 } else { draft.now() };
+    let expires_ms = (ttl > 0).then(|| ttl.saturating_add(origin));
     if expires_ms.is_some_and(|ms| i64::try_from(ms).is_err()) {
         return Err(invalid_expire("restore"));
     }
@@ -104,19 +99,12 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
         draft.set(key, text, Ttl::Set(expires_ms.into()))?;
     } else {
         draft.remove(key)?;
-        if kind == Kind::Stream {
-            restore_stream(
-                draft,
-                key,
-                items,
-                call.arg(3).starts_with(&[STREAM_WITHOUT_COUNTERS]),
-            )?;
-        } else if kind == Kind::Json {
-            restore_document(draft, key, items.next().transpose()?)?;
-        } else if kind == Kind::Bloom {
-            restore_filter(draft, key, items)?;
-        } else {
-            restore_collection(draft, key, kind, items)?;
+        let lacks_counters = call.arg(3).starts_with(&[STREAM_WITHOUT_COUNTERS]);
+        match kind {
+            Kind::Stream => restore_stream(draft, key, items, lacks_counters)?,
+            Kind::Json => restore_document(draft, key, items.next().transpose()?)?,
+            Kind::Bloom => restore_filter(draft, key, items)?,
+            _ => restore_collection(draft, key, kind, items)?,
         }
         if expires_ms.is_some() {
             draft.expire(key, expires_ms.into())?;
@@ -195,13 +183,8 @@ fn restore_collection(
             ),
             _ => return Err(BAD_FORMAT.into()),
         };
-        let is_new = draft.put_element(
-            key,
-            kind,
-            &with_hash_prefix(&name),
-            value,
-            Ttl::Set(deadline),
-        )?;
+        let name = with_hash_prefix(&name);
+        let is_new = draft.put_element(key, kind, &name, value, Ttl::Set(deadline))?;
         if !is_new {
             return Err(BAD_FORMAT.into());
         }

@@ -4,12 +4,10 @@
 //! `DYNAMO LAYOUT STAGE change` stages a change. `PLAN` previews the data movement of the staged changes, `COMMIT` applies them
 //! and `REVERT` discards them. The short form (`DYNAMO LEAVE node`) stages and commits in one command.
 
-use bytes::Bytes;
-
 use super::operate::{OperatorRequest, answer};
 use super::{SINCE, first, sub};
 use crate::base::id::Db;
-use crate::commands::core::call::{Call, Cursor, int};
+use crate::commands::core::call::{Call, Cursor, int_as};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
 pub(crate) use crate::commands::core::operator::{LayoutEdit, OfLayout};
@@ -82,11 +80,8 @@ pub(in crate::commands) const REPLICAS: Spec = change(
 
 fn layout(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
-    let asked = match rest
-        .next_arg()
-        .map(|word| word.to_ascii_uppercase())
-        .as_deref()
-    {
+    let word = rest.next_arg().map(|word| word.to_ascii_uppercase());
+    let asked = match word.as_deref() {
         None | Some(b"SHOW") => OfLayout::Show,
         Some(b"PLAN") => OfLayout::Plan(staged(&mut rest)?),
         Some(b"COMMIT") => OfLayout::Commit,
@@ -101,12 +96,9 @@ fn layout(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 fn at_once(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
     let name = call.spec.name.rsplit('.').next().unwrap_or_default();
-    let change = parse(name.as_bytes(), &mut rest)?;
+    let change = OfLayout::Change(parse(name.as_bytes(), &mut rest)?, true);
     rest.finish()?;
-    answer(
-        host,
-        OperatorRequest::Layout(OfLayout::Change(change, true)),
-    )
+    answer(host, OperatorRequest::Layout(change))
 }
 
 fn transfers(_: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -181,10 +173,8 @@ fn text(rest: &mut Cursor) -> Result<String, CommandError> {
 }
 
 fn number(rest: &mut Cursor, least: u32, most: u32) -> Result<u32, CommandError> {
-    let arg: &Bytes = rest.expect()?;
-    let number = int(arg).ok().and_then(|number| u32::try_from(number).ok());
     let out = || format!("ERR value is out of range, must be between {least} and {most}").into();
-    number
+    int_as(rest.expect()?)
         .filter(|number| (least..=most).contains(number))
         .ok_or_else(out)
 }

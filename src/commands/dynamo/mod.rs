@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::core::call::{Call, Cursor, above_zero, int, int_reply};
+use super::core::call::{Call, Cursor, above_zero, int, int_reply, signed};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::handling::Mark;
 use super::core::host::Host;
@@ -141,11 +141,8 @@ fn get(call: &Call, view: &mut View) -> Answer {
         Reply::map([("kind", Reply::bulk_static(held.kind.name())), count])
     });
     let kinds = Some(("collections", Reply::array(kinds))).filter(|_| !parts.is_empty());
-    Ok(Reply::map(
-        shown(view.seal_context(key, &cell), &cell, view.now(), Kind::Text)
-            .into_iter()
-            .chain(kinds),
-    ))
+    let fields = shown(view.seal_context(key, &cell), &cell, view.now(), Kind::Text);
+    Ok(Reply::map(fields.into_iter().chain(kinds)))
 }
 
 /// Builds the reply fields of `DYNAMO.GET` from a row's versions.
@@ -196,10 +193,8 @@ impl Of {
         } else if rest.take("MEMBER") {
             (Kind::Set, with_hash_prefix(rest.expect()?))
         } else if rest.take("ENTRY") {
-            (
-                Kind::Stream,
-                Id::parse(rest.expect()?, 0)?.name().to_vec().into(),
-            )
+            let id = Id::parse(rest.expect()?, 0)?;
+            (Kind::Stream, id.name().to_vec().into())
         } else if rest.take("INDEX") {
             (Kind::List, rest.expect()?.clone())
         } else {
@@ -211,28 +206,20 @@ impl Of {
 
     /// Resolves the element that a client named, using the key's contents. A set member becomes a sorted set member if the key
     /// holds a sorted set. A list index becomes the row name of the element at that index.
-    fn settled(self, reader: &mut impl KeyReader, key: &[u8]) -> Result<Of, CommandError> {
+    fn settled(mut self, reader: &mut impl KeyReader, key: &[u8]) -> Result<Of, CommandError> {
         let held = |reader: &mut _, kind| {
             KeyReader::contents(reader, key).map(|holds| holds.collection(kind))
         };
         match self.kind {
-            Kind::Set if held(reader, Kind::Zset)?.is_some() => Ok(Of {
-                kind: Kind::Zset,
-                ..self
-            }),
+            Kind::Set if held(reader, Kind::Zset)?.is_some() => self.kind = Kind::Zset,
             Kind::List => {
                 let (index, list) = (int(&self.name)?, held(reader, Kind::List)?);
-                let element = list
-                    .map(|list| at_index(reader, key, list, index))
-                    .transpose()?
-                    .flatten();
-                Ok(Of {
-                    name: element.ok_or("ERR index out of range")?.name,
-                    ..self
-                })
+                let element = list.map_or(Ok(None), |list| at_index(reader, key, list, index))?;
+                self.name = element.ok_or("ERR index out of range")?.name;
             }
-            _ => Ok(self),
+            _ => {}
         }
+        Ok(self)
     }
 
     /// Returns the element's row key, to which its causal contexts are bound.
@@ -244,10 +231,8 @@ impl Of {
         let Some(held) = reader.contents(key)?.collection(self.kind) else {
             return Ok(Arc::default());
         };
-        Ok(reader
-            .element(key, held, &self.name)?
-            .map(|element| element.cell)
-            .unwrap_or_default())
+        let element = reader.element(key, held, &self.name)?;
+        Ok(element.map(|element| element.cell).unwrap_or_default())
     }
 }
 
@@ -255,11 +240,8 @@ impl Of {
 fn siblings(visible: &VisibleRow, kind: Kind) -> Reply {
     let mut values: Vec<_> = visible.values().collect();
     values.sort_by_key(|(version, _)| std::cmp::Reverse((version.stamp, version.dot)));
-    Reply::array(
-        values
-            .into_iter()
-            .map(|(version, value)| sibling(visible, version, value, kind)),
-    )
+    let show = |(version, value)| sibling(visible, version, value, kind);
+    Reply::array(values.into_iter().map(show))
 }
 
 fn sibling(visible: &VisibleRow, version: &Version, value: &Value, kind: Kind) -> Reply {
@@ -297,10 +279,6 @@ fn named(version: &Version) -> [(&'static str, Reply); 3] {
         ("counter", int_reply(counter)),
         ("stamp", int_reply(stamp)),
     ]
-}
-
-fn signed(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
 }
 
 fn put(call: &Call, draft: &mut Draft) -> Answer {
@@ -344,13 +322,8 @@ fn put_element(
     let context = open(draft, &of.row(draft, key), text)?;
     draft.prepare_write(key, of.kind)?;
     let ended = matches!(value.1, Deadline::At(at) if at <= draft.now());
-    draft.resolve_element_siblings(
-        key,
-        of.kind,
-        &of.name,
-        &context,
-        Some(value).filter(|_| !ended),
-    )?;
+    let value = (!ended).then_some(value);
+    draft.resolve_element_siblings(key, of.kind, &of.name, &context, value)?;
     let left = VisibleRow::from_versions(of.cell(draft, key)?.versions(), draft.now())
         .map_or(0, |visible| visible.values().count());
     if left > MAX_SIBLINGS {
@@ -391,10 +364,7 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
         let of = of.settled(draft, key)?;
         let context = open(draft, &of.row(draft, key), call.arg(at + 1))?;
         draft.resolve_element_siblings(key, of.kind, &of.name, &context, None)?;
-        let (cell, now) = (of.cell(draft, key)?, draft.now());
-        let left = VisibleRow::from_versions(cell.versions(), now)
-            .map_or(0, |visible| visible.values().count().max(1));
-        return Ok(int_reply(left));
+        return Ok(values_left(&*of.cell(draft, key)?, draft.now()));
     }
     let context = open(draft, key, call.arg(at + 1))?;
     draft.remove_with_context(key, &context)?;
@@ -402,11 +372,13 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
         // The reply is the number of values that survive the deletion. A collection counts as one.
         return Ok(Reply::Int(1));
     }
-    let (cell, now) = (draft.cell(key)?, draft.now());
+    Ok(values_left(&*draft.cell(key)?, draft.now()))
+}
+
+fn values_left(cell: &Cell, now: u64) -> Reply {
     // A counter that was only ever incremented has no base value, but counts as one value.
-    let left = VisibleRow::from_versions(cell.versions(), now)
-        .map_or(0, |visible| visible.values().count().max(1));
-    Ok(int_reply(left))
+    let visible = VisibleRow::from_versions(cell.versions(), now);
+    int_reply(visible.map_or(0, |visible| visible.values().count().max(1)))
 }
 
 /// Verifies and decodes a client's causal context. `-` and the empty string mean the empty context.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{SINCE, first, sub};
 use crate::base::id::Partition;
 use crate::base::num::parse_i64;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_as};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
 pub use crate::commands::core::operator::OperatorRequest;
@@ -237,8 +237,7 @@ fn scope(arg: &Bytes) -> SyncScope {
 }
 
 fn partition(arg: &Bytes) -> Result<Partition, CommandError> {
-    let number = parse_i64(arg).and_then(|number| u16::try_from(number).ok());
-    number
+    int_as(arg)
         .map(Partition)
         .ok_or("ERR a partition is a number from 0 to the partition count minus 1".into())
 }

@@ -10,11 +10,12 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::core::call::{Call, Cursor, above_zero, int, int_reply, keyword};
+use super::core::call::{
+    Call, Cursor, above_zero, from_front, int_as, int_reply, keyword, ranged, signed,
+};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use crate::base::glob;
 use crate::base::kind::Kind;
-use crate::base::num::parse_i64;
 use crate::base::rng::Rng;
 use crate::base::scan_order::parse_cursor;
 use crate::causality::expiry::Deadline;
@@ -30,21 +31,37 @@ pub fn member_of(element: &Element) -> Bytes {
     name::strip_hash_prefix(&element.name)
 }
 
+pub(super) fn member_reply(element: &Element) -> Reply {
+    Reply::Bulk(member_of(element))
+}
+
+/// Looks up a member or field of a collection that may be absent.
+pub(super) fn find_member(
+    reader: &mut impl KeyReader,
+    key: &[u8],
+    held: Option<CollectionInfo>,
+    member: &[u8],
+) -> Result<Option<Element>, Fault> {
+    let Some(held) = held else { return Ok(None) };
+    reader.element(key, held, &with_hash_prefix(member))
+}
+
 /// The maximum number of elements in a buffered reply. Longer replies are streamed, which bounds memory use and does not keep the
 /// region locked.
 pub(crate) const READ_AT_ONCE: u64 = if cfg!(test) { 8 } else { 4_096 };
 
-/// All elements of an opened collection as one reply; `show` renders each element.
+/// All elements of the call's collection as one reply; `show` renders each element.
 pub fn all<const N: usize>(
+    call: &Call,
     view: &mut View,
-    key: &[u8],
-    held: Option<CollectionInfo>,
+    kind: Kind,
     shape: ReplyShape,
     show: fn(&Element, u64) -> [Reply; N],
 ) -> Answer {
+    let key = call.arg(1);
     let now = view.now();
     let mut items = Vec::new();
-    match held {
+    match view.open_collection(key, kind)? {
         None => {}
         // A streamed reply must announce its number of elements first. If some may have expired, that number is unknown without a
         // scan, so do not stream.
@@ -88,11 +105,8 @@ pub(crate) fn scrolled<const N: usize>(
                 std::array::from_fn(|_| error.clone())
             }
         });
-    Ok(Reply::Long(Long::new(
-        shape,
-        count.saturating_mul(N as u64),
-        items,
-    )))
+    let len = count.saturating_mul(N as u64);
+    Ok(Reply::Long(Long::new(shape, len, items)))
 }
 
 /// How many random elements to select.
@@ -243,22 +257,16 @@ pub(crate) fn scan(
     let options = ScanOptions::parse(call.cursor(3), kind)?;
     let show = |element: &Element, now, is_compact| {
         if options.only_names {
-            vec![Reply::Bulk(member_of(element))]
+            vec![member_reply(element)]
         } else {
             show(element, now, is_compact)
         }
     };
     if let (_, Some(elements)) = piece::encoding(reader, key, held)? {
         let now = reader.now();
-        let fitting = elements
-            .iter()
-            .filter(|element| options.fits(&member_of(element)));
-        return Ok(page(
-            0,
-            fitting
-                .flat_map(|element| show(element, now, true))
-                .collect(),
-        ));
+        let fitting = elements.iter().filter(|it| options.fits(&member_of(it)));
+        let found = fitting.flat_map(|element| show(element, now, true));
+        return Ok(page(0, found.collect()));
     }
     let count = options.count;
     let are_short = reader.source().shared_features().short_cursors;
@@ -268,9 +276,7 @@ pub(crate) fn scan(
     let mut examined = 0u64;
     let mut last = start;
     while let Some(first) = from {
-        let limit = usize::try_from(count.saturating_sub(examined))
-            .unwrap_or(PAGE_ROWS)
-            .clamp(1, PAGE_ROWS);
+        let limit = count.saturating_sub(examined).clamp(1, PAGE_ROWS as u64) as usize;
         let (elements, next) = reader.page(key, held, ElementRange::new(&first, None), limit)?;
         from = next;
         for element in elements {
@@ -303,10 +309,7 @@ impl<'a> ScanOptions<'a> {
         };
         while let Some(word) = rest.next_arg() {
             if word.eq_ignore_ascii_case(b"COUNT") {
-                options.count = u64::try_from(int(rest.expect()?)?)
-                    .ok()
-                    .filter(|count| *count > 0)
-                    .ok_or(SYNTAX)?;
+                options.count = rest.expect_above_zero()?.ok_or(SYNTAX)?;
             } else if word.eq_ignore_ascii_case(b"MATCH") {
                 options.pattern = Some(rest.expect()?);
             } else if (kind == Kind::Hash && word.eq_ignore_ascii_case(b"NOVALUES"))
@@ -335,23 +338,26 @@ pub(crate) fn unknown_scan_option(word: &[u8]) -> CommandError {
     }
 }
 
+/// Clamps the inclusive range `start..=stop` to `count` elements, and returns (first index, length). Negative indexes count from
+/// the end.
+pub(super) fn index_range(start: i64, stop: i64, count: u64) -> (u64, u64) {
+    let count = signed(count);
+    let first = from_front(start, count).max(0);
+    let last = from_front(stop, count).min(count - 1);
+    if first > last {
+        return (0, 0);
+    }
+    (first as u64, (last - first + 1) as u64)
+}
+
 /// Parses a non-negative integer, with Redis' error message.
 pub(crate) fn positive(arg: &[u8]) -> Result<u64, CommandError> {
-    let count = parse_i64(arg).and_then(|count| u64::try_from(count).ok());
-    count.ok_or("ERR value is out of range, must be positive".into())
+    int_as(arg).ok_or("ERR value is out of range, must be positive".into())
 }
 
 /// Parses an integer that can be negated without overflow.
 pub(crate) fn within_signs(arg: &[u8]) -> Result<i64, CommandError> {
-    match int(arg)? {
-        i64::MIN => Err(format!(
-            "ERR value is out of range, value must between {} and {}",
-            -i64::MAX,
-            i64::MAX
-        )
-        .into()),
-        number => Ok(number),
-    }
+    ranged(arg, -i64::MAX, i64::MAX)
 }
 
 /// Parses the count of `SRANDMEMBER` or `HRANDFIELD`. A negative count allows repetition.
@@ -421,7 +427,7 @@ pub(super) fn random_members(
         Some(held) => draw(view, key, held, count.unwrap_or(Draw::Different(1)))?,
         None => Vec::new(),
     };
-    let mut names = found.iter().map(|element| Reply::Bulk(member_of(element)));
+    let mut names = found.iter().map(member_reply);
     let values = found.iter().map(|element| value(element, view.now()));
     Ok(match count {
         None => names.next().unwrap_or(Reply::Nil),

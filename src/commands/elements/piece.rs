@@ -4,8 +4,6 @@
 //! Small integer sets are returned in numeric order, and sorted sets in score order. Other small collections are returned in
 //! insertion order, as far as it can be reconstructed: see [`order`].
 
-use bytes::Bytes;
-
 use super::member_of;
 use super::scored::Scored;
 use crate::base::kind::Kind;
@@ -64,8 +62,7 @@ fn is_integer(element: &Element) -> bool {
 }
 
 fn integer(element: &Element) -> Option<i64> {
-    let member: Bytes = member_of(element);
-    parse_i64(&member)
+    parse_i64(&member_of(element))
 }
 
 #[cfg(test)]

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 
-use super::keyspace::ranged;
 use crate::base::id::Db;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, ranged};
 use crate::commands::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE, SAME_OBJECT, SYNTAX};
 use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::Obstacle;
@@ -130,7 +129,5 @@ fn move_target(call: &Call, own: Db) -> Result<Db, CommandError> {
 /// Parses a database number. The server checks that the database exists.
 fn database(arg: &Bytes) -> Result<Db, CommandError> {
     let number = ranged(arg, i32::MIN.into(), i32::MAX.into())?;
-    u8::try_from(number)
-        .map(Db)
-        .map_err(|_| DB_OUT_OF_RANGE.into())
+    Ok(Db(u8::try_from(number).map_err(|_| DB_OUT_OF_RANGE)?))
 }

@@ -1,7 +1,7 @@
 //! Setting, reading and removing the expiry of a key.
 
 use crate::causality::expiry::Deadline;
-use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::call::{Call, Cursor, signed};
 use crate::commands::core::errors::{Answer, CommandError, quoted};
 use crate::commands::core::when::When;
 use crate::model::{Draft, View};
@@ -62,7 +62,7 @@ impl Conditions {
     }
 
     fn allow(&self, time: i64, current: Deadline) -> bool {
-        let current = current.ms().map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
+        let current = current.ms().map(signed);
         // A key without an expiry counts as expiring infinitely late.
         let later = current.is_some_and(|current| time > current);
         let earlier = current.is_none_or(|current| time < current);
@@ -75,9 +75,8 @@ impl Conditions {
 
 pub(super) fn persist(call: &Call, draft: &mut Draft) -> Answer {
     let ends = matches!(draft.deadline(call.arg(1))?, Some(Deadline::At(_)));
-    Ok(Reply::Int(
-        (ends && draft.expire(call.arg(1), Deadline::Never)?).into(),
-    ))
+    let done = ends && draft.expire(call.arg(1), Deadline::Never)?;
+    Ok(Reply::Int(done.into()))
 }
 
 pub(super) fn ttl(call: &Call, view: &mut View) -> Answer {
@@ -103,7 +102,7 @@ fn report_deadline(call: &Call, view: &mut View, of: impl Fn(u64) -> u64) -> Ans
     Ok(Reply::Int(match view.deadline(call.arg(1))? {
         None => -2,
         Some(Deadline::Never) => -1,
-        Some(Deadline::At(ms)) => i64::try_from(of(ms)).unwrap_or(i64::MAX),
+        Some(Deadline::At(ms)) => signed(of(ms)),
     }))
 }
 

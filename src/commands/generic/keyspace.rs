@@ -4,23 +4,13 @@ use bytes::Bytes;
 
 use crate::base::num::parse_i64;
 use crate::base::scan_order::parse_cursor;
-use crate::commands::core::call::{Call, int};
+use crate::commands::core::call::{Call, ranged};
 use crate::commands::core::errors::{CommandError, SYNTAX};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::ClusterCall;
 use crate::commands::elements::unknown_scan_option;
 
 type Asked = Result<ClusterCall, CommandError>;
-
-/// Parses an integer in `least..=most`, with Redis' error message.
-pub(super) fn ranged(arg: &Bytes, least: i64, most: i64) -> Result<i64, CommandError> {
-    let number = int(arg)?;
-    if (least..=most).contains(&number) {
-        return Ok(number);
-    }
-    // Redis' message also lacks the "be" in "must between".
-    Err(format!("ERR value is out of range, value must between {least} and {most}").into())
-}
 
 pub(super) fn keys(call: &Call, _: &Session) -> Asked {
     Ok(ClusterCall::Keys(call.arg(1).clone()))
@@ -38,10 +28,7 @@ pub(super) fn parse_scan(call: &Call) -> Asked {
     let mut rest = call.cursor(2);
     while let Some(word) = rest.next_arg() {
         if word.eq_ignore_ascii_case(b"COUNT") {
-            count = u64::try_from(rest.expect_int()?)
-                .ok()
-                .filter(|count| *count > 0)
-                .ok_or(SYNTAX)?;
+            count = rest.expect_above_zero()?.ok_or(SYNTAX)?;
         } else if word.eq_ignore_ascii_case(b"MATCH") {
             pattern = Some(rest.expect()?.clone());
         } else if word.eq_ignore_ascii_case(b"TYPE") {

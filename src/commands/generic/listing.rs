@@ -111,19 +111,12 @@ pub(crate) fn keys_in_slot(
     slot: Slot,
     most: usize,
 ) -> Result<Vec<Bytes>, CommandError> {
-    let (filter, now, last) = (
-        KeyFilter::by_kind(view.db(), None),
-        view.now(),
-        Token::last_of(slot).raw(),
-    );
+    let (filter, now) = (KeyFilter::by_kind(view.db(), None), view.now());
+    let last = Token::last_of(slot).raw();
     let (mut found, mut next) = (Vec::new(), Some(Token::first_of(slot).raw()));
     while let Some(from) = next.filter(|from| *from <= last && found.len() < most) {
-        let (keys, rest) = list_from(
-            view.source(),
-            filter.clone(),
-            (from, found.len().max(CANDIDATES)),
-            now,
-        )?;
+        let count = found.len().max(CANDIDATES);
+        let (keys, rest) = list_from(view.source(), filter.clone(), (from, count), now)?;
         found.extend(keys.into_iter().filter(|it| it.0 <= last).map(|it| it.1));
         next = rest;
     }

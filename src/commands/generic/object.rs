@@ -33,18 +33,14 @@ pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
         Some(Kind::List) => Ok(Reply::bulk_static(list::ENCODING)),
         Some(Kind::Stream) => Ok(Reply::bulk_static("stream")),
         Some(Kind::Json | Kind::Bloom) => Ok(Reply::bulk_static("raw")),
-        _ => encoding_of_text(call, view),
+        _ => of_text(call, view, |text| {
+            Reply::bulk_static(match parse_i64(text.inline_bytes()) {
+                Some(_) => "int",
+                None if text.len() <= EMBEDDED => "embstr",
+                None => "raw",
+            })
+        }),
     }
-}
-
-fn encoding_of_text(call: &Call, view: &mut View) -> Answer {
-    of_text(call, view, |text| {
-        Reply::bulk_static(match parse_i64(text.inline_bytes()) {
-            Some(_) => "int",
-            None if text.len() <= EMBEDDED => "embstr",
-            None => "raw",
-        })
-    })
 }
 
 pub(in crate::commands) fn refcount(call: &Call, view: &mut View) -> Answer {

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
 use crate::base::kind::Kind;
 use crate::base::limits::MAX_KEY_BYTES;
@@ -87,11 +87,8 @@ impl Pattern {
         else {
             return None;
         };
-        let mut key = BytesMut::with_capacity(before.len() + element.len() + behind.len());
-        [before, element, behind]
-            .into_iter()
-            .for_each(|part| key.put_slice(part));
-        Some((key.freeze(), field.clone()))
+        let key = [before, element, behind].concat();
+        Some((key.into(), field.clone()))
     }
 }
 
@@ -150,13 +147,12 @@ impl Sort {
     fn arrange(
         &self,
         kind: Option<Kind>,
-        elements: Vec<Bytes>,
+        mut elements: Vec<Bytes>,
         weights: Option<Vec<Option<Bytes>>>,
     ) -> Result<Vec<Bytes>, CommandError> {
         // A set is sorted even with `BY nosort`, because it has no order of its own and, as in Redis, `STORE` and scripts need a
         // deterministic result.
         let by_nothing = self.by == By::Nothing && kind != Some(Kind::Set);
-        let mut elements = elements;
         if !by_nothing {
             elements = self.in_order(elements, weights)?;
         } else if self.descending {
@@ -168,28 +164,6 @@ impl Sort {
         let start = usize::try_from(start.max(0)).unwrap_or(usize::MAX);
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         Ok(elements.into_iter().skip(start).take(count).collect())
-    }
-
-    /// Builds the output from the [`Sort::gets`] patterns. `found` supplies the looked-up values, ordered by element and then by
-    /// pattern.
-    fn show(
-        &self,
-        elements: &[Bytes],
-        found: impl IntoIterator<Item = Option<Bytes>>,
-    ) -> Vec<Option<Bytes>> {
-        let mut found = found.into_iter();
-        if self.gets.is_empty() {
-            return elements.iter().cloned().map(Some).collect();
-        }
-        let pairs = elements
-            .iter()
-            .flat_map(|element| self.gets.iter().map(move |get| (element, get)));
-        let shown = pairs.map(|(element, get)| match get {
-            Pattern::Element => Some(element.clone()),
-            Pattern::Key { .. } => found.next().flatten(),
-            Pattern::Nothing => None,
-        });
-        shown.collect()
     }
 
     /// Sorts elements by weight, or by value without weights. Numeric ties are ordered by element bytes; `ALPHA` ties keep their
@@ -236,15 +210,9 @@ impl Sort {
 
 /// Parses a number as C does: leading spaces are skipped, a NUL ends it, and an empty text is 0.
 fn number(text: &[u8]) -> Option<f64> {
-    let text = text
-        .split(|byte| *byte == 0)
-        .next()
-        .unwrap_or_default()
-        .trim_ascii_start();
-    if text.is_empty() {
-        Some(0.0)
-    } else {
-        parse_f64(text)
+    match text.split(|byte| *byte == 0).next()?.trim_ascii_start() {
+        [] => Some(0.0),
+        text => parse_f64(text),
     }
 }
 
@@ -265,10 +233,8 @@ fn elements_of(
     };
     if kind == Kind::Zset {
         let members = RankWindow::end(false, u64::MAX).read(reader, key, held)?;
-        return Ok((
-            Some(kind),
-            members.into_iter().map(|scored| scored.member).collect(),
-        ));
+        let members = members.into_iter().map(|scored| scored.member);
+        return Ok((Some(kind), members.collect()));
     }
     let mut elements = Vec::new();
     reader.for_each_element(key, held, |element| {
@@ -330,17 +296,19 @@ fn sorted(sort: &Sort, view: &mut View, key: &[u8]) -> Result<Vec<Option<Bytes>>
         weights.collect::<Result<Vec<_>, _>>()
     });
     let elements = sort.arrange(kind, elements, weights.transpose()?)?;
-    let mut found = Vec::new();
+    if sort.gets.is_empty() {
+        return Ok(elements.into_iter().map(Some).collect());
+    }
+    let mut shown = Vec::new();
     for element in &elements {
-        for get in sort
-            .gets
-            .iter()
-            .filter(|get| matches!(get, Pattern::Key { .. }))
-        {
-            found.push(look_up(view, get, element)?);
+        for get in &sort.gets {
+            shown.push(match get {
+                Pattern::Element => Some(element.clone()),
+                _ => look_up(view, get, element)?,
+            });
         }
     }
-    Ok(sort.show(&elements, found))
+    Ok(shown)
 }
 
 pub(super) fn sort_ro(call: &Call, view: &mut View) -> Answer {

@@ -13,8 +13,7 @@ use super::listing::list_up_to;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::limits::{MAX_SWAPPED_BYTES, MAX_SWAPPED_ROWS};
-use crate::base::num::parse_i64;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_as};
 use crate::commands::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE};
 use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::ClusterCall;
@@ -43,7 +42,7 @@ pub(super) fn parse(call: &Call, session: &Session) -> Result<ClusterCall, Comma
 
 /// Parses both database numbers and returns them in ascending order, which is the lock order.
 fn databases(call: &Call) -> Result<[Db; 2], CommandError> {
-    let number = |at| parse_i64(call.arg(at)).and_then(|it| i32::try_from(it).ok());
+    let number = |at| int_as::<i32>(call.arg(at));
     let first = number(1).ok_or("ERR invalid first DB index")?;
     let second = number(2).ok_or("ERR invalid second DB index")?;
     let db = |number| u8::try_from(number).map(Db).map_err(|_| DB_OUT_OF_RANGE);
@@ -124,11 +123,9 @@ impl TakenKey {
         key: &[u8],
         moved: &mut SwapVolume,
     ) -> Result<TakenKey, CommandError> {
-        let (holds, image, mut elements) = (
-            draft.contents(key)?,
-            draft.string_siblings(key)?,
-            Vec::new(),
-        );
+        let holds = draft.contents(key)?;
+        let image = draft.string_siblings(key)?;
+        let mut elements = Vec::new();
         if holds.kind().is_some() {
             moved.add(key.len(), image.as_ref())?;
         }

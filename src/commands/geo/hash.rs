@@ -44,11 +44,8 @@ impl Point {
 
     /// Decodes a sorted set score to the centre of its geohash cell.
     pub(crate) fn of_score(score: f64) -> Point {
-        let area = Tile {
-            bits: bits_of(score),
-            steps: STEPS,
-        }
-        .area();
+        let bits = bits_of(score);
+        let area = Tile { bits, steps: STEPS }.area();
         let middle =
             |(low, high): (f64, f64), (from, to): (f64, f64)| ((low + high) / 2.0).clamp(from, to);
         Point {
@@ -171,18 +168,12 @@ fn interleaved(point: Point, latitudes: (f64, f64), steps: u32) -> u64 {
 
 /// Spreads a number's bits over the even bit positions.
 fn spread(number: u32) -> u64 {
-    let halves = [
-        (16, 0x0000_ffff_0000_ffff),
-        (8, 0x00ff_00ff_00ff_00ff),
-        (4, 0x0f0f_0f0f_0f0f_0f0f),
-    ];
-    let pairs = [(2, 0x3333_3333_3333_3333), (1, 0x5555_5555_5555_5555)];
-    halves
-        .into_iter()
-        .chain(pairs)
-        .fold(u64::from(number), |bits, (shift, mask)| {
-            (bits | bits << shift) & mask
-        })
+    let mut bits = u64::from(number);
+    bits = (bits | bits << 16) & 0x0000_ffff_0000_ffff;
+    bits = (bits | bits << 8) & 0x00ff_00ff_00ff_00ff;
+    bits = (bits | bits << 4) & 0x0f0f_0f0f_0f0f_0f0f;
+    bits = (bits | bits << 2) & 0x3333_3333_3333_3333;
+    (bits | bits << 1) & 0x5555_5555_5555_5555
 }
 
 /// De-interleaves `bits` into its even and odd bits.

@@ -24,12 +24,9 @@ impl Polygon {
 
     pub(crate) fn bounds(&self) -> Area {
         let extent = |of: fn(&Point) -> f64| {
-            self.0
-                .iter()
-                .map(of)
-                .fold((f64::MAX, f64::MIN), |(low, high), it| {
-                    (low.min(it), high.max(it))
-                })
+            let all = || self.0.iter().map(of);
+            let low = all().fold(f64::MAX, f64::min);
+            (low, all().fold(f64::MIN, f64::max))
         };
         Area {
             longitude: extent(|it| it.longitude),

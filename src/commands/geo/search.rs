@@ -96,10 +96,10 @@ impl Source<'_> {
 }
 
 impl Asked {
-    fn parse(
-        call: &Call,
+    fn parse<'a>(
+        call: &Call<'a>,
         reader: &mut impl KeyReader,
-    ) -> Result<(Asked, Option<CollectionInfo>), CommandError> {
+    ) -> Result<(Asked, Source<'a>), CommandError> {
         let (form, stores) = match call.spec.name {
             "GEOSEARCH" => (Form::Search, false),
             "GEOSEARCHSTORE" => (Form::Search, true),
@@ -147,7 +147,7 @@ impl Asked {
             }
         }
         asked.check(call, form)?;
-        Ok((asked, source.held))
+        Ok((asked, source))
     }
 
     fn take_common(&mut self, rest: &mut Cursor) -> Result<bool, CommandError> {
@@ -164,10 +164,7 @@ impl Asked {
         } else if rest.take("DESC") {
             self.order = Some(Order::Farthest);
         } else if rest.rest().len() > 1 && rest.take("COUNT") {
-            let count = u64::try_from(rest.expect_int()?)
-                .ok()
-                .filter(|count| *count > 0);
-            self.count = count.ok_or("ERR COUNT must be > 0")?;
+            self.count = rest.expect_above_zero()?.ok_or("ERR COUNT must be > 0")?;
         } else {
             return Ok(false);
         }
@@ -215,13 +212,10 @@ impl Asked {
         if rest.rest().len() < 2 {
             return Ok(false);
         }
-        self.store_distance = if rest.take("STORE") {
-            false
-        } else if rest.take("STOREDIST") {
-            true
-        } else {
+        let Some(word) = rest.take_any(&["STORE", "STOREDIST"]) else {
             return Ok(false);
         };
+        self.store_distance = word == "STOREDIST";
         self.target = Some(rest.expect()?.clone());
         Ok(true)
     }
@@ -277,20 +271,15 @@ impl Asked {
             )
             .into());
         }
-        let name = || String::from_utf8_lossy(call.arg(0)).into_owned();
+        let missing = |options: &str| {
+            let name = String::from_utf8_lossy(call.arg(0));
+            format!("ERR exactly one of {options} can be specified for {name}").into()
+        };
         if is_search && self.middle.is_none() && !self.around_member {
-            return Err(format!(
-                "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {}",
-                name()
-            )
-            .into());
+            return Err(missing("FROMMEMBER or FROMLONLAT"));
         }
         if is_search && self.shape.is_none() {
-            return Err(format!(
-                "ERR exactly one of BYRADIUS and BYBOX can be specified for {}",
-                name()
-            )
-            .into());
+            return Err(missing("BYRADIUS and BYBOX"));
         }
         if self.any && self.count == 0 {
             return Err("ERR the ANY argument requires COUNT argument".into());
@@ -299,13 +288,8 @@ impl Asked {
     }
 
     /// Returns the matching locations in the requested order.
-    fn find(
-        &self,
-        reader: &mut impl KeyReader,
-        key: &[u8],
-        held: Option<CollectionInfo>,
-    ) -> Result<Vec<Found>, Fault> {
-        let (Some(held), Some(middle), Some(shape)) = (held, self.middle, self.shape) else {
+    fn find(&self, reader: &mut impl KeyReader, source: Source) -> Result<Vec<Found>, Fault> {
+        let (Some(held), Some(middle), Some(shape)) = (source.held, self.middle, self.shape) else {
             return Ok(Vec::new());
         };
         let most = if self.any {
@@ -318,7 +302,7 @@ impl Asked {
             if found.len() >= most {
                 break;
             }
-            find_in(reader, key, held, tile, &mut found, most, |point| {
+            find_in(reader, source.key, held, tile, &mut found, most, |point| {
                 let is_inside = self.polygon.as_ref().is_none_or(|it| it.contains(point));
                 shape.distance(middle, point).filter(|_| is_inside)
             })?;
@@ -339,42 +323,29 @@ impl Asked {
     }
 
     fn show(&self, found: Found) -> Reply {
-        let Found {
-            scored: Scored { member, score },
-            point,
-            far,
-        } = found;
+        let Scored { member, score } = found.scored;
         if !(self.with_distance || self.with_hash || self.with_coordinates) {
             return Reply::Bulk(member);
         }
         let parts = [
-            self.with_distance.then(|| distance(far / self.metres)),
+            Some(Reply::Bulk(member)),
+            self.with_distance
+                .then(|| distance(found.far / self.metres)),
             self.with_hash.then_some(Reply::Int(score as i64)),
-            self.with_coordinates.then(|| coordinates(point)),
+            self.with_coordinates.then(|| coordinates(found.point)),
         ];
-        Reply::array(
-            [Reply::Bulk(member)]
-                .into_iter()
-                .chain(parts.into_iter().flatten()),
-        )
+        Reply::array(parts.into_iter().flatten())
     }
 
     /// Converts the results to members of the destination sorted set.
     fn stored(&self, found: Vec<Found>) -> Vec<Scored> {
-        let score = |found: &Found| {
+        let stored = |mut found: Found| {
             if self.store_distance {
-                found.far / self.metres
-            } else {
-                found.scored.score
+                found.scored.score = found.far / self.metres;
             }
+            found.scored
         };
-        found
-            .into_iter()
-            .map(|found| Scored {
-                score: score(&found),
-                ..found.scored
-            })
-            .collect()
+        found.into_iter().map(stored).collect()
     }
 }
 
@@ -416,29 +387,17 @@ fn find_in(
 }
 
 pub(crate) fn geosearch(call: &Call, view: &mut View) -> Answer {
-    let (asked, held) = Asked::parse(call, view)?;
-    let found = asked.find(view, call.arg(1), held)?;
-    Ok(Reply::array(
-        found.into_iter().map(|found| asked.show(found)),
-    ))
+    let (asked, source) = Asked::parse(call, view)?;
+    let found = asked.find(view, source)?;
+    Ok(Reply::array(found.into_iter().map(|it| asked.show(it))))
 }
 
 /// Runs `GEOSEARCHSTORE`, or `GEORADIUS` with its optional `STORE`.
 pub(crate) fn store(call: &Call, draft: &mut Draft) -> Answer {
-    let (asked, held) = Asked::parse(call, draft)?;
-    let found = asked.find(draft, source(call), held)?;
+    let (asked, source) = Asked::parse(call, draft)?;
+    let found = asked.find(draft, source)?;
     match &asked.target {
         Some(target) => Ok(replace(draft, target, &asked.stored(found))?),
-        None => Ok(Reply::array(
-            found.into_iter().map(|found| asked.show(found)),
-        )),
+        None => Ok(Reply::array(found.into_iter().map(|it| asked.show(it)))),
     }
-}
-
-fn source<'a>(call: &Call<'a>) -> &'a Bytes {
-    call.arg(if call.spec.name == "GEOSEARCHSTORE" {
-        2
-    } else {
-        1
-    })
 }

@@ -9,12 +9,12 @@ use smallvec::smallvec;
 use super::{field_events, read, text, write};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
-use crate::commands::core::call::{Call, Cursor, above_zero, int};
+use crate::commands::core::call::{Call, Cursor, above_zero, int, signed};
 use crate::commands::core::errors::{Answer, CommandError, invalid_expire, quoted, wrong_arity};
 use crate::commands::core::notify::{Events, FieldEvents};
 use crate::commands::core::spec::{Flags, ReadFn, Spec, WriteFn};
 use crate::commands::core::when::When;
-use crate::commands::elements::with_hash_prefix;
+use crate::commands::elements::{find_member, with_hash_prefix};
 use crate::commands::string::kept;
 use crate::model::key_reader::CollectionInfo;
 use crate::model::{Draft, Fault, KeyReader, KeyTransition, Ttl, View, VisibleRow};
@@ -160,20 +160,15 @@ fn condition_and_fields(
     let (mut conditions, mut fields) = (BTreeSet::new(), None);
     while let [word, more @ ..] = rest.rest() {
         if !rest.take("FIELDS") {
-            let condition = ["NX", "XX", "GT", "LT"]
-                .into_iter()
-                .find(|it| rest.take(it));
+            let condition = rest.take_any(&["NX", "XX", "GT", "LT"]);
             conditions.insert(condition.ok_or_else(|| unknown(word))?);
         } else if fields.is_some() {
             return Err(FIELDS_TWICE.into());
         } else if more.len() < 2 {
             return Err("ERR FIELDS requires at least numfields and one field argument".into());
         } else {
-            fields = Some(counted_fields(
-                &mut rest,
-                1,
-                "ERR Parameter `numFields` should be greater than 0",
-            )?);
+            let uncounted = "ERR Parameter `numFields` should be greater than 0";
+            fields = Some(counted_fields(&mut rest, 1, uncounted)?);
         }
     }
     let fields = fields.ok_or(MISSING_FIELDS)?;
@@ -187,12 +182,8 @@ fn each_field(
     fields: &[Bytes],
     mut each: impl FnMut(&Bytes) -> Result<i64, CommandError>,
 ) -> Answer {
-    Ok(Reply::Array(
-        fields
-            .iter()
-            .map(|field| each(field).map(Reply::Int))
-            .collect::<Result<_, _>>()?,
-    ))
+    let codes = fields.iter().map(|field| each(field).map(Reply::Int));
+    Ok(Reply::Array(codes.collect::<Result<_, _>>()?))
 }
 
 /// Returns a field's expiry time, or `None` if the field does not exist.
@@ -202,9 +193,8 @@ fn end_of(
     held: Option<CollectionInfo>,
     field: &[u8],
 ) -> Result<Option<Deadline>, Fault> {
-    let Some(held) = held else { return Ok(None) };
     let now = reader.now();
-    let element = reader.element(key, held, &with_hash_prefix(field))?;
+    let element = find_member(reader, key, held, field)?;
     Ok(element.and_then(|element| {
         VisibleRow::from_versions(element.cell.versions(), now).map(|visible| visible.deadline())
     }))
@@ -265,7 +255,7 @@ fn report_deadline(call: &Call, view: &mut View, of: impl Fn(u64, u64) -> u64) -
         Ok(match end_of(view, key, held, field)? {
             None => NO_FIELD,
             Some(Deadline::Never) => NO_END,
-            Some(Deadline::At(end)) => i64::try_from(of(end, now)).unwrap_or(i64::MAX),
+            Some(Deadline::At(end)) => signed(of(end, now)),
         })
     })
 }
@@ -362,46 +352,33 @@ impl<'a> FieldOptions<'a> {
 
 fn setex(call: &Call, draft: &mut Draft) -> Answer {
     let (key, now) = (call.arg(1), draft.now());
-    let FieldOptions {
-        there,
-        ttl,
-        fields: pairs,
-    } = FieldOptions::parse(call, now)?;
+    let FieldOptions { there, ttl, fields } = FieldOptions::parse(call, now)?;
     let held = draft.prepare_write(key, Kind::Hash)?;
-    for pair in pairs.chunks_exact(2) {
-        let is_there = text(draft, key, held, &pair[0])?.is_some();
+    for [field, _] in fields.as_chunks().0 {
+        let is_there = text(draft, key, held, field)?.is_some();
         if there.is_some_and(|there| there != is_there) {
             return Ok(Reply::Int(0));
         }
     }
-    for pair in pairs.chunks_exact(2) {
+    for [field, value] in fields.as_chunks().0 {
         match ttl {
             Ttl::Set(end) if end <= Deadline::At(now) => {
                 // The expiry time is already past. As in Redis, write the field and then delete it, so that keyspace events are
                 // sent even if the field did not exist.
-                super::set(draft, key, &pair[0], &Bytes::new())?;
-                draft.remove_element(key, Kind::Hash, &with_hash_prefix(&pair[0]))?
+                super::set(draft, key, field, &Bytes::new())?;
+                draft.remove_element(key, Kind::Hash, &with_hash_prefix(field))?
             }
-            _ => draft.put_element(
-                key,
-                Kind::Hash,
-                &with_hash_prefix(&pair[0]),
-                kept(&pair[1]),
-                ttl,
-            )?,
+            _ => draft.put_element(key, Kind::Hash, &with_hash_prefix(field), kept(value), ttl)?,
         };
     }
     Ok(Reply::Int(1))
 }
 
 fn setex_events(call: &Call, _: &KeyTransition, now: u64) -> FieldEvents {
-    let Ok(FieldOptions {
-        ttl, fields: pairs, ..
-    }) = FieldOptions::parse(call, now)
-    else {
+    let Ok(FieldOptions { ttl, fields, .. }) = FieldOptions::parse(call, now) else {
         return FieldEvents::new();
     };
-    let fields = || pairs.iter().step_by(2).cloned().collect();
+    let fields = || fields.iter().step_by(2).cloned().collect();
     let mut events: FieldEvents = smallvec![("hset", fields())];
     if let Ttl::Set(Deadline::At(end)) = ttl {
         events.push((if end <= now { "hdel" } else { "hexpire" }, fields()));

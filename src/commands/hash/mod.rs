@@ -13,8 +13,8 @@ use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, wrong_arity};
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
 use super::elements::{
-    all, cardinality, member_of, put_persistent, random_members, remove_named, scan,
-    with_hash_prefix,
+    all, cardinality, find_member, member_reply, put_persistent, random_members, remove_named,
+    scan, with_hash_prefix,
 };
 use super::string::kept;
 use crate::base::kind::Kind;
@@ -179,13 +179,8 @@ fn set_all(call: &Call, draft: &mut Draft) -> Result<i64, CommandError> {
 
 /// Sets a field and clears its TTL. Returns whether the field is new.
 fn set(draft: &mut Draft, key: &[u8], field: &[u8], value: &Bytes) -> Result<bool, Fault> {
-    put_persistent(
-        draft,
-        key,
-        Kind::Hash,
-        &with_hash_prefix(field),
-        kept(value),
-    )
+    let name = with_hash_prefix(field);
+    put_persistent(draft, key, Kind::Hash, &name, kept(value))
 }
 
 fn hsetnx(call: &Call, draft: &mut Draft) -> Answer {
@@ -231,11 +226,7 @@ fn text(
     held: Option<CollectionInfo>,
     field: &[u8],
 ) -> Result<Option<Bytes>, Fault> {
-    let Some(held) = held else { return Ok(None) };
-    let now = reader.now();
-    Ok(reader
-        .element(key, held, &with_hash_prefix(field))?
-        .map(|element| element.text(now)))
+    Ok(find_member(reader, key, held, field)?.map(|element| element.text(reader.now())))
 }
 
 /// Returns the value of the hash field that a call's first two arguments (`key field`) name.
@@ -266,28 +257,21 @@ fn hstrlen(call: &Call, view: &mut View) -> Answer {
 }
 
 fn hgetall(call: &Call, view: &mut View) -> Answer {
-    let held = view.open_collection(call.arg(1), Kind::Hash)?;
-    let pair =
-        |element: &Element, now| [Reply::Bulk(member_of(element)), value_reply(element, now)];
-    all(view, call.arg(1), held, ReplyShape::Map, pair)
+    all(call, view, Kind::Hash, ReplyShape::Map, |element, now| {
+        [member_reply(element), value_reply(element, now)]
+    })
 }
 
 fn hkeys(call: &Call, view: &mut View) -> Answer {
-    let held = view.open_collection(call.arg(1), Kind::Hash)?;
-    all(view, call.arg(1), held, ReplyShape::Array, |element, _| {
-        [Reply::Bulk(member_of(element))]
+    all(call, view, Kind::Hash, ReplyShape::Array, |element, _| {
+        [member_reply(element)]
     })
 }
 
 fn hvals(call: &Call, view: &mut View) -> Answer {
-    let held = view.open_collection(call.arg(1), Kind::Hash)?;
-    all(
-        view,
-        call.arg(1),
-        held,
-        ReplyShape::Array,
-        |element, now| [value_reply(element, now)],
-    )
+    all(call, view, Kind::Hash, ReplyShape::Array, |element, now| {
+        [value_reply(element, now)]
+    })
 }
 
 fn hrandfield(call: &Call, view: &mut View) -> Answer {
@@ -300,6 +284,6 @@ fn value_reply(element: &Element, now: u64) -> Reply {
 
 fn hscan(call: &Call, view: &mut View) -> Answer {
     scan(call, view, Kind::Hash, |element: &Element, now, _| {
-        vec![Reply::Bulk(member_of(element)), value_reply(element, now)]
+        vec![member_reply(element), value_reply(element, now)]
     })
 }

@@ -122,16 +122,8 @@ fn pfadd(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn pfcount(call: &Call, view: &mut View) -> Answer {
-    let all = noted_in_all(call.keys(), view)?;
-    Ok(int_reply(all.estimate()))
-}
-
-fn noted_in_all<'a>(
-    keys: impl Iterator<Item = &'a Bytes>,
-    view: &mut View,
-) -> Result<Registers, CommandError> {
     let mut all = Registers::default();
-    for key in keys {
+    for key in call.keys() {
         let now = view.now();
         view.string_bytes(key)?;
         let cell = view.cell(key)?;
@@ -139,7 +131,7 @@ fn noted_in_all<'a>(
             all.merge(&registers);
         }
     }
-    Ok(all)
+    Ok(int_reply(all.estimate()))
 }
 
 /// Takes the arguments `key value`, and merges the HyperLogLog `value` into `key`: the write phase of `PFMERGE`.
@@ -170,33 +162,23 @@ fn pfdebug(call: &Call, draft: &mut Draft) -> Answer {
     let (what, key) = (call.arg(1), call.arg(2));
     let mut registers = noted_in(draft, key)?.ok_or("ERR The specified key does not exist")?;
     let is = |name: &str| what.eq_ignore_ascii_case(name.as_bytes());
+    let is_sparse = registers.encoding == Encoding::Sparse;
     if is("ENCODING") {
-        return Ok(Reply::status(if registers.encoding == Encoding::Dense {
-            "dense"
-        } else {
-            "sparse"
-        }));
+        return Ok(Reply::status(if is_sparse { "sparse" } else { "dense" }));
     }
     if !is("GETREG") && !is("TODENSE") {
-        let what: Bytes = what.clone();
-        return Err(format!(
-            "ERR Unknown PFDEBUG subcommand '{}'",
-            String::from_utf8_lossy(&what)
-        )
-        .into());
+        let what = String::from_utf8_lossy(what);
+        return Err(format!("ERR Unknown PFDEBUG subcommand '{what}'").into());
     }
     // As in Redis, `GETREG` also converts to the dense encoding.
-    let changes = registers.encoding == Encoding::Sparse;
     registers.encoding = Encoding::Dense;
-    if changes {
+    if is_sparse {
         put(draft, key, &registers)?;
     }
     if is("TODENSE") {
-        return Ok(Reply::Int(changes.into()));
+        return Ok(Reply::Int(is_sparse.into()));
     }
-    Ok(Reply::array(
-        registers.iter().map(|register| Reply::Int(register.into())),
-    ))
+    Ok(Reply::array(registers.iter().map(int_reply)))
 }
 
 #[cfg(test)]

@@ -61,26 +61,13 @@ impl Registers {
     /// # Errors
     /// Fails if the string is not a valid HyperLogLog.
     pub(crate) fn decode(text: &[u8]) -> Result<Registers, Invalid> {
-        let (Some(magic), Some(encoding)) = (text.first_chunk::<4>(), text.get(4)) else {
-            return Err(Invalid::Other);
+        let body = text.get(HEADER..).filter(|_| text.starts_with(MAGIC));
+        let (each, encoding) = match (text.get(MAGIC.len()), body) {
+            (Some(0), Some(body)) if text.len() == DENSE_BYTES => (dense(body), Encoding::Dense),
+            (Some(1), Some(body)) => (runs(body).ok_or(Invalid::Damaged)?, Encoding::Sparse),
+            _ => return Err(Invalid::Other),
         };
-        let body = text
-            .get(HEADER..)
-            .filter(|_| magic == MAGIC)
-            .ok_or(Invalid::Other)?;
-        match encoding {
-            0 if text.len() == DENSE_BYTES => Ok(Registers {
-                each: dense(body),
-                encoding: Encoding::Dense,
-            }),
-            1 => runs(body)
-                .map(|each| Registers {
-                    each,
-                    encoding: Encoding::Sparse,
-                })
-                .ok_or(Invalid::Damaged),
-            _ => Err(Invalid::Other),
-        }
+        Ok(Registers { each, encoding })
     }
 
     /// Encodes the registers. The encoding stays sparse as long as it can represent them within `sparse_bytes`.
@@ -167,9 +154,7 @@ impl Registers {
 }
 
 fn dense(body: &[u8]) -> Box<[u8]> {
-    let triples = body
-        .chunks_exact(3)
-        .filter_map(|triple| triple.first_chunk::<3>());
+    let triples = body.as_chunks::<3>().0.iter();
     triples
         .flat_map(|[a, b, c]| [a & 63, a >> 6 | b << 2 & 63, b >> 4 | c << 4 & 63, c >> 2])
         .collect()

@@ -9,39 +9,22 @@ use super::push_pop::{position_of, push, remove, remove_all};
 use super::walk::{from_end, slice, walk};
 use crate::base::kind::Kind;
 use crate::causality::Position;
-use crate::commands::core::call::{Call, int, int_reply, keyword};
+use crate::commands::core::call::{Call, int_as, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
-use crate::commands::elements::{READ_AT_ONCE, break_if, put_persistent, scrolled, within_signs};
+use crate::commands::elements::{
+    READ_AT_ONCE, break_if, index_range, put_persistent, scrolled, within_signs,
+};
 use crate::commands::string::kept;
 use crate::model::key_reader::CollectionInfo;
 use crate::model::{Draft, Element, Fault, KeyReader, View};
 use crate::resp::{Reply, ReplyShape};
-
-/// Clamps the inclusive range `start..=stop` to a list of `count` elements, and returns (first index, length). Negative indexes
-/// count from the end.
-fn between(start: i64, stop: i64, count: u64) -> (u64, u64) {
-    let from_front = |index: i64| {
-        if index < 0 {
-            i128::from(count) + i128::from(index)
-        } else {
-            i128::from(index)
-        }
-    };
-    let first = from_front(start).max(0);
-    let behind = (from_front(stop) + 1).min(i128::from(count));
-    if first >= behind {
-        (0, 0)
-    } else {
-        (first as u64, (behind - first) as u64)
-    }
-}
 
 pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
     let (key, start, stop) = (call.arg(1), call.int(2)?, call.int(3)?);
     let Some(held) = view.open_collection(key, Kind::List)? else {
         return Ok(Reply::Array(Vec::new()));
     };
-    let (first, len) = between(start, stop, held.count);
+    let (first, len) = index_range(start, stop, held.count);
     let show = |element: &Element, now| [Reply::Bulk(element.text(now))];
     if len > READ_AT_ONCE && held.hidden_until.is_none() {
         let start = slice(view, key, held, first, 1)?
@@ -63,7 +46,7 @@ pub(crate) fn at_index(
     held: CollectionInfo,
     index: i64,
 ) -> Result<Option<Element>, Fault> {
-    let (first, 1) = between(index, index, held.count) else {
+    let (first, 1) = index_range(index, index, held.count) else {
         return Ok(None);
     };
     Ok(slice(reader, key, held, first, 1)?.pop())
@@ -121,13 +104,8 @@ pub(super) fn linsert(call: &Call, draft: &mut Draft) -> Answer {
         return Ok(Reply::Int(-1));
     };
     let position = Position::between(left.as_ref(), right.as_ref(), draft.next_dot(key)?);
-    put_persistent(
-        draft,
-        key,
-        Kind::List,
-        &position.encode(),
-        kept(call.arg(4)),
-    )?;
+    let element = kept(call.arg(4));
+    put_persistent(draft, key, Kind::List, &position.encode(), element)?;
     Ok(int_reply(held.count.saturating_add(1)))
 }
 
@@ -188,7 +166,7 @@ pub(super) fn ltrim(call: &Call, draft: &mut Draft) -> Answer {
     let Some(held) = draft.open_collection(key, Kind::List)? else {
         return Ok(Reply::ok());
     };
-    let (first, len) = between(start, stop, held.count);
+    let (first, len) = index_range(start, stop, held.count);
     if len == 0 && remove_all(draft, key)? {
         return Ok(Reply::ok());
     }
@@ -216,20 +194,14 @@ impl Search {
             most: u64::MAX,
         };
         let mut rest = call.cursor(3);
-        let positive = |arg: &Bytes, refusal: &'static str| {
-            int(arg)
-                .ok()
-                .and_then(|number| u64::try_from(number).ok())
-                .ok_or(CommandError::from(refusal))
-        };
         while let Some(option) = rest.next_arg() {
             let value = rest.expect()?;
             if option.eq_ignore_ascii_case(b"RANK") {
                 search.rank = within_signs(value)?;
             } else if option.eq_ignore_ascii_case(b"COUNT") {
-                search.count = Some(positive(value, "ERR COUNT can't be negative")?);
+                search.count = Some(int_as(value).ok_or("ERR COUNT can't be negative")?);
             } else if option.eq_ignore_ascii_case(b"MAXLEN") {
-                let most = positive(value, "ERR MAXLEN can't be negative")?;
+                let most = int_as(value).ok_or("ERR MAXLEN can't be negative")?;
                 search.most = if most == 0 { u64::MAX } else { most };
             } else {
                 return Err(SYNTAX.into());
@@ -257,26 +229,20 @@ pub(super) fn lpos(call: &Call, view: &mut View) -> Answer {
         } else {
             End::Left
         };
-        seek(
-            view,
-            (key, held),
-            from,
-            call.arg(2),
-            search.most,
-            |_, distance| {
-                if skipped > 0 {
-                    skipped -= 1;
-                    return ControlFlow::Continue(());
-                }
-                let index = if from == End::Left {
-                    distance
-                } else {
-                    held.count.saturating_sub(distance + 1)
-                };
-                indexes.push(int_reply(index));
-                break_if(indexes.len() as u64 == most)
-            },
-        )?;
+        let found = |_, distance: u64| {
+            if skipped > 0 {
+                skipped -= 1;
+                return ControlFlow::Continue(());
+            }
+            let index = if from == End::Left {
+                distance
+            } else {
+                held.count.saturating_sub(distance + 1)
+            };
+            indexes.push(int_reply(index));
+            break_if(indexes.len() as u64 == most)
+        };
+        seek(view, (key, held), from, call.arg(2), search.most, found)?;
     }
     Ok(match search.count {
         Some(_) => Reply::Array(indexes),

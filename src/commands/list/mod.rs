@@ -93,7 +93,7 @@ pub const TABLE: &[Spec] = &[
         PER_RETURNED,
     )
     .keys(Keys::Found(
-        push_pop::counted_keys,
+        |args| push_pop::counted_keys_at(args, 1),
         &[KeySearch::Counted(1, 1)],
     ))
     .access(TAKES)
@@ -217,9 +217,7 @@ fn pop_event(end: End) -> &'static str {
 }
 
 fn mpop_events(call: &Call, _: &KeyTransition, _: u64) -> EventNames {
-    let keys = call.spec.keys.positions(call.args);
-    let behind_keys = keys.last().map_or(0, |last| last + 1);
-    let end = end_of(call.arg(behind_keys)).unwrap_or(End::Left);
+    let end = end_of(call.arg_after_keys()).unwrap_or(End::Left);
     smallvec![pop_event(end)]
 }
 

@@ -37,14 +37,11 @@ pub(crate) fn push(
     let bounds = draft
         .kind_summary(key, Kind::List)?
         .and_then(|part| part.bounds);
-    let outermost = bounds.map(|bounds| {
-        if end == End::Left {
-            bounds.first.clone()
-        } else {
-            bounds.last.clone()
-        }
+    let outermost = bounds.map(|bounds| match end {
+        End::Left => position_of(&bounds.first),
+        End::Right => position_of(&bounds.last),
     });
-    let mut outermost = outermost.map(|name| position_of(&name)).transpose()?;
+    let mut outermost = outermost.transpose()?;
     for element in elements {
         let (left, right) = match end {
             End::Left => (None, outermost.as_ref()),
@@ -55,19 +52,6 @@ pub(crate) fn push(
         outermost = Some(position);
     }
     Ok(())
-}
-
-/// Pops up to `count` elements from one end of a list, and returns them in pop order.
-pub(super) fn pop(
-    draft: &mut Draft,
-    key: &[u8],
-    held: CollectionInfo,
-    end: End,
-    count: u64,
-) -> Result<Vec<Element>, Fault> {
-    let popped = from_end(draft, key, held, end, count)?;
-    remove(draft, key, held, &popped)?;
-    Ok(popped)
 }
 
 /// Removes `elements` from the list at `key`. If that empties a long list, deletes the whole list instead, which writes one row
@@ -105,11 +89,11 @@ pub(crate) fn pop_first<'k>(
 ) -> Result<Option<(&'k Bytes, Vec<Bytes>)>, Fault> {
     for key in keys {
         if let Some(held) = draft.open_collection(key, Kind::List)? {
-            let (popped, now) = (pop(draft, key, held, end, count)?, draft.now());
-            return Ok(Some((
-                key,
-                popped.iter().map(|element| element.text(now)).collect(),
-            )));
+            let popped = from_end(draft, key, held, end, count)?;
+            remove(draft, key, held, &popped)?;
+            let now = draft.now();
+            let texts = popped.iter().map(|element| element.text(now));
+            return Ok(Some((key, texts.collect())));
         }
     }
     Ok(None)
@@ -165,17 +149,14 @@ fn pop_some(call: &Call, draft: &mut Draft, end: End) -> Answer {
     let Some(held) = draft.open_collection(key, Kind::List)? else {
         return Ok(count.map_or(Reply::Nil, |_| Reply::NilArray));
     };
-    let (popped, now) = (pop(draft, key, held, end, count.unwrap_or(1))?, draft.now());
+    let popped = from_end(draft, key, held, end, count.unwrap_or(1))?;
+    remove(draft, key, held, &popped)?;
+    let now = draft.now();
     let mut popped = popped.iter().map(|element| Reply::Bulk(element.text(now)));
     Ok(match count {
         Some(_) => Reply::Array(popped.collect()),
         None => popped.next().unwrap_or(Reply::Nil),
     })
-}
-
-/// Returns the positions of the keys in a command whose arguments begin with `numkeys key [key ...]`.
-pub(super) fn counted_keys(args: &[Bytes]) -> Vec<usize> {
-    counted_keys_at(args, 1)
 }
 
 /// Returns the positions of the keys that follow the key count at argument `at`.

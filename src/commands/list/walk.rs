@@ -35,12 +35,10 @@ fn walk_in_pages(
     loop {
         let place = at.as_deref();
         let (elements, next) = match from {
-            End::Left => reader.page(
-                key,
-                held,
-                ElementRange::new(place.unwrap_or_default(), None),
-                limit,
-            )?,
+            End::Left => {
+                let span = ElementRange::new(place.unwrap_or_default(), None);
+                reader.page(key, held, span, limit)?
+            }
             End::Right => reader.page_back(key, held, ElementRange::new(b"", place), limit)?,
         };
         if elements.into_iter().try_for_each(&mut each).is_break() || next.is_none() {
@@ -68,17 +66,11 @@ pub(crate) fn from_end(
         taken.push(element);
         return Ok(taken);
     }
-    walk_in_pages(
-        reader,
-        key,
-        held,
-        end,
-        usize::try_from(len).unwrap_or(PAGE_ROWS),
-        |element| {
-            taken.push(element);
-            break_if(taken.len() as u64 == len)
-        },
-    )?;
+    let first_page = usize::try_from(len).unwrap_or(PAGE_ROWS);
+    walk_in_pages(reader, key, held, end, first_page, |element| {
+        taken.push(element);
+        break_if(taken.len() as u64 == len)
+    })?;
     Ok(taken)
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::base::id::Db;
-use crate::base::num::parse_i64;
+use crate::commands::core::call::int_as;
 use crate::commands::core::errors::{DATA_FULL, check_key_length};
 use crate::commands::core::handling::InScript;
 use crate::commands::core::outcome::Obstacle;
@@ -80,35 +80,23 @@ pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
 }
 
 fn run_selecting(what: &What, draft: &mut Draft, around: Around) -> Answer {
-    let (
-        overseer,
-        What {
-            program,
-            function,
-            keys,
-            args,
-            read_only,
-        },
-    ) = (around.overseer.clone(), *what);
+    let input = lua::ScriptInput {
+        program: what.program,
+        function: what.function,
+        keys: what.keys,
+        args: what.args,
+        overseer: around.overseer.clone(),
+    };
     let mut host = DraftHost {
         draft,
         around,
-        read_only,
+        read_only: what.read_only,
         end: None,
     };
-    let reply = lua::run(
-        &lua::ScriptInput {
-            program,
-            function,
-            keys,
-            args,
-            overseer: overseer.clone(),
-        },
-        &mut host,
-    );
+    let reply = lua::run(&input, &mut host);
     match host.end {
         // Fail if the script was asked to stop, even if it finished before noticing the request.
-        None => match overseer.must_end() {
+        None => match input.overseer.must_end() {
             Some(why) => Err(format!("ERR {why}").into()),
             None => Ok(reply),
         },
@@ -128,11 +116,8 @@ fn read_whole(reply: Reply) -> Result<Reply, Bytes> {
         },
         Reply::Named(pairs) => {
             let whole = |(name, value)| read_whole(value).map(|value| (name, value));
-            pairs
-                .into_iter()
-                .map(whole)
-                .collect::<Result<_, _>>()
-                .map(Reply::Named)
+            let pairs: Result<_, _> = pairs.into_iter().map(whole).collect();
+            pairs.map(Reply::Named)
         }
         reply => Ok(reply),
     }
@@ -174,10 +159,7 @@ impl DraftHost<'_, '_, '_> {
                     [now / 1000, now % 1000 * 1000].map(|part| Reply::bulk(part.to_string())),
                 ))
             }
-            InScript::Selects => {
-                let chosen = parse_i64(call.arg(1)).and_then(|db| u8::try_from(db).ok());
-                self.draft.select(Db(chosen?)).then(Reply::ok)
-            }
+            InScript::Selects => self.draft.select(Db(int_as(call.arg(1))?)).then(Reply::ok),
             InScript::Runs | InScript::RefusesBlock => None,
         }
     }
@@ -190,10 +172,8 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
             Err(refused) => return Called::Answered(refused),
         };
         let call = Call { spec, args: &args };
-        if let Some(Err(refused)) = self
-            .around
-            .caller
-            .map(|caller| caller.may(&call, self.draft.db()))
+        if let Some(caller) = self.around.caller
+            && let Err(refused) = caller.may(&call, self.draft.db())
         {
             return Called::Answered(refused);
         }
@@ -264,10 +244,7 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
     }
 
     fn may_call(&mut self, args: &Arguments) -> Option<bool> {
-        may_call(
-            self.around.caller.map(|caller| caller.session),
-            args,
-            self.draft.db(),
-        )
+        let session = self.around.caller.map(|caller| caller.session);
+        may_call(session, args, self.draft.db())
     }
 }

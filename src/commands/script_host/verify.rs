@@ -8,7 +8,7 @@ use crate::commands::acl::Denial;
 use crate::commands::core::handling::InScript;
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::{Flags, Spec};
-use crate::commands::{Call, Prefixed, Session, lookup, resolve};
+use crate::commands::{Call, CommandError, Prefixed, Session, lookup, resolve};
 use crate::lua::Permissions;
 use crate::resp::Reply;
 
@@ -34,36 +34,29 @@ impl Caller<'_> {
 /// # Errors
 /// Returns Redis' error if the call is invalid or not allowed in the script.
 pub fn verify(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
-    let spec = verify_one(args, read_only)?;
+    let spec = verify_one(args, read_only).map_err(CommandError::into_reply)?;
     if let Some(Prefixed { inner, .. }) = Prefixed::of(&Call { spec, args }) {
-        verify_one(inner.args, read_only)?;
+        verify_one(inner.args, read_only).map_err(CommandError::into_reply)?;
     }
     Ok(spec)
 }
 
-fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
-    let spec =
-        lookup(args).map_err(|_| Reply::error("ERR Unknown Redis command called from script"))?;
+fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, CommandError> {
+    let spec = lookup(args).map_err(|_| "ERR Unknown Redis command called from script")?;
     if !spec.allows(args.len()) {
-        return Err(Reply::error(
-            "ERR Wrong number of args calling Redis command from script",
-        ));
+        return Err("ERR Wrong number of args calling Redis command from script".into());
     }
     if spec.flags.has(Flags::NOSCRIPT) {
-        return Err(Reply::error(
-            "ERR This Redis command is not allowed from script",
-        ));
+        return Err("ERR This Redis command is not allowed from script".into());
     }
     if version::is_7_2() && waits(spec, args) {
         let name = String::from_utf8_lossy(args.first().map(|name| &name[..]).unwrap_or_default());
-        return Err(Reply::error(format!(
-            "ERR {name} command is not allowed with BLOCK option from scripts"
-        )));
+        return Err(
+            format!("ERR {name} command is not allowed with BLOCK option from scripts").into(),
+        );
     }
     if read_only && spec.counts_as_write() {
-        return Err(Reply::error(
-            "ERR Write commands are not allowed from read-only scripts.",
-        ));
+        return Err("ERR Write commands are not allowed from read-only scripts.".into());
     }
     Ok(spec)
 }
@@ -99,9 +92,6 @@ fn waits(spec: &Spec, args: &[Bytes]) -> bool {
 
 /// Implements `redis.acl_check_cmd`. Returns `None` for an unknown command or a wrong argument count.
 pub fn may_call(session: Option<&Session>, args: &[Bytes], db: Db) -> Option<bool> {
-    let call = Call {
-        spec: resolve(args).ok()?,
-        args,
-    };
-    Some(session.is_none_or(|session| session.may(&call, db).is_ok()))
+    let spec = resolve(args).ok()?;
+    Some(session.is_none_or(|session| session.may(&Call { spec, args }, db).is_ok()))
 }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use crate::base::kind::Kind;
 pub(crate) use crate::commands::core::across::Operation;
-use crate::commands::core::call::{Call, above_zero};
+use crate::commands::core::call::{Call, above_zero, int_as, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::elements::{member_of, piece, put_persistent};
+use crate::commands::elements::{member_reply, piece, put_persistent};
 use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 use crate::model::{Draft, Element, Fault, KeyReader, View};
 use crate::resp::Reply;
@@ -31,12 +31,7 @@ fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
     if elements.len() as u64 <= piece::MAX_ORDERED_ELEMENTS {
         piece::arrange(Kind::Set, &mut elements, view.now());
     }
-    Ok(Reply::Set(
-        elements
-            .iter()
-            .map(|element| Reply::Bulk(member_of(element)))
-            .collect(),
-    ))
+    Ok(Reply::Set(elements.iter().map(member_reply).collect()))
 }
 
 pub(super) fn sinterstore(call: &Call, draft: &mut Draft) -> Answer {
@@ -53,26 +48,16 @@ pub(super) fn sdiffstore(call: &Call, draft: &mut Draft) -> Answer {
 
 fn store(call: &Call, draft: &mut Draft, operation: Operation) -> Answer {
     let elements = combine(draft, call.cursor(2).rest(), operation, u64::MAX)?;
-    let names = elements.into_iter().map(|element| element.name);
-    Ok(Reply::Int(replace(draft, call.arg(1), names)?))
-}
-
-/// Replaces the key's value with a set, given its members' row names. Returns the number of members.
-pub(crate) fn replace(
-    draft: &mut Draft,
-    key: &[u8],
-    names: impl Iterator<Item = Bytes>,
-) -> Result<i64, Fault> {
+    let key = call.arg(1);
     draft.remove(key)?;
-    let mut count = 0;
-    for name in names {
-        if count == 0 {
-            draft.prepare_write(key, Kind::Set)?;
-        }
-        put_persistent(draft, key, Kind::Set, &name, Bytes::new())?;
-        count += 1;
+    if !elements.is_empty() {
+        draft.prepare_write(key, Kind::Set)?;
     }
-    Ok(count)
+    let count = elements.len();
+    for element in elements {
+        put_persistent(draft, key, Kind::Set, &element.name, Bytes::new())?;
+    }
+    Ok(int_reply(count))
 }
 
 pub(super) fn sintercard(call: &Call, view: &mut View) -> Answer {
@@ -83,13 +68,10 @@ pub(super) fn sintercard(call: &Call, view: &mut View) -> Answer {
     let mut rest = call.cursor(2 + count);
     let mut limit = 0;
     while !rest.rest().is_empty() {
-        if !rest.take("LIMIT") || rest.rest().is_empty() {
+        if !rest.take("LIMIT") {
             return Err(SYNTAX.into());
         }
-        let given = rest
-            .expect_int()
-            .map_err(|_| CommandError::from("ERR LIMIT can't be negative"))?;
-        limit = u64::try_from(given).map_err(|_| "ERR LIMIT can't be negative")?;
+        limit = int_as(rest.expect()?).ok_or("ERR LIMIT can't be negative")?;
     }
     let keys = call.args.get(2..2 + count).unwrap_or_default();
     let most = if limit == 0 { u64::MAX } else { limit };
@@ -138,21 +120,17 @@ fn among(
         let (elements, next) =
             reader.page(first, *held, ElementRange::new(&at, None), PAGE_ROWS)?;
         from = next;
-        for element in elements {
+        'members: for element in elements {
             if found.len() as u64 >= most {
                 return Ok(found);
             }
-            let mut fits = true;
             for (other, held) in others {
                 let Some(held) = held else { continue };
-                fits = reader.element(other, *held, &element.name)?.is_some() == wanted;
-                if !fits {
-                    break;
+                if reader.element(other, *held, &element.name)?.is_some() != wanted {
+                    continue 'members;
                 }
             }
-            if fits {
-                found.push(element);
-            }
+            found.push(element);
         }
     }
     Ok(found)

@@ -10,14 +10,14 @@ use bytes::Bytes;
 use smallvec::smallvec;
 
 use super::core::across::KeyByKey;
-use super::core::call::Call;
+use super::core::call::{Call, int_reply};
 use super::core::errors::Answer;
 use super::core::handling::Mark;
 use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::elements::{
-    Draw, all, cardinality, draw, member_of, positive, put_persistent, random_members,
-    remove_named, scan, with_hash_prefix,
+    Draw, all, cardinality, draw, find_member, member_reply, positive, put_persistent,
+    random_members, remove_named, scan, with_hash_prefix,
 };
 use crate::base::kind::Kind;
 use crate::model::key_reader::CollectionInfo;
@@ -195,13 +195,8 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
 
 /// Adds a member and returns whether it is new. An existing member is rewritten, so that it survives a concurrent removal.
 pub(crate) fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, Fault> {
-    put_persistent(
-        draft,
-        key,
-        Kind::Set,
-        &with_hash_prefix(member),
-        Bytes::new(),
-    )
+    let name = with_hash_prefix(member);
+    put_persistent(draft, key, Kind::Set, &name, Bytes::new())
 }
 
 fn sadd(call: &Call, draft: &mut Draft) -> Answer {
@@ -220,10 +215,7 @@ fn smove(call: &Call, draft: &mut Draft) -> Answer {
         return Ok(Reply::Int(0));
     };
     draft.open_collection(destination, Kind::Set)?;
-    if draft
-        .element(source, held, &with_hash_prefix(member))?
-        .is_none()
-    {
+    if find_member(draft, source, Some(held), member)?.is_none() {
         return Ok(Reply::Int(0));
     }
     if source != destination {
@@ -238,15 +230,14 @@ fn spop(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     call.cursor(3).finish()?;
     let count = call.args.get(2).map(|arg| positive(arg)).transpose()?;
-    let held = draft.open_collection(key, Kind::Set)?;
-    let Some(held) = held else {
+    let Some(held) = draft.open_collection(key, Kind::Set)? else {
         return Ok(count.map_or(Reply::Nil, |_| Reply::Set(Vec::new())));
     };
     let popped = draw(draft, key, held, Draw::Different(count.unwrap_or(1)))?;
     for element in &popped {
         draft.remove_scanned_element(key, held, element)?;
     }
-    let mut members = popped.iter().map(|element| Reply::Bulk(member_of(element)));
+    let mut members = popped.iter().map(member_reply);
     Ok(match count {
         Some(_) => Reply::Set(members.collect()),
         None => members.next().unwrap_or(Reply::Nil),
@@ -262,29 +253,17 @@ fn smismember(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
     let held = view.open_collection(key, Kind::Set)?;
     let members = call.args.get(2..).unwrap_or_default();
-    Ok(Reply::Array(
-        members
-            .iter()
-            .map(|member| has(view, key, held, member))
-            .collect::<Result<_, _>>()?,
-    ))
+    let found = members.iter().map(|member| has(view, key, held, member));
+    Ok(Reply::Array(found.collect::<Result<_, _>>()?))
 }
 
 fn has(view: &mut View, key: &[u8], held: Option<CollectionInfo>, member: &[u8]) -> Answer {
-    let Some(held) = held else {
-        return Ok(Reply::Int(0));
-    };
-    Ok(Reply::Int(
-        view.element(key, held, &with_hash_prefix(member))?
-            .is_some()
-            .into(),
-    ))
+    Ok(int_reply(find_member(view, key, held, member)?.is_some()))
 }
 
 fn smembers(call: &Call, view: &mut View) -> Answer {
-    let held = view.open_collection(call.arg(1), Kind::Set)?;
-    all(view, call.arg(1), held, ReplyShape::Set, |element, _| {
-        [Reply::Bulk(member_of(element))]
+    all(call, view, Kind::Set, ReplyShape::Set, |element, _| {
+        [member_reply(element)]
     })
 }
 
@@ -295,7 +274,7 @@ fn srandmember(call: &Call, view: &mut View) -> Answer {
 
 fn sscan(call: &Call, view: &mut View) -> Answer {
     scan(call, view, Kind::Set, |element: &Element, _, _| {
-        vec![Reply::Bulk(member_of(element))]
+        vec![member_reply(element)]
     })
 }
 

@@ -289,11 +289,9 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
         Stay::From(first) if first <= stream.log.first => 0,
         Stay::From(_) => stream.len,
     };
-    let (before, len, block) = (
-        stream.log.added.saturating_sub(stream.len),
-        stream.len,
-        draft.type_settings().block,
-    );
+    let len = stream.len;
+    let before = stream.log.added.saturating_sub(len);
+    let block = draft.type_settings().block;
     // Approximate trimming (`~`) removes only whole blocks of entries, unless it empties the stream.
     let allowed = |most: u64| {
         if trim.about && most < len {
@@ -305,11 +303,9 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
     if trim.policy != ReferencePolicy::KeepRef {
         return trim_singly(draft, stream, trim, surplus.min(allowed(trim.limit)));
     }
-    let most = surplus.min(trim.limit);
-    let most = if matches!(trim.stay, Stay::Last(_)) {
-        allowed(most)
-    } else {
-        most
+    let most = match trim.stay {
+        Stay::Last(_) => allowed(surplus.min(trim.limit)),
+        Stay::From(_) => surplus.min(trim.limit),
     };
     if most == 0 {
         return Ok(0);
@@ -317,20 +313,15 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
     let stays = |id: Id| matches!(trim.stay, Stay::From(first) if id >= first);
     let mut going = Vec::new();
     let mut first = Id::MIN;
-    stream.walk(
-        draft,
-        (Id::MIN, Id::MAX),
-        Way::Up,
-        most.saturating_add(1),
-        |id, _| {
-            if going.len() as u64 == most || stays(id) {
-                first = id;
-                return ControlFlow::Break(());
-            }
-            going.push(id);
-            ControlFlow::Continue(())
-        },
-    )?;
+    let expected = most.saturating_add(1);
+    stream.walk(draft, (Id::MIN, Id::MAX), Way::Up, expected, |id, _| {
+        if going.len() as u64 == most || stays(id) {
+            first = id;
+            return ControlFlow::Break(());
+        }
+        going.push(id);
+        ControlFlow::Continue(())
+    })?;
     let whole = usize::try_from(allowed(going.len() as u64)).unwrap_or(going.len());
     first = going.get(whole).copied().unwrap_or(first);
     going.truncate(whole);

@@ -100,12 +100,8 @@ impl Patcher<'_, '_> {
         match row {
             SideRow::Log => {
                 let log = &self.stream.log;
-                let [last, added, deleted] = [
-                    log.last.to_string(),
-                    log.added.to_string(),
-                    log.deleted.to_string(),
-                ]
-                .map(String::into_bytes);
+                let [last, deleted] = [log.last, log.deleted].map(|id| id.to_string().into_bytes());
+                let added = log.added.to_string().into_bytes();
                 self.out.command(&[
                     b"XSETID",
                     self.key,
@@ -181,13 +177,9 @@ impl Patcher<'_, '_> {
                     b"0",
                     text.as_bytes(),
                 ];
-                self.out.command(
-                    &[
-                        claim,
-                        [b"TIME", &time, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"],
-                    ]
-                    .concat(),
-                );
+                let options: [&[u8]; 6] =
+                    [b"TIME", &time, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"];
+                self.out.command(&[claim, options].concat());
             }
             None if was_there => {
                 self.out

@@ -127,10 +127,9 @@ fn parse(mut rest: Cursor<'_>) -> Result<(ReferencePolicy, &[Bytes]), CommandErr
                 rest.next_args(count)
                     .ok_or("ERR The `numids` parameter must match the number of arguments")?,
             );
-        } else if policy
-            .replace(ReferencePolicy::named(word).ok_or(SYNTAX)?)
-            .is_some()
-        {
+        } else if policy.is_none() {
+            policy = Some(ReferencePolicy::named(word).ok_or(SYNTAX)?);
+        } else {
             return Err(SYNTAX.into());
         }
     }

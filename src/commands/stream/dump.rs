@@ -5,7 +5,9 @@ use bytes::Bytes;
 use super::group::{Consumer, ConsumerGroup, PendingEntry, SideRow};
 use super::id::Id;
 use super::log::Log;
-use super::opened::{Opened, WriteOrder, field_texts, pending_of, sides_of, write_order};
+use super::opened::{
+    Opened, WriteOrder, consumer_of, field_texts, pending_of, sides_of, write_order,
+};
 use super::producers::{Producers, Totals, is_recent, message_of, totals_of, window_of};
 use crate::base::kind::{Kind, Tag};
 use crate::base::type_settings::IdempotencyWindow;
@@ -59,53 +61,40 @@ impl StreamEncoder {
                 let group =
                     ConsumerGroup::join(&sides_of(row, now, ConsumerGroup::read)?, self.parted);
                 let read = group.read.and_then(|read| u64::try_from(read).ok());
-                groups.insert(
-                    name,
-                    GroupState {
-                        last: group.last.into(),
-                        read,
-                        ..GroupState::default()
-                    },
-                );
+                let state = GroupState {
+                    last: group.last.into(),
+                    read,
+                    ..GroupState::default()
+                };
+                groups.insert(name, state);
             }
             SideRow::Consumer { group, name } => {
                 let Some(group) = groups.get_mut(&group) else {
                     return Ok(());
                 };
-                let sides = sides_of(row, now, Consumer::read)?
-                    .into_iter()
-                    .map(|(_, consumer)| consumer);
-                let Consumer { seen, active } = sides.reduce(Consumer::join).unwrap_or_default();
-                group.consumers.insert(
-                    name,
-                    ConsumerState {
-                        seen_ms: seen,
-                        active_ms: active,
-                        pending: Vec::new(),
-                    },
-                );
+                let consumer = consumer_of(row, now)?;
+                let state = ConsumerState {
+                    seen_ms: consumer.seen,
+                    active_ms: consumer.active,
+                    pending: Vec::new(),
+                };
+                group.consumers.insert(name, state);
             }
             SideRow::Pending { group: name, id } => {
                 let Some(group) = groups.get_mut(&name) else {
                     return Ok(());
                 };
-                let PendingEntry {
-                    consumer,
-                    delivered,
-                    times,
-                } = pending_of(row, now)?;
+                let pending = pending_of(row, now)?;
                 let delivery = Delivery {
                     id: id.into(),
-                    at_ms: delivered,
-                    count: times,
+                    at_ms: pending.delivered,
+                    count: pending.times,
                 };
-                match consumer {
-                    Some(consumer) => group
-                        .consumers
-                        .entry(consumer)
-                        .or_default()
-                        .pending
-                        .push(delivery),
+                match pending.consumer {
+                    Some(consumer) => {
+                        let consumer = group.consumers.entry(consumer).or_default();
+                        consumer.pending.push(delivery);
+                    }
                     None => self.released.push((write_order(row), name, delivery)),
                 }
             }
@@ -118,11 +107,8 @@ impl StreamEncoder {
             SideRow::Message { producer, name } => {
                 let id = message_of(row, now)?;
                 if is_recent(id, self.state.window, now) {
-                    self.state
-                        .producers
-                        .entry(producer)
-                        .or_default()
-                        .insert((id.into(), name));
+                    let messages = self.state.producers.entry(producer).or_default();
+                    messages.insert((id.into(), name));
                 }
             }
         }
@@ -132,12 +118,8 @@ impl StreamEncoder {
     pub(crate) fn finish(mut self) -> EncodedValue {
         self.released.sort_by_key(|(order, ..)| *order);
         for (_, group, delivery) in self.released {
-            self.state
-                .groups
-                .entry(group)
-                .or_default()
-                .released
-                .push(delivery);
+            let group = self.state.groups.entry(group).or_default();
+            group.released.push(delivery);
         }
         self.writer.finish(self.state)
     }
@@ -162,10 +144,8 @@ pub(crate) fn needs_redis_8(view: &mut View, key: &[u8]) -> Result<bool, Fault> 
 
 /// Decodes and merges the versions of a stream's metadata row. Also returns the entry id at which they diverged, if any.
 pub(super) fn log_of(row: &Element, now: u64) -> Result<(Log, Option<Id>), Fault> {
-    let sides: Vec<Log> = sides_of(row, now, Log::read)?
-        .into_iter()
-        .map(|(_, log)| log)
-        .collect();
+    let sides = sides_of(row, now, Log::read)?;
+    let sides: Vec<Log> = sides.into_iter().map(|(_, log)| log).collect();
     Ok(Log::join(&sides))
 }
 
@@ -262,9 +242,6 @@ pub(crate) fn restore_stream(
 
 /// Rejects a count that does not fit a RESP integer.
 fn counter(count: u64) -> Result<u64, CommandError> {
-    if i64::try_from(count).is_ok() {
-        Ok(count)
-    } else {
-        Err(BAD_FORMAT.into())
-    }
+    i64::try_from(count).map_err(|_| BAD_FORMAT)?;
+    Ok(count)
 }

@@ -146,25 +146,18 @@ pub(crate) struct ConsumerGroup {
 impl ConsumerGroup {
     /// Merges concurrent versions of a group. `parted` is the id after which the replicas' entries may have diverged.
     pub(crate) fn join(sides: &[(ActorId, ConsumerGroup)], parted: Option<Id>) -> ConsumerGroup {
-        let earliest = sides
-            .iter()
-            .map(|(_, side)| side.last)
-            .chain(parted)
-            .min()
-            .unwrap_or_default();
-        match sides {
-            [(_, only)] if only.last == earliest => return only.clone(),
-            _ => {}
+        let of = |id: fn(&ConsumerGroup) -> Id| sides.iter().map(move |(_, side)| id(side));
+        let earliest = of(|side| side.last).chain(parted).min().unwrap_or_default();
+        if let [(_, only)] = sides
+            && only.last == earliest
+        {
+            return only.clone();
         }
         let mut joined = ConsumerGroup {
             last: earliest,
+            pending_from: of(|side| side.pending_from).min().unwrap_or_default(),
             ..ConsumerGroup::default()
         };
-        joined.pending_from = sides
-            .iter()
-            .map(|(_, side)| side.pending_from)
-            .min()
-            .unwrap_or_default();
         for (actor, side) in sides {
             joined.pass(*actor, side.last);
             side.passed
@@ -208,11 +201,8 @@ impl ConsumerGroup {
 
     /// Returns whether the group has already delivered the entry `id` that `writer` added.
     pub(crate) fn has_passed(&self, id: Id, writer: ActorId) -> bool {
-        id <= self.last
-            || self
-                .passed
-                .iter()
-                .any(|(actor, until)| *actor == writer && id <= *until)
+        let mut passed = self.passed.iter();
+        id <= self.last || passed.any(|(actor, until)| *actor == writer && id <= *until)
     }
 
     /// Advances the group past the entry `id`: sets its last delivered id and updates `entries-read`. `len` is the stream's
@@ -263,14 +253,10 @@ impl ConsumerGroup {
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        [self.last, self.pending_from]
-            .into_iter()
-            .for_each(|id| id.put(&mut out));
+        self.last.put(&mut out);
+        self.pending_from.put(&mut out);
         put_varint(&mut out, self.since);
-        put_optional(
-            &mut out,
-            self.read.and_then(|read| u64::try_from(read).ok()),
-        );
+        put_optional(&mut out, self.read.and_then(|read| read.try_into().ok()));
         for (actor, id) in &self.passed {
             out.put_u64(actor.0);
             id.put(&mut out);

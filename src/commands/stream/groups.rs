@@ -85,24 +85,17 @@ pub(super) fn create(call: &Call, draft: &mut Draft) -> Answer {
 
 pub(super) fn set_id(call: &Call, draft: &mut Draft) -> Answer {
     let options = Options::parse(call)?;
-    let (stream, group) = existing(call, draft)?;
+    let (stream, mut group) = existing(call, draft)?;
     if !matches!(call.args.len(), 5 | 7) {
         return Err(misused(call));
     }
-    let last = match call.arg(4).as_ref() {
+    group.last = match call.arg(4).as_ref() {
         b"$" => stream.log.last,
         id => Id::parse_any(id, 0)?,
     };
-    let read = options.read_of(&stream.log);
-    stream.put_group(
-        draft,
-        &ConsumerGroup {
-            last,
-            read,
-            passed: Default::default(),
-            ..group
-        },
-    )?;
+    group.read = options.read_of(&stream.log);
+    group.passed.clear();
+    stream.put_group(draft, &group)?;
     Ok(Reply::ok())
 }
 

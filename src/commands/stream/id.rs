@@ -67,10 +67,7 @@ impl Id {
         let at = text.iter().position(|&byte| byte == b'-');
         let (ms, number) = at.map_or((text, None), |at| (&text[..at], text.get(at + 1..)));
         let number = number.map_or(Some(missing), half);
-        half(ms)
-            .zip(number)
-            .map(|(ms, number)| Id::new(ms, number))
-            .ok_or(INVALID.into())
+        Ok(Id::new(half(ms).ok_or(INVALID)?, number.ok_or(INVALID)?))
     }
 
     /// Parses an id, or `-` for the least and `+` for the greatest.

@@ -29,14 +29,12 @@ pub(super) fn consumers(call: &Call, view: &mut View) -> Answer {
     let mut shown = Vec::new();
     for (name, consumer) in stream.consumers(view, &group)? {
         let pending = stream.count_owned(view, &group, &name)?;
+        let inactive = consumer.active.map_or(-1, |at| now - signed(at));
         shown.push(Reply::map([
             ("name", Reply::Bulk(name)),
             ("pending", int_reply(pending)),
             ("idle", Reply::Int((now - signed(consumer.seen)).max(0))),
-            (
-                "inactive",
-                Reply::Int(consumer.active.map_or(-1, |at| now - signed(at))),
-            ),
+            ("inactive", Reply::Int(inactive)),
         ]));
     }
     Ok(Reply::Array(shown))
@@ -71,11 +69,8 @@ pub(super) fn stream(call: &Call, view: &mut View) -> Answer {
     let stream = existing(call, view)?;
     let mut rest = call.cursor(3);
     if rest.rest().is_empty() {
-        return Ok(Reply::map(
-            itself(view, &stream)?
-                .into_iter()
-                .chain(ends(view, &stream)?),
-        ));
+        let fields = itself(view, &stream)?.into_iter();
+        return Ok(Reply::map(fields.chain(ends(view, &stream)?)));
     }
     let (full, count) = (rest.take("FULL"), rest.take("COUNT"));
     let count = match rest.rest() {
@@ -163,10 +158,8 @@ fn full_group(view: &mut View, stream: &Opened, group: &ConsumerGroup, count: u6
         ("pel-count", int_reply(stream.count_pending(view, group)?)),
     ];
     if !version::is_7_2() {
-        fields.push((
-            "nacked-count",
-            int_reply(stream.count_released(view, group)?),
-        ));
+        let released = stream.count_released(view, group)?;
+        fields.push(("nacked-count", int_reply(released)));
     }
     fields.extend([("pending", pending), ("consumers", Reply::Array(consumers))]);
     Ok(Reply::map(fields))
@@ -185,19 +178,13 @@ fn pending_of(
     while (shown.len() as u64) < count
         && let Some(page) = pages.next(view, stream)?
     {
-        for (id, pending) in page
-            .into_iter()
-            .take(usize::try_from(count).unwrap_or(usize::MAX) - shown.len())
-        {
+        let left = usize::try_from(count).unwrap_or(usize::MAX) - shown.len();
+        for (id, pending) in page.into_iter().take(left) {
             let owner = Some(Reply::Bulk(pending.consumer.unwrap_or_default()))
                 .filter(|_| consumer.is_none());
-            let [delivered, times] = [pending.delivered, pending.times].map(int_reply);
-            shown.push(Reply::array(
-                [id.reply()]
-                    .into_iter()
-                    .chain(owner)
-                    .chain([delivered, times]),
-            ));
+            let history = [pending.delivered, pending.times].map(int_reply);
+            let parts = [id.reply()].into_iter().chain(owner).chain(history);
+            shown.push(Reply::array(parts));
         }
     }
     Ok(Reply::Array(shown))

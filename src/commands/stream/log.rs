@@ -54,11 +54,8 @@ impl Log {
             [only] => return (only.clone(), None),
             [first, others @ ..] => (first, others),
         };
-        let common = first
-            .writers
-            .iter()
-            .copied()
-            .rfind(|writer| others.iter().all(|side| side.writers.contains(writer)));
+        let is_common = |writer: &Writer| others.iter().all(|side| side.writers.contains(writer));
+        let common = first.writers.iter().copied().rfind(is_common);
         let parted = common.map_or((Id::MIN, 0), |common| {
             let next = sides.iter().filter_map(|side| side.writer_after(common));
             let first = next

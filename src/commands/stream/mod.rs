@@ -20,7 +20,7 @@ mod read;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-use super::core::call::{Call, int};
+use super::core::call::{Call, int, signed};
 use super::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use super::core::handling::{InScript, Mark};
 use super::core::notify::{EventNames, Events};
@@ -270,11 +270,9 @@ const fn container(name: &'static str, children: &'static [Spec]) -> Spec {
 
 /// Whether a change has added or removed entries.
 pub(super) fn has_changed_entries(became: &KeyTransition) -> bool {
-    let mut rows = became
-        .rows
-        .iter()
-        .filter_map(|(row, ..)| RowKey::tag_and_element(row));
-    rows.any(|(tag, _)| tag == Kind::Stream.tag())
+    let tag_of = |row| RowKey::tag_and_element(row).map(|(tag, _)| tag);
+    let mut rows = became.rows.iter();
+    rows.any(|(row, ..)| tag_of(row) == Some(Kind::Stream.tag()))
 }
 
 /// Whether a change has removed entries.
@@ -307,10 +305,6 @@ fn no_events(_: &Call, _: &KeyTransition, _: u64) -> EventNames {
     EventNames::new()
 }
 
-fn signed(count: u64) -> i64 {
-    i64::try_from(count).unwrap_or(i64::MAX)
-}
-
 fn ids(args: &[Bytes]) -> Result<Vec<Id>, CommandError> {
     args.iter().map(|arg| Id::parse(arg, 0)).collect()
 }
@@ -341,10 +335,8 @@ fn xsetid(call: &Call, draft: &mut Draft) -> Answer {
     let mut deleted = Id::MIN;
     while let Some(word) = rest.next_arg() {
         if word.eq_ignore_ascii_case(b"ENTRIESADDED") {
-            added = Some(
-                u64::try_from(int(rest.expect()?)?)
-                    .map_err(|_| "ERR entries_added must be positive")?,
-            );
+            let count = u64::try_from(rest.expect_int()?);
+            added = Some(count.map_err(|_| "ERR entries_added must be positive")?);
         } else if word.eq_ignore_ascii_case(b"MAXDELETEDID") {
             deleted = Id::parse(rest.expect()?, 0)?;
             if last < deleted {
@@ -421,11 +413,8 @@ fn long(view: &mut View, stream: &Opened, span: (Id, Id), way: Way, count: u64) 
         Ok(entry) => shown(Id::of_name(&entry.name), &entry, now).collect(),
         Err(fault) => vec![CommandError::from(fault).into_reply()],
     });
-    Ok(Reply::Long(Long::counted(
-        ReplyShape::Array,
-        count,
-        entries,
-    )))
+    let long = Long::counted(ReplyShape::Array, count, entries);
+    Ok(Reply::Long(long))
 }
 
 /// Returns the entries starting at `from`, or `None` if there are none. Large results are streamed.

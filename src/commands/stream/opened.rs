@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 pub(crate) use self::group_rows::PendingPages;
 use self::late_entries::{Gaps, MARK_ROWS};
-use super::group::{ConsumerGroup, LOG, PendingEntry, WINDOW_ROW, pending_rows};
+use super::group::{Consumer, ConsumerGroup, LOG, PendingEntry, WINDOW_ROW, pending_rows};
 use super::id::Id;
 use super::log::Log;
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
@@ -173,14 +173,8 @@ impl<'k> Opened<'k> {
     }
 
     fn recheck(&mut self, draft: &mut Draft, parted: Id) -> Result<(), Fault> {
-        for (name, sides) in self.groups_by_side(draft)? {
-            self.put_group(
-                draft,
-                &ConsumerGroup {
-                    name,
-                    ..ConsumerGroup::join(&sides, Some(parted))
-                },
-            )?;
+        for group in self.rewound_groups(draft, Some(parted))? {
+            self.put_group(draft, &group)?;
         }
         // Keep the recorded id of the stream's first entry. Recomputing it from local rows could skip earlier entries that have
         // not arrived from another replica yet.
@@ -266,12 +260,9 @@ impl<'k> Opened<'k> {
         expected: u64,
         mut each: impl FnMut(Id, &Element) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
-        let (mut from, mut to) = (
-            Bytes::copy_from_slice(&from.max(self.log.first).name()),
-            until.next().map(Id::name).map(Vec::from),
-        );
-        let limit =
-            usize::try_from(expected).map_or(PAGE_ROWS, |expected| expected.clamp(1, PAGE_ROWS));
+        let mut from = Bytes::copy_from_slice(&from.max(self.log.first).name());
+        let mut to = until.next().map(Id::name).map(Vec::from);
+        let limit = expected.clamp(1, PAGE_ROWS as u64) as usize;
         loop {
             let span = ElementRange::new(&from, to.as_deref());
             if to.as_deref().is_some_and(|to| *from >= *to) {
@@ -281,11 +272,8 @@ impl<'k> Opened<'k> {
                 Way::Up => reader.page(self.key, self.held, span, limit)?,
                 Way::Down => reader.page_back(self.key, self.held, span, limit)?,
             };
-            if page
-                .iter()
-                .try_for_each(|entry| each(Id::of_name(&entry.name), entry))
-                .is_break()
-            {
+            let visit = |entry: &Element| each(Id::of_name(&entry.name), entry);
+            if page.iter().try_for_each(visit).is_break() {
                 return Ok(());
             }
             match (next, way) {
@@ -305,13 +293,10 @@ impl<'k> Opened<'k> {
     ) -> Result<Entries, Fault> {
         let (from, to) = (from.max(self.log.first).name(), until.next().map(Id::name));
         let span = ElementRange::new(&from, to.as_ref().map(|to| &to[..]));
+        let tag = Kind::Stream.tag();
         Ok(match way {
-            Way::Up => {
-                Box::new(view.iter_elements(self.key, self.held, Kind::Stream.tag(), span)?)
-            }
-            Way::Down => {
-                Box::new(view.iter_elements_rev(self.key, self.held, Kind::Stream.tag(), span)?)
-            }
+            Way::Up => Box::new(view.iter_elements(self.key, self.held, tag, span)?),
+            Way::Down => Box::new(view.iter_elements_rev(self.key, self.held, tag, span)?),
         })
     }
 
@@ -344,13 +329,8 @@ impl<'k> Opened<'k> {
         };
         let (mut from, to) = (Some(Bytes::from(first)), behind(begin));
         while let Some(first) = from {
-            let (page, next) = reader.tagged_page(
-                self.key,
-                self.held,
-                tag,
-                ElementRange::new(&first, Some(&to)),
-                PAGE_ROWS,
-            )?;
+            let span = ElementRange::new(&first, Some(&to));
+            let (page, next) = reader.tagged_page(self.key, self.held, tag, span, PAGE_ROWS)?;
             for row in &page {
                 if each(row.name.slice(begin.len()..), row)?.is_break() {
                     return Ok(());
@@ -359,6 +339,17 @@ impl<'k> Opened<'k> {
             from = next;
         }
         Ok(())
+    }
+
+    /// Reads and decodes an auxiliary row, if it exists.
+    pub(super) fn side<T>(
+        &self,
+        reader: &mut impl KeyReader,
+        name: &[u8],
+        decode: impl FnOnce(&Element, u64) -> Result<T, Fault>,
+    ) -> Result<Option<T>, Fault> {
+        let row = reader.tagged_element(self.key, self.held, Tag::STREAM_SIDE, name)?;
+        row.map(|row| decode(&row, reader.now())).transpose()
     }
 
     pub(super) fn sides<T>(
@@ -388,6 +379,12 @@ pub(super) fn sides_of<T>(
             .map_err(|error| Fault::Store(format!("invalid stored row of a stream: {error}")))
     });
     sides.collect()
+}
+
+/// Decodes and merges the versions of a consumer.
+pub(super) fn consumer_of(row: &Element, now: u64) -> Result<Consumer, Fault> {
+    let sides = sides_of(row, now, Consumer::read)?.into_iter();
+    Ok(sides.fold(Consumer::default(), |all, (_, side)| all.join(side)))
 }
 
 /// Decodes a pending entry. If it was delivered to several consumers concurrently, the latest
@@ -450,9 +447,5 @@ pub fn fields(data: &Bytes) -> Vec<Reply> {
 /// Decodes a stream entry into alternating field names and values, as bytes.
 pub(super) fn field_texts(data: &Bytes) -> impl Iterator<Item = Bytes> + use<> {
     let mut reader = Reader::new(data.clone());
-    std::iter::from_fn(move || {
-        (reader.remaining() > 0)
-            .then(|| reader.bytes().ok())
-            .flatten()
-    })
+    std::iter::from_fn(move || (reader.remaining() > 0).then(|| reader.bytes().ok())?)
 }

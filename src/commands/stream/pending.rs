@@ -9,9 +9,9 @@ use super::group::{ConsumerGroup, PendingEntry};
 use super::id::Id;
 use super::opened::{Opened, PendingPages, shown};
 use super::{ids, no_group, signed};
-use crate::commands::core::call::{Call, int, int_reply};
+use crate::commands::core::call::{Call, above_zero, int, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, quoted};
-use crate::model::{Draft, Fault, View};
+use crate::model::{Draft, View};
 use crate::resp::Reply;
 
 pub(super) fn xack(call: &Call, draft: &mut Draft) -> Answer {
@@ -45,9 +45,7 @@ struct Release {
 impl Release {
     fn parse(call: &Call) -> Result<Release, CommandError> {
         let mut rest = call.cursor(3);
-        let mode = ["SILENT", "FAIL", "FATAL"]
-            .into_iter()
-            .find(|mode| rest.take(mode));
+        let mode = rest.take_any(&["SILENT", "FAIL", "FATAL"]);
         let mode = mode.ok_or("ERR mode must be SILENT, FAIL, or FATAL")?;
         let mut times = (mode == "FATAL").then_some(PendingEntry::MOST_TIMES);
         let (mut named, mut force) = (None, false);
@@ -58,21 +56,13 @@ impl Release {
                 let count = u64::try_from(rest.expect_int()?);
                 times = Some(count.map_err(|_| "ERR Invalid RETRYCOUNT value, must be >= 0")?);
             } else if !more.is_empty() && rest.take("IDS") {
-                let count = rest
-                    .expect_int()
-                    .ok()
-                    .filter(|it| (1..=i64::from(i32::MAX)).contains(it));
+                let count = above_zero::<i32>(rest.expect()?);
                 let count = count.ok_or("ERR numids must be a positive integer")?;
-                named = Some(
-                    rest.next_args(count as usize)
-                        .ok_or("ERR number of IDs doesn't match numids")?,
-                );
+                let given = rest.next_args(count as usize);
+                named = Some(given.ok_or("ERR number of IDs doesn't match numids")?);
             } else {
-                return Err(format!(
-                    "ERR Unrecognized XNACK option '{}'",
-                    quoted(word, usize::MAX)
-                )
-                .into());
+                let word = quoted(word, usize::MAX);
+                return Err(format!("ERR Unrecognized XNACK option '{word}'").into());
             }
         }
         Ok(Release {
@@ -128,14 +118,11 @@ impl<'a> Asked<'a> {
             }
             at = 5;
         }
-        let count = u64::try_from(call.int(at + 2)?).unwrap_or(0);
-        let from = Id::parse_from(call.arg(at))?;
-        let until = Id::parse_until(call.arg(at + 1))?;
         Ok(Asked {
             idle,
-            from,
-            until,
-            count,
+            count: u64::try_from(call.int(at + 2)?).unwrap_or(0),
+            from: Id::parse_from(call.arg(at))?,
+            until: Id::parse_until(call.arg(at + 1))?,
             consumer: call.args.get(at + 3),
         })
     }
@@ -161,12 +148,8 @@ pub(super) fn xpending(call: &Call, view: &mut View) -> Answer {
 /// Builds the `XPENDING` summary: the total, the id range, and the count per consumer.
 fn summary(view: &mut View, stream: &Opened, group: &ConsumerGroup) -> Answer {
     let Some((first, last)) = stream.pending_ends(view, group)? else {
-        return Ok(Reply::array([
-            Reply::Int(0),
-            Reply::Nil,
-            Reply::Nil,
-            Reply::NilArray,
-        ]));
+        let empty = [Reply::Int(0), Reply::Nil, Reply::Nil, Reply::NilArray];
+        return Ok(Reply::array(empty));
     };
     let mut sum = stream.count_released(view, group)?;
     let mut consumers = Vec::new();
@@ -174,10 +157,8 @@ fn summary(view: &mut View, stream: &Opened, group: &ConsumerGroup) -> Answer {
         let count = stream.count_owned(view, group, &name)?;
         if count > 0 {
             sum += count;
-            consumers.push(Reply::array([
-                Reply::Bulk(name),
-                Reply::bulk(count.to_string()),
-            ]));
+            let count = Reply::bulk(count.to_string());
+            consumers.push(Reply::array([Reply::Bulk(name), count]));
         }
     }
     Ok(Reply::array([
@@ -198,17 +179,12 @@ fn listed(view: &mut View, stream: &Opened, group: &ConsumerGroup, asked: &Asked
                 return Ok(Reply::Array(found));
             }
             if asked.idle == 0 || is_idle(&pending, now, asked.idle) {
-                let idle = pending
-                    .consumer
-                    .as_ref()
-                    .map_or(-1, |_| elapsed(now, pending.delivered).max(0));
+                let (owner, idle) = match pending.consumer {
+                    Some(name) => (Reply::Bulk(name), elapsed(now, pending.delivered).max(0)),
+                    None => (Reply::Bulk(Bytes::new()), -1),
+                };
                 let times = int_reply(pending.times);
-                found.push(Reply::array([
-                    id.reply(),
-                    Reply::Bulk(pending.consumer.unwrap_or_default()),
-                    Reply::Int(idle),
-                    times,
-                ]));
+                found.push(Reply::array([id.reply(), owner, Reply::Int(idle), times]));
             }
         }
     }
@@ -258,11 +234,8 @@ impl Claim {
             } else if is("LASTID") && has_value {
                 claim.last = Id::parse(call.arg(at + 1), 0)?;
             } else {
-                return Err(format!(
-                    "ERR Unrecognized XCLAIM option '{}'",
-                    quoted(word, usize::MAX)
-                )
-                .into());
+                let word = quoted(word, usize::MAX);
+                return Err(format!("ERR Unrecognized XCLAIM option '{word}'").into());
             }
             at += if is("FORCE") || is("JUSTID") { 1 } else { 2 };
         }
@@ -361,95 +334,48 @@ pub(super) fn xautoclaim(call: &Call, draft: &mut Draft) -> Answer {
         }
     }
     let (stream, group) = existing(call, draft)?;
-    let mut taking = Taking {
-        group: &group,
-        consumer,
-        least_idle,
-        just_id,
-        claimed: Vec::new(),
-        gone: Vec::new(),
-    };
-    let next = taking.take(draft, &stream, from, count)?;
-    stream.note_consumer(draft, &group, consumer, !taking.claimed.is_empty())?;
-    Ok(Reply::array([
-        next.reply(),
-        Reply::Array(taking.claimed),
-        Reply::Array(taking.gone),
-    ]))
-}
-
-/// The state of a running `XAUTOCLAIM`.
-struct Taking<'a> {
-    group: &'a ConsumerGroup,
-    consumer: &'a Bytes,
-    least_idle: i64,
-    just_id: bool,
-    claimed: Vec<Reply>,
-    gone: Vec<Reply>,
-}
-
-impl Taking<'_> {
-    /// Claims up to `count` entries starting at `from`. Returns the next cursor, or `0-0` at the end.
-    fn take(
-        &mut self,
-        draft: &mut Draft,
-        stream: &Opened,
-        from: Id,
-        count: u64,
-    ) -> Result<Id, Fault> {
-        let mut examined = 0;
-        let mut left = count;
-        let mut pages = PendingPages::new(self.group, None, from, count);
-        while let Some(page) = pages.next(draft, stream)? {
-            for (id, pending) in page {
-                if left == 0 || examined == count.saturating_mul(EXAMINED_PER_CLAIM) {
-                    return Ok(id);
-                }
-                examined += 1;
-                left -= u64::from(self.take_one(draft, stream, id, pending)?);
+    let now = draft.now();
+    let (mut claimed, mut gone) = (Vec::new(), Vec::new());
+    let mut examined = 0;
+    let mut left = count;
+    // The next cursor, which stays `0-0` if the scan reaches the end.
+    let mut next = Id::MIN;
+    let mut pages = PendingPages::new(&group, None, from, count);
+    'scan: while let Some(page) = pages.next(draft, &stream)? {
+        for (id, mut pending) in page {
+            if left == 0 || examined == count.saturating_mul(EXAMINED_PER_CLAIM) {
+                next = id;
+                break 'scan;
             }
+            examined += 1;
+            let Some(entry) = stream.entry(draft, id)? else {
+                stream.remove_pending(draft, &group, id)?;
+                gone.push(id.reply());
+                left -= 1;
+                continue;
+            };
+            if least_idle > 0 && !is_idle(&pending, now, least_idle) {
+                continue;
+            }
+            if just_id {
+                claimed.push(id.reply());
+            } else {
+                pending.times = PendingEntry::once_more(pending.times);
+                claimed.extend(shown(id, &entry, now));
+            }
+            let taken = PendingEntry::owned_by(consumer, now, pending.times);
+            stream.put_pending(draft, &group, id, &taken)?;
+            left -= 1;
         }
-        Ok(Id::MIN)
     }
-
-    /// Claims an idle entry, or drops a deleted entry from the pending list. Returns whether it did either.
-    fn take_one(
-        &mut self,
-        draft: &mut Draft,
-        stream: &Opened,
-        id: Id,
-        pending: PendingEntry,
-    ) -> Result<bool, Fault> {
-        let now = draft.now();
-        let Some(entry) = stream.entry(draft, id)? else {
-            stream.remove_pending(draft, self.group, id)?;
-            self.gone.push(id.reply());
-            return Ok(true);
-        };
-        if self.least_idle > 0 && !is_idle(&pending, now, self.least_idle) {
-            return Ok(false);
-        }
-        let times = if self.just_id {
-            pending.times
-        } else {
-            PendingEntry::once_more(pending.times)
-        };
-        let taken = PendingEntry::owned_by(self.consumer, now, times);
-        stream.put_pending(draft, self.group, id, &taken)?;
-        if self.just_id {
-            self.claimed.push(id.reply());
-        } else {
-            self.claimed.extend(shown(id, &entry, now));
-        }
-        Ok(true)
-    }
+    stream.note_consumer(draft, &group, consumer, !claimed.is_empty())?;
+    let parts = [next.reply(), Reply::Array(claimed), Reply::Array(gone)];
+    Ok(Reply::array(parts))
 }
 
 fn count_of(arg: &[u8]) -> Result<u64, CommandError> {
     /// The largest `COUNT` that Redis accepts.
-    const MOST: i64 = i64::MAX / 16;
-    let count = int(arg).ok().filter(|count| (1..=MOST).contains(count));
-    count
-        .and_then(|count| u64::try_from(count).ok())
-        .ok_or("ERR COUNT must be > 0".into())
+    const MOST: u64 = i64::MAX as u64 / 16;
+    let count = above_zero(arg).filter(|count| *count <= MOST);
+    count.ok_or("ERR COUNT must be > 0".into())
 }

@@ -49,10 +49,12 @@ pub(super) struct Totals {
 
 impl<'s> Producers<'s> {
     pub(crate) fn of(reader: &mut impl KeyReader, stream: &'s Opened<'s>) -> Result<Self, Fault> {
+        let window = stream.side(reader, &[WINDOW_ROW], window_of)?;
+        let totals = stream.side(reader, &[TOTALS_ROW], totals_of)?;
         Ok(Producers {
             stream,
-            window: read_row(reader, stream, &[WINDOW_ROW], window_of)?.unwrap_or_default(),
-            totals: read_row(reader, stream, &[TOTALS_ROW], totals_of)?.unwrap_or_default(),
+            window: window.unwrap_or_default(),
+            totals: totals.unwrap_or_default(),
         })
     }
 
@@ -63,12 +65,8 @@ impl<'s> Producers<'s> {
         producer: &[u8],
         name: &[u8],
     ) -> Result<Option<Id>, Fault> {
-        let id = read_row(
-            reader,
-            self.stream,
-            &message_row(producer, name),
-            message_of,
-        )?;
+        let row = message_row(producer, name);
+        let id = self.stream.side(reader, &row, message_of)?;
         Ok(id.filter(|id| is_recent(*id, self.window, reader.now())))
     }
 
@@ -80,20 +78,17 @@ impl<'s> Producers<'s> {
         name: &[u8],
         id: Id,
     ) -> Result<(), Fault> {
-        let known = read_row(draft, self.stream, &queue_row(producer), queue_of)?;
+        let stream = self.stream;
+        let known = stream.side(draft, &queue_row(producer), queue_of)?;
         if known.is_none() {
             self.sweep(draft)?;
         }
         let places = known.unwrap_or_default();
         let mut data = Vec::new();
         id.put(&mut data);
-        self.stream.put_side(
-            draft,
-            &place_row(producer, places.end),
-            [&data[..], name].concat(),
-        )?;
-        self.stream
-            .put_side(draft, &message_row(producer, name), data)?;
+        let place = place_row(producer, places.end);
+        stream.put_side(draft, &place, [&data[..], name].concat())?;
+        stream.put_side(draft, &message_row(producer, name), data)?;
         let left =
             self.forget_oldest(draft, producer, places.start..places.end.saturating_add(1))?;
         self.put_queue(draft, producer, left)?;
@@ -151,7 +146,7 @@ impl<'s> Producers<'s> {
                 let row = message_row(producer, &name);
                 // Delete the deduplication row only if it still refers to this stream entry: a later `XADD` may have reused the
                 // idempotency id.
-                if read_row(draft, self.stream, &row, message_of)? == Some(id) {
+                if self.stream.side(draft, &row, message_of)? == Some(id) {
                     self.stream.remove_side(draft, &row)?;
                 }
             }
@@ -186,13 +181,8 @@ impl<'s> Producers<'s> {
     fn sweep(&mut self, draft: &mut Draft) -> Result<(), Fault> {
         let from = queue_row(&self.totals.sweep_from);
         let span = ElementRange::new(&from, Some(&[QUEUE_ROW + 1]));
-        let (rows, next) = draft.tagged_page(
-            self.stream.key,
-            self.stream.held,
-            Tag::STREAM_SIDE,
-            span,
-            SWEPT,
-        )?;
+        let Opened { key, held, .. } = *self.stream;
+        let (rows, next) = draft.tagged_page(key, held, Tag::STREAM_SIDE, span, SWEPT)?;
         let producer_of = |name: &[u8]| Bytes::copy_from_slice(name.get(1..).unwrap_or_default());
         for row in rows {
             let (producer, places) = (producer_of(&row.name), queue_of(&row, draft.now())?);
@@ -230,16 +220,6 @@ fn place_row(producer: &[u8], number: u64) -> Vec<u8> {
 
 fn message_row(producer: &[u8], name: &[u8]) -> Vec<u8> {
     [&rows_of(MESSAGE_ROW, producer)[..], name].concat()
-}
-
-fn read_row<T>(
-    reader: &mut impl KeyReader,
-    stream: &Opened,
-    name: &[u8],
-    decode: fn(&Element, u64) -> Result<T, Fault>,
-) -> Result<Option<T>, Fault> {
-    let row = reader.tagged_element(stream.key, stream.held, Tag::STREAM_SIDE, name)?;
-    row.map(|row| decode(&row, reader.now())).transpose()
 }
 
 fn pair(first: u64, second: u64) -> Vec<u8> {
@@ -312,22 +292,11 @@ pub(super) fn xcfgset(call: &Call, draft: &mut Draft) -> Answer {
         return Err("ERR At least one parameter must be specified".into());
     }
     while rest.rest().len() > 1 {
-        let (name, value, range, unit) = if rest.take("IDMP-DURATION") {
-            (
-                "IDMP-DURATION",
-                &mut seconds,
-                IdempotencyWindow::SECONDS,
-                "seconds",
-            )
-        } else if rest.take("IDMP-MAXSIZE") {
-            (
-                "IDMP-MAXSIZE",
-                &mut size,
-                IdempotencyWindow::SIZES,
-                "entries",
-            )
-        } else {
-            return Err(SYNTAX.into());
+        let name = rest.take_any(&["IDMP-DURATION", "IDMP-MAXSIZE"]);
+        let name = name.ok_or(SYNTAX)?;
+        let (value, range, unit) = match name {
+            "IDMP-DURATION" => (&mut seconds, IdempotencyWindow::SECONDS, "seconds"),
+            _ => (&mut size, IdempotencyWindow::SIZES, "entries"),
         };
         if value.is_some() {
             return Err(format!("ERR {name} specified multiple times").into());

@@ -11,7 +11,7 @@ use super::opened::{Opened, PendingPages, Way, pending_of, shown, shown_by, writ
 use super::{entries_from, no_group};
 use crate::base::kind::Kind;
 use crate::base::version;
-use crate::commands::core::call::{Call, int_reply};
+use crate::commands::core::call::{Call, int_as, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
 use crate::commands::elements::break_if;
@@ -45,43 +45,34 @@ impl<'a> Reading<'a> {
             count: u64::MAX,
             ..Reading::default()
         };
-        let mut at = 1;
-        while let Some(word) = args.get(at) {
+        let mut rest = call.cursor(1);
+        while let Some(word) = rest.next_arg() {
             let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-            let more = args.len() - at - 1;
-            if is("BLOCK") && more > 0 {
-                asked.block = Some(BlockTimeout::milliseconds(call.arg(at + 1))?);
-                at += 1;
-            } else if is("COUNT") && more > 0 {
-                asked.count = u64::try_from(call.int(at + 1)?)
-                    .ok()
-                    .filter(|count| *count > 0)
-                    .unwrap_or(u64::MAX);
-                at += 1;
+            let more = rest.rest().len();
+            if is("BLOCK") {
+                asked.block = Some(BlockTimeout::milliseconds(rest.expect()?)?);
+            } else if is("COUNT") {
+                asked.count = rest.expect_above_zero()?.unwrap_or(u64::MAX);
             } else if is("STREAMS") && more > 0 {
                 if more % 2 == 1 {
                     return Err(unbalanced(call));
                 }
-                (asked.at, asked.streams) = (at + 1, more / 2);
+                (asked.at, asked.streams) = (args.len() - more, more / 2);
                 break;
             } else if is("GROUP") && more > 1 {
                 if !of_group {
                     return Err(only_groups("GROUP"));
                 }
-                asked.group = Some((call.arg(at + 1), call.arg(at + 2)));
-                at += 2;
+                asked.group = Some((rest.expect()?, rest.expect()?));
             } else if is("CLAIM") && more > 0 {
                 if !of_group {
                     return Err(only_groups("CLAIM"));
                 }
-                let idle = call
-                    .int(at + 1)
-                    .map_err(|_| "ERR min-idle-time is not an integer or out of range")?;
-                asked.claim = Some(
-                    u64::try_from(idle)
-                        .map_err(|_| "ERR min-idle-time must be a positive integer")?,
-                );
-                at += 1;
+                let idle: i64 = int_as(rest.expect()?)
+                    .ok_or("ERR min-idle-time is not an integer or out of range")?;
+                let idle = u64::try_from(idle)
+                    .map_err(|_| "ERR min-idle-time must be a positive integer")?;
+                asked.claim = Some(idle);
             } else if is("NOACK") {
                 if !of_group {
                     return Err(only_groups("NOACK"));
@@ -90,7 +81,6 @@ impl<'a> Reading<'a> {
             } else {
                 return Err(SYNTAX.into());
             }
-            at += 1;
         }
         match asked {
             Reading { streams: 0, .. } => Err(SYNTAX.into()),
@@ -103,11 +93,8 @@ impl<'a> Reading<'a> {
 
     /// Yields each key with its unparsed id argument.
     pub(crate) fn each(&self) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> + use<'a> {
-        let (keys, ids) = self
-            .args
-            .get(self.at..)
-            .unwrap_or_default()
-            .split_at(self.streams);
+        let rest = self.args.get(self.at..).unwrap_or_default();
+        let (keys, ids) = rest.split_at(self.streams);
         keys.iter().zip(ids)
     }
 }
@@ -158,11 +145,8 @@ pub(super) const FOR_ANYTHING: Waits = Waits {
     alone: |call, at| {
         let keys = keys(call.args);
         let first = keys.first().copied().unwrap_or(at);
-        with_arguments(
-            call,
-            first..call.args.len(),
-            [call.arg(at).clone(), call.arg(at + keys.len()).clone()],
-        )
+        let key_and_id = [call.arg(at).clone(), call.arg(at + keys.len()).clone()];
+        with_arguments(call, first..call.args.len(), key_and_id)
     },
 };
 
@@ -190,18 +174,12 @@ fn only_groups(option: &str) -> CommandError {
 pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
     let mut at = 1;
     while let Some(word) = args.get(at) {
+        let more = args.len() - at - 1;
         at += match word.to_ascii_uppercase().as_slice() {
             b"NOACK" => 1,
             b"BLOCK" | b"COUNT" | b"CLAIM" => 2,
             b"GROUP" => 3,
-            b"STREAMS" => {
-                let count = args.len() - at - 1;
-                return if count.is_multiple_of(2) {
-                    (at + 1..at + 1 + count / 2).collect()
-                } else {
-                    Vec::new()
-                };
-            }
+            b"STREAMS" if more.is_multiple_of(2) => return (at + 1..at + 1 + more / 2).collect(),
             _ => return Vec::new(),
         };
     }
@@ -236,11 +214,9 @@ pub(super) fn xread(call: &Call, view: &mut View) -> Answer {
         } else {
             behind.to_string().into()
         });
-        opened.extend(
-            stream
-                .zip(behind.next())
-                .map(|(stream, from)| (key, stream, from)),
-        );
+        if let (Some(stream), Some(from)) = (stream, behind.next()) {
+            opened.push((key, stream, from));
+        }
     }
     let mut found = Vec::new();
     for (key, stream, from) in opened {
@@ -351,7 +327,7 @@ impl Reader<'_, '_> {
         let mut given = Vec::new();
         let mut found = Vec::new();
         let claimed = self.claim(draft, &mut found)?;
-        let (count, claims) = (self.asked.count - claimed, self.asked.claim.is_some());
+        let count = self.asked.count - claimed;
         if let Some(from) = group
             .last
             .next()
@@ -359,15 +335,11 @@ impl Reader<'_, '_> {
         {
             stream.walk(draft, (from, Id::MAX), Way::Up, count, |id, entry| {
                 let had = found.len();
-                found.extend(
-                    shown_by(id, entry, now, |writer| !group.has_passed(id, writer)).map(|entry| {
-                        if claims {
-                            with_history(entry, 0, 0)
-                        } else {
-                            entry
-                        }
-                    }),
-                );
+                let new = shown_by(id, entry, now, |writer| !group.has_passed(id, writer));
+                found.extend(new.map(|entry| match self.asked.claim {
+                    Some(_) => with_history(entry, 0, 0),
+                    None => entry,
+                }));
                 group.advance(id, &stream.log, stream.len);
                 if found.len() > had {
                     given.push(id);
@@ -407,31 +379,21 @@ impl Reader<'_, '_> {
         let (stream, group, now) = (self.stream, &self.group, draft.now());
         let (mut idle, mut claimed) = (Vec::new(), 0);
         stream.walk_pending(draft, group, group.pending_from, |name, row| {
-            let PendingEntry {
-                consumer,
-                delivered,
-                times,
-            } = pending_of(row, now)?;
-            if now.saturating_sub(delivered) >= least_idle {
-                idle.push((
-                    consumer.is_some(),
-                    delivered,
-                    write_order(row),
-                    Id::of_name(&name),
-                    times,
-                ));
+            let pending = pending_of(row, now)?;
+            if now.saturating_sub(pending.delivered) >= least_idle {
+                let is_owned = pending.consumer.is_some();
+                let order = (is_owned, pending.delivered, write_order(row));
+                idle.push((order, Id::of_name(&name), pending.times));
             }
             Ok(ControlFlow::Continue(()))
         })?;
         idle.sort_unstable();
-        for (_, delivered, _, id, times) in idle {
+        for ((_, delivered, _), id, times) in idle {
             let Some(entry) = stream.entry(draft, id)? else {
                 continue;
             };
-            found.extend(
-                shown(id, &entry, now)
-                    .map(|entry| with_history(entry, now.saturating_sub(delivered), times)),
-            );
+            let idle_ms = now.saturating_sub(delivered);
+            found.extend(shown(id, &entry, now).map(|entry| with_history(entry, idle_ms, times)));
             let taken = PendingEntry::owned_by(self.consumer, now, PendingEntry::once_more(times));
             stream.put_pending(draft, group, id, &taken)?;
             claimed += 1;
@@ -462,10 +424,8 @@ impl Reader<'_, '_> {
         while left > 0
             && let Some(page) = pages.next(draft, stream)?
         {
-            for (id, mut pending) in page
-                .into_iter()
-                .take(usize::try_from(left).unwrap_or(usize::MAX))
-            {
+            let most = usize::try_from(left).unwrap_or(usize::MAX);
+            for (id, mut pending) in page.into_iter().take(most) {
                 left -= 1;
                 let Some(entry) = stream.entry(draft, id)? else {
                     found.push(Reply::array([id.reply(), Reply::NilArray]));

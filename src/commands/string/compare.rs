@@ -113,11 +113,8 @@ pub(super) fn delifeq(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 pub(super) fn access_of_delex(args: &[Bytes]) -> &'static [&'static str] {
-    if args
-        .iter()
-        .skip(2)
-        .any(|arg| Comparison::named(arg).is_some())
-    {
+    let mut options = args.iter().skip(2);
+    if options.any(|arg| Comparison::named(arg).is_some()) {
         &["RW", "delete"]
     } else {
         &["RM", "delete"]

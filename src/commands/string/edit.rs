@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::{kept, reply_with};
 use crate::base::limits::MAX_STRING_BYTES;
-use crate::commands::core::call::{Call, int_reply};
+use crate::commands::core::call::{Call, from_front, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, TOO_LONG};
 use crate::model::{Draft, View};
 
@@ -27,15 +27,8 @@ fn span(len: usize, start: i64, end: i64) -> Range<usize> {
         return 0..0;
     }
     let len = len as i64;
-    let from_front = |at: i64| {
-        if at < 0 {
-            at.saturating_add(len).max(0)
-        } else {
-            at
-        }
-    };
-    let start = from_front(start);
-    let after = from_front(end).saturating_add(1).min(len);
+    let start = from_front(start, len).max(0);
+    let after = from_front(end, len).max(0).saturating_add(1).min(len);
     match (usize::try_from(start), usize::try_from(after)) {
         (Ok(start), Ok(after)) if start < after => start..after,
         _ => 0..0,

@@ -10,7 +10,7 @@ use crate::base::num::{format_long_double, parse_i64, parse_long_double};
 use crate::causality::expiry::Deadline;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
-use crate::model::Draft;
+use crate::model::{Draft, Fault};
 use crate::resp::Reply;
 
 const BOUNDS_CROSS: &str = "ERR LBOUND can't be greater than UBOUND";
@@ -100,12 +100,9 @@ pub(super) fn increx(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn add_integer(call: &Call, draft: &mut Draft, options: &Options, by: i64) -> Answer {
-    let lower = options
-        .lower
-        .map_or(Ok(i64::MIN), |it| integer("LBOUND", it))?;
-    let upper = options
-        .upper
-        .map_or(Ok(i64::MAX), |it| integer("UBOUND", it))?;
+    let Options { lower, upper, .. } = options;
+    let lower = lower.map_or(Ok(i64::MIN), |it| integer("LBOUND", it))?;
+    let upper = upper.map_or(Ok(i64::MAX), |it| integer("UBOUND", it))?;
     if lower > upper {
         return Err(BOUNDS_CROSS.into());
     }
@@ -124,12 +121,9 @@ fn add_integer(call: &Call, draft: &mut Draft, options: &Options, by: i64) -> An
 }
 
 fn add_float(call: &Call, draft: &mut Draft, options: &Options, by: Extended) -> Answer {
-    let lower = options
-        .lower
-        .map_or(Ok(-Extended::MAX), |it| float("LBOUND", it))?;
-    let upper = options
-        .upper
-        .map_or(Ok(Extended::MAX), |it| float("UBOUND", it))?;
+    let Options { lower, upper, .. } = options;
+    let lower = lower.map_or(Ok(-Extended::MAX), |it| float("LBOUND", it))?;
+    let upper = upper.map_or(Ok(Extended::MAX), |it| float("UBOUND", it))?;
     if upper.is_below(lower) {
         return Err(BOUNDS_CROSS.into());
     }
@@ -158,17 +152,12 @@ fn add_float(call: &Call, draft: &mut Draft, options: &Options, by: Extended) ->
     Ok(reply([new, applied]))
 }
 
-fn set_deadline(
-    draft: &mut Draft,
-    key: &[u8],
-    deadline: Option<Deadline>,
-) -> Result<(), CommandError> {
+fn set_deadline(draft: &mut Draft, key: &[u8], deadline: Option<Deadline>) -> Result<(), Fault> {
     match deadline {
-        Some(Deadline::At(at)) => expire_at(draft, key, at)?,
-        Some(never) => draft.expire(key, never).map(drop)?,
-        None => {}
+        Some(Deadline::At(at)) => expire_at(draft, key, at),
+        Some(never) => draft.expire(key, never).map(drop),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 pub(super) fn event(call: &Call) -> &'static str {

@@ -85,10 +85,7 @@ struct Match {
 impl Match {
     fn reply(&self, with_len: bool) -> Reply {
         let range = |start: usize| {
-            Reply::array([
-                int_reply(start),
-                int_reply((start + self.len).saturating_sub(1)),
-            ])
+            Reply::array([start, (start + self.len).saturating_sub(1)].map(int_reply))
         };
         let mut parts = vec![range(self.one), range(self.other)];
         if with_len {
@@ -141,20 +138,12 @@ impl Table {
         let (mut i, mut j) = (one.len(), other.len());
         while let (Some(a), Some(b)) = (i.checked_sub(1), j.checked_sub(1)) {
             if one.get(a) == other.get(b) {
-                match found.last_mut() {
-                    Some(last) if last.one == i && last.other == j => {
-                        *last = Match {
-                            one: a,
-                            other: b,
-                            len: last.len + 1,
-                        }
-                    }
-                    _ => found.push(Match {
-                        one: a,
-                        other: b,
-                        len: 1,
-                    }),
-                }
+                let continued = found.pop_if(|last| last.one == i && last.other == j);
+                found.push(Match {
+                    one: a,
+                    other: b,
+                    len: continued.map_or(1, |last| last.len + 1),
+                });
                 (i, j) = (a, b);
             } else if self.at(a, j) > self.at(i, b) {
                 i = a;

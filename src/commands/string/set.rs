@@ -48,39 +48,6 @@ pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
     })
 }
 
-/// The arguments of `MSETEX`.
-pub(crate) struct SetAll<'a> {
-    /// Keys with their values.
-    pub(crate) pairs: &'a [[Bytes; 2]],
-    /// True if all keys must exist (`XX`), false if none may exist (`NX`).
-    pub(crate) must_exist: Option<bool>,
-    /// The expiry to apply to every key in `pairs`.
-    pub(crate) ttl: Ttl,
-}
-
-impl<'a> SetAll<'a> {
-    /// Parses `MSETEX`, resolving a relative expiry against `now`.
-    pub(crate) fn parse(call: &Call<'a>, now: u64) -> Result<SetAll<'a>, CommandError> {
-        let words = pair_words(call.arg(1)).ok_or("ERR invalid numkeys value")?;
-        let mut rest = call.cursor(2);
-        let pairs = rest
-            .next_args(words)
-            .ok_or("ERR wrong number of key-value pairs")?;
-        let options = SetOptions::parse(rest)?;
-        if options.get || options.comparison.is_some() {
-            return Err(SYNTAX.into());
-        }
-        Ok(SetAll {
-            pairs: pairs.as_chunks().0,
-            must_exist: options.condition.map(|it| it == Condition::Present),
-            ttl: match options.end {
-                End::Keep => Ttl::Keep,
-                end => Ttl::Set(end.deadline(call, now)?.into()),
-            },
-        })
-    }
-}
-
 /// Parses `numkeys` and returns the number of key and value arguments.
 fn pair_words(numkeys: &[u8]) -> Option<usize> {
     let count = parse_i64(numkeys).filter(|count| (1..=i32::MAX.into()).contains(count))?;
@@ -94,18 +61,27 @@ pub(super) fn keys_of_msetex(args: &[Bytes]) -> Vec<usize> {
 }
 
 pub(super) fn msetex(call: &Call, draft: &mut Draft) -> Answer {
-    let asked = SetAll::parse(call, draft.now())?;
-    if let Some(must_exist) = asked.must_exist {
-        for [key, _] in asked.pairs {
-            if draft.exists(key)? != must_exist {
+    let words = pair_words(call.arg(1)).ok_or("ERR invalid numkeys value")?;
+    let mut rest = call.cursor(2);
+    let pairs = rest
+        .next_args(words)
+        .ok_or("ERR wrong number of key-value pairs")?;
+    let options = SetOptions::parse(rest)?;
+    if options.get || options.comparison.is_some() {
+        return Err(SYNTAX.into());
+    }
+    let deadline = options.end.deadline(call, draft.now())?;
+    if let Some(condition) = options.condition {
+        for [key, _] in pairs.as_chunks().0 {
+            if draft.exists(key)? != (condition == Condition::Present) {
                 return Ok(Reply::Int(0));
             }
         }
     }
-    for [key, value] in asked.pairs {
-        match asked.ttl {
-            Ttl::Set(deadline) => set_until(draft, key, value, deadline.ms())?,
-            Ttl::Keep => draft.set(key, kept(value), Ttl::Keep)?,
+    for [key, value] in pairs.as_chunks().0 {
+        match options.end {
+            End::Keep => draft.set(key, kept(value), Ttl::Keep)?,
+            _ => set_until(draft, key, value, deadline)?,
         }
     }
     Ok(Reply::Int(1))
@@ -283,12 +259,9 @@ impl<'a> SetOptions<'a> {
     }
 
     fn require(&mut self, condition: Condition) -> Result<(), CommandError> {
-        match self.condition {
+        match self.condition.replace(condition) {
             Some(other) if other != condition => Err(SYNTAX.into()),
-            _ => {
-                self.condition = Some(condition);
-                Ok(())
-            }
+            _ => Ok(()),
         }
     }
 }

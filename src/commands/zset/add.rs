@@ -27,7 +27,7 @@ pub(crate) struct Conditions {
     /// `CH`: the reply also counts members whose score changed.
     changed: bool,
     /// `INCR`: add to the score instead of replacing it.
-    increment: bool,
+    pub(super) increment: bool,
 }
 
 impl Conditions {
@@ -115,32 +115,18 @@ pub(crate) fn add(
     asked: Conditions,
 ) -> Answer {
     draft.prepare_write(key, Kind::Zset)?;
-    let mut added = 0;
-    let mut changed = 0;
+    let mut count = 0;
     for (score, member) in scored {
         // Rewrite even an unchanged score, so that the member survives a concurrent removal.
         let before = draft.update_score(key, &with_hash_prefix(member), |now| {
             asked.allow(now, *score).then_some(*score)
         })?;
-        match before {
-            None => added += i64::from(!asked.xx),
-            Some(now) => changed += i64::from(now != *score && asked.allow(Some(now), *score)),
-        }
+        count += i64::from(match before {
+            None => !asked.xx,
+            Some(now) => asked.changed && now != *score && asked.allow(Some(now), *score),
+        });
     }
-    Ok(Reply::Int(if asked.changed {
-        added + changed
-    } else {
-        added
-    }))
-}
-
-/// The keyspace event of a `ZADD`.
-pub(crate) fn added(call: &Call) -> &'static str {
-    if Conditions::parse(&mut call.cursor(2)).increment {
-        "zincr"
-    } else {
-        "zadd"
-    }
+    Ok(Reply::Int(count))
 }
 
 pub(crate) fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
@@ -153,10 +139,7 @@ pub(crate) fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn raise(draft: &mut Draft, key: &[u8], member: &[u8], by: f64, asked: Conditions) -> Answer {
-    let (held, name) = (
-        draft.prepare_write(key, Kind::Zset)?,
-        with_hash_prefix(member),
-    );
+    let held = draft.prepare_write(key, Kind::Zset)?;
     let now = super::members::score(draft, key, held, member)?;
     let sum = now.map_or(by, |now| now + by);
     // Redis checks for NaN after `NX`, but before `GT` and `LT`.
@@ -166,7 +149,6 @@ fn raise(draft: &mut Draft, key: &[u8], member: &[u8], by: f64, asked: Condition
     if !asked.allow(now, sum) {
         return Ok(Reply::Nil);
     }
-    Ok(Reply::Double(
-        draft.increment_score(key, &name, by)?.ok_or(NO_NUMBER)?,
-    ))
+    let score = draft.increment_score(key, &with_hash_prefix(member), by)?;
+    Ok(Reply::Double(score.ok_or(NO_NUMBER)?))
 }

@@ -8,12 +8,11 @@ use super::members::{Scored, replace, score_of, shown};
 use crate::base::kind::Kind;
 use crate::base::num::parse_f64;
 use crate::causality::score::add_scores;
-use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::call::{Call, Cursor, int_as, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::set::Operation;
 use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 use crate::model::{Draft, Element, Fault, KeyReader, View, name};
-use crate::resp::Reply;
 
 /// How the scores of a member in several inputs are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,11 +114,8 @@ impl<'a> Asked<'a> {
     ) -> Result<Asked<'a>, CommandError> {
         let count = call.int(at)?;
         let Some(count) = usize::try_from(count).ok().filter(|count| *count > 0) else {
-            return Err(format!(
-                "ERR at least 1 input key is needed for '{}' command",
-                call.spec.full_name()
-            )
-            .into());
+            let name = call.spec.full_name();
+            return Err(format!("ERR at least 1 input key is needed for '{name}' command").into());
         };
         let end = count.checked_add(at + 1).ok_or(SYNTAX)?;
         let keys = call.args.get(at + 1..end).ok_or(SYNTAX)?;
@@ -148,11 +144,7 @@ impl<'a> Asked<'a> {
             } else if answers == Answers::Members && rest.take("WITHSCORES") {
                 asked.with_scores = true;
             } else if answers == Answers::Count && rest.rest().len() > 1 && rest.take("LIMIT") {
-                let limit = rest
-                    .expect_int()
-                    .ok()
-                    .and_then(|limit| u64::try_from(limit).ok());
-                asked.limit = limit.ok_or("ERR LIMIT can't be negative")?;
+                asked.limit = int_as(rest.expect()?).ok_or("ERR LIMIT can't be negative")?;
             } else {
                 return Err(SYNTAX.into());
             }
@@ -199,13 +191,8 @@ impl<'a> Asked<'a> {
                     .or_insert(score);
             })?;
         }
-        Ok(scores
-            .into_iter()
-            .map(|(name, score)| Scored {
-                member: name::strip_hash_prefix(&name),
-                score,
-            })
-            .collect())
+        let members = scores.into_iter().map(|(name, score)| scored(&name, score));
+        Ok(members.collect())
     }
 
     fn inter(&self, reader: &mut impl KeyReader) -> Result<Vec<Scored>, Fault> {
@@ -230,10 +217,7 @@ impl<'a> Asked<'a> {
                     };
                     score = self.aggregate.of(score, more);
                 }
-                found.push(Scored {
-                    member: name::strip_hash_prefix(&element.name),
-                    score,
-                });
+                found.push(scored(&element.name, score));
                 if found.len() as u64 == self.limit {
                     return Ok(found);
                 }
@@ -257,13 +241,15 @@ impl<'a> Asked<'a> {
                     continue 'members;
                 }
             }
-            found.push(Scored {
-                member: name::strip_hash_prefix(&name),
-                score,
-            });
+            found.push(scored(&name, score));
         }
         Ok(found)
     }
+}
+
+fn scored(row_name: &Bytes, score: f64) -> Scored {
+    let member = name::strip_hash_prefix(row_name);
+    Scored { member, score }
 }
 
 /// Maps NaN, such as infinity times zero, to 0.
@@ -272,17 +258,13 @@ fn number(score: f64) -> f64 {
 }
 
 fn aggregate(rest: &mut Cursor) -> Result<Aggregate, CommandError> {
-    if rest.take("SUM") {
-        Ok(Aggregate::Sum)
-    } else if rest.take("MIN") {
-        Ok(Aggregate::Min)
-    } else if rest.take("MAX") {
-        Ok(Aggregate::Max)
-    } else if rest.take("COUNT") {
-        Ok(Aggregate::Count)
-    } else {
-        Err(SYNTAX.into())
-    }
+    let all = [
+        ("SUM", Aggregate::Sum),
+        ("MIN", Aggregate::Min),
+        ("MAX", Aggregate::Max),
+        ("COUNT", Aggregate::Count),
+    ];
+    Ok(keyword(rest.expect()?, &all).ok_or(SYNTAX)?)
 }
 
 /// Opens a set or sorted set. Fails for other types.
@@ -303,25 +285,17 @@ pub(super) fn show(call: &Call, view: &mut View, operation: Operation) -> Answer
 
 pub(crate) fn zintercard(call: &Call, view: &mut View) -> Answer {
     let asked = Asked::parse(call, 1, Operation::Inter, Answers::Count, view)?;
-    Ok(Reply::Int(
-        asked.combine(view, Operation::Inter)?.len() as i64
-    ))
+    Ok(int_reply(asked.combine(view, Operation::Inter)?.len()))
 }
 
-/// Computes the members that `ZUNIONSTORE`, `ZINTERSTORE` or `ZDIFFSTORE` stores.
-pub(crate) fn to_store(
-    call: &Call,
-    reader: &mut impl KeyReader,
-) -> Result<Vec<Scored>, CommandError> {
+/// Runs `ZUNIONSTORE`, `ZINTERSTORE` or `ZDIFFSTORE`.
+pub(crate) fn store(call: &Call, draft: &mut Draft) -> Answer {
     let operation = match call.spec.name {
         "ZUNIONSTORE" => Operation::Union,
         "ZINTERSTORE" => Operation::Inter,
         _ => Operation::Diff,
     };
-    Asked::parse(call, 2, operation, Answers::Stored, reader)?.combine(reader, operation)
-}
-
-pub(crate) fn store(call: &Call, draft: &mut Draft) -> Answer {
-    let members = to_store(call, draft)?;
+    let asked = Asked::parse(call, 2, operation, Answers::Stored, draft)?;
+    let members = asked.combine(draft, operation)?;
     Ok(replace(draft, call.arg(1), &members)?)
 }

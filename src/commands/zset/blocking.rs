@@ -1,6 +1,5 @@
 //! Blocking sorted set commands: their handlers and wait conditions.
 
-use super::members::Scored;
 use super::pop::{Popping, pop};
 use super::table::{FOR_EACH, POPS, write};
 use crate::base::kind::Kind;
@@ -91,14 +90,9 @@ fn bzpopmax(call: &Call, draft: &mut Draft) -> Answer {
 fn pop_any(call: &Call, draft: &mut Draft, max: bool) -> Answer {
     last_as_seconds(call)?;
     for key in call.keys() {
-        if let Some(Scored { member, score }) =
-            pop(draft, key, max, 1)?.and_then(|mut popped| popped.pop())
-        {
-            return Ok(Reply::array([
-                Reply::Bulk(key.clone()),
-                Reply::Bulk(member),
-                Reply::Double(score),
-            ]));
+        if let Some(scored) = pop(draft, key, max, 1)?.and_then(|mut popped| popped.pop()) {
+            let (member, score) = scored.pair();
+            return Ok(Reply::array([Reply::Bulk(key.clone()), member, score]));
         }
     }
     Ok(Reply::NilArray)
@@ -107,5 +101,5 @@ fn pop_any(call: &Call, draft: &mut Draft, max: bool) -> Answer {
 fn bzmpop(call: &Call, draft: &mut Draft) -> Answer {
     let asked = Popping::parse(call, 2)?;
     BlockTimeout::seconds(call.arg(1))?;
-    Ok(asked.run(draft)?.unwrap_or(Reply::NilArray))
+    asked.run(draft)
 }

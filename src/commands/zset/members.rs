@@ -3,17 +3,16 @@
 use bytes::Bytes;
 
 use crate::base::kind::{Kind, Tag};
-use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::{Answer, CommandError};
 pub(crate) use crate::commands::elements::scored::Scored;
 pub use crate::commands::elements::scored::place_at;
 pub use crate::commands::elements::scored::score_of;
-use crate::commands::elements::{READ_AT_ONCE, with_hash_prefix};
+use crate::commands::elements::{READ_AT_ONCE, find_member, put_persistent, with_hash_prefix};
 use crate::model::key_reader::{
     CollectionInfo, ElementRange, MAX_ROWS_SCANNED_FROM_END, PAGE_ROWS,
 };
 use crate::model::score::to_value;
-use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
+use crate::model::{Draft, Element, Fault, KeyReader, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 /// Returns the score of a sorted set member.
@@ -23,11 +22,7 @@ pub fn score(
     held: Option<CollectionInfo>,
     member: &[u8],
 ) -> Result<Option<f64>, Fault> {
-    let Some(held) = held else { return Ok(None) };
-    let now = reader.now();
-    Ok(reader
-        .element(key, held, &with_hash_prefix(member))?
-        .map(|element| score_of(&element, now)))
+    Ok(find_member(reader, key, held, member)?.map(|element| score_of(&element, reader.now())))
 }
 
 /// A lazy, ordered iterator over rows.
@@ -73,9 +68,7 @@ impl RankWindow {
         }
         loop {
             let wanted = self.skip.saturating_add(self.take - found.len() as u64);
-            let limit = usize::try_from(wanted)
-                .unwrap_or(PAGE_ROWS)
-                .clamp(1, PAGE_ROWS);
+            let limit = wanted.clamp(1, PAGE_ROWS as u64) as usize;
             let span = ElementRange::new(&self.from, self.to.as_deref());
             let (page, next) = if self.back {
                 reader.tagged_page_back(key, held, Tag::ZSET_INDEX, span, limit)?
@@ -87,12 +80,8 @@ impl RankWindow {
             let left = usize::try_from(self.take)
                 .unwrap_or(usize::MAX)
                 .saturating_sub(found.len());
-            found.extend(
-                page.iter()
-                    .skip(skipped as usize)
-                    .take(left)
-                    .map(Scored::indexed),
-            );
+            let rows = page.iter().skip(skipped as usize).take(left);
+            found.extend(rows.map(Scored::indexed));
             match next.filter(|_| (found.len() as u64) < self.take) {
                 None => return Ok(found),
                 next if self.back => self.to = next,
@@ -188,16 +177,11 @@ impl RankWindow {
         if self.skip <= MAX_ROWS_SCANNED_FROM_END {
             return Ok(true);
         }
+        let mut rank_of = |place: &Bytes| reader.rank(key, held, Tag::ZSET_INDEX, place);
         let rank = match (&self.to, self.back) {
-            (_, false) => Some(
-                reader
-                    .rank(key, held, Tag::ZSET_INDEX, &self.from)?
-                    .saturating_add(self.skip),
-            ),
+            (_, false) => Some(rank_of(&self.from)?.saturating_add(self.skip)),
             (None, true) => held.count.checked_sub(self.skip.saturating_add(1)),
-            (Some(to), true) => reader
-                .rank(key, held, Tag::ZSET_INDEX, to)?
-                .checked_sub(self.skip.saturating_add(1)),
+            (Some(to), true) => rank_of(to)?.checked_sub(self.skip.saturating_add(1)),
         };
         let Some(rank) = rank else { return Ok(false) };
         let Some(place) = reader.at_rank(key, held, Tag::ZSET_INDEX, rank)? else {
@@ -222,14 +206,8 @@ pub(crate) fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Resu
         draft.prepare_write(key, Kind::Zset)?;
     }
     for Scored { member, score } in members {
-        let ttl = Ttl::Set(Deadline::Never);
-        draft.put_element(
-            key,
-            Kind::Zset,
-            &with_hash_prefix(member),
-            to_value(*score),
-            ttl,
-        )?;
+        let name = with_hash_prefix(member);
+        put_persistent(draft, key, Kind::Zset, &name, to_value(*score))?;
     }
     Ok(Reply::Int(members.len() as i64))
 }
@@ -239,11 +217,6 @@ pub(crate) fn shown(members: Vec<Scored>, with_scores: bool) -> Reply {
     if with_scores {
         Reply::Pairs(members.into_iter().map(Scored::pair).collect())
     } else {
-        Reply::Array(
-            members
-                .into_iter()
-                .map(|scored| Reply::Bulk(scored.member))
-                .collect(),
-        )
+        Reply::array(members.into_iter().map(|scored| Reply::Bulk(scored.member)))
     }
 }

@@ -22,7 +22,7 @@ use super::elements::scan;
 use crate::base::kind::{Kind, Tag};
 use crate::base::num::{format_17, format_f64};
 use crate::commands::core::call::int_reply;
-use crate::model::{Element, Fault, KeyReader, KeyTransition, View};
+use crate::model::{Fault, KeyReader, KeyTransition, View};
 use crate::resp::Reply;
 
 pub(crate) use add::{Conditions, add};
@@ -70,12 +70,8 @@ fn rank(call: &Call, view: &mut View, back: bool) -> Answer {
             Reply::Nil
         });
     };
-    let place = Scored {
-        member: member.clone(),
-        score,
-    }
-    .place();
-    let place = view.stored_name(key, Tag::ZSET_INDEX, place);
+    let member = member.clone();
+    let place = view.stored_name(key, Tag::ZSET_INDEX, Scored { member, score }.place());
     let before = view.rank(key, held, Tag::ZSET_INDEX, &place)?;
     let rank = if back {
         held.count.saturating_sub(before + 1)
@@ -91,27 +87,24 @@ fn rank(call: &Call, view: &mut View, back: bool) -> Answer {
 }
 
 fn zscan(call: &Call, view: &mut View) -> Answer {
-    scan(
-        call,
-        view,
-        Kind::Zset,
-        |element: &Element, now, is_small| {
-            let Scored { member, score } = Scored::of(element, now);
-            // Redis' `ZSCAN` prints the scores of large sorted sets with 17 digits, unlike other commands.
-            let text = if is_small {
-                Bytes::copy_from_slice(format_f64(score).as_bytes())
-            } else {
-                format_17(score).into()
-            };
-            vec![Reply::Bulk(member), Reply::Bulk(text)]
-        },
-    )
+    scan(call, view, Kind::Zset, |element, now, is_small| {
+        let Scored { member, score } = Scored::of(element, now);
+        // Redis' `ZSCAN` prints the scores of large sorted sets with 17 digits, unlike other commands.
+        let text = if is_small {
+            Bytes::copy_from_slice(format_f64(score).as_bytes())
+        } else {
+            format_17(score).into()
+        };
+        vec![Reply::Bulk(member), Reply::Bulk(text)]
+    })
 }
 
 fn add_events(call: &Call, _: &KeyTransition, _: u64) -> EventNames {
-    smallvec![add::added(call)]
+    let increments = Conditions::parse(&mut call.cursor(2)).increment;
+    smallvec![if increments { "zincr" } else { "zadd" }]
 }
 
 fn mpop_events(call: &Call, _: &KeyTransition, _: u64) -> EventNames {
-    smallvec![pop::popped(call)]
+    let is_max = call.arg_after_keys().eq_ignore_ascii_case(b"MAX");
+    smallvec![if is_max { "zpopmax" } else { "zpopmin" }]
 }

@@ -16,13 +16,7 @@ pub(super) fn pop_end(call: &Call, draft: &mut Draft, max: bool) -> Answer {
     let popped = pop(draft, call.arg(1), max, count.unwrap_or(1))?.unwrap_or_default();
     Ok(match count {
         Some(_) => shown(popped, true),
-        None => Reply::Array(
-            popped
-                .into_iter()
-                .map(Scored::pair)
-                .flat_map(|(member, score)| [member, score])
-                .collect(),
-        ),
+        None => Reply::array(popped.into_iter().flat_map(member_and_score)),
     })
 }
 
@@ -61,43 +55,25 @@ impl<'a> Popping<'a> {
         Ok(Popping { keys, max, count })
     }
 
-    /// Pops from the first existing key. Returns `None` if no key exists.
-    pub(crate) fn run(&self, draft: &mut Draft) -> Result<Option<Reply>, CommandError> {
+    /// Pops from the first existing key. Replies nil if no key exists.
+    pub(crate) fn run(&self, draft: &mut Draft) -> Answer {
         for key in self.keys {
             if let Some(popped) = pop(draft, key, self.max, self.count)? {
-                let pairs = popped
-                    .into_iter()
-                    .map(Scored::pair)
-                    .map(|(member, score)| Reply::Array(vec![member, score]));
-                return Ok(Some(Reply::array([
-                    Reply::Bulk(key.clone()),
-                    Reply::array(pairs),
-                ])));
+                let pairs = popped.into_iter().map(member_and_score);
+                let pairs = Reply::array(pairs.map(Reply::array));
+                return Ok(Reply::array([Reply::Bulk(key.clone()), pairs]));
             }
         }
-        Ok(None)
+        Ok(Reply::NilArray)
     }
 }
 
-/// The name of the keyspace event of `ZMPOP` or `BZMPOP`.
-pub(crate) fn popped(call: &Call) -> &'static str {
-    let end = call
-        .spec
-        .keys
-        .positions(call.args)
-        .last()
-        .map_or(0, |last| last + 1);
-    if call.arg(end).eq_ignore_ascii_case(b"MAX") {
-        "zpopmax"
-    } else {
-        "zpopmin"
-    }
+fn member_and_score(scored: Scored) -> [Reply; 2] {
+    scored.pair().into()
 }
 
 pub(crate) fn zmpop(call: &Call, draft: &mut Draft) -> Answer {
-    Ok(Popping::parse(call, 1)?
-        .run(draft)?
-        .unwrap_or(Reply::NilArray))
+    Popping::parse(call, 1)?.run(draft)
 }
 
 pub(crate) fn zrandmember(call: &Call, view: &mut View) -> Answer {

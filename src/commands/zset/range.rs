@@ -7,7 +7,7 @@ use crate::base::kind::{Kind, Tag};
 use crate::base::num::parse_loose_f64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::elements::{READ_AT_ONCE, with_hash_prefix};
+use crate::commands::elements::{READ_AT_ONCE, index_range, with_hash_prefix};
 use crate::model::key_reader::{CollectionInfo, ElementRange};
 use crate::model::score::to_sort_key;
 use crate::model::{Draft, Fault, KeyReader, View};
@@ -127,10 +127,8 @@ impl Range {
         }
         let members = self.listed(reader, key, held, back)?.into_iter();
         let (skip, take) = left_of(limit);
-        Ok(members
-            .skip(skip as usize)
-            .take(usize::try_from(take).unwrap_or(usize::MAX))
-            .collect())
+        let take = usize::try_from(take).unwrap_or(usize::MAX);
+        Ok(members.skip(skip as usize).take(take).collect())
     }
 
     /// Converts the range to a window of the score index. Returns `None` for a lexical range over members with different scores.
@@ -145,7 +143,7 @@ impl Range {
         let (skip, take) = left_of(limit);
         Ok(match self {
             Range::Rank(first, last) => {
-                let (skip, take) = ranks(*first, *last, held.count).unwrap_or_default();
+                let (skip, take) = index_range(*first, *last, held.count);
                 Some(RankWindow {
                     skip,
                     ..RankWindow::end(back, take)
@@ -195,12 +193,8 @@ impl Range {
             Range::Rank(..) => return Ok(None),
         };
         let mut end = |back| {
-            Ok::<_, Fault>(
-                RankWindow::end(back, 1)
-                    .read(reader, key, held)?
-                    .pop()
-                    .map(|scored| to_sort_key(scored.score)),
-            )
+            let member = RankWindow::end(back, 1).read(reader, key, held)?.pop();
+            Ok::<_, Fault>(member.map(|scored| to_sort_key(scored.score)))
         };
         let (first, last) = (end(false)?, end(true)?);
         let at = first.filter(|_| first == last);
@@ -247,20 +241,6 @@ fn left_of((offset, count): (i64, i64)) -> (u64, u64) {
         u64::try_from(offset).unwrap_or(u64::MAX),
         u64::try_from(count).unwrap_or(u64::MAX),
     )
-}
-
-/// The first rank and the length of a range among `count` members; `None` if it is empty.
-fn ranks(first: i64, last: i64, count: u64) -> Option<(u64, u64)> {
-    let count = i64::try_from(count).unwrap_or(i64::MAX);
-    let from_start = |rank: i64| {
-        if rank < 0 {
-            rank.saturating_add(count)
-        } else {
-            rank
-        }
-    };
-    let (first, last) = (from_start(first).max(0), from_start(last).min(count - 1));
-    (first <= last).then(|| (first as u64, (last - first + 1) as u64))
 }
 
 /// Parses a score bound, and returns whether it is exclusive.
@@ -352,26 +332,16 @@ pub(super) fn show(call: &Call, view: &mut View, own: Option<(By, bool)>) -> Ans
     Ok(shown(asked.read(view, key)?, asked.with_scores))
 }
 
-/// Computes the members that `ZRANGESTORE` stores.
-pub(crate) fn to_store(
-    call: &Call,
-    reader: &mut impl KeyReader,
-) -> Result<Vec<Scored>, CommandError> {
-    Asked::parse(call, 2, None, true)?.read(reader, call.arg(2))
-}
-
 pub(crate) fn zrangestore(call: &Call, draft: &mut Draft) -> Answer {
-    let members = to_store(call, draft)?;
+    let members = Asked::parse(call, 2, None, true)?.read(draft, call.arg(2))?;
     Ok(replace(draft, call.arg(1), &members)?)
 }
 
 pub(super) fn count(call: &Call, view: &mut View, by: By) -> Answer {
     let range = Range::parse(by, call.arg(2), call.arg(3))?;
     let held = view.open_collection(call.arg(1), Kind::Zset)?;
-    let count = held
-        .map(|held| range.count(view, call.arg(1), held))
-        .transpose()?;
-    Ok(Reply::Int(count.unwrap_or(0) as i64))
+    let count = held.map_or(Ok(0), |held| range.count(view, call.arg(1), held))?;
+    Ok(Reply::Int(count as i64))
 }
 
 pub(super) fn remove(call: &Call, draft: &mut Draft, by: By) -> Answer {
@@ -393,16 +363,16 @@ mod tests {
     #[test]
     fn rank_ranges_accept_negative_indexes_and_are_clamped() {
         for (first, last, count, expected) in [
-            (0, -1, 5, Some((0, 5))),
-            (-2, 100, 5, Some((3, 2))),
-            (-100, 0, 5, Some((0, 1))),
-            (3, 1, 5, None),
-            (5, 9, 5, None),
-            (0, -6, 5, None),
-            (i64::MIN, i64::MAX, 1, Some((0, 1))),
+            (0, -1, 5, (0, 5)),
+            (-2, 100, 5, (3, 2)),
+            (-100, 0, 5, (0, 1)),
+            (3, 1, 5, (0, 0)),
+            (5, 9, 5, (0, 0)),
+            (0, -6, 5, (0, 0)),
+            (i64::MIN, i64::MAX, 1, (0, 1)),
         ] {
             assert_eq!(
-                ranks(first, last, count),
+                index_range(first, last, count),
                 expected,
                 "{first} {last} of {count}"
             );

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Opened, Sides, behind, pending_of, sides_of};
+use super::{Opened, behind, consumer_of, pending_of, sides_of};
 use crate::base::kind::Tag;
 use crate::commands::elements::break_if;
 use crate::commands::stream::group::{
@@ -36,23 +36,20 @@ impl Opened<'_> {
 
     /// Returns all consumer groups, sorted by name.
     pub(crate) fn groups(&self, reader: &mut impl KeyReader) -> Result<Vec<ConsumerGroup>, Fault> {
-        let groups = self.groups_by_side(reader)?.into_iter();
-        Ok(groups
-            .map(|(name, sides)| ConsumerGroup {
-                name,
-                ..ConsumerGroup::join(&sides, None)
-            })
-            .collect())
+        self.rewound_groups(reader, None)
     }
 
-    pub(super) fn groups_by_side(
+    /// Like [`Self::groups`], but moves each group back to `parted` if it is past that id.
+    pub(super) fn rewound_groups(
         &self,
         reader: &mut impl KeyReader,
-    ) -> Result<Vec<(Bytes, Sides<ConsumerGroup>)>, Fault> {
+        parted: Option<Id>,
+    ) -> Result<Vec<ConsumerGroup>, Fault> {
         let now = reader.now();
         let mut groups = Vec::new();
         self.each_side(reader, &group_row(b""), |name, row| {
-            groups.push((name, sides_of(row, now, ConsumerGroup::read)?));
+            let group = ConsumerGroup::join(&sides_of(row, now, ConsumerGroup::read)?, parted);
+            groups.push(ConsumerGroup { name, ..group });
             Ok(())
         })?;
         Ok(groups)
@@ -122,10 +119,7 @@ impl Opened<'_> {
         let now = reader.now();
         let mut consumers = Vec::new();
         self.each_side(reader, &consumer_rows(&group.name), |name, row| {
-            let sides = sides_of(row, now, Consumer::read)?
-                .into_iter()
-                .map(|(_, consumer)| consumer);
-            consumers.push((name, sides.reduce(Consumer::join).unwrap_or_default()));
+            consumers.push((name, consumer_of(row, now)?));
             Ok(())
         })?;
         Ok(consumers)
@@ -138,13 +132,7 @@ impl Opened<'_> {
         group: &ConsumerGroup,
         id: Id,
     ) -> Result<Option<PendingEntry>, Fault> {
-        let row = reader.tagged_element(
-            self.key,
-            self.held,
-            Tag::STREAM_SIDE,
-            &pending_row(&group.name, id),
-        )?;
-        row.map(|row| pending_of(&row, reader.now())).transpose()
+        self.side(reader, &pending_row(&group.name, id), pending_of)
     }
 
     pub(crate) fn put_pending(
@@ -188,10 +176,8 @@ impl Opened<'_> {
         if first == Id::MAX {
             return Ok(None);
         }
-        let (from, mut to) = (
-            pending_row(&group.name, first),
-            Some(Bytes::from(behind(&pending_rows(&group.name)))),
-        );
+        let from = pending_row(&group.name, first);
+        let mut to = Some(Bytes::from(behind(&pending_rows(&group.name))));
         while let Some(end) = to {
             let span = ElementRange::new(&from, Some(&end));
             let (page, next) =
@@ -213,11 +199,7 @@ impl Opened<'_> {
         got: bool,
     ) -> Result<(), Fault> {
         let (now, known) = (draft.now(), self.consumer(draft, group, name)?);
-        let active = if got {
-            Some(now)
-        } else {
-            known.and_then(|known| known.active)
-        };
+        let active = got.then_some(now).or_else(|| known?.active);
         self.put_consumer(draft, group, name, Consumer { seen: now, active })
     }
 
@@ -314,8 +296,7 @@ impl<'a> PendingPages<'a> {
         from: Id,
         expected: u64,
     ) -> Self {
-        let size =
-            usize::try_from(expected).map_or(PAGE_ROWS, |expected| expected.clamp(1, PAGE_ROWS));
+        let size = expected.clamp(1, PAGE_ROWS as u64) as usize;
         PendingPages {
             group,
             consumer: consumer.map(|name| &name[..]),
@@ -348,11 +329,8 @@ impl<'a> PendingPages<'a> {
                     break_if(owned.len() == size)
                 })?;
                 for id in owned {
-                    page.extend(
-                        stream
-                            .pending(reader, self.group, id)?
-                            .map(|pending| (id, pending)),
-                    );
+                    let pending = stream.pending(reader, self.group, id)?;
+                    page.extend(pending.map(|pending| (id, pending)));
                 }
             }
         }
