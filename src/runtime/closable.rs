@@ -16,6 +16,8 @@ use crate::storage::{
     Space, StagedBatch, Store, StoreError, StoreUsage, StoredPage, Visitor,
 };
 
+type StoreResult<T> = Result<T, StoreError>;
+
 /// The reference to the store that the calls in progress share. The token is dropped after the reference.
 struct StoreInUse {
     store: Arc<dyn Store>,
@@ -51,10 +53,7 @@ impl ClosableStore {
         store.is_none() || self.calls.wait(timeout)
     }
 
-    fn with_store<T>(
-        &self,
-        call: impl FnOnce(&dyn Store) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+    fn with_store<T>(&self, call: impl FnOnce(&dyn Store) -> StoreResult<T>) -> StoreResult<T> {
         match self.inner.load().as_ref() {
             Some(open) => call(&*open.store),
             None => Err(StoreError::Failed("the store is being reopened".into())),
@@ -63,7 +62,7 @@ impl ClosableStore {
 }
 
 impl Store for ClosableStore {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    fn get(&self, space: Space, key: &[u8]) -> StoreResult<Option<Bytes>> {
         self.with_store(|store| store.get(space, key))
     }
 
@@ -73,7 +72,7 @@ impl Store for ClosableStore {
         from: &[u8],
         to: &[u8],
         visit: &mut Visitor<'_>,
-    ) -> Result<(), StoreError> {
+    ) -> StoreResult<()> {
         self.with_store(|store| store.visit(space, from, to, visit))
     }
 
@@ -91,7 +90,7 @@ impl Store for ClosableStore {
         range: Range<&[u8]>,
         descends: bool,
         limit: usize,
-    ) -> Result<StoredPage, StoreError> {
+    ) -> StoreResult<StoredPage> {
         self.with_store(|store| store.page(space, range, descends, limit))
     }
 
@@ -105,15 +104,15 @@ impl Store for ClosableStore {
         rows.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
     }
 
-    fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
+    fn write(&self, batch: Batch, durability: Durability) -> StoreResult<()> {
         self.with_store(|store| store.write(batch, durability))
     }
 
-    fn snapshot_keyspace(&self, space: Space) -> Result<Arc<dyn KeyspaceSnapshot>, StoreError> {
+    fn snapshot_keyspace(&self, space: Space) -> StoreResult<Arc<dyn KeyspaceSnapshot>> {
         self.with_store(|store| store.snapshot_keyspace(space))
     }
 
-    fn stage(&self, batch: Batch) -> Result<StagedBatch, StoreError> {
+    fn stage(&self, batch: Batch) -> StoreResult<StagedBatch> {
         self.with_store(|store| store.stage(batch))
     }
 
@@ -122,7 +121,7 @@ impl Store for ClosableStore {
         staged: StagedBatch,
         batch: Batch,
         durability: Durability,
-    ) -> Result<(), StoreError> {
+    ) -> StoreResult<()> {
         self.with_store(|store| store.write_staged(staged, batch, durability))
     }
 
@@ -152,15 +151,15 @@ impl Store for ClosableStore {
             .unwrap_or(true)
     }
 
-    fn sync(&self) -> Result<(), StoreError> {
+    fn sync(&self) -> StoreResult<()> {
         self.with_store(|store| store.sync())
     }
 
-    fn mark(&self) -> Result<Option<Bytes>, StoreError> {
+    fn mark(&self) -> StoreResult<Option<Bytes>> {
         self.with_store(|store| store.mark())
     }
 
-    fn set_mark(&self, value: &[u8]) -> Result<(), StoreError> {
+    fn set_mark(&self, value: &[u8]) -> StoreResult<()> {
         self.with_store(|store| store.set_mark(value))
     }
 
@@ -177,7 +176,7 @@ impl Store for ClosableStore {
             .unwrap_or_default()
     }
 
-    fn run_maintenance(&self) -> Result<(), StoreError> {
+    fn run_maintenance(&self) -> StoreResult<()> {
         self.with_store(|store| store.run_maintenance())
     }
 }

@@ -15,8 +15,7 @@ use super::meeting::{
 };
 use super::peers::answer_without_cluster;
 use super::sockets::Listeners;
-use crate::base::timeouts::server::DIAL_TIMEOUT;
-use crate::base::timeouts::server::IDENTIFY_TIMEOUT;
+use crate::base::timeouts::server::{DIAL_TIMEOUT, IDENTIFY_TIMEOUT};
 use crate::cluster::{Member, Membership};
 use crate::config::Config;
 use crate::node::{CurrentNode, Node};

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
 /// The name of the temporary file that tests the disk.
@@ -42,9 +42,7 @@ impl<T: Send + 'static> DiskCallRunner<T> {
         time_limit: Duration,
         question: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let asked = self
-            .asked
-            .get_or_insert_with(|| tokio::task::spawn_blocking(question));
+        let asked = self.asked.get_or_insert_with(|| spawn_blocking(question));
         let answer = timeout(time_limit, asked).await.ok()?;
         self.asked = None;
         answer.ok()

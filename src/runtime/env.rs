@@ -1,8 +1,6 @@
 //! The production `Env`: the system's clock, threads and sockets.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt};
@@ -13,6 +11,7 @@ use super::links::Links;
 use crate::base::id::NodeId;
 use crate::env::{CallError, Env};
 use crate::peer::{Request, Response};
+use crate::server::observe::system;
 
 /// How long a Tokio worker thread that is about to block waits for another thread to take over its tasks.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
@@ -31,7 +30,7 @@ impl TokioEnv {
 
 impl Env for TokioEnv {
     fn now_ms(&self) -> u64 {
-        wall_ms()
+        system::now_ms()
     }
 
     fn uptime_ms(&self) -> u64 {
@@ -79,13 +78,6 @@ impl Env for TokioEnv {
     }
 }
 
-/// Milliseconds since the Unix epoch; 0 for a clock before it.
-pub(crate) fn wall_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_millis() as u64)
-}
-
 /// Returns the milliseconds since boot, including suspended time where the system counts it.
 fn uptime_ms() -> u64 {
     #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -98,13 +90,11 @@ fn uptime_ms() -> u64 {
 
 /// Returns a cryptographically secure random number.
 pub(crate) fn random() -> u64 {
-    let mut bytes = [0; 8];
     // Ids would not be unique without system randomness, so a failure is fatal.
-    getrandom::fill(&mut bytes).unwrap_or_else(|error| {
+    getrandom::u64().unwrap_or_else(|error| {
         tracing::error!("could not get random numbers from the system: {error}");
         std::process::abort()
-    });
-    u64::from_be_bytes(bytes)
+    })
 }
 
 /// Blocks until the runtime has run a newly spawned task. Returns false on timeout.

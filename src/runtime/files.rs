@@ -16,10 +16,8 @@ const MAX_DESCRIPTOR: u64 = 1 << 16;
 /// Moves a peer connection to a high file descriptor, if one is free. If the process dies, Linux closes high descriptors first,
 /// so peers notice before clients do.
 pub(crate) fn move_to_high_descriptor(stream: TcpStream) -> std::io::Result<TcpStream> {
-    let places = getrlimit(Resource::Nofile)
-        .current
-        .unwrap_or(MAX_DESCRIPTOR)
-        .min(MAX_DESCRIPTOR);
+    let limit = getrlimit(Resource::Nofile).current;
+    let places = limit.unwrap_or(MAX_DESCRIPTOR).min(MAX_DESCRIPTOR);
     let last = i32::try_from(places - places / 8).unwrap_or(i32::MAX);
     let stream = stream.into_std()?;
     let moved = fcntl_dupfd_cloexec(&stream, last).map_or(stream, Socket::from);

@@ -73,15 +73,11 @@ impl FirstLoad {
     pub(super) fn prepare(config: &Config) -> Result<Option<FirstLoad>, StartError> {
         let files = &config.redis_files;
         let (chosen, why_not_the_other) = if files.uses_aof {
-            (
-                find_aof(config),
-                "with 'appendonly yes' only an AOF is loaded",
-            )
+            let why = "with 'appendonly yes' only an AOF is loaded";
+            (find_aof(config), why)
         } else {
-            (
-                find_in_data_dir(config, &files.rdb),
-                "loading an AOF needs 'appendonly yes'",
-            )
+            let why = "loading an AOF needs 'appendonly yes'";
+            (find_in_data_dir(config, &files.rdb), why)
         };
         if chosen.is_none() || !files.uses_aof && find_aof(config).is_some() {
             warn_not_loaded(config, why_not_the_other);
@@ -101,7 +97,8 @@ impl FirstLoad {
         server: &Arc<Server>,
         importer: LoadFile,
     ) -> Result<(), StartError> {
-        tracing::info!("Loading {}", self.path.display());
+        let path = self.path.display();
+        tracing::info!("Loading {path}");
         let own = LocalConnector::for_server(server)?;
         let (load, node) = (self.clone(), server.node());
         let dir = server.settings().config().dir.clone();
@@ -118,10 +115,7 @@ impl FirstLoad {
         .await;
         memory.abort();
         loaded.map_err(StartError::from_error)??;
-        tracing::info!(
-            "Loaded {}; it is left as it is, and will not be read again",
-            self.path.display()
-        );
+        tracing::info!("Loaded {path}; it is left as it is, and will not be read again");
         Ok(())
     }
 }

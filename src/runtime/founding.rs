@@ -22,7 +22,7 @@ use super::meeting::HandshakeContext;
 use super::{StartError, shut_down};
 use crate::cluster::Membership;
 use crate::config::Config;
-use crate::node::Node;
+use crate::node::{CurrentNode, Node};
 use crate::storage::{Change, Durability, Space, Store, StoreError, format};
 
 /// The key in [`Space::Node`] for the address of another cluster that claims this node as a member.
@@ -64,7 +64,8 @@ impl From<StartError> for Halt {
 }
 
 /// Stops this node because another cluster lists it as a member, and decides whether it can join that cluster. The decision
-/// depends on whether the node holds data, so it is made only after writes have stopped.
+/// depends on whether the node holds data, so it is made only after writes have stopped. A node without keys joins that cluster; a
+/// node with keys records the conflict and exits with an error.
 pub(crate) fn stop_on_cluster_claim(
     node: &Node,
     open: OpenStore,
@@ -73,20 +74,9 @@ pub(crate) fn stop_on_cluster_claim(
 ) -> Result<Halt, StartError> {
     let store = open.store.clone();
     shut_down(node, open)?;
-    Ok(resolve_cluster_claim(node, &*store, config, claim))
-}
-
-/// Decides what this node does after it has stopped serving because another cluster claims it as a member. A node without keys
-/// joins that cluster; a node with keys records the conflict and exits with an error.
-fn resolve_cluster_claim(
-    node: &Node,
-    store: &dyn Store,
-    config: &Config,
-    claim: ClusterClaim,
-) -> Halt {
     let keys = super::count_keys(node.replica());
     if keys == 0 {
-        return request_rejoin(config, claim);
+        return Ok(request_rejoin(config, claim));
     }
     // Store the address of the other cluster that claims this node. Otherwise, after a restart, this node would serve clients
     // until that cluster contacted it again.
@@ -96,11 +86,8 @@ fn resolve_cluster_claim(
             "could not record the address of a second cluster that lists this node as a member: {error}"
         );
     }
-    Halt::Failed(cluster_conflict_error(
-        config,
-        &claim,
-        &format!("{keys} key{}", if keys == 1 { "" } else { "s" }),
-    ))
+    let held = format!("{keys} key{}", if keys == 1 { "" } else { "s" });
+    Ok(Halt::Failed(cluster_conflict_error(config, &claim, &held)))
 }
 
 /// Requests a restart in which this node discards its own cluster and joins the one in `claim`. The node must hold no client
@@ -142,10 +129,9 @@ pub(crate) fn discard_store_and_restart(config: &Config, join: Option<String>) -
         return StartError::from_error(error);
     }
     let mut arguments = std::env::args_os().skip(1).collect::<Vec<_>>();
-    arguments.extend(
-        join.into_iter()
-            .flat_map(|join| ["--join".into(), join.into()]),
-    );
+    if let Some(join) = join {
+        arguments.extend(["--join".into(), join.into()]);
+    }
     let program = std::env::current_exe();
     let error = program
         .map(|program| Command::new(program).args(arguments).exec())
@@ -209,23 +195,14 @@ fn is_own_address(config: &Config, address: &str) -> bool {
             .to_socket_addrs()
             .is_ok_and(|mut own| own.any(|own| own.ip() == at)),
     };
-    announced
-        || addresses.any(|at| {
-            at.port() == config.peer_port
-                && config
-                    .peer_bind
-                    .iter()
-                    .any(|bind| listens(&bind.host, at.ip()))
-        })
+    let is_bound = |ip| config.peer_bind.iter().any(|bind| listens(&bind.host, ip));
+    announced || addresses.any(|at| at.port() == config.peer_port && is_bound(at.ip()))
 }
 
 impl HandshakeContext {
     /// Waits until a different cluster reports that this node is one of its members. If this node's own cluster has other members
     /// too, logs a warning and never returns.
-    pub(crate) async fn wait_for_cluster_claim(
-        &self,
-        current: &crate::node::CurrentNode,
-    ) -> ClusterClaim {
+    pub(crate) async fn wait_for_cluster_claim(&self, current: &CurrentNode) -> ClusterClaim {
         let claim = self.claims.0.wait().await.clone();
         if current.get().coordinator.view().load().is_sole_member() {
             return claim;

@@ -48,16 +48,12 @@ fn watchdog_loop(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) 
         let Some(limit) = settings.config().disk_stall_timeout else {
             continue;
         };
-        let (now, committer) = (
-            began.elapsed(),
-            current.load().replica().committer().clone(),
-        );
+        let now = began.elapsed();
+        let committer = current.load().replica().committer().clone();
         let still = disk.measure_stall(now, &committer);
         if still >= limit && !committer.has_failed() {
-            committer.halt(&format!(
-                "the disk has made no progress for {} s",
-                still.as_secs()
-            ));
+            let seconds = still.as_secs();
+            committer.halt(&format!("the disk has made no progress for {seconds} s"));
         }
         let beats = pulse.load(Ordering::Relaxed);
         if std::mem::replace(&mut last_beats, beats) == beats {
@@ -90,9 +86,8 @@ impl DiskWatchdog {
         } else {
             committed
         };
-        let commits = self
-            .commits
-            .measure_stall(now, committer.last_submitted().0, committed);
+        let submitted = committer.last_submitted().0;
+        let commits = self.commits.measure_stall(now, submitted, committed);
         commits.max(self.syncs.measure_stall(now, to_sync, synced))
     }
 }

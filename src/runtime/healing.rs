@@ -91,10 +91,8 @@ fn check_peers_can_refill(dir: &Path) -> Result<(), ReplacementRefusal> {
         let rows = aside::read_node_rows(dir)?;
         let row = |key: &[u8]| rows.iter().find(|row| row.key == key)?.value.clone();
         let me = NodeId(Reader::new(row(NODE_ID_KEY)?).u64().ok()?);
-        Some((
-            Membership::read(&mut Reader::new(row(MEMBERSHIP_KEY)?)).ok()?,
-            me,
-        ))
+        let membership = Membership::read(&mut Reader::new(row(MEMBERSHIP_KEY)?)).ok()?;
+        Some((membership, me))
     };
     let (membership, me) = read().ok_or(ReplacementRefusal::NoMembers)?;
     check_not_sole_owner(&membership, me)
@@ -201,24 +199,19 @@ fn update_recovery_file(node: &Node, dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     let mut rows = Batch::new();
+    let store = node.replica().store();
     for (from, to) in [
         (&b""[..], STEP_KEYS.start),
         (STEP_KEYS.end, TERM_KEYS.start),
         (TERM_KEYS.end, &b""[..]),
     ] {
-        let Ok(stored) = node
-            .replica()
-            .store()
-            .range(Space::Node, from, to, usize::MAX)
-        else {
+        let Ok(stored) = store.range(Space::Node, from, to, usize::MAX) else {
             // The store is unreadable, so leave the existing recovery file unchanged.
             return Ok(());
         };
-        rows.extend(
-            stored
-                .into_iter()
-                .map(|(key, raw)| Change::put(Space::Node, key, raw)),
-        );
+        for (key, raw) in stored {
+            rows.push(Change::put(Space::Node, key, raw));
+        }
     }
     if copy.as_ref() == Some(&rows) {
         return Ok(());

@@ -18,11 +18,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::closable::ClosableStore;
 use super::disk_probe::{DiskCallRunner, probe};
-use super::env::{TokioEnv, random, wall_ms};
+use super::env::{TokioEnv, random};
 use super::links::Links;
 use super::wait_group::WaitGroup;
 use super::write_limits::{DiskNeeds, IndexMemory, format_megabytes};
@@ -34,9 +35,10 @@ use crate::config::{Config, Settings};
 use crate::metrics;
 use crate::node::{CurrentNode, DiskMeasurement, Node};
 use crate::replica::{Intake, Replica};
+use crate::server::observe::system::now_ms;
 use crate::server::{DiskSpace, Server};
 use crate::storage::capacity::DiskCapacity;
-use crate::storage::{Committer, Store, StoreError, StoreUsage};
+use crate::storage::{Store, StoreError, StoreUsage};
 
 /// How often the store and the free disk space are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -67,13 +69,6 @@ pub enum StopReason {
     Dismissed(String),
     /// This process cannot recover its store.
     Lost(StartError),
-}
-
-/// The free disk space, how much is required, and the memory of table indexes.
-struct SpaceReport {
-    space: DiskCapacity,
-    needs: DiskNeeds,
-    indexes: IndexMemory,
 }
 
 /// Watches the store, and reopens it after a failure.
@@ -137,7 +132,7 @@ impl StoreMonitor {
                 reported = Instant::now();
                 self.report_dropped_log_lines();
             }
-            let failure = self.committer().failure();
+            let failure = self.current.get().replica().committer().failure();
             if let Some(failure) = failure
                 && let Err(error) = self.recover(&failure).await
             {
@@ -159,24 +154,15 @@ impl StoreMonitor {
         self.open
     }
 
-    fn committer(&self) -> Committer {
-        self.current.get().replica().committer().clone()
-    }
-
     /// Restricts writes when disk space or index memory is low, and lifts the restriction when space is freed.
     async fn check_disk_space(&mut self) {
-        let Some(SpaceReport {
-            space,
-            needs,
-            indexes,
-        }) = self.measure_space().await
-        else {
+        let Some((space, needs, indexes)) = self.measure_space().await else {
             return;
         };
         self.space_is_tight = needs.is_near_limit(space.free) || indexes.is_near_limit();
         let may_wait =
             self.intake_since.elapsed() < PEER_NOTICE_DELAY && !needs.is_critically_low(space.free);
-        let next = match (self.intake, needs.allowed_intake(space.free, self.intake)) {
+        let mut next = match (self.intake, needs.allowed_intake(space.free, self.intake)) {
             // Keep accepting writes briefly while reporting this node as unhealthy, so that peers take over before any write is
             // refused.
             (Intake::All, Intake::Removals) => Intake::Leaving,
@@ -186,11 +172,9 @@ impl StoreMonitor {
         let no_memory = indexes
             .restriction_message(self.intake)
             .filter(|_| next < Intake::Removals);
-        let next = if no_memory.is_some() {
-            Intake::Removals
-        } else {
-            next
-        };
+        if no_memory.is_some() {
+            next = Intake::Removals;
+        }
         if next == Intake::All && self.intake == next {
             return;
         }
@@ -203,10 +187,8 @@ impl StoreMonitor {
         }
         match next {
             Intake::All => {
-                tracing::info!(
-                    "All writes are accepted again: {} of the disk are free",
-                    format_megabytes(space.free)
-                )
+                let free = format_megabytes(space.free);
+                tracing::info!("All writes are accepted again: {free} of the disk are free")
             }
             Intake::Leaving => tracing::warn!("This node is excluded from quorums: {why}"),
             Intake::Removals => tracing::warn!("Only deletions are accepted: {why}"),
@@ -275,12 +257,9 @@ impl StoreMonitor {
                 .run_with_timeout(DISK_PROBE_TIMEOUT, move || probe(&dir))
                 .await;
             // Consider the disk recovered once it has enough free space to accept deletions, since clients can then free more.
-            let has_space =
-                self.measure_space()
-                    .await
-                    .is_some_and(|SpaceReport { space, needs, .. }| {
-                        needs.allowed_intake(space.free, Intake::Nothing) != Intake::Nothing
-                    });
+            let has_space = self.measure_space().await.is_some_and(|(space, needs, _)| {
+                needs.allowed_intake(space.free, Intake::Nothing) != Intake::Nothing
+            });
             match writes {
                 Some(Ok(())) if left && has_space => return Ok(()),
                 Some(Err(error)) => {
@@ -294,7 +273,7 @@ impl StoreMonitor {
 
     async fn close_store(&self) -> Result<(), StartError> {
         let store = self.open.store.clone();
-        let closing = tokio::task::spawn_blocking(move || store.close(STORE_CLOSE_TIMEOUT));
+        let closing = spawn_blocking(move || store.close(STORE_CLOSE_TIMEOUT));
         match timeout(STORE_CLOSE_TIMEOUT * 2, closing).await {
             Ok(Ok(true)) => Ok(()),
             _ => Err(self.unrecoverable_error("the store cannot be closed")),
@@ -307,23 +286,15 @@ impl StoreMonitor {
         let mut last_incarnation = 0;
         if let Some(me) = membership.members.get_mut(&old.me) {
             last_incarnation = me.incarnation;
-            me.incarnation = wall_ms().max(last_incarnation.saturating_add(1));
+            me.incarnation = now_ms().max(last_incarnation.saturating_add(1));
         }
         let members = membership.clone();
         let (opening, committed) = (config.clone(), old.replica().committer().committed_batch());
-        let opened = tokio::task::spawn_blocking(move || {
-            reopen_and_verify_store(&opening, &members, committed)
-        })
-        .await;
-        let (replica, open) = opened.map_err(StartError::from_error)??;
+        let opened = spawn_blocking(move || reopen_and_verify_store(&opening, &members, committed));
+        let (replica, open) = opened.await.map_err(StartError::from_error)??;
         self.open = open;
-        let node = Node::new(
-            self.env.clone(),
-            replica,
-            membership,
-            old.me,
-            node_options(&config),
-        );
+        let options = node_options(&config);
+        let node = Node::new(self.env.clone(), replica, membership, old.me, options);
         node.members.set_last_incarnation(last_incarnation);
         Ok(node)
     }
@@ -337,15 +308,14 @@ impl StoreMonitor {
         self.server.switch_to(node);
     }
 
-    async fn measure_space(&mut self) -> Option<SpaceReport> {
+    /// Returns the free disk space, how much is required, and the memory of table indexes.
+    async fn measure_space(&mut self) -> Option<(DiskCapacity, DiskNeeds, IndexMemory)> {
         let (dir, store) = (self.dir(), self.open.store.clone());
         let measure = move || Ok((DiskCapacity::measure(&dir)?, store.usage()));
-        let (space, usage) = self
-            .space
-            .run_with_timeout(DISK_SPACE_TIMEOUT, measure)
-            .await?
-            .ok()?;
-        let needs = DiskNeeds::from_usage(self.settings.config().disk_free_min, space.size, &usage);
+        let measuring = self.space.run_with_timeout(DISK_SPACE_TIMEOUT, measure);
+        let (space, usage) = measuring.await?.ok()?;
+        let free_min = self.settings.config().disk_free_min;
+        let mut needs = DiskNeeds::from_usage(free_min, space.size, &usage);
         self.server.note_disk(DiskSpace {
             free: space.free,
             size: space.size,
@@ -364,17 +334,11 @@ impl StoreMonitor {
         // an eviction policy the disk stays nearly full, so every compaction would cause writes to be refused. In that case omit
         // it from the required space; writers wait for space instead.
         let evicts = self.settings.config().eviction.policy.is_some();
-        let needs = if evicts && self.intake == Intake::All && usage.compactions_running > 0 {
-            needs.without_merge_space()
-        } else {
-            needs
-        };
+        if evicts && self.intake == Intake::All && usage.compactions_running > 0 {
+            needs = needs.without_merge_space();
+        }
         let indexes = IndexMemory::from_usage(self.settings.config().maxmemory, &usage);
-        Some(SpaceReport {
-            space,
-            needs,
-            indexes,
-        })
+        Some((space, needs, indexes))
     }
 
     fn dir(&self) -> PathBuf {

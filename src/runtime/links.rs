@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,8 +20,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::meeting::{
-    DISMISSED_ERROR, DialOptions, HandshakeContext, OTHER_CLUSTER_ERROR, dial,
-    discard_unsent_on_close,
+    DISMISSED_ERROR, DialOptions, HandshakeContext, dial, discard_unsent_on_close, is_refusal,
 };
 use super::outbox::Outbox;
 use super::protection::{self, LinkPolicy, Protection};
@@ -150,14 +149,10 @@ impl Links {
 
     /// Reports the connected peers to a node that was recreated after a store failure.
     pub(crate) fn report_connected_peers(&self, node: &Node) {
-        let up = self
-            .links
-            .iter()
-            .filter(|link| link.state.lock().up)
-            .map(|link| *link.key());
-        up.collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|id| node.gossip.note_link_up(id));
+        let up = self.links.iter().filter(|link| link.state.lock().up);
+        for id in Vec::from_iter(up.map(|link| *link.key())) {
+            node.gossip.note_link_up(id);
+        }
     }
 
     /// Waits until each member was reached or found unreachable. Before that, this node's view is
@@ -180,22 +175,13 @@ impl Links {
 
     fn start_missing_links(&self, current: &CurrentNode, introduction: &HandshakeContext) {
         let node = current.get();
-        for id in node
-            .coordinator
-            .view()
-            .load()
-            .nodes
-            .keys()
-            .filter(|id| **id != node.me)
-        {
-            if !self.links.contains_key(id) {
+        for id in node.coordinator.view().load().nodes.keys() {
+            if *id != node.me && !self.links.contains_key(id) {
                 let link = Arc::new(Link::default());
                 self.links.insert(*id, link.clone());
-                tokio::spawn(link.connect_and_serve_loop(
-                    *id,
-                    current.clone(),
-                    introduction.clone(),
-                ));
+                let serving =
+                    link.connect_and_serve_loop(*id, current.clone(), introduction.clone());
+                tokio::spawn(serving);
             }
         }
     }
@@ -316,14 +302,10 @@ impl Link {
         let mut logged = String::new();
         loop {
             let node = current.get();
-            let peer = node
-                .coordinator
-                .view()
-                .load()
-                .nodes
-                .get(&id)
-                .map(|standing| standing.member.clone());
-            let Some(peer) = peer else { return };
+            let peer = match node.coordinator.view().load().nodes.get(&id) {
+                Some(standing) => standing.member.clone(),
+                None => return,
+            };
             let addr = peer.peer_addr();
             let greeting = introduction.dial_options(&node).with_expected_peer(&peer);
             // Do not hold the node for the lifetime of the connection, since its store may have to be closed.
@@ -355,11 +337,7 @@ impl Link {
                     return current.get().members.dismiss_self(&error.to_string());
                 }
                 // A rejection persists until an operator acts, so log it once.
-                Err(error)
-                    if [ErrorKind::PermissionDenied, OTHER_CLUSTER_ERROR]
-                        .contains(&error.kind())
-                        && logged != error.to_string() =>
-                {
+                Err(error) if is_refusal(&error) && logged != error.to_string() => {
                     tracing::warn!("No link to node {id} at {addr}: {error}");
                     logged = error.to_string();
                     self.mark_unreachable(&current.get(), id);
@@ -380,7 +358,7 @@ impl Link {
         mut current: AuthenticatedStream,
         target: &Target<'_>,
         policy: &LinkPolicy,
-    ) -> std::io::Error {
+    ) -> io::Error {
         loop {
             let (stream, protection) = current;
             let successor = async {
@@ -400,8 +378,8 @@ impl Link {
     async fn serve_connection(
         self: &Arc<Self>,
         stream: Stream,
-        successor: impl Future<Output = std::io::Result<AuthenticatedStream>>,
-    ) -> std::io::Result<AuthenticatedStream> {
+        successor: impl Future<Output = io::Result<AuthenticatedStream>>,
+    ) -> io::Result<AuthenticatedStream> {
         let (mut reading, mut writing) = tokio::io::split(stream);
         let mut input = BytesMut::new();
         let write = async {
@@ -475,11 +453,8 @@ impl Link {
 
     /// Reads the remaining responses from a replaced connection, which carried the requests up to id `last`.
     async fn drain_responses(self: Arc<Self>, mut stream: Stream, mut input: BytesMut, last: u64) {
-        let _ = timeout(
-            SWITCH_DRAIN_TIMEOUT,
-            self.read_responses(&mut stream, &mut input),
-        )
-        .await;
+        let reading = self.read_responses(&mut stream, &mut input);
+        let _ = timeout(SWITCH_DRAIN_TIMEOUT, reading).await;
         self.state.lock().waiting.retain(|id, _| *id > last);
     }
 
@@ -488,7 +463,7 @@ impl Link {
         &self,
         reading: &mut (impl AsyncRead + Unpin),
         input: &mut BytesMut,
-    ) -> std::io::Result<Infallible> {
+    ) -> io::Result<Infallible> {
         loop {
             input.reserve(16 * 1024);
             let read = reading.read_buf(input).await?;
@@ -506,7 +481,7 @@ impl Link {
     }
 
     /// Writes all of `out`. Progress shows that the peer is alive, so it resets the response timeout.
-    async fn write(&self, writing: &mut WriteHalf<Stream>, out: &[u8]) -> std::io::Result<()> {
+    async fn write(&self, writing: &mut WriteHalf<Stream>, out: &[u8]) -> io::Result<()> {
         let mut left = out;
         while !left.is_empty() {
             let written = writing.write(left).await?;
@@ -517,9 +492,8 @@ impl Link {
         }
         writing.flush().await?;
         metrics::PEER_OUTPUT_BYTES.add(out.len() as u64);
-        self.state.lock().busy_until = Some(
-            Instant::now() + Duration::from_micros(out.len() as u64 / MIN_READ_BYTES_PER_MICRO),
-        );
+        let reading = Duration::from_micros(out.len() as u64 / MIN_READ_BYTES_PER_MICRO);
+        self.state.lock().busy_until = Some(Instant::now() + reading);
         Ok(())
     }
 
@@ -550,7 +524,7 @@ struct Target<'a> {
 
 impl Target<'_> {
     /// Connects to the member. If a different member responds, the nodes exchange addresses and the call fails.
-    async fn connect(&self) -> std::io::Result<AuthenticatedStream> {
+    async fn connect(&self) -> io::Result<AuthenticatedStream> {
         let dialled = timeout(LINK_CONNECT_TIMEOUT, dial(self.addr, &self.greeting)).await;
         let dialled = dialled.unwrap_or_else(|late| Err(late.into()));
         self.greeting
@@ -581,8 +555,8 @@ impl Target<'_> {
     }
 }
 
-pub(super) fn invalid_data_error(error: crate::base::codec::DecodeError) -> std::io::Error {
-    std::io::Error::new(ErrorKind::InvalidData, error)
+pub(super) fn invalid_data_error(error: crate::base::codec::DecodeError) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, error)
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! Both sides of the peer handshake over sockets.
 
-use std::io::{Error, ErrorKind};
+use std::io::{self, Error, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -14,10 +14,8 @@ use super::founding::{Claims, ClusterClaim};
 use super::links::invalid_data_error;
 use super::protection::{LinkPolicy, Protection};
 use crate::base::id::{ClusterId, NodeId};
-use crate::base::timeouts::server::IDENTIFY_TIMEOUT;
-use crate::base::timeouts::server::OPTIONAL_TLS_TIMEOUT;
-use crate::cluster::has_required_features;
-use crate::cluster::{Member, Membership};
+use crate::base::timeouts::server::{IDENTIFY_TIMEOUT, OPTIONAL_TLS_TIMEOUT};
+use crate::cluster::{Member, Membership, has_required_features};
 use crate::commands::acl::UserRecord;
 use crate::config::Requirement;
 use crate::node::{AdmitOutcome, Node};
@@ -37,6 +35,11 @@ const MAX_STEP_BYTES: usize = 1 << 20;
 pub(crate) const DISMISSED_ERROR: ErrorKind = ErrorKind::AlreadyExists;
 /// The handshake error kind for a peer that belongs to another cluster.
 pub(crate) const OTHER_CLUSTER_ERROR: ErrorKind = ErrorKind::Unsupported;
+
+/// Returns whether a handshake failed because either side rejected the other.
+pub(super) fn is_refusal(error: &Error) -> bool {
+    [ErrorKind::PermissionDenied, OTHER_CLUSTER_ERROR].contains(&error.kind())
+}
 
 /// A handshake error: the peer with this id belongs to no cluster.
 #[derive(Debug, thiserror::Error)]
@@ -111,24 +114,16 @@ pub(crate) struct DialOptions {
 impl DialOptions {
     /// Records the success or failure of a handshake with a member.
     pub(crate) fn record_outcome(&self, member: NodeId, error: Option<&Error>) {
-        let is_refusal = |error: &&Error| {
-            matches!(
-                error.kind(),
-                ErrorKind::PermissionDenied | OTHER_CLUSTER_ERROR
-            )
-        };
-        let why = error.filter(is_refusal).map(Error::to_string);
+        let why = error.filter(|it| is_refusal(it)).map(Error::to_string);
         self.introduction
             .failures
             .set_refusal(member, why.as_deref());
     }
 
     /// Sets the member that is expected at the dialled address.
-    pub(crate) fn with_expected_peer(self, peer: &Member) -> DialOptions {
-        DialOptions {
-            seeks: Some((peer.id, peer.name.clone())),
-            ..self
-        }
+    pub(crate) fn with_expected_peer(mut self, peer: &Member) -> DialOptions {
+        self.seeks = Some((peer.id, peer.name.clone()));
+        self
     }
 }
 
@@ -148,10 +143,7 @@ pub struct Welcome {
 
 impl Welcome {
     /// Returns the connection if the peer is the `expected` member: see rule 15 (identity).
-    pub(crate) fn into_verified_link(
-        self,
-        expected: NodeId,
-    ) -> std::io::Result<(Stream, Protection)> {
+    pub(crate) fn into_verified_link(self, expected: NodeId) -> io::Result<(Stream, Protection)> {
         check_sender(&self.membership, self.sender, expected)
             .map_err(|why| refusal_to_error(&why))?;
         Ok((self.stream, self.protection))
@@ -188,7 +180,7 @@ pub(super) fn discard_unsent_on_close(stream: &TcpStream) {
 }
 
 /// Connects to a peer and performs the handshake.
-pub(crate) async fn dial(addr: &str, greeting: &DialOptions) -> std::io::Result<Welcome> {
+pub(crate) async fn dial(addr: &str, greeting: &DialOptions) -> io::Result<Welcome> {
     let policy = &greeting.introduction.policy;
     let connect = || async { TcpStream::connect(addr).await.inspect(set_socket_options) };
     let plain = || async { initiate_handshake(Stream::Plain(connect().await?), greeting).await };
@@ -217,10 +209,8 @@ pub(crate) async fn dial(addr: &str, greeting: &DialOptions) -> std::io::Result<
 
 /// Converts a TLS error caused by the peer into a handshake refusal, so that the cause is logged.
 fn tls_error_to_refusal(error: Error) -> Error {
-    match error
-        .get_ref()
-        .and_then(|inner| inner.downcast_ref::<rustls::Error>())
-    {
+    let cause: Option<&rustls::Error> = error.get_ref().and_then(|inner| inner.downcast_ref());
+    match cause {
         Some(why) => permission_error(&format!(
             "TLS failed ({}): both sides need tls-cluster, and must trust each other's certificate authority",
             crate::tls::describe(why)
@@ -235,31 +225,20 @@ pub(crate) async fn refuse_encryption(socket: TcpStream) {
     let mut stream = Stream::Plain(socket);
     refuse(&mut stream, HandshakeRefusal::Encryption).await;
     let _ = stream.shutdown().await;
-    let _ = timeout(
-        IDENTIFY_TIMEOUT,
-        tokio::io::copy(&mut stream, &mut tokio::io::sink()),
-    )
-    .await;
+    let _ = timeout(IDENTIFY_TIMEOUT, copy(&mut stream, &mut sink())).await;
 }
 
 /// The dialler's side of the handshake.
-async fn initiate_handshake(
-    mut stream: Stream,
-    greeting: &DialOptions,
-) -> std::io::Result<Welcome> {
+async fn initiate_handshake(mut stream: Stream, greeting: &DialOptions) -> io::Result<Welcome> {
     let member = greeting
         .member
         .clone()
         .ok_or_else(|| Error::new(ErrorKind::NotFound, "this node is not a cluster member"))?;
-    let HandshakeContext {
-        cluster_name,
-        policy,
-        ..
-    } = &greeting.introduction;
+    let introduction = &greeting.introduction;
     let (me, (expected, seeks)) = (member.id, greeting.seeks.clone().unzip());
     let hello = Hello {
         version: VERSION,
-        cluster_name: cluster_name.clone(),
+        cluster_name: introduction.cluster_name.clone(),
         cluster: greeting.cluster,
         member,
         seeks: seeks.unwrap_or_default(),
@@ -273,16 +252,12 @@ async fn initiate_handshake(
         HandshakeStep::Refused(why) => return Err(refusal_to_error(&why)),
         _ => return Err(permission_error("unexpected handshake message")),
     };
-    let proved = policy
-        .secrets()
-        .into_iter()
-        .find(|secret| secret.is_valid_proof(&proof, Prover::Acceptor, &transcript, &nonce));
+    let mut secrets = introduction.policy.secrets().into_iter();
+    let proved =
+        secrets.find(|secret| secret.is_valid_proof(&proof, Prover::Acceptor, &transcript, &nonce));
     let secret = proved.ok_or_else(|| refusal_to_error(&HandshakeRefusal::Secret))?;
-    send(
-        &mut stream,
-        &HandshakeStep::Proof(secret.proof(Prover::Dialler, &transcript, &nonce)),
-    )
-    .await?;
+    let proof = secret.proof(Prover::Dialler, &transcript, &nonce);
+    send(&mut stream, &HandshakeStep::Proof(proof)).await?;
     let protection = Protection {
         tls: stream.is_tls(),
         secret,
@@ -328,16 +303,14 @@ pub(crate) async fn accept_handshake(
     stream: &mut Stream,
     node: &Node,
     introduction: &HandshakeContext,
-) -> std::io::Result<(Member, Protection, BytesMut)> {
+) -> io::Result<(Member, Protection, BytesMut)> {
     let mut input = BytesMut::new();
     let (hello, transcript) = receive_hello(stream, &mut input).await?;
     let membership = node.membership();
-    let objection = hello.refusal_reason(&introduction.cluster_name, Some(membership.cluster));
-    let claims = hello.is_from_same_name_cluster(
-        &introduction.cluster_name,
-        membership.cluster,
-        &introduction.name,
-    );
+    let cluster_name = &introduction.cluster_name;
+    let objection = hello.refusal_reason(cluster_name, Some(membership.cluster));
+    let claims =
+        hello.is_from_same_name_cluster(cluster_name, membership.cluster, &introduction.name);
     if let Some(why) = objection.as_ref().filter(|_| !claims) {
         return Err(refuse(stream, why.clone()).await);
     }
@@ -350,12 +323,8 @@ pub(crate) async fn accept_handshake(
     let mut member = hello.member.clone();
     if member.host.is_empty() {
         // The peer listens on a wildcard address, so use the connection's source address.
-        member.host = stream
-            .socket()?
-            .peer_addr()?
-            .ip()
-            .to_canonical()
-            .to_string();
+        let source = stream.socket()?.peer_addr()?;
+        member.host = source.ip().to_canonical().to_string();
     }
     if let Some(clusters) = objection {
         introduction.claims.record(ClusterClaim {
@@ -364,11 +333,8 @@ pub(crate) async fn accept_handshake(
         });
         return Err(refuse(stream, clusters).await);
     }
-    let former = match node
-        .members
-        .admit(member.clone(), hello.cluster.is_none())
-        .await
-    {
+    let is_joining = hello.cluster.is_none();
+    let former = match node.members.admit(member.clone(), is_joining).await {
         Ok(AdmitOutcome::New) => None,
         Ok(AdmitOutcome::Known(former)) => Some(former),
         Ok(AdmitOutcome::Dismissed(why)) => {
@@ -379,14 +345,9 @@ pub(crate) async fn accept_handshake(
     };
     let membership = node.membership();
     let is_member = membership.members.contains_key(&member.id);
-    let access = node
-        .coordinator
-        .access()
-        .filter(|_| hello.cluster.is_none());
-    for record in access
-        .map(|access| access.all_users().records())
-        .unwrap_or_default()
-    {
+    let access = node.coordinator.access().filter(|_| is_joining);
+    let users = access.map(|access| access.all_users().records());
+    for record in users.unwrap_or_default() {
         send(stream, &HandshakeStep::User(record)).await?;
     }
     let welcome = HandshakeStep::Welcome {
@@ -395,20 +356,13 @@ pub(crate) async fn accept_handshake(
         former,
     };
     send(stream, &welcome).await?;
-    if is_member {
-        Ok((
-            member,
-            Protection {
-                tls: stream.is_tls(),
-                secret,
-            },
-            input,
-        ))
-    } else {
-        Err(permission_error(
+    if !is_member {
+        return Err(permission_error(
             "the joining node has the name of an existing member, and will reconnect with that member's id",
-        ))
+        ));
     }
+    let tls = stream.is_tls();
+    Ok((member, Protection { tls, secret }, input))
 }
 
 /// Accepts a handshake and replies that this node, `me`, belongs to no cluster.
@@ -416,7 +370,7 @@ pub(crate) async fn accept_without_cluster(
     stream: &mut Stream,
     me: NodeId,
     introduction: &HandshakeContext,
-) -> std::io::Result<()> {
+) -> io::Result<()> {
     let mut input = BytesMut::new();
     let (hello, transcript) = receive_hello(stream, &mut input).await?;
     if let Some(why) = hello.refusal_reason(&introduction.cluster_name, None) {
@@ -427,10 +381,7 @@ pub(crate) async fn accept_without_cluster(
 }
 
 /// Reads the peer's `Hello` message, and returns it with its raw bytes.
-async fn receive_hello(
-    stream: &mut Stream,
-    input: &mut BytesMut,
-) -> std::io::Result<(Hello, Bytes)> {
+async fn receive_hello(stream: &mut Stream, input: &mut BytesMut) -> io::Result<(Hello, Bytes)> {
     let transcript = receive_frame(stream, input).await?;
     match HandshakeStep::read(transcript.clone()).map_err(invalid_data_error)? {
         HandshakeStep::Hello(hello) => Ok((hello, transcript)),
@@ -444,7 +395,7 @@ async fn authenticate(
     input: &mut BytesMut,
     hello: &[u8],
     introduction: &HandshakeContext,
-) -> std::io::Result<LinkSecret> {
+) -> io::Result<LinkSecret> {
     let nonce = nonce();
     let secret = introduction.policy.secret();
     let transcript = [hello, &stream.channel_binding()?].concat();
@@ -461,7 +412,7 @@ async fn authenticate(
 }
 
 /// Sends a handshake message and returns its encoded bytes.
-async fn send(stream: &mut Stream, step: &HandshakeStep) -> std::io::Result<Bytes> {
+async fn send(stream: &mut Stream, step: &HandshakeStep) -> io::Result<Bytes> {
     let mut encoded = BytesMut::new();
     let mut out = BytesMut::new();
     step.put(&mut encoded);
@@ -471,12 +422,12 @@ async fn send(stream: &mut Stream, step: &HandshakeStep) -> std::io::Result<Byte
     Ok(encoded.freeze())
 }
 
-async fn receive(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<HandshakeStep> {
+async fn receive(stream: &mut Stream, input: &mut BytesMut) -> io::Result<HandshakeStep> {
     HandshakeStep::read(receive_frame(stream, input).await?).map_err(invalid_data_error)
 }
 
 /// Reads the body of the next frame.
-async fn receive_frame(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<Bytes> {
+async fn receive_frame(stream: &mut Stream, input: &mut BytesMut) -> io::Result<Bytes> {
     loop {
         if let Some(frame) = take_frame(input).map_err(invalid_data_error)? {
             return Ok(frame.body);

@@ -42,7 +42,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use self::closable::ClosableStore;
-use self::env::{TokioEnv, random, wall_ms};
+use self::env::{TokioEnv, random};
 use self::first_load::{FirstLoad, LoadFile};
 use self::founding::{Halt, Seeds, log_overridden_settings, stop_on_cluster_claim};
 use self::healing::{handle_read_failure, mark_store_for_replacement};
@@ -61,18 +61,20 @@ use crate::base::timeouts::server::{
 };
 use crate::causality::context::{ContextKey, Sealer};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
-use crate::config::{Config, Fsync, Settings};
+use crate::config::{Config, Settings};
 use crate::memory::index_bytes;
 use crate::model::TextSizes;
 use crate::node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
 use crate::replica::{self, Options, Replica};
 use crate::ring::Partitions;
+use crate::server::cluster_settings::sync_policy;
 use crate::server::memory_watch::memory_shares;
+use crate::server::observe::system::now_ms;
 use crate::server::rename::Renames;
 use crate::server::{self, Server};
 use crate::storage::format::BACKUPS;
 use crate::storage::{
-    Committer, DiskOptions, DiskStore, OpenError, Space, Store, StoreError, SyncPolicy,
+    Change, Committer, DiskOptions, DiskStore, Durability, OpenError, Space, Store, StoreError,
 };
 
 /// The key in [`Space::Node`] under which the node's id is stored.
@@ -217,10 +219,9 @@ async fn serve(
         joined = establish_membership(&*store, &config, &introduction, me, &seeds, &listeners) => joined?,
     };
     let (membership, me, load) = (joined.membership, joined.me, joined.load);
-    server
-        .shared()
-        .read(&*store)
-        .map_err(|error| handle_read_failure(&config, &error))?;
+    let unreadable = |error| handle_read_failure(&config, &error);
+    let shared = server.shared();
+    shared.read(&*store).map_err(unreadable)?;
     let replica = open_replica(&config, store.clone(), &membership, joined.returning)?;
     let replica = Arc::new(replica);
     let open = OpenStore {
@@ -252,21 +253,10 @@ async fn serve(
         }),
         () = discover_peers(&current, &links, &introduction, joined.founded) => {}
     }
-    tokio::spawn(discovery::member_search_loop(
-        seeds,
-        introduction.clone(),
-        current.clone(),
-    ));
-    tokio::spawn(
-        links
-            .clone()
-            .maintain_links(current.clone(), introduction.clone()),
-    );
-    server
-        .shared()
-        .take_up(&*open.store)
-        .await
-        .map_err(|error| handle_read_failure(&config, &error))?;
+    let searching = discovery::member_search_loop(seeds, introduction.clone(), current.clone());
+    tokio::spawn(searching);
+    tokio::spawn(Arc::clone(&links).maintain_links(current.clone(), introduction.clone()));
+    shared.take_up(&*open.store).await.map_err(unreadable)?;
     server.open();
     server.spawn_background_tasks();
     tokio::spawn(schedule::run_backup_schedule(server.clone()));
@@ -436,10 +426,8 @@ fn open_replica(
     let began = Instant::now();
     let replica = build_replica(config, store, membership, returning)?;
     let keys = count_keys(&replica);
-    tracing::info!(
-        "DB loaded: {keys} keys in {:.3} seconds",
-        began.elapsed().as_secs_f64()
-    );
+    let seconds = began.elapsed().as_secs_f64();
+    tracing::info!("DB loaded: {keys} keys in {seconds:.3} seconds");
     Ok(replica)
 }
 
@@ -470,11 +458,7 @@ fn build_replica(
         returning,
         text_sizes: TextSizes::default(),
         max_skew_ms: config.max_clock_skew.as_millis() as u64,
-        sync: match config.fsync {
-            Fsync::Always => SyncPolicy::Always,
-            Fsync::EverySecond => SyncPolicy::EverySec,
-            Fsync::No => SyncPolicy::No,
-        },
+        sync: sync_policy(config.fsync),
     };
     Replica::open(store, options).map_err(|error| match error {
         replica::ReplicaOpenError::Store(error) => handle_read_failure(config, &error),
@@ -506,36 +490,30 @@ fn start_commit_threads(committer: &Committer) -> Result<WaitGroup, StartError> 
 /// Returns this node's own membership record. Generates and stores an id at the first start.
 fn own_member(store: &dyn Store, config: &Config) -> Result<Member, StartError> {
     let unreadable = |error: StoreError| handle_read_failure(config, &error);
+    let damaged = |what| mark_store_for_replacement(config, what);
     let stored = store.get(Space::Node, NODE_ID_KEY).map_err(unreadable)?;
     let id = match stored.as_deref().map(<[u8; 8]>::try_from) {
         Some(Ok(raw)) => NodeId(u64::from_be_bytes(raw)),
-        Some(Err(_)) => {
-            return Err(mark_store_for_replacement(
-                config,
-                "the node's id cannot be read",
-            ));
-        }
+        Some(Err(_)) => return Err(damaged("the node's id cannot be read")),
         None if store.mark().map_err(unreadable)?.is_some() => {
-            return Err(mark_store_for_replacement(
-                config,
+            return Err(damaged(
                 "all rows are missing, though the MARK file shows that the directory was used before",
             ));
         }
-        None => create_node_id(store)?,
+        None => store_node_id(store, NodeId(random()))?,
     };
     Ok(Member {
         id,
         // Use the start time as the incarnation, so that this run's membership record supersedes those of earlier runs. Nothing
         // else relies on the wall clock advancing between runs.
-        incarnation: wall_ms(),
+        incarnation: now_ms(),
         name: config.node_name.clone(),
         host: sockets::announced_host(config),
         port: config.client_port(),
         tls_port: config.tls.port.unwrap_or_default(),
         cluster_port: config
             .cluster_port
-            .map(|port| config.announce_port.unwrap_or(port))
-            .unwrap_or_default(),
+            .map_or(0, |port| config.announce_port.unwrap_or(port)),
         peer_port: config.peer_port,
         zone: config.zone.clone(),
         weight: config.weight,
@@ -546,16 +524,12 @@ fn own_member(store: &dyn Store, config: &Config) -> Result<Member, StartError> 
     })
 }
 
-fn create_node_id(store: &dyn Store) -> Result<NodeId, StartError> {
-    let id = NodeId(random());
-    store_node_id(store, id).map(|()| id)
-}
-
-fn store_node_id(store: &dyn Store, id: NodeId) -> Result<(), StartError> {
-    let change = crate::storage::Change::put(Space::Node, NODE_ID_KEY, id.0.to_be_bytes().to_vec());
+fn store_node_id(store: &dyn Store, id: NodeId) -> Result<NodeId, StartError> {
+    let change = Change::put(Space::Node, NODE_ID_KEY, id.0.to_be_bytes().to_vec());
     store
-        .write(vec![change], crate::storage::Durability::Synced)
-        .map_err(StartError::from_error)
+        .write(vec![change], Durability::Synced)
+        .map_err(StartError::from_error)?;
+    Ok(id)
 }
 
 /// The cluster membership and this node's identity, as determined at startup.
@@ -589,18 +563,12 @@ async fn establish_membership(
             mark_store_for_replacement(config, format!("cannot read the member list: {error}"))
         })?;
         log_overridden_settings(config, &membership);
-        if membership
-            .current_members()
-            .all(|member| member.id == me.id)
-        {
+        if membership.current_members().all(|it| it.id == me.id) {
             check_no_other_cluster(store, config, introduction, &membership, &me, &seeds.others)
                 .await?;
         }
         let id = me.id;
-        let last_incarnation = membership
-            .members
-            .get(&id)
-            .map_or(0, |former| former.incarnation);
+        let last_incarnation = membership.members.get(&id).map_or(0, |it| it.incarnation);
         register_new_incarnation(&mut membership, me)?;
         return Ok(StartupMembership {
             membership,
@@ -641,12 +609,9 @@ async fn establish_membership(
             load: None,
         });
     }
-    let partitions = Partitions::new(config.partitions).ok_or_else(|| {
-        StartError(format!(
-            "{} partitions: not a power of two",
-            config.partitions
-        ))
-    })?;
+    let count = config.partitions;
+    let partitions = Partitions::new(count)
+        .ok_or_else(|| StartError(format!("{count} partitions: not a power of two")))?;
     let mut key = [0; 32];
     key.chunks_exact_mut(8)
         .for_each(|chunk| chunk.copy_from_slice(&random().to_be_bytes()));
@@ -689,17 +654,12 @@ async fn check_no_other_cluster(
     else {
         return Ok(());
     };
-    if store
-        .range(Space::Data, b"", b"", 1)
-        .map_err(unreadable)?
-        .is_empty()
-    {
+    let first_row = store.range(Space::Data, b"", b"", 1).map_err(unreadable)?;
+    if first_row.is_empty() {
         let join = Some(claim.at).filter(|at| !seeds.contains(at));
         return Err(Halt::Restart(join));
     }
-    Err(Halt::Failed(founding::cluster_conflict_error(
-        config, &claim, "data",
-    )))
+    Err(founding::cluster_conflict_error(config, &claim, "data").into())
 }
 
 /// If the cluster admitted this empty node as the replacement for a member of the same name, stores that member's id and returns
@@ -715,11 +675,8 @@ fn adopt_replaced_id(
                 "This node takes the place of member {} with the same name, without that member's data",
                 former.id
             );
-            store_node_id(store, former.id)?;
-            Ok(Member {
-                id: former.id,
-                ..me
-            })
+            let id = store_node_id(store, former.id)?;
+            Ok(Member { id, ..me })
         }
         _ => Ok(me),
     }
@@ -734,9 +691,7 @@ fn register_new_incarnation(membership: &mut Membership, mut me: Member) -> Resu
             me.id, membership.cluster
         )));
     }
-    (me.state, me.decision) = former.map_or((MemberState::Up, 0), |former| {
-        (former.state, former.decision)
-    });
+    (me.state, me.decision) = former.map_or((MemberState::Up, 0), |it| (it.state, it.decision));
     let later = former.map_or(0, |former| former.incarnation.saturating_add(1));
     me.incarnation = me.incarnation.max(later);
     membership.members.insert(me.id, me);

@@ -130,11 +130,8 @@ pub(crate) async fn answer_without_cluster(
 async fn negotiate_tls(socket: TcpStream, policy: &LinkPolicy) -> std::io::Result<Stream> {
     static LAST_LOGGED_ERROR: Mutex<Option<(String, Instant)>> = Mutex::new(None);
     let from = socket.peer_addr()?;
-    let Refused { error, socket } = match policy
-        .tls
-        .accept(socket, Party::Peer, policy.encryption())
-        .await
-    {
+    let accepting = policy.tls.accept(socket, Party::Peer, policy.encryption());
+    let Refused { error, socket } = match accepting.await {
         Ok(stream) => return Ok(stream),
         Err(refused) => refused,
     };
@@ -164,11 +161,8 @@ async fn serve_peer(
 ) -> std::io::Result<()> {
     set_socket_options(&socket);
     let policy = &introduction.policy;
-    let mut stream = timeout(
-        HANDSHAKE_TIMEOUT,
-        negotiate_tls(move_to_high_descriptor(socket)?, policy),
-    )
-    .await??;
+    let socket = move_to_high_descriptor(socket)?;
+    let mut stream = timeout(HANDSHAKE_TIMEOUT, negotiate_tls(socket, policy)).await??;
     let (member, protection, input) = timeout(
         HANDSHAKE_TIMEOUT,
         accept_handshake(&mut stream, &current.get(), &introduction),

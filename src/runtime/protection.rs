@@ -40,14 +40,9 @@ impl LinkPolicy {
 
     /// Returns the secret used to authenticate incoming peer connections.
     pub(crate) fn secret(&self) -> LinkSecret {
-        LinkSecret::derive(
-            self.settings
-                .config()
-                .cluster_secret
-                .as_ref()
-                .map_or("", Secret::as_str)
-                .as_bytes(),
-        )
+        let config = self.settings.config();
+        let secret = config.cluster_secret.as_ref().map_or("", Secret::as_str);
+        LinkSecret::derive(secret.as_bytes())
     }
 
     /// Returns the accepted secrets: the alternate one, if set, and the primary one.

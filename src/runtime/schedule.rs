@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::env::wall_ms;
 use crate::cluster::BACKUP_CUT;
 use crate::node::{BackupStage, BackupTrigger, Node};
 use crate::server::Server;
+use crate::server::observe::system::now_ms;
 use crate::storage::backup::catalog::{is_scheduled, scheduled_name};
 
 const TICK: Duration = Duration::from_millis(250);
@@ -23,23 +23,19 @@ const MAX_LATENESS_SECONDS: u64 = 300;
 
 /// Starts each scheduled backup when it is due.
 pub(super) async fn run_backup_schedule(server: Arc<Server>) {
-    let mut attempts = BackupAttempts::starting_at(wall_ms() / 1000);
+    let mut attempts = BackupAttempts::starting_at(now_ms() / 1000);
     loop {
         sleep(TICK).await;
-        let (node, now) = (server.node(), wall_ms() / 1000);
-        let Some(due) = server
-            .settings()
-            .config()
-            .backup
-            .schedule
-            .as_ref()
-            .and_then(|times| times.before((now + 1).saturating_sub(start_delay_seconds(&node))))
-        else {
+        let (node, now) = (server.node(), now_ms() / 1000);
+        let config = server.settings().config();
+        let schedule = config.backup.schedule.as_ref();
+        let turn = || (now + 1).saturating_sub(start_delay_seconds(&node));
+        let Some(due) = schedule.and_then(|times| times.before(turn())) else {
             attempts = BackupAttempts::starting_at(now);
             continue;
         };
         let status = node.backups.backup_status();
-        let busy = status.is_running() || wall_ms().abs_diff(status.ended_ms) < STATUS_RETENTION_MS;
+        let busy = status.is_running() || now_ms().abs_diff(status.ended_ms) < STATUS_RETENTION_MS;
         if !busy && attempts.try_begin(due, now, node.backups.last_backup().failed) {
             let cluster = node.membership().cluster;
             let name = scheduled_name(cluster, due);
@@ -98,10 +94,8 @@ impl BackupAttempts {
             && self.latest.is_some_and(|at| now >= at + RETRY_SECONDS);
         let begin = (due > self.handled || retry) && now <= due + MAX_LATENESS_SECONDS;
         if begin {
-            *self = BackupAttempts {
-                handled: due,
-                latest: Some(now),
-            };
+            self.handled = due;
+            self.latest = Some(now);
         }
         begin
     }

@@ -1,5 +1,6 @@
 //! The listening sockets. They are bound first, so that a port conflict is reported early.
 
+use std::io::ErrorKind;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 
@@ -138,15 +139,15 @@ fn bind_all(
         match bind_one(&bind.host, port, backlog) {
             Ok(listener) => listeners.push(listener),
             // As in Redis, an unavailable address is skipped if it has a `-` prefix.
-            Err(error) if bind.optional && error.kind() != std::io::ErrorKind::AddrInUse => {
+            Err(error) if bind.optional && error.kind() != ErrorKind::AddrInUse => {
                 tracing::debug!("not listening on {}:{port}: {error}", bind.host);
             }
             Err(error) => {
                 let cure = match error.kind() {
-                    std::io::ErrorKind::AddrInUse => {
+                    ErrorKind::AddrInUse => {
                         "stop the process that uses the port, or choose another port"
                     }
-                    std::io::ErrorKind::PermissionDenied => "choose a port above 1023",
+                    ErrorKind::PermissionDenied => "choose a port above 1023",
                     _ => "set 'bind' to an address of this machine",
                 };
                 return Err(StartError(format!(
@@ -184,14 +185,8 @@ fn bind_one(host: &str, port: u16, backlog: u32) -> std::io::Result<TcpListener>
 /// Returns the host announced to peers: the configured one, or else the first non-wildcard bind address. If empty, peers use the
 /// connection's source address.
 pub(crate) fn announced_host(config: &Config) -> String {
-    let concrete = config
-        .peer_bind
-        .iter()
-        .map(|bind| bind.host.as_str())
-        .find(|host| !["0.0.0.0", "::"].contains(host));
-    config
-        .announce_ip
-        .clone()
-        .or_else(|| concrete.map(str::to_owned))
-        .unwrap_or_default()
+    let mut hosts = config.peer_bind.iter().map(|bind| bind.host.as_str());
+    let concrete = hosts.find(|host| !["0.0.0.0", "::"].contains(host));
+    let host = config.announce_ip.as_deref().or(concrete);
+    host.unwrap_or_default().to_owned()
 }

@@ -29,11 +29,6 @@ pub(crate) fn placeholder_node(
         layouts: Layouts::default(),
     };
     let replica = Arc::new(build_replica(config, store, &membership, false)?);
-    Ok(Node::new(
-        env,
-        replica,
-        membership,
-        me,
-        node_options(config),
-    ))
+    let options = node_options(config);
+    Ok(Node::new(env, replica, membership, me, options))
 }

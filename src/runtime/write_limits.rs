@@ -26,10 +26,8 @@ impl Watchdog {
     /// Returns how long work has been pending (`goal` ahead of `reached`) without progress. `now`
     /// comes from any monotonic clock.
     pub(crate) fn measure_stall(&mut self, now: Duration, goal: u64, reached: u64) -> Duration {
-        let since = self
-            .checked
-            .map_or(Duration::ZERO, |last| now.saturating_sub(last))
-            .min(MAX_CHECK_GAP);
+        let last = self.checked.unwrap_or(now);
+        let since = now.saturating_sub(last).min(MAX_CHECK_GAP);
         let moved = reached != self.reached || goal <= reached;
         self.still = if moved {
             Duration::ZERO
@@ -133,10 +131,8 @@ impl DiskNeeds {
             );
         }
         let part = if self.least < self.set {
-            format!(
-                ", capped at an eighth of the disk, {}",
-                format_megabytes(self.least)
-            )
+            let least = format_megabytes(self.least);
+            format!(", capped at an eighth of the disk, {least}")
         } else {
             String::new()
         };

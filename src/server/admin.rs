@@ -32,12 +32,8 @@ pub(crate) async fn serve(listener: TcpListener, server: Arc<Server>) {
                     // A client that is too slow, or whose socket fails, is dropped.
                     let _ = timeout(ADMIN_REQUEST_TIMEOUT, async {
                         let tls = server.settings.config().tls.admin_port;
-                        exchange(
-                            server.accept_or_log(stream, Party::Admin, tls).await?,
-                            &server,
-                        )
-                        .await
-                        .ok()
+                        let stream = server.accept_or_log(stream, Party::Admin, tls).await?;
+                        exchange(stream, &server).await.ok()
                     })
                     .await;
                     drop(place);
@@ -82,21 +78,15 @@ impl Server {
     async fn answer(self: &Arc<Self>, HttpRequest { method, path }: HttpRequest<'_>) -> Vec<u8> {
         let head_only = method == "HEAD";
         if !head_only && method != "GET" {
-            return response(
-                Status::NotAllowed,
-                "only GET and HEAD are supported\n",
-                false,
-            );
+            let body = "only GET and HEAD are supported\n";
+            return response(Status::NotAllowed, body, false);
         }
         let (status, body) = match path {
             "/metrics" => self.page().await,
-            "/health" => (
-                Status::Ok,
-                self.health().map_or_else(
-                    |why| format!("alive, not ready: {why}\n"),
-                    |()| "ok\n".into(),
-                ),
-            ),
+            "/health" => match self.health() {
+                Ok(()) => verdict(Ok(())),
+                Err(why) => (Status::Ok, format!("alive, not ready: {why}\n")),
+            },
             "/ready" => verdict(self.probed_health(READY_TIMEOUT).await),
             _ => (
                 Status::NotFound,

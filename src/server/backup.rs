@@ -13,7 +13,7 @@ use crate::commands::CommandError;
 use crate::commands::core::operator::RestoredNames;
 use crate::commands::core::session::ClientMode;
 use crate::config::{BackupConfig, Config};
-use crate::node::{BackupHost, BackupInventory, Listing, Node};
+use crate::node::{BackupHost, Node};
 use crate::replication::Finished;
 use crate::replication::step::scanner::ScanScope;
 use crate::resp::Reply;
@@ -91,37 +91,23 @@ pub(super) fn backups(node: &Node, config: &Config) -> Reply {
     } else {
         now_ms()
     };
+    let took = (status.began_ms > 0).then(|| end.saturating_sub(status.began_ms));
+    let snapshot = status.cut.map(|id| format!("{id:016x}"));
+    let last_good = node.backups.last_backup().good_ms;
+    let complete = status.coverage.complete;
     Reply::map([
         ("stage", Reply::bulk_static(status.stage.name())),
         ("name", text(status.name)),
         ("running", Reply::Bool(is_running)),
-        (
-            "took-ms",
-            if status.began_ms > 0 {
-                int(end.saturating_sub(status.began_ms))
-            } else {
-                Reply::Nil
-            },
-        ),
-        (
-            "snapshot",
-            status
-                .cut
-                .map_or(Reply::Nil, |id| Reply::bulk(format!("{id:016x}"))),
-        ),
+        ("took-ms", took.map_or(Reply::Nil, int)),
+        ("snapshot", snapshot.map_or(Reply::Nil, Reply::bulk)),
         ("regions", int(status.regions)),
         ("rows", int(status.rows)),
         ("error", text(status.error.unwrap_or_default())),
         ("skipped", texts(status.skipped)),
         ("shared", Reply::Bool(config.backup.location.is_some())),
-        (
-            "last-good-ms",
-            node.backups.last_backup().good_ms.map_or(Reply::Nil, int),
-        ),
-        (
-            "complete",
-            status.coverage.complete.map_or(Reply::Nil, Reply::Bool),
-        ),
+        ("last-good-ms", last_good.map_or(Reply::Nil, int)),
+        ("complete", complete.map_or(Reply::Nil, Reply::Bool)),
         ("missing", texts(status.coverage.missing)),
         ("unreachable", texts(status.coverage.unreachable)),
         ("keys-written", int(status.keys_written)),
@@ -141,46 +127,32 @@ pub(super) fn backup_list(node: &Node, config: &Config, refresh: bool) -> Reply 
     if refresh {
         node.backups.begin_listing(config.clone());
     }
-    let Listing {
-        running,
-        entries,
-        error,
-    } = node.backups.backup_listing();
-    let backups = entries.into_iter().map(|found| {
-        let BackupInventory {
-            entry, coverage, ..
-        } = found;
+    let listing = node.backups.backup_listing();
+    let backups = listing.entries.into_iter().map(|found| {
+        let (entry, coverage) = (found.entry, found.coverage);
         let manifests = || entry.manifests.iter();
         let began = manifests().map(|manifest| manifest.began_ms / 1000).min();
         let began = began.and_then(|second| Timestamp::from_second(second.cast_signed()).ok());
         let bytes = manifests()
             .map(|manifest| manifest.summary.bytes)
             .fold(0, u64::saturating_add);
+        let began = began.map_or(Reply::Nil, |time| Reply::bulk(time.to_string()));
+        let nodes = entry.newest().map(|it| it.owners.len() as u64);
+        let complete = coverage.complete.map_or(Reply::Nil, Reply::Bool);
         Reply::map([
             ("name", Reply::bulk(entry.name.clone())),
-            (
-                "began",
-                began.map_or(Reply::Nil, |time| Reply::bulk(time.to_string())),
-            ),
-            (
-                "nodes",
-                entry
-                    .newest()
-                    .map_or(Reply::Nil, |newest| int(newest.owners.len() as u64)),
-            ),
+            ("began", began),
+            ("nodes", nodes.map_or(Reply::Nil, int)),
             ("verified", int(entry.manifests.len() as u64)),
             ("bytes", int(bytes)),
-            (
-                "complete",
-                coverage.complete.map_or(Reply::Nil, Reply::Bool),
-            ),
+            ("complete", complete),
             ("missing", texts(coverage.missing)),
             ("unreachable", texts(coverage.unreachable)),
         ])
     });
     Reply::map([
-        ("running", Reply::Bool(running)),
-        ("error", error.map_or(Reply::Nil, Reply::bulk)),
+        ("running", Reply::Bool(listing.running)),
+        ("error", listing.error.map_or(Reply::Nil, Reply::bulk)),
         ("backups", Reply::array(backups)),
     ])
 }

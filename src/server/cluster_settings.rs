@@ -162,13 +162,11 @@ impl ClusterSettings {
         let (replica, quorums) = (node.replica(), node.coordinator.quorums());
         match reload {
             Reload::SyncPolicy => replica.set_sync_policy(sync_policy(config.fsync)),
-            Reload::Quorums => {
-                quorums.set(
-                    config.read_quorum,
-                    config.write_quorum,
-                    &config.database_quorums,
-                );
-            }
+            Reload::Quorums => quorums.set(
+                config.read_quorum,
+                config.write_quorum,
+                &config.database_quorums,
+            ),
             Reload::StrictDatabases => {
                 quorums.set_strict(|db| config.strict_databases.contains(db.0))
             }
@@ -329,29 +327,23 @@ impl ClusterSettings {
 
 /// Applies the runtime-changeable settings that are not constructor options to `node`. Idempotent.
 pub(super) fn configure(node: &Node, config: &Config) {
-    node.coordinator.throttle().set_settings(rules(config));
-    node.coordinator.quorums().set_zones(config.write_zones);
-    node.coordinator
-        .tracking()
-        .table()
-        .set_max_keys(config.tracked_keys);
-    node.coordinator.leases().set_enabled(config.read_leases);
-    node.coordinator
-        .given_leases()
-        .set_enabled(config.read_leases);
+    let coordinator = &node.coordinator;
+    coordinator.throttle().set_settings(rules(config));
+    coordinator.quorums().set_zones(config.write_zones);
+    let tracking = coordinator.tracking();
+    tracking.table().set_max_keys(config.tracked_keys);
+    coordinator.leases().set_enabled(config.read_leases);
+    coordinator.given_leases().set_enabled(config.read_leases);
     node.replica().hints().set_limit(config.hint_limit);
     apply_shares(&memory_shares(config), node);
-    let (scripts, cache) = (node.coordinator.scripts(), node.replica().row_cache());
-    scripts
-        .running()
-        .set_busy_threshold(config.busy_reply_threshold);
-    scripts.running().set_timeout(config.script_timeout_ms);
+    let (scripts, cache) = (coordinator.scripts().running(), node.replica().row_cache());
+    scripts.set_busy_threshold(config.busy_reply_threshold);
+    scripts.set_timeout(config.script_timeout_ms);
     node.evictor.configure(config.eviction);
     cache.set_type_settings(config.type_settings);
     cache.set_compact_limits(config.compact_limits);
-    node.coordinator
-        .publisher()
-        .set_event_classes(Classes::of(&config.keyspace_events));
+    let classes = Classes::of(&config.keyspace_events);
+    coordinator.publisher().set_event_classes(classes);
 }
 
 /// The settings of the background throttle.
@@ -365,7 +357,7 @@ fn rules(config: &Config) -> ThrottleSettings {
     }
 }
 
-fn sync_policy(fsync: Fsync) -> SyncPolicy {
+pub(crate) fn sync_policy(fsync: Fsync) -> SyncPolicy {
     match fsync {
         Fsync::Always => SyncPolicy::Always,
         Fsync::EverySecond => SyncPolicy::EverySec,

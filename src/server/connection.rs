@@ -144,9 +144,8 @@ impl Server {
     ) -> impl Future<Output = ()> + Send {
         let client = self.clients.add(session.clone());
         let id = session.id;
-        self.logins
-            .limits()
-            .set_pending(id, !session.authenticated || tls == Requirement::Yes);
+        let is_pending = !session.authenticated || tls == Requirement::Yes;
+        self.logins.limits().set_pending(id, is_pending);
         let mut decoder = Decoder::new(self.limits(&session));
         decoder.set_budget(self.node().replica().pages().budget().clone());
         let mut connection = Box::new(Connection {
@@ -240,18 +239,14 @@ impl Connection {
             // Reload the session's ACL user. A concurrent ACL change may have missed this connection, because a login during the
             // batch was not visible to it until now.
             self.refresh();
-            match ended.and(if self.session.closing {
-                Err(End::AfterReply)
-            } else {
-                Ok(())
-            }) {
-                Ok(()) => {}
+            match ended {
+                Ok(()) if !self.session.closing => {}
                 Err(End::Gone) => return,
-                Err(End::AfterReply) if self.session.follower.command.is_some() => {
+                Ok(()) | Err(End::AfterReply) if self.session.follower.command.is_some() => {
                     let _ = Box::pin(self.become_follower(&node, &mut stream)).await;
                     return;
                 }
-                Err(End::AfterReply) => {
+                Ok(()) | Err(End::AfterReply) => {
                     let _ = Box::pin(self.close_after_replies(&node, &mut stream)).await;
                     if self.stays_open() {
                         // As in Redis, the socket closes only at process exit, so a client that sees it close can restart the
@@ -408,7 +403,7 @@ impl Connection {
         if self.session.mode == ClientMode::Cluster
             && let Some(moved) = self.refresh_slots(node, spec, &args, *began)
         {
-            self.take_answer(moved.into(), None, Running::unwatched(None, *began), began);
+            self.take_unwatched(moved.into(), None, began);
             return None;
         }
         let is_pipelined = self.is_pipelined(spec, &args);
@@ -563,6 +558,11 @@ impl Connection {
         }
     }
 
+    /// Like [`Self::take_answer`], for a command that is neither traced nor considered for the slow log.
+    fn take_unwatched(&mut self, done: Finished, spec: Option<&'static Spec>, began: &mut Instant) {
+        self.take_answer(done, None, Running::unwatched(spec, *began), began);
+    }
+
     fn complete(&mut self, finished: Finished, running: Running, now: Instant) {
         // A client that has closed only its own direction still reads. ioredis does so when a node leaves the slot map: it repeats
         // an unanswered command at another node, but would pass an error on to the application.
@@ -576,11 +576,8 @@ impl Connection {
             self.server.stats.ran(spec, took, reply.is_error());
             self.server.spikes.ran(spec, took);
             if matches!(spec.run, Handler::Read(_) | Handler::Write(_)) {
-                self.server
-                    .current
-                    .load()
-                    .coordinator
-                    .record_latency(took, &reply);
+                let node = self.server.current.load();
+                node.coordinator.record_latency(took, &reply);
             }
             self.server.stats.looked_up(spec, &reply);
         }

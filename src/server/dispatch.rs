@@ -51,12 +51,10 @@ impl Server {
             Ok(spec) if spec.allows(args.len()) => spec,
             Ok(spec) => {
                 self.stats.rejected(spec);
-                let error = miscounted(spec, &args);
-                let error = if spec.in_multi == InMulti::Executes {
-                    aborted(error)
-                } else {
-                    error
-                };
+                let mut error = miscounted(spec, &args);
+                if spec.in_multi == InMulti::Executes {
+                    error = aborted(error);
+                }
                 return (uncallable(session, error), None);
             }
             Err(error) => {
@@ -78,10 +76,8 @@ impl Server {
             self.stats.rejected(spec);
             return (done(error.into_reply()), None);
         }
-        (
-            self.start_admitted(node, session, spec, args, session.quorum, wrote),
-            Some(spec),
-        )
+        let started = self.start_admitted(node, session, spec, args, session.quorum, wrote);
+        (started, Some(spec))
     }
 
     /// Checks permissions, and adds a command to a pipeline that [takes](Pipeline::accepts) it. Returns its result if it has one
@@ -206,11 +202,8 @@ impl Server {
         if spec.flags.has(Flags::ADMIN) && generation != self.accounts.users().generation() {
             self.accounts.enforce(Some(session.id));
             self.refresh(session);
-            let (server, node, spread) = (
-                self.clone(),
-                self.node(),
-                self.accounts.after_spreading(reply),
-            );
+            let (server, node) = (self.clone(), self.node());
+            let spread = self.accounts.after_spreading(reply);
             return Started::Later(Box::pin(async move {
                 if let Some(change) = change {
                     server.shared.share(change).await;

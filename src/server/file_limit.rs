@@ -17,13 +17,11 @@ pub(crate) fn allow(clients: u32) -> u32 {
     let Some(before) = current.filter(|current| *current < allowed) else {
         return capacity(current, clients);
     };
-    match setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: Some(allowed),
-            maximum,
-        },
-    ) {
+    let raised = Rlimit {
+        current: Some(allowed),
+        maximum,
+    };
+    match setrlimit(Resource::Nofile, raised) {
         Ok(()) => {
             tracing::info!(
                 "Increased maximum number of open files to {allowed} (it was originally set to {before})"

@@ -103,11 +103,9 @@ impl Handover {
 
     /// Hands coordination and clients over to other nodes, and delivers hints to their owners.
     async fn pass_on_work(&self, node: &Arc<Node>, time_limit: Duration) {
-        let (gone, left) = join(
-            timeout(time_limit, self.move_clients(node)),
-            timeout(time_limit, node.handoff.wait_for_hint_delivery()),
-        )
-        .await;
+        let moving = timeout(time_limit, self.move_clients(node));
+        let delivering = timeout(time_limit, node.handoff.wait_for_hint_delivery());
+        let (gone, left) = join(moving, delivering).await;
         if gone.is_err() {
             tracing::info!(
                 "Some clients are still connected after being asked to move to another node"
@@ -118,11 +116,9 @@ impl Handover {
             Ok(left) => tracing::warn!(
                 "{left} hints for unreachable owners remain on this node: start it again to deliver them"
             ),
-            Err(_) => {
-                tracing::warn!(
-                    "Not all hints could be delivered in time for the shutdown: start this node again to deliver the rest"
-                )
-            }
+            Err(_) => tracing::warn!(
+                "Not all hints could be delivered in time for the shutdown: start this node again to deliver the rest"
+            ),
         }
     }
 
@@ -187,12 +183,8 @@ impl Handover {
     /// nodes.
     fn successor(&self, client: &Session) -> Option<String> {
         let view = self.current.get().coordinator.view().load_full();
-        let port = view
-            .nodes
-            .get(&view.me)?
-            .member
-            .with_client_port(client.tls)
-            .map(|own| own.port);
+        let own = &view.nodes.get(&view.me)?.member;
+        let port = own.with_client_port(client.tls).map(|own| own.port);
         let others = view.nodes.values().filter_map(|standing| {
             let member = standing.member.with_client_port(client.tls)?;
             // Send redis-py only to a node with the same port as this one. It ignores the port in the notification, so on a

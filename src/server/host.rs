@@ -50,14 +50,8 @@ impl Host for Server {
     }
 
     fn acl(&self, command: AclCommand, call: &Call, session: &Session) -> Answer {
-        acl::run(
-            command,
-            call,
-            session,
-            self.accounts.users(),
-            self.accounts.denials(),
-            self,
-        )
+        let (users, denials) = (self.accounts.users(), self.accounts.denials());
+        acl::run(command, call, session, users, denials, self)
     }
 
     fn has_user(&self, name: &[u8]) -> bool {
@@ -65,10 +59,8 @@ impl Host for Server {
     }
 
     fn has_no_password(&self, name: &[u8]) -> bool {
-        self.accounts
-            .users()
-            .get(name)
-            .is_some_and(|(user, _)| user.has_no_password())
+        let found = self.accounts.users().get(name);
+        found.is_some_and(|(user, _)| user.has_no_password())
     }
 
     fn needs_no_login(&self) -> bool {
@@ -94,11 +86,8 @@ impl Host for Server {
     }
 
     fn clients(&self) -> Vec<ClientFacts> {
-        self.clients
-            .all()
-            .iter()
-            .map(|client| client_facts(client))
-            .collect()
+        let clients = self.clients.all();
+        clients.iter().map(|client| client_facts(client)).collect()
     }
 
     fn has_client(&self, id: u64) -> bool {
@@ -115,18 +104,14 @@ impl Host for Server {
 
     /// Unblocks a client. A client in `WAIT` cannot be unblocked.
     fn unblock(&self, client: u64, with_error: bool) -> bool {
-        let unblock = self
-            .clients
-            .get(client)
-            .and_then(|client| client.state.lock().unblock.take());
+        let client = self.clients.get(client);
+        let unblock = client.and_then(|client| client.state.lock().unblock.take());
         unblock.is_some_and(|unblock| unblock.wake.send(with_error).is_ok())
     }
 
     fn subscribe(&self, client: u64, kind: Subscription, name: &Bytes) -> bool {
-        let Some(entry) = self.clients.get(client) else {
-            return false;
-        };
-        self.pubsub.subscribe(client, entry, kind, name)
+        let entry = self.clients.get(client);
+        entry.is_some_and(|entry| self.pubsub.subscribe(client, entry, kind, name))
     }
 
     fn unsubscribe(&self, client: u64, kind: Subscription, name: &Bytes) -> bool {
@@ -158,11 +143,8 @@ impl Host for Server {
     }
 
     fn receivers_elsewhere(&self, news: &News) -> usize {
-        self.current
-            .load()
-            .coordinator
-            .publisher()
-            .receivers_elsewhere(news)
+        let node = self.current.load();
+        node.coordinator.publisher().receivers_elsewhere(news)
     }
 
     fn config_get(&self, patterns: &[Bytes]) -> Vec<(String, String)> {
@@ -290,8 +272,7 @@ impl Host for Server {
 fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
     let wanted = pairs
         .iter()
-        .rev()
-        .find(|(name, _)| name.eq_ignore_ascii_case(b"maxclients"));
+        .rfind(|(name, _)| name.eq_ignore_ascii_case(b"maxclients"));
     let Some(wanted) = wanted.and_then(|(_, value)| str::from_utf8(value).ok()?.parse().ok())
     else {
         return Ok(());

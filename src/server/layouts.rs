@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::operate::{int, millis, node_or_nil};
+use super::operate::{find_member, int, millis, name_of, names, node_or_nil};
 use super::removal_loss::{RemovalLoss, removal_loss};
 use crate::base::id::{Db, NodeId, Partition};
-use crate::cluster::{ClusterView, EditTarget, Membership};
+use crate::cluster::{ClusterView, EditTarget, Member, Membership};
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::dynamo::layout::{LayoutEdit, OfLayout};
 use crate::node::{LayoutError, LayoutRequest, Node};
@@ -27,11 +27,9 @@ pub(super) fn answer_of_layout(node: &Node, asked: &OfLayout) -> Result<Reply, S
             let done = node
                 .layout
                 .stage_edit(&resolve_names(node, change)?, *commits);
-            if let Some(RemovalLoss {
-                at_risk: at_risk @ 1..,
-                lost,
-                ..
-            }) = removal_loss(node, &before, &node.membership())
+            if let Some(RemovalLoss { at_risk, lost, .. }) =
+                removal_loss(node, &before, &node.membership())
+                && at_risk > 0
             {
                 tracing::warn!(
                     "Acknowledged writes of {at_risk} partitions may be lost with the removed nodes; {lost} have no other copy"
@@ -47,15 +45,7 @@ pub(super) fn answer_of_layout(node: &Node, asked: &OfLayout) -> Result<Reply, S
 /// Resolves the node names of a layout edit to ids.
 fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<LayoutRequest, String> {
     let members = node.membership();
-    let id = |called: &String| {
-        let is = |id: &NodeId, name: &str| name == called || id.to_string() == *called;
-        let found = members
-            .current_members()
-            .find(|member| is(&member.id, &member.name));
-        found
-            .map(|member| member.id)
-            .ok_or_else(|| format!("ERR there is no node {called}"))
-    };
+    let id = |called: &String| find_member(members.current_members(), called);
     Ok(match change {
         LayoutEdit::Join { node, weight, zone } => LayoutRequest::Join {
             node: id(node)?,
@@ -96,44 +86,29 @@ fn layout(node: &Node) -> Reply {
     let settled = members.active_layout();
     let nodes = members.current_members().map(|member| {
         let (place, share) = (settled.member(member.id), settled.share(member.id));
+        let zone = place.map_or(Reply::Nil, |place| Reply::bulk(place.zone.clone()));
+        let weight = place.map_or(Reply::Nil, |place| int(place.weight.into()));
+        let coordinated = view.usual_coordinated_count(member.id);
         Reply::map([
             ("node", node_or_nil(&view, Some(member.id))),
             ("state", Reply::bulk_static(members.state_of(member).name())),
             ("live", Reply::Bool(view.is_live(member.id))),
-            (
-                "zone",
-                place.map_or(Reply::Nil, |place| Reply::bulk(place.zone.clone())),
-            ),
-            (
-                "weight",
-                place.map_or(Reply::Nil, |place| int(place.weight.into())),
-            ),
+            ("zone", zone),
+            ("weight", weight),
             ("owned", int(share.owned)),
-            (
-                "coordinated",
-                int(view.usual_coordinated_count(member.id) as u64),
-            ),
+            ("coordinated", int(coordinated as u64)),
         ])
     });
+    let overrides = settled.replicas().format_overrides();
+    let staged = staged_list(&members, &view, members.staged_edits());
     Reply::map([
         ("version", int(settled.version())),
         ("hash", Reply::bulk(format!("{:032x}", settled.hash()))),
         ("replicas", int(settled.replicas().default_factor().into())),
-        (
-            "database-replicas",
-            Reply::bulk(settled.replicas().format_overrides()),
-        ),
+        ("database-replicas", Reply::bulk(overrides)),
         ("partitions", int(settled.partitions().count().into())),
         ("nodes", Reply::array(nodes)),
-        (
-            "staged",
-            Reply::array(
-                members
-                    .staged_edits()
-                    .into_iter()
-                    .map(|subject| staged(&members, &view, subject)),
-            ),
-        ),
+        ("staged", staged),
         ("change", change_in_progress(&members, &view)),
     ])
 }
@@ -144,19 +119,13 @@ fn change_in_progress(members: &Membership, view: &ClusterView) -> Reply {
         return Reply::Nil;
     }
     let (next, changing) = (members.latest_layout(), members.changing_partitions().len());
-    let waits = members
-        .nodes_blocking_change()
-        .into_iter()
-        .map(|id| node_or_nil(view, Some(id)));
+    let done = changing - members.unswitched_partitions().len();
     Reply::map([
         ("version", int(next.version())),
         ("hash", Reply::bulk(format!("{:032x}", next.hash()))),
         ("partitions", int(changing as u64)),
-        (
-            "done",
-            int((changing - members.unswitched_partitions().len()) as u64),
-        ),
-        ("waits-for", Reply::array(waits)),
+        ("done", int(done as u64)),
+        ("waits-for", names(view, members.nodes_blocking_change())),
     ])
 }
 
@@ -188,12 +157,8 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
     let moves = settled.moves(&next);
     let least = next.min_moves(&settled);
     let bytes = bytes_of(node, &settled, &next);
-    let ids: BTreeSet<NodeId> = settled
-        .members()
-        .iter()
-        .chain(next.members())
-        .map(|member| member.id)
-        .collect();
+    let of_both = settled.members().iter().chain(next.members());
+    let ids: BTreeSet<NodeId> = of_both.map(|member| member.id).collect();
     let nodes = ids.into_iter().map(|id| {
         let owned = |layout: &Layout| layout.share(id).owned;
         Reply::map([
@@ -225,20 +190,15 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
         ],
         None => [Reply::Nil, Reply::Nil, Reply::Nil],
     };
-    let changes = subjects
-        .into_iter()
-        .map(|subject| staged(&members, &view, subject));
+    let bytes_moved = moves.iter().map(|one| bytes.of(one.db)).sum();
     Ok(Reply::map([
         ("version", int(next.version())),
-        ("changes", Reply::array(changes)),
+        ("changes", staged_list(&members, &view, subjects)),
         ("nodes", Reply::array(nodes)),
         ("moves", Reply::array(ways)),
         ("partitions-moved", int(moves.len() as u64)),
         ("least-possible", int(least)),
-        (
-            "bytes-moved",
-            int(moves.iter().map(|one| bytes.of(one.db)).sum()),
-        ),
+        ("bytes-moved", int(bytes_moved)),
         ("partitions-at-risk", at_risk),
         ("partitions-lost", lost),
         ("also-down", down),
@@ -271,27 +231,17 @@ fn transfers(node: &Node) -> Reply {
     let members = node.membership();
     let view = node.coordinator.view().load_full();
     let own = node.layout.transfer_progress();
-    let took = node
-        .layout
-        .transfer_elapsed()
-        .unwrap_or_default()
-        .as_secs_f64()
-        .max(0.001);
-    let (gains, settled, latest) = (
-        members.transfer_counts(),
-        members.active_layout(),
-        members.latest_layout(),
-    );
+    let elapsed = node.layout.transfer_elapsed().unwrap_or_default();
+    let took = elapsed.as_secs_f64().max(0.001);
+    let gains = members.transfer_counts();
+    let (settled, latest) = (members.active_layout(), members.latest_layout());
     let bytes = bytes_of(node, &settled, &latest);
     let moves = settled.moves(&latest);
     let mut sum = 0;
     let mut longest = Some(Duration::ZERO);
     let nodes = gains.iter().map(|(id, (due, held))| {
-        let all: u64 = moves
-            .iter()
-            .filter(|one| one.to == *id)
-            .map(|one| bytes.of(one.db))
-            .sum();
+        let incoming = moves.iter().filter(|one| one.to == *id);
+        let all: u64 = incoming.map(|one| bytes.of(one.db)).sum();
         let left = all * (due - held) as u64 / (*due).max(1) as u64;
         // The exact number of transferred bytes is known only for this node.
         let pulled = if *id == node.me {
@@ -300,19 +250,13 @@ fn transfers(node: &Node) -> Reply {
             all - left
         };
         let (rate, eta) = if held < due {
-            (
-                pulled as f64 / took,
-                node.layout.transfer_time_left((*due, *held)),
-            )
+            let eta = node.layout.transfer_time_left((*due, *held));
+            longest = longest.and_then(|longest| Some(longest.max(eta?)));
+            (pulled as f64 / took, eta)
         } else {
             (0.0, None)
         };
         sum += rate as u64;
-        longest = if held < due {
-            longest.and_then(|longest| Some(longest.max(eta?)))
-        } else {
-            longest
-        };
         Reply::map([
             ("node", node_or_nil(&view, Some(*id))),
             ("partitions", int(*due as u64)),
@@ -323,6 +267,7 @@ fn transfers(node: &Node) -> Reply {
         ])
     });
     let nodes = Reply::array(nodes);
+    let eta = longest.filter(|longest| !longest.is_zero());
     Reply::map([
         ("change", change_in_progress(&members, &view)),
         ("nodes", nodes),
@@ -331,27 +276,16 @@ fn transfers(node: &Node) -> Reply {
         ("pulled-rows", int(own.brought.rows)),
         ("pulled-bytes", int(own.brought.bytes)),
         ("bytes-per-second", int(sum)),
-        (
-            "eta-ms",
-            longest
-                .filter(|longest| !longest.is_zero())
-                .map_or(Reply::Nil, millis),
-        ),
+        ("eta-ms", eta.map_or(Reply::Nil, millis)),
     ])
 }
 
 /// Returns the number of partitions that this node has yet to fetch, and the estimated time at the current rate.
 pub(super) fn to_take_over(node: &Node) -> (u64, Option<Duration>) {
-    let (due, held) = node
-        .membership()
-        .transfer_counts()
-        .get(&node.me)
-        .copied()
-        .unwrap_or_default();
-    (
-        (due - held) as u64,
-        node.layout.transfer_time_left((due, held)),
-    )
+    let counts = node.membership().transfer_counts();
+    let (due, held) = counts.get(&node.me).copied().unwrap_or_default();
+    let eta = node.layout.transfer_time_left((due, held));
+    ((due - held) as u64, eta)
 }
 
 /// Estimates the bytes per partition of each database, to predict how much data a layout change moves. This node's disk usage is
@@ -395,6 +329,10 @@ impl Bytes {
     }
 }
 
+fn staged_list(members: &Membership, view: &ClusterView, subjects: Vec<EditTarget>) -> Reply {
+    Reply::array(subjects.into_iter().map(|it| staged(members, view, it)))
+}
+
 /// Formats a staged layout change as the command arguments that stage it.
 fn staged(members: &Membership, view: &ClusterView, subject: EditTarget) -> Reply {
     let id = match subject {
@@ -409,15 +347,8 @@ fn staged(members: &Membership, view: &ClusterView, subject: EditTarget) -> Repl
             return Reply::bulk(format!("REPLICAS {own} DB {db}"));
         }
     };
-    let name = view
-        .nodes
-        .get(&id)
-        .map_or_else(|| id.to_string(), |standing| standing.member.name.clone());
-    if members
-        .members
-        .get(&id)
-        .is_none_or(|member| !member.is_present())
-    {
+    let name = name_of(view, id);
+    if !members.members.get(&id).is_some_and(Member::is_present) {
         return Reply::bulk(format!("REMOVE {name}"));
     }
     Reply::bulk(match members.staged_placement(id) {

@@ -174,10 +174,8 @@ impl Server {
             }
             socket.local_addr().ok().map(|addr| addr.to_string())
         } else {
-            config
-                .unix_socket
-                .as_ref()
-                .map(|path| format!("{}:0", path.display()))
+            let path = config.unix_socket.as_ref();
+            path.map(|path| format!("{}:0", path.display()))
         };
         let laddr = laddr.unwrap_or_default();
         let mut session = Session::new(
@@ -238,15 +236,10 @@ impl Server {
         tls: Requirement,
     ) -> Option<Stream> {
         let (from, port) = (socket.peer_addr().ok()?, socket.local_addr().ok()?.port());
-        let met = self
-            .tls
-            .accept(socket, party, tls)
-            .await
-            .map_err(|refused| refused.error);
-        if let Some(error) = met
-            .as_ref()
-            .err()
-            .filter(|error| error.kind() != ErrorKind::UnexpectedEof)
+        let accepted = self.tls.accept(socket, party, tls).await;
+        let met = accepted.map_err(|refused| refused.error);
+        if let Err(error) = &met
+            && error.kind() != ErrorKind::UnexpectedEof
         {
             tracing::warn!("A client from {from} is refused on port {port}: {error}");
         }

@@ -100,12 +100,8 @@ impl LoginLimits {
             };
             allowed.is_some_and(|allowed| since.elapsed() >= allowed)
         };
-        pending
-            .iter()
-            .enumerate()
-            .filter(is_overdue)
-            .map(|(_, (id, _))| *id)
-            .collect()
+        let overdue = pending.iter().enumerate().filter(is_overdue);
+        overdue.map(|(_, (id, _))| *id).collect()
     }
 }
 
@@ -148,11 +144,8 @@ impl Logins {
         let accepted = if session.is_sentinel {
             let config = self.settings.config();
             let set = config.sentinel_password.as_ref();
-            session.log_in_as_sentinel(
-                user,
-                &given,
-                set.map(|it| PasswordHash::of(it.as_str().as_bytes())),
-            )
+            let hash = set.map(|it| PasswordHash::of(it.as_str().as_bytes()));
+            session.log_in_as_sentinel(user, &given, hash)
         } else {
             session.log_in(self.accounts.users(), user, credential)
         };
@@ -164,13 +157,9 @@ impl Logins {
             (false, Some(_)) => return Err(LOADING.into()),
             (false, None) => {
                 let denial = Denial::of(DenialReason::Auth, call.arg(0));
-                self.accounts.log_denial(
-                    session,
-                    user,
-                    &call.spec.full_name(),
-                    &denial,
-                    session.context(),
-                );
+                let command = call.spec.full_name();
+                self.accounts
+                    .log_denial(session, user, &command, &denial, session.context());
                 self.limits.log_failure(&session.addr);
                 return Err(WRONG_PASSWORD.into());
             }
@@ -184,13 +173,9 @@ impl Logins {
         if let Some(early) = &mut session.early {
             *early = (Bytes::copy_from_slice(name), Credential::Certificate);
         } else if !accepted {
-            self.accounts.log_denial(
-                session,
-                name,
-                "",
-                &Denial::of(DenialReason::Certificate, b""),
-                session.context(),
-            );
+            let denial = Denial::of(DenialReason::Certificate, b"");
+            self.accounts
+                .log_denial(session, name, "", &denial, session.context());
         }
     }
 

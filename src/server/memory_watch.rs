@@ -22,11 +22,8 @@ const SETTLED_BYTES: u64 = 1 << 20;
 
 /// Returns the division of memory for these settings on this machine.
 pub(crate) fn memory_shares(config: &Config) -> MemoryShares {
-    MemoryShares::within(
-        system::total_memory(),
-        config.maxmemory,
-        config.max_in_flight,
-    )
+    let total = system::total_memory();
+    MemoryShares::within(total, config.maxmemory, config.max_in_flight)
 }
 
 /// Applies the memory limits in `shares` to a node's queues, large values in flight and access statistics.
@@ -79,14 +76,11 @@ fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     if resident() > shares.tight() {
         system::purge();
     }
-    let capacity = replica.row_cache().capacity();
-    let next = shares.next_rows(
-        capacity,
-        replica.row_cache().memory_bytes(),
-        resident() + for_clients,
-    );
+    let cache = replica.row_cache();
+    let capacity = cache.capacity();
+    let next = shares.next_rows(capacity, cache.memory_bytes(), resident() + for_clients);
     if next != capacity {
-        replica.row_cache().resize(next);
+        cache.resize(next);
     }
     replica.reclaimer().spill_deadlines(shares.rows);
     if next == shares.min_rows && HEADROOM.is_tight() {

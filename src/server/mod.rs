@@ -18,7 +18,7 @@ mod access;
 pub(crate) mod admin;
 mod backup;
 pub mod clients;
-mod cluster_settings;
+pub(crate) mod cluster_settings;
 pub mod connection;
 pub(crate) mod dispatch;
 pub(crate) mod file_limit;
@@ -151,13 +151,10 @@ impl Server {
         renames: Option<Renames>,
     ) -> Arc<Server> {
         let pubsub = Arc::new(PubSub::new(settings.clone()));
-        cluster_settings::configure(&current.load(), &settings.config());
-        current
-            .load()
-            .coordinator
-            .publisher()
-            .set_audience(pubsub.clone());
-        let tracking = current.load().coordinator.tracking().table();
+        let node = current.get();
+        cluster_settings::configure(&node, &settings.config());
+        node.coordinator.publisher().set_audience(pubsub.clone());
+        let tracking = node.coordinator.tracking().table();
         let spikes = Arc::new(Spikes::default());
         spikes.set_threshold(settings.config().latency_threshold_ms);
         let slow = Arc::new(SlowLog::new(&settings.config()));
@@ -187,7 +184,7 @@ impl Server {
             migrate_links: migrate::LinkPool::default(),
             pubsub,
             tracking,
-            stats: Stats::new(),
+            stats: Stats::default(),
             slow,
             hot: HotKeys::default(),
             key_costs: KeyCosts::default(),
@@ -201,7 +198,7 @@ impl Server {
             opened: Notify::new(),
             link_failures: Arc::default(),
         });
-        server.register_with(&server.node());
+        server.register_with(&node);
         server
     }
 

@@ -3,7 +3,7 @@
 //! Nodes are identified by name, and times are integers in the unit of the field's name. Unknown values are nil and no field is
 //! omitted, so all replies of a kind have the same shape.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Server;
@@ -14,7 +14,7 @@ use super::observe::slow::SlowLog;
 use super::observe::system::now_ms;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::cluster::view::MemberStatus;
-use crate::cluster::{ClusterView, Membership, PeerDiagnosis, Placement};
+use crate::cluster::{ClusterView, Member, Membership, PeerDiagnosis, Placement};
 use crate::commands::dynamo::operate::{FailoverRequest, OperatorRequest, SyncScope};
 use crate::metrics::REPAIRED_ROWS;
 use crate::node::{BackupError, BackupTrigger, Failover, FailoverError, Node, SyncAge};
@@ -80,7 +80,13 @@ impl Server {
 
 /// Returns the member with this name or id.
 fn member_called(view: &ClusterView, called: &str) -> Result<NodeId, String> {
-    let mut members = view.nodes.values().map(|standing| &standing.member);
+    find_member(view.nodes.values().map(|it| &it.member), called)
+}
+
+pub(super) fn find_member<'a>(
+    mut members: impl Iterator<Item = &'a Member>,
+    called: &str,
+) -> Result<NodeId, String> {
     let found = members.find(|it| it.name == called || it.id.to_string() == called);
     found
         .map(|it| it.id)
@@ -90,30 +96,16 @@ fn member_called(view: &ClusterView, called: &str) -> Result<NodeId, String> {
 pub(super) fn nodes(node: &Node) -> Reply {
     let view = node.coordinator.view().load_full();
     let members = node.membership();
-    let opinions = node.liveness.peer_diagnoses();
-    let opinion = |id| {
-        opinions
-            .iter()
-            .find(|(of, _)| *of == id)
-            .map(|(_, opinion)| opinion)
-    };
+    let opinions = BTreeMap::from_iter(node.liveness.peer_diagnoses());
     Reply::array(view.nodes.values().map(|standing| {
         let id = standing.member.id;
         let described = described(&view, &members, standing);
-        let believed = believed(&view, standing, opinion(id));
+        let believed = believed(&view, standing, opinions.get(&id));
         let own = known_of_itself(node, id == view.me);
-        let tls = standing
-            .member
-            .with_client_port(true)
-            .map(|member| ("tls-address", Reply::bulk(member.client_addr())));
-        Reply::map(
-            described
-                .into_iter()
-                .chain(believed)
-                .chain(round_trip(node, id))
-                .chain(own)
-                .chain(tls),
-        )
+        let tls = standing.member.with_client_port(true);
+        let tls = tls.map(|member| ("tls-address", Reply::bulk(member.client_addr())));
+        let fields = described.into_iter().chain(believed);
+        Reply::map(fields.chain(round_trip(node, id)).chain(own).chain(tls))
     }))
 }
 
@@ -125,12 +117,10 @@ fn known_of_itself(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
 
     let (replica, ring) = (node.replica(), node.coordinator.view().load().ring.clone());
     let hash = format!("{:032x}", ring.layout().hash());
+    let intake = replica.intake();
     [
         ("amnesiac", own_bool(replica.identity().is_amnesiac())),
-        (
-            "sick",
-            own_bool(replica.intake().check_unrestricted().is_err()),
-        ),
+        ("sick", own_bool(intake.check_unrestricted().is_err())),
         ("alone", own_bool(node.members.has_lost_all_peers())),
         ("layout-hash", own(Reply::bulk(hash))),
     ]
@@ -162,12 +152,7 @@ fn hints(node: &Node) -> Reply {
             ("skipped", int(stats.skipped)),
         ])
     });
-    let oldest = stats
-        .values()
-        .map(|stats| stats.oldest_ms)
-        .filter(|ms| *ms > 0)
-        .min()
-        .unwrap_or(0);
+    let oldest = oldest_hint_ms(stats.values()).unwrap_or(0);
     Reply::map([
         ("count", sum(|stats| stats.count)),
         ("bytes", sum(|stats| stats.bytes)),
@@ -175,6 +160,10 @@ fn hints(node: &Node) -> Reply {
         ("skipped", sum(|stats| stats.skipped)),
         ("owners", Reply::array(owners)),
     ])
+}
+
+pub(super) fn oldest_hint_ms<'a>(stats: impl Iterator<Item = &'a HintStats>) -> Option<u64> {
+    stats.map(|it| it.oldest_ms).filter(|ms| *ms > 0).min()
 }
 
 fn sync_status(node: &Node) -> Reply {
@@ -189,6 +178,7 @@ fn sync_status(node: &Node) -> Reply {
         ])
     });
     let repaired = REPAIRED_ROWS.all().map(|(cause, rows)| (cause, int(rows)));
+    let nodes = peers.iter().map(|peer| verified_with(&view, *peer, &pairs));
     Reply::map([
         ("period-ms", millis(status.period)),
         ("pairs", int(status.pairs as u64)),
@@ -197,14 +187,7 @@ fn sync_status(node: &Node) -> Reply {
         ("oldest", pair_or_nil(&view, status.oldest)),
         ("oldest-live", pair_or_nil(&view, status.oldest_live)),
         ("running", running.unwrap_or(Reply::Nil)),
-        (
-            "nodes",
-            Reply::array(
-                peers
-                    .into_iter()
-                    .map(|peer| verified_with(&view, peer, &pairs)),
-            ),
-        ),
+        ("nodes", Reply::array(nodes)),
         ("repaired", Reply::map(repaired)),
         ("background", background_reply(node)),
     ])
@@ -216,32 +199,24 @@ fn sync_of(node: &Node, partition: Partition) -> Result<Reply, String> {
     if !view.owns(partition) {
         return Err(format!("ERR this node owns no partition {}", partition.0));
     }
-    let pairs = node
-        .sync_schedule
-        .sync_ages()
-        .into_iter()
-        .filter(|pair| pair.partition == partition);
-    Ok(Reply::array(
-        pairs.map(|pair| pair_or_nil(&view, Some(pair))),
-    ))
+    let mut pairs = node.sync_schedule.sync_ages();
+    pairs.retain(|pair| pair.partition == partition);
+    let replies = pairs.into_iter().map(|pair| pair_or_nil(&view, Some(pair)));
+    Ok(Reply::array(replies))
 }
 
 /// Schedules immediate anti-entropy, and returns the number of (partition, peer) pairs to compare.
 fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
     let view = node.coordinator.view().load_full();
-    let pairs = match scope {
-        SyncScope::All => node.sync_schedule.sync_now(None, None),
-        SyncScope::Partition(partition) if view.owns(*partition) => {
-            node.sync_schedule.sync_now(Some(*partition), None)
-        }
+    let (partition, peer) = match scope {
+        SyncScope::All => (None, None),
+        SyncScope::Partition(partition) if view.owns(*partition) => (Some(*partition), None),
         SyncScope::Partition(partition) => {
             return Err(format!("ERR this node owns no partition {}", partition.0));
         }
-        SyncScope::Node(called) => node
-            .sync_schedule
-            .sync_now(None, Some(member_called(&view, called)?)),
+        SyncScope::Node(called) => (None, Some(member_called(&view, called)?)),
     };
-    Ok(int(pairs as u64))
+    Ok(int(node.sync_schedule.sync_now(partition, peer) as u64))
 }
 
 /// Returns the current rate limit of background work, and the reason for it.
@@ -261,12 +236,9 @@ fn background_reply(node: &Node) -> Reply {
 fn terms(node: &Node, which: Option<Partition>) -> Result<Reply, String> {
     let view = node.coordinator.view().load_full();
     let partitions = view.ring.partitions();
-    if let Some(unknown) = which.filter(|at| at.0 >= partitions.count()) {
-        return Err(format!(
-            "ERR there is no partition {}: there are {}",
-            unknown.0,
-            partitions.count()
-        ));
+    let count = partitions.count();
+    if let Some(Partition(at)) = which.filter(|at| at.0 >= count) {
+        return Err(format!("ERR there is no partition {at}: there are {count}"));
     }
     let wanted = partitions
         .iter()
@@ -276,22 +248,14 @@ fn terms(node: &Node, which: Option<Partition>) -> Result<Reply, String> {
 
 fn term_reply(node: &Node, view: &ClusterView, partition: Partition) -> Reply {
     let term = Some(node.replica().terms().latest(partition)).filter(|term| *term != Term::NONE);
-    let owners = view
-        .ring
-        .owners(partition)
-        .iter()
-        .map(|owner| node_or_nil(view, Some(*owner)));
+    let coordinator = view.coordinator(partition);
+    let is_settled = node.coordinator.terms().is_authoritative(partition);
+    let owners = view.ring.owners(partition).iter().copied();
     Reply::map([
         ("partition", Reply::Int(partition.0.into())),
-        ("owners", Reply::array(owners)),
-        (
-            "coordinator",
-            node_or_nil(view, view.coordinator(partition)),
-        ),
-        (
-            "settled",
-            Reply::Bool(node.coordinator.terms().is_authoritative(partition)),
-        ),
+        ("owners", names(view, owners)),
+        ("coordinator", node_or_nil(view, coordinator)),
+        ("settled", Reply::Bool(is_settled)),
         ("term", int(term.map_or(0, |term| term.number))),
         ("claimed-by", node_or_nil(view, term.map(|term| term.node))),
     ])
@@ -300,14 +264,12 @@ fn term_reply(node: &Node, view: &ClusterView, partition: Partition) -> Reply {
 /// Returns the slow log entries with their traces, newest first.
 fn slow_with_steps(slow: &SlowLog, count: usize) -> Reply {
     Reply::array(slow.latest(count).into_iter().map(|entry| {
+        let args = entry.args.into_iter().map(Reply::Bulk);
         Reply::map([
             ("id", int(entry.id)),
             ("at", int(entry.at_s)),
             ("took-us", int(entry.took_us)),
-            (
-                "command",
-                Reply::array(entry.args.into_iter().map(Reply::Bulk)),
-            ),
+            ("command", Reply::array(args)),
             ("client", Reply::bulk(entry.addr)),
             ("client-name", Reply::Bulk(entry.name)),
             ("steps", events_to_reply(entry.steps)),
@@ -318,11 +280,9 @@ fn slow_with_steps(slow: &SlowLog, count: usize) -> Reply {
 /// Returns keys with their commands per second, the hottest first.
 fn hot_keys(hot: &HotKeys) -> Reply {
     let hottest = hot.hottest(std::time::Instant::now());
-    Reply::array(
-        hottest
-            .into_iter()
-            .map(|(key, rate)| Reply::array([Reply::Bulk(key), Reply::Double(rate.round())])),
-    )
+    let reply =
+        |(key, rate): (_, f64)| Reply::array([Reply::Bulk(key), Reply::Double(rate.round())]);
+    Reply::array(hottest.into_iter().map(reply))
 }
 
 /// Returns the fields that a member announces, and its position in the layout.
@@ -336,12 +296,8 @@ fn described(
         weight: member.weight,
         zone: member.zone.clone(),
     });
-    let coordinated = view
-        .ring
-        .partitions()
-        .iter()
-        .filter(|at| view.coordinator(*at) == Some(id))
-        .count();
+    let partitions = view.ring.partitions().iter();
+    let coordinated = partitions.filter(|at| view.coordinator(*at) == Some(id));
     [
         ("id", Reply::bulk(id.to_string())),
         ("name", Reply::bulk(member.name.clone())),
@@ -353,7 +309,7 @@ fn described(
         ("incarnation", int(member.incarnation)),
         ("features", int(member.features)),
         ("owned", int(view.ring.layout().share(id).owned)),
-        ("coordinated", int(coordinated as u64)),
+        ("coordinated", int(coordinated.count() as u64)),
     ]
 }
 
@@ -363,51 +319,38 @@ fn believed(
     standing: &MemberStatus,
     opinion: Option<&PeerDiagnosis>,
 ) -> [(&'static str, Reply); 10] {
-    let names =
-        |nodes: &[NodeId]| Reply::array(nodes.iter().map(|id| node_or_nil(view, Some(*id))));
+    let verdict = opinion.map(|it| it.verdict.name());
+    let phi = opinion.map_or(0.0, |it| it.phi);
+    let ahead_ms = opinion.and_then(|it| it.ahead_ms);
+    let reached_by = opinion.into_iter().flat_map(|it| &it.reached_by);
+    let missed_by = opinion.into_iter().flat_map(|it| &it.missed_by);
     let silence = opinion.and_then(|opinion| opinion.silence);
     [
         ("myself", Reply::Bool(standing.member.id == view.me)),
         ("live", Reply::Bool(standing.live)),
         ("ready", Reply::Bool(standing.health.ready)),
         ("counted", Reply::Bool(standing.health.votes)),
-        (
-            "opinion",
-            opinion.map_or(Reply::Nil, |opinion| {
-                Reply::bulk_static(opinion.verdict.name())
-            }),
-        ),
-        (
-            "phi",
-            Reply::Double(opinion.map_or(0.0, |opinion| (opinion.phi * 100.0).round() / 100.0)),
-        ),
+        ("opinion", verdict.map_or(Reply::Nil, Reply::bulk_static)),
+        ("phi", Reply::Double((phi * 100.0).round() / 100.0)),
         ("silent-ms", silence.map_or(Reply::Nil, millis)),
-        (
-            "clock-ahead-ms",
-            opinion
-                .and_then(|opinion| opinion.ahead_ms)
-                .map_or(Reply::Nil, Reply::Int),
-        ),
-        (
-            "reached-by",
-            names(opinion.map_or(&[], |opinion| &opinion.reached_by)),
-        ),
-        (
-            "missed-by",
-            names(opinion.map_or(&[], |opinion| &opinion.missed_by)),
-        ),
+        ("clock-ahead-ms", ahead_ms.map_or(Reply::Nil, Reply::Int)),
+        ("reached-by", names(view, reached_by.copied())),
+        ("missed-by", names(view, missed_by.copied())),
     ]
 }
 
 /// Returns the node's name, its id if the name is unknown, or nil for `None`.
 pub(super) fn node_or_nil(view: &ClusterView, node: Option<NodeId>) -> Reply {
-    node.map_or(Reply::Nil, |id| {
-        let name = view
-            .nodes
-            .get(&id)
-            .map(|standing| standing.member.name.clone());
-        Reply::bulk(name.unwrap_or_else(|| id.to_string()))
-    })
+    node.map_or(Reply::Nil, |id| Reply::bulk(name_of(view, id)))
+}
+
+pub(super) fn name_of(view: &ClusterView, id: NodeId) -> String {
+    let known = view.nodes.get(&id);
+    known.map_or_else(|| id.to_string(), |it| it.member.name.clone())
+}
+
+pub(super) fn names(view: &ClusterView, nodes: impl IntoIterator<Item = NodeId>) -> Reply {
+    Reply::array(nodes.into_iter().map(|id| Reply::bulk(name_of(view, id))))
 }
 
 /// Describes a (partition, peer) pair, with the time since its last anti-entropy run, or since startup if there was none.
@@ -427,14 +370,12 @@ fn pair_or_nil(view: &ClusterView, pair: Option<SyncAge>) -> Reply {
 fn verified_with(view: &ClusterView, peer: NodeId, pairs: &[SyncAge]) -> Reply {
     let shared = || pairs.iter().filter(|pair| pair.peer == peer);
     let oldest = shared().map(|pair| pair.age).max().unwrap_or_default();
+    let verified = shared().filter(|pair| pair.once).count();
     Reply::map([
         ("node", node_or_nil(view, Some(peer))),
         ("live", Reply::Bool(view.is_live(peer))),
         ("partitions", int(shared().count() as u64)),
-        (
-            "verified",
-            int(shared().filter(|pair| pair.once).count() as u64),
-        ),
+        ("verified", int(verified as u64)),
         ("oldest-ms", millis(oldest)),
     ])
 }

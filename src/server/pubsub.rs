@@ -145,11 +145,8 @@ impl PubSub {
 
     pub(crate) fn stop_monitoring(&self, id: u64) {
         let mut register = self.register.write();
-        if register
-            .monitors
-            .remove(&id)
-            .is_some_and(|inbox| inbox.is_standalone)
-        {
+        let removed = register.monitors.remove(&id);
+        if removed.is_some_and(|inbox| inbox.is_standalone) {
             self.subscribers.adjust_count(Topic::Commands, -1);
         }
         self.monitored
@@ -185,9 +182,8 @@ impl PubSub {
     /// Returns the channels or patterns of the given kind to which client `id` is subscribed.
     pub(crate) fn subscriptions(&self, id: u64, kind: Subscription) -> Vec<Bytes> {
         let register = self.register.read();
-        let names = register
-            .clients
-            .get(&id)
+        let subscriber = register.clients.get(&id);
+        let names = subscriber
             .into_iter()
             .flat_map(|subscriber| &subscriber.names);
         names
@@ -198,11 +194,7 @@ impl PubSub {
 
     /// The inbox of a client that has ever subscribed.
     pub(crate) fn inbox(&self, id: u64) -> Option<Arc<Inbox>> {
-        self.register
-            .read()
-            .clients
-            .get(&id)
-            .map(|subscriber| subscriber.inbox.clone())
+        Some(self.register.read().clients.get(&id)?.inbox.clone())
     }
 
     /// Removes a disconnected client. Returns whether it was ever a subscriber or monitor.
@@ -236,10 +228,8 @@ impl PubSub {
     /// a second: nothing else checks a subscriber that gets no more messages.
     pub(crate) fn check_limits(&self) {
         let limit = self.limit();
-        for subscriber in self.register.read().clients.values() {
-            subscriber
-                .inbox
-                .check(&mut subscriber.inbox.waiting.lock(), &limit);
+        for Subscriber { inbox, .. } in self.register.read().clients.values() {
+            inbox.check(&mut inbox.waiting.lock(), &limit);
         }
     }
 
@@ -296,10 +286,8 @@ impl LocalSubscribers for PubSub {
 
     fn count(&self, news: &News) -> usize {
         let register = self.register.read();
-        register
-            .receivers(news)
-            .filter(|it| !it.1.is_sentinel)
-            .count()
+        let receivers = register.receivers(news);
+        receivers.filter(|it| !it.1.is_sentinel).count()
     }
 
     fn deliver(&self, news: &News) -> usize {
@@ -320,24 +308,15 @@ impl LocalSubscribers for PubSub {
 
     fn listening(&self, asked: &Listening) -> Reply {
         let register = self.register.read();
-        let names = |shard: bool| {
-            if shard {
-                &register.shards
-            } else {
-                &register.channels
-            }
-        };
         match asked {
             Listening::Channels { shard, pattern } => {
-                let fits = |name: &&Bytes| {
-                    pattern
-                        .as_ref()
-                        .is_none_or(|pattern| glob::matches(pattern, name))
-                };
-                Reply::array(names(*shard).keys().filter(fits).cloned().map(Reply::Bulk))
+                let fits =
+                    |name: &&Bytes| pattern.as_ref().is_none_or(|it| glob::matches(it, name));
+                let names = register.named(*shard).keys();
+                Reply::array(names.filter(fits).cloned().map(Reply::Bulk))
             }
             Listening::Numbers { shard, channels } => {
-                let count = |name| names(*shard).get(name).map_or(0, BTreeMap::len);
+                let count = |name| register.named(*shard).get(name).map_or(0, BTreeMap::len);
                 Reply::array(channels.iter().map(|name| Reply::Int(count(name) as i64)))
             }
             Listening::Patterns => Reply::array(register.patterns.keys().cloned().map(Reply::Bulk)),
@@ -357,16 +336,16 @@ fn message_of(news: &News, pattern: Option<&Bytes>) -> Reply {
 }
 
 impl Register {
+    fn named(&self, shard: bool) -> &HashMap<Bytes, Listeners> {
+        if shard { &self.shards } else { &self.channels }
+    }
+
     /// Returns the subscriptions that match a message, each with its pattern if it has one.
     fn receivers<'a>(
         &'a self,
         news: &'a News,
     ) -> impl Iterator<Item = (Option<&'a Bytes>, &'a Arc<Inbox>)> {
-        let names = if news.shard {
-            &self.shards
-        } else {
-            &self.channels
-        };
+        let names = self.named(news.shard);
         let named = names.get(&news.channel).map(|listeners| (None, listeners));
         let fitting = self
             .patterns
@@ -462,10 +441,9 @@ impl Inbox {
     pub(crate) fn take(&self, most: usize) -> Vec<Reply> {
         let mut waiting = self.waiting.lock();
         let mut taken = Vec::new();
-        while waiting.writing < most {
-            let Some(message) = waiting.messages.pop_front() else {
-                break;
-            };
+        while waiting.writing < most
+            && let Some(message) = waiting.messages.pop_front()
+        {
             let weight = weight(&message);
             waiting.bytes = waiting.bytes.saturating_sub(weight);
             waiting.writing = waiting.writing.saturating_add(weight);

@@ -39,12 +39,10 @@ impl<'a> RdbFile<'a> {
         } else {
             &libraries[..]
         };
-        let least = if wanted.is_empty() {
-            summary.version
-        } else {
-            summary.version.max(RdbVersion::Redis7)
-        };
-        summary.version = wants.version.unwrap_or(least);
+        if !wanted.is_empty() {
+            summary.version = summary.version.max(RdbVersion::Redis7);
+        }
+        summary.version = wants.version.unwrap_or(summary.version);
         let preamble = preamble(&mut summary, wanted, coordinator.env().now_ms());
         summary.bytes += (preamble.len() + size_of_val(&END) + size_of::<u64>()) as u64;
         summary

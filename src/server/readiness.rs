@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Server;
-use super::observe::facts::flag;
+use super::observe::facts::{flag, or_empty};
 use crate::base::id::NodeId;
 use crate::base::timeouts::replication::PROBE_WAIT;
 use crate::cluster::view::MemberStatus;
@@ -162,12 +162,8 @@ impl Server {
             }
         };
         let view = node.coordinator.view().load();
-        let mut all: Vec<String> = view
-            .nodes
-            .values()
-            .filter(|it| chosen(it))
-            .filter_map(describe)
-            .collect();
+        let members = view.nodes.values().filter(|it| chosen(it));
+        let mut all: Vec<String> = members.filter_map(describe).collect();
         all.sort();
         (!all.is_empty()).then(|| one_line(&all.join(", ")))
     }
@@ -176,29 +172,20 @@ impl Server {
     pub(super) fn readiness_facts(&self) -> Vec<(&'static str, String)> {
         let node = self.node();
         let available = node.coordinator.availability(node.health());
-        let why = |checked: Result<(), Unready>| {
-            checked.err().map(|why| why.to_string()).unwrap_or_default()
-        };
-        let mut facts = vec![
-            ("not_serving", why(self.check_serving(&node, available))),
-            (
-                "restart_pending",
-                why(self.check_restarted(&node, available)),
-            ),
-        ];
+        let not_serving = or_empty(self.check_serving(&node, available).err());
+        let pending = or_empty(self.check_restarted(&node, available).err());
+        let mut facts = vec![("not_serving", not_serving), ("restart_pending", pending)];
         if !self.is_starting() {
             let weak = node.coordinator.weak_quorum_databases();
             let weak = Vec::from_iter(weak.iter().map(|db| db.0.to_string()));
+            let tolerated = available.failures_tolerated;
             facts.extend([
                 ("weak_databases", weak.join(" ")),
                 ("caught_up", flag(node.catch_up.is_done())),
                 ("keys_readable", available.readable.name().to_owned()),
                 ("keys_writable", available.writable.name().to_owned()),
                 ("stand_ins_needed", flag(available.needs_stand_ins)),
-                (
-                    "failures_tolerated",
-                    available.failures_tolerated.to_string(),
-                ),
+                ("failures_tolerated", tolerated.to_string()),
             ]);
         }
         facts
@@ -210,10 +197,8 @@ fn check_probes(node: &Node) -> Result<(), Unready> {
     failed.pop_first().map_or(Ok(()), |(coordinator, why)| {
         let view = node.coordinator.view().load();
         let name = view.nodes.get(&coordinator).map(|it| &it.member.name);
-        Err(Unready::Probe(
-            name.map(|it| one_line(it)).unwrap_or_default(),
-            one_line(&why),
-        ))
+        let name = name.map(|it| one_line(it)).unwrap_or_default();
+        Err(Unready::Probe(name, one_line(&why)))
     })
 }
 

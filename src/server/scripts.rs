@@ -14,7 +14,7 @@ use crate::commands::scripting::ScriptCall;
 use crate::commands::{Call, CommandError, Session, Spec};
 use crate::coordinator::scripts::read_keys;
 use crate::coordinator::scripts::script::{self, ResolvedScript};
-use crate::lua::{self, Called, Overseer, ScriptHost};
+use crate::lua::{self, Called, ScriptHost};
 use crate::node::Node;
 use crate::replication::shared::running_scripts;
 use crate::replication::{Finished, Started, Task};
@@ -133,11 +133,8 @@ impl Calling {
     /// The error if the script's flags forbid this call, or if a key is too long.
     fn refusal(&self, session: &Session) -> Option<Reply> {
         let too_long = || {
-            self.keys()
-                .iter()
-                .try_for_each(check_key_length)
-                .err()
-                .map(CommandError::into_reply)
+            let checked = self.keys().iter().try_for_each(check_key_length);
+            checked.err().map(CommandError::into_reply)
         };
         forbidden(self.found.permissions, self.called.read_only, session.mode).or_else(too_long)
     }
@@ -191,23 +188,16 @@ impl Calling {
             read_only: self.read_only(),
             found: None,
         };
-        let reply = self.run_with(&mut probe, self.begin().0.clone());
+        let run = self.begin();
+        let input = lua::ScriptInput {
+            program: &self.found.program,
+            function: self.found.function.as_ref(),
+            keys: self.keys(),
+            args: self.rest(),
+            overseer: run.0.clone(),
+        };
+        let reply = lua::run(&input, &mut probe);
         probe.found.ok_or(reply)
-    }
-
-    fn run_with(&self, host: &mut dyn ScriptHost, overseer: Arc<dyn Overseer>) -> Reply {
-        let (program, function) = (&self.found.program, &self.found.function);
-        let (keys, args) = (self.keys(), self.rest());
-        lua::run(
-            &lua::ScriptInput {
-                program,
-                function: function.as_ref(),
-                keys,
-                args,
-                overseer,
-            },
-            host,
-        )
     }
 
     /// Registers the script as running, without locking any data.
@@ -216,10 +206,8 @@ impl Calling {
         let name = function.as_ref().unwrap_or(&program.sha).clone();
         let coordinator = &self.node.coordinator;
         let given = self.args.get(2..).unwrap_or_default();
-        coordinator
-            .scripts()
-            .running()
-            .begin(coordinator.env(), name, given, function.is_some())
+        let running = coordinator.scripts().running();
+        running.begin(coordinator.env(), name, given, function.is_some())
     }
 
     /// Builds the task that runs the script. `place` is the key by which the task is routed.
@@ -267,12 +255,9 @@ impl ScriptHost for FirstKeyProbe<'_> {
     fn call(&mut self, args: Arguments) -> Called {
         match verify(&args, self.read_only) {
             Ok(spec) => {
-                let first = Call { spec, args: &args }
-                    .keys()
-                    .next()
-                    .filter(|key| check_key_length(key).is_ok())
-                    .cloned();
-                self.found = Some(first);
+                let call = Call { spec, args: &args };
+                let first = call.keys().next();
+                self.found = Some(first.filter(|key| check_key_length(key).is_ok()).cloned());
                 Called::Ended
             }
             Err(refused) => Called::Answered(refused),

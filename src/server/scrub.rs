@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::observe::facts::flag;
+use super::observe::facts::{flag, or_empty};
 use crate::base::timeouts::server::SCRUB_FLUSH_TIMEOUT;
 use crate::config::Settings;
 use crate::env::blocking;
@@ -87,11 +87,8 @@ impl Scrubs {
             let node = self.current.get();
             let age =
                 Duration::from_millis(node.coordinator.env().now_ms().saturating_sub(since_ms));
-            let is_due = self
-                .settings
-                .config()
-                .scrub_interval
-                .is_some_and(|it| age >= it)
+            let interval = self.settings.config().scrub_interval;
+            let is_due = interval.is_some_and(|it| age >= it)
                 || node.replica().damage().has(&DamagedPart::SomeTable);
             if !self.begin_scrub(is_due && Instant::now() >= not_before) {
                 continue;
@@ -121,11 +118,8 @@ impl Scrubs {
             } else if damaged.is_empty() || last.elapsed() < pause {
                 continue;
             }
-            let repaired = node
-                .coordinator
-                .value_scrubber()
-                .check_values(ValueScope::Damaged)
-                .await;
+            let scrubber = node.coordinator.value_scrubber();
+            let repaired = scrubber.check_values(ValueScope::Damaged).await;
             self.state.lock().unrepaired = repaired.unwrap_or_else(|fault| {
                 tracing::debug!(%fault, "damaged values were not repaired");
                 damaged
@@ -153,19 +147,15 @@ impl Scrubs {
             // replaces the whole store, including those values.
             return Ok(());
         }
+        let scrubber = node.coordinator.value_scrubber();
         for region in node.replica().regions().collect::<Vec<_>>() {
             let replica = node.replica().clone();
-            let verified = blocking(&**node.coordinator.env(), move || {
-                replica.checkpoints().verify(region)
-            })
-            .await;
+            let verify = move || replica.checkpoints().verify(region);
+            let verified = blocking(&**node.coordinator.env(), verify).await;
             let bytes = verified.ok_or(Fault::Stopped)??;
-            node.coordinator.value_scrubber().note_scrubbed(bytes).await;
+            scrubber.note_scrubbed(bytes).await;
         }
-        node.coordinator
-            .value_scrubber()
-            .check_values(ValueScope::All)
-            .await?;
+        scrubber.check_values(ValueScope::All).await?;
         // Forget which repairs have failed, so that the repair loop rechecks all damaged values soon and clears the damage
         // records of those that were replaced.
         self.state.lock().unrepaired.clear();
@@ -239,10 +229,7 @@ impl Scrubs {
             ("scrubbing", flag(state.is_busy(parts.keys()))),
             ("damaged", parts.len().to_string()),
             ("damage", parts.into_values().next().unwrap_or_default()),
-            (
-                "damage_kept",
-                kept.map(ReplacementRefusal::to_string).unwrap_or_default(),
-            ),
+            ("damage_kept", or_empty(kept)),
             ("refilling", flag(damage.is_refilling())),
         ]
     }

@@ -96,12 +96,9 @@ impl Sentinel {
                     Reverse(member.name.clone()),
                 )
             })?;
-        self.current
-            .get()
-            .coordinator
-            .writer()
-            .reaches_a_write_quorum()
-            .then_some(member)
+        let node = self.current.get();
+        let has_quorum = node.coordinator.writer().reaches_a_write_quorum();
+        has_quorum.then_some(member)
     }
 
     /// Notifies subscribers whenever the master changes, for as long as the process runs.

@@ -126,10 +126,8 @@ impl SharedState {
     ) -> BoxFuture<'static, Response> {
         match request {
             ServerRequest::Settings { records, digest } => {
-                return self
-                    .cluster_settings
-                    .clone()
-                    .answer_settings(records, digest);
+                let settings = self.cluster_settings.clone();
+                return settings.answer_settings(records, digest);
             }
             ServerRequest::Subscribers { update } => {
                 let follows_on = self.pubsub.subscribers().apply_update(from, update);
@@ -164,11 +162,8 @@ impl SharedState {
     async fn send_subscribers_to(&self, peer: NodeId) {
         let env = self.current.get().coordinator.env().clone();
         let time_limit = self.current.get().options().peer_timeout;
-        let _ = timeout(
-            time_limit,
-            self.pubsub.subscribers().send_updates(&*env, peer),
-        )
-        .await;
+        let sending = self.pubsub.subscribers().send_updates(&*env, peer);
+        let _ = timeout(time_limit, sending).await;
     }
 
     async fn send_pause(&self) {

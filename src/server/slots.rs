@@ -50,19 +50,14 @@ impl Slots {
     /// Records the current slot map, and returns whether it has changed.
     pub(crate) fn note(&self, node: &Node) -> bool {
         let mut kept = self.recent.lock();
-        if kept
-            .back()
-            .is_some_and(|latest| latest.hash == node.coordinator.view().load().slots.hash)
-        {
+        let latest = kept.back();
+        if latest.is_some_and(|latest| latest.hash == node.coordinator.view().load().slots.hash) {
             return false;
         }
         let current = Arc::new(facts::cluster(node));
         let serving =
             |facts: &ClusterFacts| BTreeSet::from_iter(facts.slots.iter().map(|it| it.2)).len();
-        if kept
-            .back()
-            .is_some_and(|before| serving(before) < serving(&current))
-        {
+        if latest.is_some_and(|before| serving(before) < serving(&current)) {
             *self.grew_at.lock() = Some(Instant::now());
         }
         kept.push_back(current);

@@ -76,20 +76,13 @@ impl Server {
         session.authenticated = false;
         session.user = DEFAULT_USER.into();
         session.login = Login::default();
-        if session
-            .addr
-            .parse()
-            .is_ok_and(|peer| self.is_protected_from(peer))
-        {
+        let users = self.accounts.users();
+        let peer = session.addr.parse();
+        if peer.is_ok_and(|peer| self.is_protected_from(peer)) {
             session.closing = true;
-        } else if !session.log_in(self.accounts.users(), &user, credential)
-            && credential == Credential::Certificate
+        } else if !session.log_in(users, &user, credential) && credential == Credential::Certificate
         {
-            session.log_in(
-                self.accounts.users(),
-                DEFAULT_USER.as_bytes(),
-                Credential::Nothing,
-            );
+            session.log_in(users, DEFAULT_USER.as_bytes(), Credential::Nothing);
         }
     }
 

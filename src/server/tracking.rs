@@ -53,11 +53,8 @@ impl Mailbox {
         };
         let mut push = |words: &[&'static str], last: Reply| {
             let words = words.iter().copied().map(Reply::bulk_static);
-            encode(
-                &Reply::Push(words.chain([last]).collect()),
-                session.protocol,
-                out,
-            );
+            let message = Reply::Push(words.chain([last]).collect());
+            encode(&message, session.protocol, out);
         };
         let keys = |invalidation| match invalidation {
             Invalidation::Keys(keys) => Reply::array(keys.into_iter().map(Reply::Bulk)),

@@ -51,10 +51,8 @@ const COMPARE_EVERY: Duration = Duration::from_millis(250);
 
 /// The hash of `requirepass`.
 pub(super) fn requirepass(config: &Config) -> Option<PasswordHash> {
-    config
-        .requirepass
-        .as_ref()
-        .map(|password| PasswordHash::of(password.as_str().as_bytes()))
+    let password = config.requirepass.as_ref()?;
+    Some(PasswordHash::of(password.as_str().as_bytes()))
 }
 
 /// Durably stores the ACL users that this node received when it joined a cluster.
@@ -67,11 +65,8 @@ pub(crate) fn store_joined(store: &dyn Store, records: &[UserRecord]) -> Result<
 }
 
 fn row(record: &UserRecord) -> Change {
-    Change::put(
-        Space::Node,
-        [RECORDS.0, blake3::hash(&record.name).as_bytes()].concat(),
-        record.encode(),
-    )
+    let key = [RECORDS.0, blake3::hash(&record.name).as_bytes()].concat();
+    Change::put(Space::Node, key, record.encode())
 }
 
 fn damaged(error: impl std::fmt::Display) -> StoreError {
@@ -176,10 +171,7 @@ impl Accounts {
         metrics::ACCESS_DENIED.increment(denial.reason.word());
         // The denied command may come from a script whose client is connected to another node. Use the local client with this id
         // only if its address matches too; otherwise describe the client from the session.
-        let known = self
-            .clients
-            .get(session.id)
-            .map(|client| client_facts(&client));
+        let known = self.clients.get(session.id).map(|it| client_facts(&it));
         let known = known
             .filter(|known| known.session.addr == session.addr)
             .unwrap_or_else(|| ClientFacts::of(session));
@@ -188,14 +180,9 @@ impl Accounts {
             last_command: command.to_owned(),
             ..known
         };
-        self.denials.add(
-            denial,
-            context,
-            user,
-            &client,
-            now_ms(),
-            self.settings.config().acl_log_max_len,
-        );
+        let max_len = self.settings.config().acl_log_max_len;
+        self.denials
+            .add(denial, context, user, &client, now_ms(), max_len);
     }
 
     /// Reads the users that this node has stored.
@@ -303,11 +290,8 @@ impl Accounts {
         let peers = live_peers(&self.current).into_iter();
         join_all(peers.map(|peer| self.clone().compare_users(peer))).await;
         let declared = self.settings.users();
-        let before = store
-            .get(Space::Node, DECLARED)?
-            .map(read_digests)
-            .transpose()
-            .map_err(damaged)?;
+        let stored = store.get(Space::Node, DECLARED)?;
+        let before = stored.map(read_digests).transpose().map_err(damaged)?;
         let mut noted = before.clone().unwrap_or_default();
         for (name, user) in declared {
             // A user whose digest has changed since the last start was edited in the configuration, and overwrites the cluster's
@@ -371,26 +355,20 @@ impl Accounts {
     /// Stores a digest of each ACL user declared in the configuration files, so that the next start can tell which users were
     /// edited.
     fn note_declared(&self, declared: &Declared) {
-        self.note(DECLARED, write_digests(&digests(declared)));
+        let digests = declared.iter().map(|(name, it)| (name.clone(), digest(it)));
+        self.note(DECLARED, write_digests(&digests.collect()));
     }
 
     fn note_declared_password(&self) {
-        self.note(
-            DECLARED_PASSWORD,
-            password_digest(requirepass(&self.settings.config())),
-        );
+        let digest = password_digest(requirepass(&self.settings.config()));
+        self.note(DECLARED_PASSWORD, digest);
     }
 
     /// Stores under `key` a digest of the configured users or password, with which the next start detects edits. The user records
     /// are stored first; otherwise a crash could lose an edit that the digest marks as applied.
     fn note(&self, key: &'static [u8], value: Vec<u8>) {
-        let submit = |_| {
-            self.current
-                .get()
-                .replica()
-                .committer()
-                .submit([Change::put(Space::Node, key, value)], &[])
-        };
+        let row = Change::put(Space::Node, key, value);
+        let submit = |_| self.current.get().replica().committer().submit([row], &[]);
         if let Err(error) = self.store_users(false).and_then(submit) {
             tracing::warn!("could not store the users from the configuration files: {error}");
         }
@@ -399,21 +377,16 @@ impl Accounts {
     /// Implements `ACL LOAD`.
     pub(super) fn load_acl_file(&self) -> Result<(), String> {
         let config = self.settings.config();
-        let declared = config::users::read_file(
-            config.acl_file.as_ref().ok_or(NO_FILE)?,
-            config.acl_all_channels,
-        )
-        .map_err(|why| format!("ERR {why}"))?;
+        let path = config.acl_file.as_ref().ok_or(NO_FILE)?;
+        let declared = config::users::read_file(path, config.acl_all_channels)
+            .map_err(|why| format!("ERR {why}"))?;
         declared
             .iter()
             .for_each(|(name, user)| self.users.put(name, user));
-        for (name, _) in self
-            .users
-            .all()
-            .iter()
-            .filter(|(name, _)| !declared.contains_key(name))
-        {
-            self.users.remove(name);
+        for (name, _) in &self.users.all() {
+            if !declared.contains_key(name) {
+                self.users.remove(name);
+            }
         }
         self.note_declared(&declared);
         Ok(())
@@ -458,16 +431,7 @@ fn digest(user: &User) -> u128 {
 }
 
 fn password_digest(password: Option<PasswordHash>) -> Vec<u8> {
-    password
-        .map(|hash| hash.as_bytes().to_vec())
-        .unwrap_or_default()
-}
-
-fn digests(declared: &Declared) -> BTreeMap<Bytes, u128> {
-    let users = declared.iter();
-    users
-        .map(|(name, user)| (name.clone(), digest(user)))
-        .collect()
+    password.map_or(Vec::new(), |hash| hash.as_bytes().to_vec())
 }
 
 fn write_digests(digests: &BTreeMap<Bytes, u128>) -> Vec<u8> {

@@ -138,10 +138,8 @@ impl Connection {
             _ if !self.exchange.has_spoken
                 && self.requests.undecoded().starts_with(&[HANDSHAKE, 3]) =>
             {
-                tracing::warn!(
-                    "A client from {} is refused: {UNEXPECTED_TLS}",
-                    self.session.addr
-                );
+                let from = &self.session.addr;
+                tracing::warn!("A client from {from} is refused: {UNEXPECTED_TLS}");
                 metrics::TLS_HANDSHAKES_FAILED.increment();
                 return Err(End::Gone);
             }
@@ -224,11 +222,7 @@ impl Connection {
     fn count_buffers(&mut self) -> Result<(), End> {
         let all = self.server.clients.buffers();
         let bytes = self.requests.undecoded().len() + self.exchange.unsent.len();
-        let before = self
-            .exchange
-            .counted
-            .take()
-            .map_or(0, |share| share.bytes());
+        let before = self.exchange.counted.take().map_or(0, |it| it.bytes());
         if bytes < COUNTED_BYTES {
             // The backlog was large and is now small. Reallocate the input buffer to free memory, since it never shrinks by
             // itself.
@@ -276,13 +270,8 @@ impl Connection {
         stream: &mut Stream,
     ) -> Result<(), End> {
         let waited = self.waiting.len();
-        match self
-            .session
-            .requester
-            .as_ref()
-            .filter(|_| waited > 0)
-            .cloned()
-        {
+        let requester = self.session.requester.as_ref().filter(|_| waited > 0);
+        match requester.cloned() {
             Some(requester) => Box::pin(closing::watch(stream, &requester, self.drain(node))).await,
             None => self.drain(node).await,
         }
@@ -372,11 +361,8 @@ impl Connection {
         let mut part = BytesMut::new();
         let mut more = true;
         let shape = long.shape();
-        shape.put_head(
-            count_remaining(&*env, long).await.ok_or(End::Gone)?,
-            protocol,
-            &mut part,
-        );
+        let count = count_remaining(&*env, long).await.ok_or(End::Gone)?;
+        shape.put_head(count, protocol, &mut part);
         while more {
             let put = move |item: &Reply, left, out: &mut BytesMut| {
                 shape.put_item(item, left, protocol, out)

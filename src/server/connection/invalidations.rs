@@ -10,20 +10,16 @@ impl Connection {
     /// Appends the invalidations that have arrived to the output.
     #[inline]
     pub(super) fn encode_invalidations(&mut self) {
-        if self.client.mailbox.has_mail() {
-            self.client
-                .mailbox
-                .empty_into(&self.session, self.replies.buffer());
+        let mailbox = &self.client.mailbox;
+        if mailbox.has_mail() {
+            mailbox.empty_into(&self.session, self.replies.buffer());
         }
     }
 
     /// Whether the client tracks keys, and if so whether another connection receives its invalidations.
     #[inline]
     pub(super) fn redirects(&self) -> Option<bool> {
-        self.session
-            .tracking
-            .as_ref()
-            .map(|it| it.options.redirect.is_some())
+        Some(self.session.tracking.as_ref()?.options.redirect.is_some())
     }
 
     /// Allows delivery of the cache invalidations that were held back so as not to overtake this client's replies.

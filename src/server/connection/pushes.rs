@@ -12,20 +12,17 @@ impl Connection {
     /// Shows a command to `MONITOR` clients, unless its argument count, the connection's state or ACL rules will prevent it from
     /// running.
     pub(super) fn show(&self, spec: Option<&'static Spec>, args: &Arguments) {
+        let session = &self.session;
         // Do not report a monitoring client's own `RESET`. Redis reports a command after running it, when `RESET` has already
         // ended the monitoring.
-        let leaves = |spec: &Spec| self.session.monitors && spec.has(Mark::Resets);
-        let runs = |spec: &&Spec| {
-            spec.allows(args.len()) && self.session.admits(spec).is_ok() && !leaves(spec)
-        };
+        let leaves = |spec: &Spec| session.monitors && spec.has(Mark::Resets);
+        let runs =
+            |spec: &&Spec| spec.allows(args.len()) && session.admits(spec).is_ok() && !leaves(spec);
         if self.server.pubsub.is_monitored()
             && let Some(spec) = spec.filter(runs)
-            && self
-                .session
-                .may(&Call { spec, args }, self.session.db)
-                .is_ok()
+            && session.may(&Call { spec, args }, session.db).is_ok()
         {
-            self.server.show(&self.session, self.session.db, spec, args);
+            self.server.show(session, session.db, spec, args);
         }
     }
 

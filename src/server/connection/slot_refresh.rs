@@ -49,10 +49,8 @@ impl SlotRefresh {
     /// Returns whether it is time to send a `MOVED` reply that makes the client reload the slot map. `hash` identifies the
     /// current map.
     fn is_due(&mut self, hash: u64, now: Instant) -> bool {
-        let since = self
-            .met
-            .filter(|(met, _)| *met == hash)
-            .map_or(now, |(_, since)| since);
+        let met = self.met.filter(|(met, _)| *met == hash);
+        let since = met.map_or(now, |(_, since)| since);
         self.met = Some((hash, since));
         let Some((sent, times, last)) = self.sent else {
             return true;
@@ -68,10 +66,8 @@ impl SlotRefresh {
     /// Counts a `MOVED` reply sent to make the client load the slot map with this hash. Returns true once `ENOUGH` such replies
     /// were sent for that map.
     fn note(&mut self, hash: u64, now: Instant) -> bool {
-        let before = self
-            .sent
-            .filter(|(sent, ..)| *sent == hash)
-            .map_or(0, |(_, times, _)| times);
+        let sent = self.sent.filter(|(sent, ..)| *sent == hash);
+        let before = sent.map_or(0, |(_, times, _)| times);
         self.sent = Some((hash, before + 1, now));
         before + 1 >= ENOUGH
     }
@@ -116,21 +112,17 @@ impl Connection {
         self.session.slots_seen = (is_enough || all_live).then_some(view.slots.hash);
         self.session.slots_noticed_ms = None;
         let partition = view.ring.partitions().of_slot(slot);
-        let mut others = view
-            .slots
-            .node_of(slot.number())
+        let preferred = view.ring.preference_list(partition).iter().copied();
+        let assigned = view.slots.node_of(slot.number());
+        let others = assigned
             .into_iter()
-            .chain(view.ring.preference_list(partition).iter().copied());
-        let fits = |id: &crate::base::id::NodeId| {
-            let standing = view
-                .nodes
-                .get(id)
-                .filter(|standing| standing.live && standing.member.cluster_port > 0);
-            *id != view.me && standing.is_some_and(|standing| !standing.member.host.is_empty())
-        };
-        let target = others.find(fits)?;
+            .chain(preferred)
+            .filter(|id| *id != view.me);
+        let target = others
+            .filter_map(|id| view.nodes.get(&id))
+            .find(|it| it.live && it.member.cluster_port > 0 && !it.member.host.is_empty())?;
         metrics::SLOT_REFRESHES.increment();
-        let addr = view.nodes.get(&target)?.member.cluster_addr();
+        let addr = target.member.cluster_addr();
         Some(Reply::error(format!("MOVED {} {addr}", slot.number())))
     }
 

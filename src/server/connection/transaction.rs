@@ -83,11 +83,7 @@ impl Queued {
 
     /// Whether the command authenticates (`AUTH`, `HELLO … AUTH`) or changes ACL users.
     fn changes_rights(&self) -> bool {
-        let says_auth = || {
-            self.args
-                .iter()
-                .any(|arg| arg.eq_ignore_ascii_case(b"AUTH"))
-        };
+        let says_auth = || self.args.iter().any(|it| it.eq_ignore_ascii_case(b"AUTH"));
         self.spec.has(Mark::ChangesUsers) || self.spec.flags.has(Flags::NO_AUTH) && says_auth()
     }
 
@@ -117,14 +113,10 @@ impl Connection {
                 return self.refuse(error, began);
             }
         };
-        let db = self
-            .queue
-            .last()
-            .map_or(self.session.db, |last| self.db_after(last));
-        if let Err(error) = self
-            .server
-            .admits(&mut self.session, &Call { spec, args: &args }, db)
-        {
+        let last = self.queue.last();
+        let db = last.map_or(self.session.db, |last| self.db_after(last));
+        let call = Call { spec, args: &args };
+        if let Err(error) = self.server.admits(&mut self.session, &call, db) {
             self.server.stats.rejected(spec);
             return self.reject(spec, error, began);
         }
@@ -137,19 +129,11 @@ impl Connection {
             }
             InMulti::AtOnce => {
                 self.show(Some(spec), &args);
-                let (started, _) =
-                    self.server
-                        .start(node, &mut self.session, Ok(spec), args, &self.wrote);
-                let finished = finished(started).await.0;
+                let (finished, _) = finished(self.start_now(node, spec, args)).await;
                 if self.session.multi.is_none() {
                     self.queue.clear();
                 }
-                self.take_answer(
-                    finished,
-                    None,
-                    Running::unwatched(Some(spec), *began),
-                    began,
-                );
+                self.take_unwatched(finished, Some(spec), began);
             }
             InMulti::Queued if spec.flags.has(Flags::NO_MULTI) => {
                 self.refuse(NOT_IN_MULTI.into(), began)
@@ -178,12 +162,7 @@ impl Connection {
         if let Some(multi) = &mut self.session.multi {
             multi.failed = true;
         }
-        self.take_answer(
-            error.into_reply().into(),
-            None,
-            Running::unwatched(None, *began),
-            began,
-        );
+        self.take_unwatched(error.into_reply().into(), None, began);
     }
 
     fn enqueue(&mut self, spec: &'static Spec, args: Arguments, db: Db, began: &mut Instant) {
@@ -208,8 +187,7 @@ impl Connection {
             lists_reads: false,
             role: Role::Deferred,
         });
-        let queued = Finished::from_reply(Reply::status("QUEUED"));
-        self.take_answer(queued, None, Running::unwatched(None, *began), began);
+        self.take_unwatched(Reply::status("QUEUED").into(), None, began);
     }
 
     async fn exec(
@@ -221,12 +199,8 @@ impl Connection {
     ) {
         self.drain(node).await;
         let multi = self.session.multi.take().unwrap_or_default();
-        let watched = self
-            .session
-            .watched
-            .take()
-            .map(|watched| watched.lock().clone())
-            .unwrap_or_default();
+        let watched = self.session.watched.take().map(|it| it.lock().clone());
+        let watched = watched.unwrap_or_default();
         let queue = std::mem::take(&mut self.queue);
         let mut running = Running::unwatched(Some(spec), *began);
         let Multi { failed: false, .. } = multi else {
@@ -234,19 +208,15 @@ impl Connection {
             return self.take_answer(Reply::error(ABORTED).into(), None, running, began);
         };
         if self.server.pause.active().is_some() {
-            let runs: Vec<_> = queue
-                .iter()
-                .map(|queued| (queued.spec, &queued.args))
-                .collect();
+            let runs: Vec<_> = queue.iter().map(|it| (it.spec, &it.args)).collect();
             Box::pin(self.server.wait_out_pause(node, &self.client, &runs)).await;
         }
         node.replica().wait_for_commit_queue().await;
         let queue = self.placed(queue);
         running.metered = self.server.key_costs.begin(queue.iter().map(Queued::call));
-        queue.iter().for_each(|queued| {
-            self.server
-                .show(&self.session, queued.db, queued.spec, &queued.args)
-        });
+        for Queued { db, spec, args, .. } in &queue {
+            self.server.show(&self.session, *db, spec, args);
+        }
         self.show(Some(spec), args);
         let (finished, ticket) = self.run_transaction(node, queue, &watched).await;
         self.take_answer(finished, ticket, running, began);
@@ -259,23 +229,17 @@ impl Connection {
         watched: &[WatchedKey],
     ) -> (Finished, Option<Ticket>) {
         let (db, early) = (self.session.db, count_early(&queue));
+        let coordinator = &node.coordinator;
         if early > 0 {
-            match node
-                .coordinator
-                .are_watched_keys_unchanged(self.session.quorum, watched)
-                .await
-            {
+            let checking = coordinator.are_watched_keys_unchanged(self.session.quorum, watched);
+            match checking.await {
                 Ok(true) => {}
                 Ok(false) => return (Reply::NilArray.into(), None),
                 Err(failed) => return (failed, None),
             }
         }
-        let publishes = publishes_in_step(&queue)
-            && node
-                .coordinator
-                .view()
-                .load()
-                .all_support(NUMBERED_MESSAGES);
+        let publishes =
+            publishes_in_step(&queue) && coordinator.view().load().all_support(NUMBERED_MESSAGES);
         let mut selected = db;
         for (at, queued) in queue.iter_mut().enumerate() {
             self.refresh();
@@ -306,15 +270,12 @@ impl Connection {
     fn quorum_of_step(&self, node: &Node, queue: &[Queued]) -> Quorum {
         let own = self.session.quorum;
         let mut asked = queue.iter().filter(|it| it.in_step().is_some()).map(|it| {
-            (
-                it.db,
-                Quorum {
-                    report: false,
-                    trace: false,
-                    ..it.prefix
-                }
-                .or(own),
-            )
+            let prefix = Quorum {
+                report: false,
+                trace: false,
+                ..it.prefix
+            };
+            (it.db, prefix.or(own))
         });
         let first = asked.next().map_or(own, |(_, quorum)| quorum);
         asked.fold(first, |all, (db, next)| {
@@ -396,13 +357,9 @@ impl Connection {
         {
             tracking.caching = tracking.options.mode == TrackingMode::OptIn;
         }
-        for Queued { spec, args, .. } in queue.iter().filter(|it| it.in_step().is_some()) {
-            self.server.track(
-                node,
-                &self.session,
-                &Call { spec, args },
-                self.session.quorum,
-            );
+        let (server, session) = (&self.server, &self.session);
+        for queued in queue.iter().filter(|it| it.in_step().is_some()) {
+            server.track(node, session, &queued.call(), session.quorum);
         }
     }
 
@@ -421,11 +378,9 @@ impl Connection {
         if !queued.spec.has(Mark::SelectsDb) || self.session.mode == ClientMode::Cluster {
             return queued.db;
         }
-        let chosen = queued
-            .args
-            .get(1)
-            .and_then(|arg| u8::try_from(parse_i64(arg)?).ok());
-        chosen
+        let number = queued.args.get(1).and_then(|arg| parse_i64(arg));
+        number
+            .and_then(|number| u8::try_from(number).ok())
             .filter(|chosen| u32::from(*chosen) < self.server.databases())
             .map_or(queued.db, Db)
     }
@@ -448,12 +403,9 @@ impl Connection {
         for queued in queue {
             all.push(if queued.in_step().is_some() {
                 let mut reply = replies.next().unwrap_or(Reply::Nil);
+                let tracking = &self.server.tracking;
                 if queued.lists_reads {
-                    reply = read_keys::track_and_strip_keys(
-                        reply,
-                        &self.server.tracking,
-                        self.session.id,
-                    );
+                    reply = read_keys::track_and_strip_keys(reply, tracking, self.session.id);
                 }
                 // A `CLIENT TRACKING` inside `MULTI` runs after the transaction's data commands, so the keys that they read were
                 // not tracked. Invalidate the client's whole cache.
@@ -462,7 +414,7 @@ impl Connection {
                         .as_ref()
                         .is_none_or(|it| !Arc::ptr_eq(it, &now.options))
                 {
-                    self.server.tracking.invalidate_all_for(self.session.id);
+                    tracking.invalidate_all_for(self.session.id);
                 }
                 self.server
                     .stats
@@ -480,15 +432,14 @@ impl Connection {
         }
     }
 
+    fn start_now(&mut self, node: &Arc<Node>, spec: &'static Spec, args: Arguments) -> Started {
+        let (server, session) = (&self.server, &mut self.session);
+        server.start(node, session, Ok(spec), args, &self.wrote).0
+    }
+
     async fn run_queued(&mut self, node: &Arc<Node>, queued: &Queued) -> Reply {
         let (spec, began) = (queued.spec, Instant::now());
-        let (started, _) = self.server.start(
-            node,
-            &mut self.session,
-            Ok(spec),
-            queued.args.clone(),
-            &self.wrote,
-        );
+        let started = self.start_now(node, spec, queued.args.clone());
         let (finished, _) = finished(started).await;
         self.wrote.record(&finished.wrote, self.is_alone);
         self.server
@@ -516,10 +467,8 @@ fn publishes_in_step(queue: &[Queued]) -> bool {
 fn count_early(queue: &[Queued]) -> usize {
     let through_last = |decides: fn(&Queued) -> bool, depends: fn(&Queued) -> bool| {
         let last = queue.iter().rposition(depends).unwrap_or(0);
-        queue[..last]
-            .iter()
-            .rposition(decides)
-            .map_or(0, |at| at + 1)
+        let deciding = queue[..last].iter().rposition(decides);
+        deciding.map_or(0, |at| at + 1)
     };
     let of_rights = through_last(Queued::changes_rights, |it| {
         it.uses_keys() || News::of(&it.call()).is_some()

@@ -60,13 +60,12 @@ impl Connection {
         self.client.state.lock().unblock = Some(Unblock { wake, ended });
         self.server.clients.note_change();
         let server = self.server.clone();
+        let table = &server.tracking;
         let mut tracked = Vec::new();
         if let Some(tracking) = &self.session.tracking {
             let may_cache = tracking.remembers() || !tracking.options.prefixes.is_empty();
             let reads = task.spec.flags.has(Flags::READONLY);
-            server
-                .tracking
-                .delay_invalidations(self.session.id, HoldBack::OwnChanges);
+            table.delay_invalidations(self.session.id, HoldBack::OwnChanges);
             tracked.extend(task.call().keys().filter(|_| reads && may_cache).cloned());
         }
         let forbidden = forbidden(&server, self.session.clone(), task.clone());
@@ -80,11 +79,8 @@ impl Connection {
                 () = timeout_elapsed(timeout) => (Reply::NilArray, Some(spec)),
             })
         };
-        let mut waited = pin!(waiting::run_blocking_command(
-            || server.node().coordinator.clone(),
-            task,
-            ended
-        ));
+        let coordinator = || server.node().coordinator.clone();
+        let mut waited = pin!(waiting::run_blocking_command(coordinator, task, ended));
         let inbox = self.server.pubsub.inbox(self.session.id);
         let waited = loop {
             tokio::select! {
@@ -110,9 +106,7 @@ impl Connection {
             }
         };
         self.client.state.lock().unblock = None;
-        server
-            .tracking
-            .track_keys_after_read(self.session.id, &tracked);
+        table.track_keys_after_read(self.session.id, &tracked);
         let (finished, ran) = match waited {
             Ok(finished) => (finished, Some(spec)),
             Err(Some((reply, ran))) => (Finished::from_reply(reply), ran),
@@ -120,17 +114,12 @@ impl Connection {
         };
         // Time spent blocked does not count as execution time.
         let began = Instant::now();
-        self.complete(
-            finished,
-            Running {
-                spec: ran,
-                began,
-                held,
-                trace: None,
-                metered,
-            },
-            began,
-        );
+        let running = Running {
+            held,
+            metered,
+            ..Running::unwatched(ran, began)
+        };
+        self.complete(finished, running, began);
         Ok(())
     }
 }

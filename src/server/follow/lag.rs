@@ -50,10 +50,8 @@ impl FollowerProgress {
     }
 
     fn advance(&mut self) {
-        while let Some(&(_, began)) = self
-            .rounds
-            .front()
-            .filter(|(offset, _)| Some(*offset) <= self.acknowledged)
+        while let Some(&(offset, began)) = self.rounds.front()
+            && Some(offset) <= self.acknowledged
         {
             self.complete_until = began;
             self.rounds.pop_front();

@@ -71,10 +71,8 @@ impl Server {
         session: &Session,
         stream: &mut Stream,
     ) {
-        tracing::info!(
-            "Follower {} (a Redis replica or an export) asks for a snapshot",
-            session.addr
-        );
+        let addr = &session.addr;
+        tracing::info!("Follower {addr} (a Redis replica or an export) asks for a snapshot");
         client.state.lock().progress = Some(Box::new(FollowerProgress::new()));
         let wants = session.follower;
         // Redis Cluster tools request a snapshot from every node, so each node sends only its own slots.
@@ -101,11 +99,9 @@ impl Server {
             () = self.lose_right(session.clone()) => Err(FollowError::Denied),
         };
         match ended {
-            Ok(()) | Err(FollowError::Closed) => {
-                tracing::info!("Follower {} has left", session.addr)
-            }
+            Ok(()) | Err(FollowError::Closed) => tracing::info!("Follower {addr} has left"),
             Err(error) => {
-                tracing::warn!("Follower {} is disconnected: {error}", session.addr);
+                tracing::warn!("Follower {addr} is disconnected: {error}");
                 if !sender.has_begun {
                     let _ = sender
                         .send_reply(&Reply::error(format!("ERR no snapshot: {error}")))
@@ -249,9 +245,7 @@ impl Sender<'_> {
                 last_tick = began;
                 sent += self.send_tick().await?;
             }
-            note(self.client, |progress| {
-                progress.note_round(began, sent as u64)
-            });
+            note(self.client, |it| it.note_round(began, sent as u64));
             sleep(ROUND_EVERY).await;
         }
     }
@@ -260,22 +254,12 @@ impl Sender<'_> {
     async fn send_tick(&mut self) -> Result<usize, FollowError> {
         let mut commands = BytesMut::new();
         // If the libraries cannot be read, the next tick retries.
-        if let Some(libraries) = self
-            .coordinator
-            .libraries()
-            .library_codes(&self.coordinator)
-            .await
+        let coordinator = &self.coordinator;
+        if let Some(libraries) = coordinator.libraries().library_codes(coordinator).await
             && libraries != self.libraries
         {
-            encode_command(
-                &[
-                    b"FUNCTION",
-                    b"RESTORE",
-                    &functions_payload(&libraries),
-                    b"FLUSH",
-                ],
-                &mut commands,
-            );
+            let dump = functions_payload(&libraries);
+            encode_command(&[b"FUNCTION", b"RESTORE", &dump, b"FLUSH"], &mut commands);
             self.libraries = libraries;
         }
         encode_command(&[b"PING"], &mut commands);

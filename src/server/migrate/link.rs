@@ -51,15 +51,10 @@ impl LinkPool {
         migration: &Migration,
         tls: Option<&Tls>,
     ) -> Result<Link, MigrateError> {
-        let fits = |link: &Link| {
+        let fits = |(link, _): &mut (Link, Instant)| {
             link.target == migration.target && link.stream.get_ref().is_tls() == tls.is_some()
         };
-        let kept = self
-            .0
-            .lock()
-            .links
-            .extract_if(.., |(link, _)| fits(link))
-            .next();
+        let kept = self.0.lock().links.extract_if(.., fits).next();
         if let Some((link, _)) = kept {
             let began = Instant::now();
             match link.greet(migration).await {
@@ -106,9 +101,8 @@ async fn close_old(idle: Arc<Mutex<Idle>>) {
 
 async fn connect(target: &MigrateTarget, tls: Option<&Tls>) -> Option<Stream> {
     let port: u16 = str::from_utf8(&target.port).ok()?.parse().ok()?;
-    let socket = TcpStream::connect((str::from_utf8(&target.host).ok()?, port))
-        .await
-        .ok()?;
+    let host = str::from_utf8(&target.host).ok()?;
+    let socket = TcpStream::connect((host, port)).await.ok()?;
     socket.set_nodelay(true).ok()?;
     match tls {
         Some(tls) => tls.connect(socket).await.ok(),
@@ -123,16 +117,12 @@ impl Link {
         let mut commands = BytesMut::new();
         let login = &migration.target.login;
         if !login.is_empty() {
-            let words: Vec<&[u8]> = [&b"AUTH"[..]]
-                .into_iter()
-                .chain(login.iter().map(|word| &word[..]))
-                .collect();
+            let mut words = vec![&b"AUTH"[..]];
+            words.extend(login.iter().map(|word| &word[..]));
             encode_command(&words, &mut commands);
         }
-        encode_command(
-            &[b"SELECT", migration.db.to_string().as_bytes()],
-            &mut commands,
-        );
+        let db = migration.db.to_string();
+        encode_command(&[b"SELECT", db.as_bytes()], &mut commands);
         self.send(&commands).await?;
         if !login.is_empty() {
             self.reply().await?;

@@ -114,12 +114,8 @@ impl Transfer {
             for (mut dumps, replace) in [(new, self.migration.replace), (resent, true)] {
                 while !dumps.is_empty() {
                     let batch = dumps.split_off(dumps.len().saturating_sub(BATCH));
-                    accepted.extend(
-                        self.restore(batch, replace)
-                            .await?
-                            .into_iter()
-                            .map(|it| it.key),
-                    );
+                    let restored = self.restore(batch, replace).await?;
+                    accepted.extend(restored.into_iter().map(|it| it.key));
                 }
             }
             self.finish()
@@ -159,11 +155,8 @@ impl Transfer {
         keys: Vec<Bytes>,
         replace: bool,
     ) -> Result<Vec<Bytes>, MigrateError> {
-        let dumps = try_join_all(
-            keys.into_iter()
-                .map(|key| self.coordinator.dump(&self.task, key)),
-        )
-        .await?;
+        let dump = |key| self.coordinator.dump(&self.task, key);
+        let dumps = try_join_all(keys.into_iter().map(dump)).await?;
         let dumps: Vec<DumpedKey> = dumps.into_iter().flatten().collect();
         if dumps.is_empty() {
             return Ok(Vec::new());

@@ -6,8 +6,9 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::DemotionReason;
 use crate::cluster::view::MemberStatus;
 use crate::commands::core::facts::{
-    ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, EvictionFacts, Facts, Histogram,
-    KeyspaceFacts, MemoryFacts, PersistenceFacts, ReplicationFacts, ServerFacts, StatsFacts,
+    ClientFacts, ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, EvictionFacts, Facts,
+    Histogram, KeyspaceFacts, MemoryFacts, PersistenceFacts, ReplicationFacts, ServerFacts,
+    StatsFacts,
 };
 use crate::commands::core::host::Host;
 use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
@@ -18,6 +19,7 @@ use crate::node::Node;
 use crate::replica::HintStats;
 use crate::server::Server;
 use crate::server::layouts::to_take_over;
+use crate::server::operate::oldest_hint_ms;
 use crate::storage::{FORMAT_VERSION, StoreUsage};
 
 pub fn of(server: &Server) -> Facts {
@@ -42,10 +44,8 @@ pub fn of(server: &Server) -> Facts {
 }
 
 fn eviction(server: &Server) -> EvictionFacts {
-    let (config, fill) = (
-        server.settings.config(),
-        server.node().evictor.fill_report(),
-    );
+    let config = server.settings.config();
+    let fill = server.node().evictor.fill_report();
     let evicts = config.eviction.policy.is_some();
     EvictionFacts {
         policy: evicts.then(|| config.maxmemory_policy.clone()),
@@ -58,10 +58,7 @@ fn eviction(server: &Server) -> EvictionFacts {
 fn followers(server: &Server) -> ReplicationFacts {
     let followers = server.clients.all().into_iter().filter_map(|client| {
         let state = client.state.lock();
-        state
-            .progress
-            .as_ref()
-            .map(|progress| progress.facts(&state.session))
+        Some(state.progress.as_ref()?.facts(&state.session))
     });
     ReplicationFacts {
         followers: followers.collect(),
@@ -72,10 +69,7 @@ fn followers(server: &Server) -> ReplicationFacts {
 /// Returns the nodes and slots that the `CLUSTER` commands report.
 pub fn cluster(node: &Node) -> ClusterFacts {
     let view = node.coordinator.view().load();
-    let members = view
-        .nodes
-        .values()
-        .filter(|standing| standing.member.cluster_port > 0);
+    let members = view.nodes.values().filter(|it| it.member.cluster_port > 0);
     let ids: Vec<NodeId> = members.clone().map(|it| it.member.id).collect();
     let nodes: Vec<ClusterNode> = members
         .map(|MemberStatus { member, live, .. }| ClusterNode {
@@ -105,19 +99,15 @@ pub fn cluster(node: &Node) -> ClusterFacts {
 }
 
 fn server_facts(server: &Server) -> ServerFacts {
+    let config = server.settings.config();
     let path = |path: &std::path::Path| path.display().to_string();
     ServerFacts {
         cluster_mode: false,
         os: system::os(),
-        supervised: supervised(server.settings.config().supervised),
+        supervised: supervised(config.supervised),
         process_id: std::process::id(),
         run_id: server.run_id.clone(),
-        tcp_port: server
-            .settings
-            .config()
-            .port
-            .or(server.settings.config().tls.port)
-            .unwrap_or(0),
+        tcp_port: config.port.or(config.tls.port).unwrap_or(0),
         now_us: server.now_us(),
         uptime_s: server.started.elapsed().as_secs(),
         executable: std::env::current_exe()
@@ -138,9 +128,7 @@ fn supervised(by: Supervised) -> &'static str {
 
 fn clients(server: &Server) -> ClientsFacts {
     let all = server.clients();
-    let most = |size: fn(&crate::commands::core::facts::ClientFacts) -> u64| {
-        all.iter().map(size).max().unwrap_or(0)
-    };
+    let most = |size: fn(&ClientFacts) -> u64| all.iter().map(size).max().unwrap_or(0);
     ClientsFacts {
         connected: server.clients.len() as u64,
         max: server.clients.limit(&server.settings.config()) as u64,
@@ -159,16 +147,11 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
     };
     let total_system = system::total_memory();
     // Without `maxmemory`, report the machine's total memory as the limit, or the memory in use if the total is unknown.
-    let limit = server
-        .settings
-        .config()
-        .maxmemory
-        .unwrap_or(total_system.max(facts.used).max(1));
+    let maxmemory = server.settings.config().maxmemory;
+    let limit = maxmemory.unwrap_or(total_system.max(facts.used).max(1));
     let coordinator = server.node().coordinator.clone();
-    let ((scripts, script_bytes), (libraries, functions)) = (
-        coordinator.scripts().cached_count_and_bytes(),
-        coordinator.libraries().library_and_function_counts(),
-    );
+    let (scripts, script_bytes) = coordinator.scripts().cached_count_and_bytes();
+    let (libraries, functions) = coordinator.libraries().library_and_function_counts();
     MemoryFacts {
         scripts,
         script_bytes,
@@ -179,31 +162,21 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
         rss: process.resident,
         total_system,
         limit,
-        clients: server
-            .clients()
-            .iter()
-            .map(|client| client.total_memory)
-            .sum(),
+        clients: server.clients().iter().map(|it| it.total_memory).sum(),
         dataset: server.node().replica().row_cache().memory_bytes(),
         ..facts
     }
 }
 
 fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
-    let committer = server.node().replica().committer().clone();
+    let node = server.node();
+    let committer = node.replica().committer();
+    let submitted = committer.last_submitted().0;
     PersistenceFacts {
         loading: server.is_starting(),
-        unsynced_changes: committer
-            .last_submitted()
-            .0
-            .saturating_sub(committer.synced().0),
+        unsynced_changes: submitted.saturating_sub(committer.synced().0),
         last_sync_s: server.sampler.synced_s(server.sampler.samples().synced_s),
-        writable: server
-            .node()
-            .replica()
-            .intake()
-            .check_unrestricted()
-            .is_ok(),
+        writable: node.replica().intake().check_unrestricted().is_ok(),
         disk_bytes: usage.disk_bytes,
         buffered_bytes: committer.bytes_pending() as u64,
         delayed_syncs: 0,
@@ -214,14 +187,7 @@ fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
 fn stats(server: &Server) -> StatsFacts {
     let stats = &server.stats;
     let [channels, patterns, shards] = server.pubsub.counts();
-    let (commands_per_s, input_per_s, output_per_s) = {
-        let samples = server.sampler.samples();
-        (
-            samples.commands_per_s,
-            samples.input_per_s,
-            samples.output_per_s,
-        )
-    };
+    let (commands_per_s, input_per_s, output_per_s) = server.sampler.samples().rates();
     StatsFacts {
         channels,
         patterns,
@@ -311,17 +277,11 @@ fn percentiles(stats: &CommandStats, asked: &str) -> Option<Vec<(String, f64)>> 
     let last = BUCKETS_US.last().copied().unwrap_or_default();
     let usec = |percent: f64| {
         let rank = ((calls as f64 * percent / 100.0).ceil() as u64).max(1);
-        bounds
-            .iter()
-            .find(|(_, count)| *count >= rank)
-            .map_or(last, |(bound, _)| *bound) as f64
+        let bucket = bounds.iter().find(|(_, count)| *count >= rank);
+        bucket.map_or(last, |(bound, _)| *bound) as f64
     };
-    Some(
-        asked
-            .split_whitespace()
-            .filter_map(|part| Some((part.to_owned(), usec(part.parse().ok()?))))
-            .collect(),
-    )
+    let estimate = |part: &str| Some((part.to_owned(), usec(part.parse().ok()?)));
+    Some(asked.split_whitespace().filter_map(estimate).collect())
 }
 
 /// Returns the redynamo-specific section of `INFO`.
@@ -334,14 +294,8 @@ fn own(
     let node = &server.node();
     let mut facts = identity(server, node);
     facts.extend(place(server, node));
-    facts.push((
-        "keys_with_siblings",
-        keyspace
-            .iter()
-            .map(|db| db.siblings)
-            .sum::<u64>()
-            .to_string(),
-    ));
+    let siblings = keyspace.iter().map(|db| db.siblings).sum::<u64>();
+    facts.push(("keys_with_siblings", siblings.to_string()));
     facts.extend(disk(server, usage, process));
     facts.extend(replication());
     facts.extend(health(node));
@@ -356,6 +310,8 @@ fn identity(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let member = node.own_member();
     let text =
         |get: fn(crate::cluster::Member) -> String| member.clone().map(get).unwrap_or_default();
+    let seconds_until = |at: u64| at.cast_signed() - system::wall().as_secs().cast_signed();
+    let seconds_left = || server.tls.expires().map(seconds_until);
     vec![
         ("redynamo_version", OWN_VERSION.to_owned()),
         ("redynamo_commit", OWN_COMMIT.to_owned()),
@@ -366,14 +322,7 @@ fn identity(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
         ("actor_id", node.replica().actor().to_string()),
         ("cluster_id", node.membership().cluster.to_string()),
         ("cluster_name", config.cluster_name.clone()),
-        (
-            "certificate_seconds_left",
-            server
-                .tls
-                .expires()
-                .map(|at| (at.cast_signed() - system::wall().as_secs().cast_signed()).to_string())
-                .unwrap_or_default(),
-        ),
+        ("certificate_seconds_left", or_empty(seconds_left())),
     ]
 }
 
@@ -384,64 +333,37 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let sickness = node.coordinator.view().load().active_fault(node.me);
     let sickness = sickness.filter(|it| DemotionReason::RUNNING_FAULTS.contains(it));
     let change = node.leadership.last_change();
+    let seconds_since = |ms| node.coordinator.env().now_ms().saturating_sub(ms) / 1_000;
+    let eta_seconds = eta.unwrap_or_default().as_secs();
+    let script = node.coordinator.steps().busiest_spanning_script();
+    let script = script.map(|(name, runs)| format!("{},{runs}", name.escape_ascii()));
+    let is_ready = node.is_ready() && !server.is_starting();
+    let refusal = node.replica().intake().check_unrestricted().err();
+    let changed_ago = change.as_ref().map(|it| seconds_since(it.at_ms));
+    let is_lonely = node.members.has_lost_all_peers();
+    let disputes = node.gossip.peers_with_other_layout().len();
+    let replicas = layout.layout().replicas();
+    let is_changing = node.coordinator.view().load().epoch.is_changing();
     vec![
         ("transfer_partitions_left", left.to_string()),
-        (
-            "transfer_eta_seconds",
-            eta.unwrap_or_default().as_secs().to_string(),
-        ),
-        (
-            "spanning_script",
-            node.coordinator
-                .steps()
-                .busiest_spanning_script()
-                .map_or_else(String::new, |(name, runs)| {
-                    format!("{},{runs}", name.escape_ascii())
-                }),
-        ),
-        ("ready", flag(node.is_ready() && !server.is_starting())),
-        (
-            "writes_refused",
-            node.replica()
-                .intake()
-                .check_unrestricted()
-                .err()
-                .map_or(String::new(), |why| why.to_string()),
-        ),
+        ("transfer_eta_seconds", eta_seconds.to_string()),
+        ("spanning_script", or_empty(script)),
+        ("ready", flag(is_ready)),
+        ("writes_refused", or_empty(refusal)),
         ("sick", sickness.map_or("", DemotionReason::name).to_owned()),
-        (
-            "coordinator_changed_seconds_ago",
-            change.as_ref().map_or_else(String::new, |it| {
-                (node.coordinator.env().now_ms().saturating_sub(it.at_ms) / 1_000).to_string()
-            }),
-        ),
-        (
-            "coordinator_changed",
-            change.map(|it| it.text).unwrap_or_default(),
-        ),
+        ("coordinator_changed_seconds_ago", or_empty(changed_ago)),
+        ("coordinator_changed", or_empty(change.map(|it| it.text))),
         ("nodes", census.nodes.to_string()),
         ("nodes_live", census.live.to_string()),
-        ("lonely", flag(node.members.has_lost_all_peers())),
-        (
-            "layout_disputes",
-            node.gossip.peers_with_other_layout().len().to_string(),
-        ),
-        (
-            "replicas",
-            layout.layout().replicas().default_factor().to_string(),
-        ),
-        (
-            "database_replicas",
-            layout.layout().replicas().format_overrides(),
-        ),
+        ("lonely", flag(is_lonely)),
+        ("layout_disputes", disputes.to_string()),
+        ("replicas", replicas.default_factor().to_string()),
+        ("database_replicas", replicas.format_overrides()),
         ("partitions", layout.partitions().count().to_string()),
         ("partitions_owned", census.owned.to_string()),
         ("partitions_coordinated", census.coordinated.to_string()),
         ("partitions_unsettled", census.catching_up.to_string()),
-        (
-            "layout_changing",
-            flag(node.coordinator.view().load().epoch.is_changing()),
-        ),
+        ("layout_changing", flag(is_changing)),
         ("layout_version", layout.layout().version().to_string()),
         ("layout_hash", format!("{:032x}", layout.hash())),
     ]
@@ -450,6 +372,8 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
 fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static str, String)> {
     let replica = server.node().replica().clone();
     let (totals, capacity) = (replica.committer().totals(), server.disk.lock().clone());
+    let index_limit = index_limit(server.settings.config().maxmemory, usage.index_limit_bytes);
+    let committer = replica.committer();
     let numbers = [
         ("open_files", process.open_fds),
         ("open_files_limit", process.max_fds),
@@ -464,19 +388,13 @@ fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static
         ("storage_compactions_running", usage.compactions_running),
         ("storage_cache_bytes", usage.cache_bytes),
         ("storage_index_bytes", usage.index_bytes),
-        (
-            "storage_index_limit_bytes",
-            index_limit(server.settings.config().maxmemory, usage.index_limit_bytes).unwrap_or(0),
-        ),
+        ("storage_index_limit_bytes", index_limit.unwrap_or(0)),
         ("row_cache_bytes", replica.row_cache().memory_bytes()),
         ("row_cache_misses", replica.row_cache().misses()),
         ("commit_batches", totals.batches),
         ("commit_rows", totals.changes),
         ("commit_syncs", totals.syncs),
-        (
-            "commit_pending_bytes",
-            replica.committer().bytes_pending() as u64,
-        ),
+        ("commit_pending_bytes", committer.bytes_pending() as u64),
         ("store_recoveries", metrics::STORE_RECOVERIES.get()),
     ];
     numbers
@@ -516,17 +434,14 @@ fn replication() -> Vec<(&'static str, String)> {
         "repaired_by_hint",
         "repaired_by_gap",
     ];
-    let repaired = names
-        .into_iter()
-        .zip(metrics::REPAIRED_ROWS.all())
-        .map(|(name, (_, count))| (name, count.to_string()));
+    let rows = metrics::REPAIRED_ROWS.all().map(|(_, count)| count);
     let siblings: u64 = metrics::SIBLINGS_MADE.all().map(|(_, count)| count).sum();
-    let counts = counts
-        .into_iter()
-        .map(|(name, count)| (name, count.get().to_string()));
     counts
-        .chain([("siblings_made", siblings.to_string())])
-        .chain(repaired)
+        .into_iter()
+        .map(|(name, count)| (name, count.get()))
+        .chain([("siblings_made", siblings)])
+        .chain(names.into_iter().zip(rows))
+        .map(|(name, count)| (name, count.to_string()))
         .collect()
 }
 
@@ -536,12 +451,11 @@ fn health(node: &Node) -> Vec<(&'static str, String)> {
     let sum = |of: fn(&HintStats) -> u64| stats.values().map(of).sum::<u64>().to_string();
     let status = node.sync_schedule.sync_status();
 
-    let oldest = stats
-        .values()
-        .map(|stats| stats.oldest_ms)
-        .filter(|ms| *ms > 0)
-        .min();
+    let oldest = oldest_hint_ms(stats.values());
     let age = oldest.map_or(0, |ms| system::now_ms().saturating_sub(ms) / 1000);
+    let unverified_s = status.oldest.map_or(0, |pair| pair.age.as_secs());
+    let pairs = || node.sync_schedule.sync_ages();
+    let never = || pairs().iter().filter(|pair| !pair.once).count();
     vec![
         ("counted", flag(node.health().votes)),
         ("amnesiac", flag(node.replica().identity().is_amnesiac())),
@@ -549,23 +463,9 @@ fn health(node: &Node) -> Vec<(&'static str, String)> {
         ("hints", sum(|stats| stats.count)),
         ("hint_bytes", sum(|stats| stats.bytes)),
         ("hints_oldest_seconds", age.to_string()),
-        (
-            "oldest_unverified_seconds",
-            status
-                .oldest
-                .map_or(0, |pair| pair.age.as_secs())
-                .to_string(),
-        ),
+        ("oldest_unverified_seconds", unverified_s.to_string()),
         ("sync_overdue", status.overdue.to_string()),
-        (
-            "sync_never",
-            node.sync_schedule
-                .sync_ages()
-                .iter()
-                .filter(|pair| !pair.once)
-                .count()
-                .to_string(),
-        ),
+        ("sync_never", never().to_string()),
     ]
 }
 
@@ -573,21 +473,20 @@ fn background(node: &Node) -> Vec<(&'static str, String)> {
     let slice = node.coordinator.throttle().current_rate();
     let micros =
         |time: Option<std::time::Duration>| time.map_or(0, |time| time.as_micros()).to_string();
+    let waited = node.coordinator.throttle().total_wait();
     vec![
         ("background_bytes_per_second", slice.bytes_per_s.to_string()),
         ("background_reason", slice.reason.name().to_owned()),
         ("foreground_p99_us", micros(slice.foreground)),
         ("foreground_calm_p99_us", micros(slice.calm)),
         ("foreground_limit_us", micros(slice.limit)),
-        (
-            "background_waited_ms",
-            node.coordinator
-                .throttle()
-                .total_wait()
-                .as_millis()
-                .to_string(),
-        ),
+        ("background_waited_ms", waited.as_millis().to_string()),
     ]
+}
+
+/// An optional value as `INFO` shows it.
+pub(crate) fn or_empty(value: Option<impl ToString>) -> String {
+    value.map(|it| it.to_string()).unwrap_or_default()
 }
 
 /// A boolean as `INFO` shows it.
@@ -624,11 +523,8 @@ impl Census {
         let with_fewer_than = |least: &dyn Fn(Db) -> usize| {
             let lacks = |region: Region| {
                 let owners = view.ring.owners_of(region);
-                let counting = owners
-                    .iter()
-                    .filter(|owner| view.counts_in_quorum(**owner))
-                    .count();
-                owners.contains(&view.me) && counting < least(region.db).min(owners.len())
+                let counting = owners.iter().filter(|it| view.counts_in_quorum(**it));
+                owners.contains(&view.me) && counting.count() < least(region.db).min(owners.len())
             };
             let databases = || (0..coordinator.databases()).map(|db| Db(db as u8));
             let fewer =

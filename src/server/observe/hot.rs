@@ -49,20 +49,15 @@ impl HotKeys {
         }
         // Choose the sampled commands by a hash of the command count. Sampling every n-th command could always pick the same one
         // from a periodic workload.
-        let number = self
-            .commands
-            .mine()
-            .fetch_add(1, Ordering::Relaxed)
-            .wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let count = self.commands.mine().fetch_add(1, Ordering::Relaxed);
+        let number = count.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         if number >> (u64::BITS - ONE_IN.trailing_zeros()) == 0
             && let Some(spec) =
                 spec.filter(|spec| matches!(spec.run, Handler::Read(_) | Handler::Write(_)))
         {
             let positions = spec.keys.positions(args);
-            self.note(
-                positions.into_iter().filter_map(|at| args.get(at)),
-                Instant::now(),
-            );
+            let keys = positions.into_iter().filter_map(|at| args.get(at));
+            self.note(keys, Instant::now());
         }
     }
 
@@ -77,12 +72,8 @@ impl HotKeys {
         let mut kept = self.kept.lock();
         kept.fade(now);
         let each = ONE_IN as f64 * std::f64::consts::LN_2 / HALF_LIFE.as_secs_f64();
-        let mut keys: Vec<_> = kept
-            .keys
-            .iter()
-            .cloned()
-            .zip(kept.seen.iter().map(|seen| seen * each))
-            .collect();
+        let rates = kept.seen.iter().map(|seen| seen * each);
+        let mut keys: Vec<_> = kept.keys.iter().cloned().zip(rates).collect();
         keys.sort_by(|a, b| b.1.total_cmp(&a.1));
         keys
     }
@@ -90,10 +81,7 @@ impl HotKeys {
 
 impl Kept {
     fn fade(&mut self, now: Instant) {
-        let since = self
-            .at
-            .replace(now)
-            .map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
+        let since = now.saturating_duration_since(self.at.replace(now).unwrap_or(now));
         let left = 0.5f64.powf(since.as_secs_f64() / HALF_LIFE.as_secs_f64());
         self.seen.iter_mut().for_each(|seen| *seen *= left);
     }

@@ -161,16 +161,10 @@ fn meter(call: Call) -> (Vec<Bytes>, u64) {
         return (Vec::new(), 0);
     }
     let header = |number: usize| number.max(1).ilog10() as usize + 4;
-    let arguments: usize = call
-        .args
-        .iter()
-        .map(|arg| header(arg.len()) + arg.len() + 2)
-        .sum();
+    let encoded = |arg: &Bytes| header(arg.len()) + arg.len() + 2;
+    let bytes = header(call.args.len()) + call.args.iter().map(encoded).sum::<usize>();
     let keys = call.keys().filter(|key| key.len() <= MAX_KEY_BYTES);
-    (
-        keys.cloned().collect(),
-        (header(call.args.len()) + arguments) as u64,
-    )
+    (keys.cloned().collect(), bytes as u64)
 }
 
 impl Measurement {
@@ -194,19 +188,14 @@ impl Measurement {
     }
 
     fn so_far(&self) -> (Duration, CpuFacts) {
-        (
-            self.began.0.elapsed().min(self.longest()),
-            Process::read().cpu(),
-        )
+        let lasted = self.began.0.elapsed().min(self.longest());
+        (lasted, Process::read().cpu())
     }
 
     fn count(&mut self, keys: &[Bytes], micros: u64, bytes: u64) {
         let Some(first) = keys.first() else { return };
-        let is_selected = self
-            .options
-            .slots
-            .as_ref()
-            .is_none_or(|it| it.contains(&Slot::of(first).number()));
+        let slots = self.options.slots.as_ref();
+        let is_selected = slots.is_none_or(|it| it.contains(&Slot::of(first).number()));
         let is_sampled = is_selected && self.rng.below(self.options.sample) == 0;
         for (sum, counts) in self.sums.iter_mut().zip([is_sampled, is_selected, true]) {
             if counts {
@@ -229,66 +218,45 @@ impl Measurement {
         let [sampled, selected, all] = self.sums;
         let selects = options.slots.is_some();
         let samples = selects && options.sample > 1;
-        let fields = [
-            (true, "tracking-active", int(self.ended.is_none().into())),
-            (true, "sample-ratio", int(options.sample)),
-            (
-                true,
-                "selected-slots",
-                ranges(options.slots.as_ref().unwrap_or(own_slots)),
-            ),
-            (
-                samples,
-                "sampled-commands-selected-slots-us",
-                int(sampled[0]),
-            ),
-            (selects, "all-commands-selected-slots-us", int(selected[0])),
-            (true, "all-commands-all-slots-us", int(all[0])),
-            (
-                samples,
-                "net-bytes-sampled-commands-selected-slots",
-                int(sampled[1]),
-            ),
-            (
-                selects,
-                "net-bytes-all-commands-selected-slots",
-                int(selected[1]),
-            ),
-            (true, "net-bytes-all-commands-all-slots", int(all[1])),
-            (
-                true,
-                "collection-start-time-unix-ms",
-                int(self.began_wall.as_millis() as u64),
-            ),
-            (
-                true,
-                "collection-duration-ms",
-                int(lasted.as_millis() as u64),
-            ),
-            (
-                options.cpu,
-                "total-cpu-time-user-ms",
-                int(cpu.user_us.saturating_sub(before.user_us) / 1000),
-            ),
-            (
-                options.cpu,
-                "total-cpu-time-sys-ms",
-                int(cpu.system_us.saturating_sub(before.system_us) / 1000),
-            ),
-            (options.net, "total-net-bytes", int(self.by_bytes.total)),
-            (
-                options.cpu,
-                "by-cpu-time-us",
-                self.by_time.top(options.count),
-            ),
-            (
-                options.net,
-                "by-net-bytes",
-                self.by_bytes.top(options.count),
-            ),
+        let slots = options.slots.as_ref().unwrap_or(own_slots);
+        let mut fields = vec![
+            ("tracking-active", int(self.ended.is_none().into())),
+            ("sample-ratio", int(options.sample)),
+            ("selected-slots", ranges(slots)),
         ];
-        let shown = fields.into_iter().filter(|(is_shown, ..)| *is_shown);
-        Reply::array([Reply::map(shown.map(|(_, name, value)| (name, value)))])
+        let mut add = |name, number| fields.push((name, int(number)));
+        if samples {
+            add("sampled-commands-selected-slots-us", sampled[0]);
+        }
+        if selects {
+            add("all-commands-selected-slots-us", selected[0]);
+        }
+        add("all-commands-all-slots-us", all[0]);
+        if samples {
+            add("net-bytes-sampled-commands-selected-slots", sampled[1]);
+        }
+        if selects {
+            add("net-bytes-all-commands-selected-slots", selected[1]);
+        }
+        add("net-bytes-all-commands-all-slots", all[1]);
+        let began_ms = self.began_wall.as_millis() as u64;
+        add("collection-start-time-unix-ms", began_ms);
+        add("collection-duration-ms", lasted.as_millis() as u64);
+        if options.cpu {
+            let ms = |now_us: u64, before_us| now_us.saturating_sub(before_us) / 1000;
+            add("total-cpu-time-user-ms", ms(cpu.user_us, before.user_us));
+            add("total-cpu-time-sys-ms", ms(cpu.system_us, before.system_us));
+        }
+        if options.net {
+            add("total-net-bytes", self.by_bytes.total);
+        }
+        if options.cpu {
+            fields.push(("by-cpu-time-us", self.by_time.top(options.count)));
+        }
+        if options.net {
+            fields.push(("by-net-bytes", self.by_bytes.top(options.count)));
+        }
+        Reply::array([Reply::map(fields)])
     }
 }
 
@@ -315,11 +283,7 @@ impl Ranking {
     }
 
     fn top(&self, count: usize) -> Reply {
-        let mut keys: Vec<_> = self
-            .keys
-            .iter()
-            .map(|(key, (weight, _))| (*weight, key))
-            .collect();
+        let mut keys = Vec::from_iter(self.keys.iter().map(|(key, (weight, _))| (*weight, key)));
         keys.sort_unstable();
         let top = keys.into_iter().rev().take(count);
         Reply::array(top.flat_map(|(weight, key)| [Reply::Bulk(key.clone()), int(weight)]))
@@ -329,12 +293,9 @@ impl Ranking {
 /// Formats slots as contiguous ranges, each as its first and last slot, or as a single slot.
 fn ranges(slots: &BTreeSet<u16>) -> Reply {
     let slots: Vec<u64> = slots.iter().copied().map(u64::from).collect();
-    Reply::array(
-        slots
-            .chunk_by(|slot, next| slot + 1 == *next)
-            .map(|run| match run {
-                [first, .., last] => Reply::array([int(*first), int(*last)]),
-                single => Reply::array(single.iter().copied().map(int)),
-            }),
-    )
+    let runs = slots.chunk_by(|slot, next| slot + 1 == *next);
+    Reply::array(runs.map(|run| match run {
+        [first, .., last] => Reply::array([int(*first), int(*last)]),
+        single => Reply::array(single.iter().copied().map(int)),
+    }))
 }

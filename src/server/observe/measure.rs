@@ -2,6 +2,7 @@
 
 mod exporter;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::facts::Census;
@@ -51,11 +52,8 @@ impl Server {
         peers(node, &mut page);
         keys(&self.sampler, &mut page);
         commits(node, &mut page);
-        storage(
-            &self.node().replica().store().usage(),
-            &self.settings.config(),
-            &mut page,
-        );
+        let usage = self.node().replica().store().usage();
+        storage(&usage, &self.settings.config(), &mut page);
         let space = self.disk.lock().clone();
         disk(node, space, &mut page);
         self.backup_age(&mut page);
@@ -69,15 +67,11 @@ impl Server {
     fn connections(&self, page: &mut MetricsPage) {
         let total = |counter: fn(&ThreadCounts) -> &Sum| self.stats.total(counter);
         page.set(&m::CONNECTIONS, self.clients.len());
-        page.set(
-            &m::CONNECTIONS_LIMIT,
-            self.clients.limit(&self.settings.config()),
-        );
+        let limit = self.clients.limit(&self.settings.config());
+        page.set(&m::CONNECTIONS_LIMIT, limit);
         page.set(&m::CONNECTIONS_ACCEPTED, total(|all| &all.connections));
-        page.set(
-            &m::CONNECTIONS_REJECTED,
-            total(|all| &all.rejected_connections),
-        );
+        let rejected = total(|all| &all.rejected_connections);
+        page.set(&m::CONNECTIONS_REJECTED, rejected);
         page.set(&m::CERTIFICATE_EXPIRY, self.tls.expires().unwrap_or(0));
         page.set(&m::PLAIN_LINKS, self.tls.plain_links());
         page.set(&m::CLIENT_INPUT_BYTES, total(|all| &all.input_bytes));
@@ -90,16 +84,11 @@ impl Server {
         let good = last.good_ms.map(|ms| ms / 1000);
         // The latest scheduled backup may still be running, so only the previous one is required to have finished.
         let config = self.settings.config();
-        let due = config
-            .backup
-            .schedule
-            .as_ref()
-            .and_then(|times| times.before(times.before(now + 1)?));
+        let schedule = config.backup.schedule.as_ref();
+        let due = schedule.and_then(|times| times.before(times.before(now + 1)?));
         let since = |at: u64| now.saturating_sub(at);
-        (
-            good.map_or(self.started.elapsed().as_secs(), since),
-            due.map_or(0, since),
-        )
+        let age = good.map_or(self.started.elapsed().as_secs(), since);
+        (age, due.map_or(0, since))
     }
 
     /// Returns `INFO` fields that show whether a backup has failed or is overdue.
@@ -144,16 +133,11 @@ fn identity(node: &Node, config: &Config, page: &mut MetricsPage) {
     page.set(&m::READY, node.is_ready());
     let sickness = node.coordinator.view().load().active_fault(node.me);
     for reason in DemotionReason::RUNNING_FAULTS {
-        page.whole(
-            &m::SICK,
-            &[reason.name()],
-            (sickness == Some(reason)).into(),
-        );
+        let applies = sickness == Some(reason);
+        page.whole(&m::SICK, &[reason.name()], applies.into());
     }
-    page.set(
-        &m::WRITABLE,
-        node.replica().intake().check_unrestricted().is_ok(),
-    );
+    let is_writable = node.replica().intake().check_unrestricted().is_ok();
+    page.set(&m::WRITABLE, is_writable);
     page.set(&m::MEMORY_ALLOCATED, system::allocated());
 }
 
@@ -169,19 +153,13 @@ fn commands(stats: &Stats, slow: &SlowLog, page: &mut MetricsPage) {
             page.count(&m::COMMANDS, &[&name, outcome], count);
         }
     }
-    page.count(
-        &m::COMMANDS,
-        &["unknown", "rejected"],
-        stats.total(|all| &all.unknown_commands),
-    );
-    stats
-        .known_errors()
-        .into_iter()
-        .for_each(|(code, count)| page.count(&m::ERRORS, &[code], count));
-    page.histogram(
-        &m::COMMAND_DURATION,
-        CLASSES.map(|class| ([class], timings(stats, class))),
-    );
+    let unknown = stats.total(|all| &all.unknown_commands);
+    page.count(&m::COMMANDS, &["unknown", "rejected"], unknown);
+    for (code, count) in stats.known_errors() {
+        page.count(&m::ERRORS, &[code], count);
+    }
+    let durations = CLASSES.map(|class| ([class], timings(stats, class)));
+    page.histogram(&m::COMMAND_DURATION, durations);
     page.set(&m::KEY_HITS, stats.total(|all| &all.hits));
     page.set(&m::KEY_MISSES, stats.total(|all| &all.misses));
     page.set(&m::SLOW_COMMANDS, slow.len());
@@ -192,10 +170,9 @@ fn timings(stats: &Stats, class: &str) -> Timings {
     let mut counts = [0; BUCKETS_US.len() + 1];
     let mut micros = 0;
     for (_, stats) in stats.commands().filter(|(spec, _)| class_of(spec) == class) {
-        counts
-            .iter_mut()
-            .zip(&stats.buckets)
-            .for_each(|(count, more): (&mut u64, &Sum)| *count += more.get());
+        for (count, more) in counts.iter_mut().zip(&stats.buckets) {
+            *count += more.get();
+        }
         micros += stats.usec.get();
     }
     Timings::of(&counts, micros)
@@ -204,10 +181,8 @@ fn timings(stats: &Stats, class: &str) -> Timings {
 /// Adds the key counts. Database 0 is always included, so that an empty store reports 0.
 fn keys(sampler: &Sampler, page: &mut MetricsPage) {
     let keyspace = sampler.keyspace();
-    let empty = keyspace
-        .iter()
-        .all(|facts| facts.db.0 != 0)
-        .then_some((0, 0, 0, 0));
+    let lacks_first = keyspace.iter().all(|facts| facts.db.0 != 0);
+    let empty = lacks_first.then_some((0, 0, 0, 0));
     let known = keyspace
         .iter()
         .map(|facts| (facts.db.0, facts.keys, facts.expires, facts.siblings));
@@ -222,23 +197,15 @@ fn cluster(node: &Node, page: &mut MetricsPage) {
     let census = Census::of(node);
     let ring = node.coordinator.view().load().ring.clone();
     page.whole(&m::NODES, &["live"], census.live);
-    page.whole(
-        &m::NODES,
-        &["down"],
-        census.nodes.saturating_sub(census.live),
-    );
+    let down = census.nodes.saturating_sub(census.live);
+    page.whole(&m::NODES, &["down"], down);
     page.set(&m::LONELY, node.members.has_lost_all_peers());
-    page.set(
-        &m::LAYOUT_DISPUTES,
-        node.gossip.peers_with_other_layout().len(),
-    );
+    let disputes = node.gossip.peers_with_other_layout().len();
+    page.set(&m::LAYOUT_DISPUTES, disputes);
     page.set(&m::REPLICAS, ring.layout().replicas().default_factor());
     for db in (0..node.options().databases).map(|db| db as u8) {
-        page.whole(
-            &m::DATABASE_REPLICAS,
-            &[&db.to_string()],
-            ring.layout().replicas().of(Db(db)).into(),
-        );
+        let replicas = ring.layout().replicas().of(Db(db));
+        page.whole(&m::DATABASE_REPLICAS, &[&db.to_string()], replicas.into());
     }
     page.whole(&m::PARTITIONS, &["owned"], census.owned);
     page.whole(&m::PARTITIONS, &["coordinated"], census.coordinated);
@@ -260,11 +227,8 @@ fn background(node: &Node, page: &mut MetricsPage) {
 
     page.set(&m::THROTTLE_SLICE, slice.bytes_per_s);
     for reason in ThrottleReason::ALL {
-        page.whole(
-            &m::THROTTLE_REASON,
-            &[reason.name()],
-            (slice.reason == reason).into(),
-        );
+        let applies = slice.reason == reason;
+        page.whole(&m::THROTTLE_REASON, &[reason.name()], applies.into());
     }
     page.fractions(&m::THROTTLE_THROTTLED, throttle.total_wait().as_secs_f64());
     page.gauge(&m::FOREGROUND, &[], seconds(slice.foreground));
@@ -277,61 +241,34 @@ fn standing(node: &Node, page: &mut MetricsPage) {
     page.set(&m::COUNTED, node.health().votes);
     page.set(&m::AMNESIAC, node.replica().identity().is_amnesiac());
     let damage = node.replica().damage();
-    page.set(
-        &m::DAMAGED,
-        damage.parts().len() as u64 + u64::from(damage.is_refilling()),
-    );
+    let damaged = damage.parts().len() as u64 + u64::from(damage.is_refilling());
+    page.set(&m::DAMAGED, damaged);
     page.set(&m::ALONE, node.members.has_lost_all_peers());
-    page.gauge(
-        &m::CLOCK_SKEW_LIMIT,
-        &[],
-        node.options().max_skew.as_secs_f64(),
-    );
+    let max_skew = node.options().max_skew;
+    page.gauge(&m::CLOCK_SKEW_LIMIT, &[], max_skew.as_secs_f64());
     let status = node.sync_schedule.sync_status();
-    page.gauge(
-        &m::UNVERIFIED_OLDEST,
-        &[],
-        status.oldest.map_or(0.0, |pair| pair.age.as_secs_f64()),
-    );
-    page.whole(
-        &m::UNVERIFIED_OVERDUE,
-        &["live"],
-        status.overdue_live as u64,
-    );
-    page.whole(
-        &m::UNVERIFIED_OVERDUE,
-        &["down"],
-        status.overdue.saturating_sub(status.overdue_live) as u64,
-    );
+    let oldest = status.oldest.map_or(0.0, |pair| pair.age.as_secs_f64());
+    page.gauge(&m::UNVERIFIED_OLDEST, &[], oldest);
+    let live = status.overdue_live as u64;
+    page.whole(&m::UNVERIFIED_OVERDUE, &["live"], live);
+    let down = status.overdue.saturating_sub(status.overdue_live) as u64;
+    page.whole(&m::UNVERIFIED_OVERDUE, &["down"], down);
 }
 
 /// Adds one series per peer, labelled with its node name.
 fn peers(node: &Node, page: &mut MetricsPage) {
     let view = node.coordinator.view().load_full();
-    let (hints, opinions) = (
-        node.replica().hints().stats(),
-        node.liveness.peer_diagnoses(),
-    );
-    for standing in view
-        .nodes
-        .values()
-        .filter(|standing| standing.member.id != view.me)
-    {
+    let hints = node.replica().hints().stats();
+    let opinions = BTreeMap::from_iter(node.liveness.peer_diagnoses());
+    for standing in view.nodes.values().filter(|it| it.member.id != view.me) {
         let (id, name) = (standing.member.id, standing.member.name.as_str());
         let hints = hints.get(&id).copied().unwrap_or_default();
         page.whole(&m::HINTS_PENDING, &[name], hints.count);
         page.whole(&m::HINTS_BYTES, &[name], hints.bytes);
         page.gauge(&m::HINTS_OLDEST, &[name], age_s(hints.oldest_ms, now_ms()));
         page.whole(&m::PEER_LIVE, &[name], standing.live.into());
-        let opinion = opinions
-            .iter()
-            .find(|(of, _)| *of == id)
-            .map(|(_, opinion)| opinion);
-        page.gauge(
-            &m::PEER_PHI,
-            &[name],
-            opinion.map_or(0.0, |opinion| opinion.phi),
-        );
+        let opinion = opinions.get(&id);
+        page.gauge(&m::PEER_PHI, &[name], opinion.map_or(0.0, |it| it.phi));
         let ahead_ms = opinion.and_then(|opinion| opinion.ahead_ms).unwrap_or(0);
         page.gauge(&m::PEER_CLOCK_AHEAD, &[name], ahead_ms as f64 / 1e3);
         let pace = node.coordinator.peer_latencies().for_peer(id);
@@ -379,23 +316,17 @@ fn storage(usage: &StoreUsage, config: &Config, page: &mut MetricsPage) {
     page.set(&m::STORAGE_CACHE_BYTES, usage.cache_bytes);
     page.set(&m::STORAGE_CACHE_LIMIT_BYTES, usage.cache_limit_bytes);
     page.set(&m::STORAGE_INDEX_BYTES, usage.index_bytes);
-    page.set(
-        &m::STORAGE_INDEX_LIMIT_BYTES,
-        index_limit(config.maxmemory, usage.index_limit_bytes).unwrap_or(0),
-    );
+    let index_limit = index_limit(config.maxmemory, usage.index_limit_bytes);
+    page.set(&m::STORAGE_INDEX_LIMIT_BYTES, index_limit.unwrap_or(0));
 
     page.set(&m::STORAGE_COMPACTIONS, usage.compactions_done);
-    page.fractions(
-        &m::STORAGE_COMPACTION_SECONDS,
-        usage.compaction_micros as f64 / 1e6,
-    );
+    let compaction_s = usage.compaction_micros as f64 / 1e6;
+    page.fractions(&m::STORAGE_COMPACTION_SECONDS, compaction_s);
 }
 
 fn process(process: &Process, page: &mut MetricsPage) {
-    page.fractions(
-        &m::PROCESS_CPU_SECONDS,
-        process.user_us.saturating_add(process.system_us) as f64 / 1e6,
-    );
+    let cpu_us = process.user_us.saturating_add(process.system_us);
+    page.fractions(&m::PROCESS_CPU_SECONDS, cpu_us as f64 / 1e6);
     page.set(&m::PROCESS_RESIDENT_BYTES, process.resident);
     page.set(&m::PROCESS_VIRTUAL_BYTES, process.virtual_memory);
     page.set(&m::PROCESS_OPEN_FDS, process.open_fds);
@@ -404,13 +335,12 @@ fn process(process: &Process, page: &mut MetricsPage) {
 }
 
 fn class_of(spec: &Spec) -> &'static str {
-    match (
-        spec.flags.has(Flags::WRITE),
-        spec.flags.has(Flags::READONLY),
-    ) {
-        (true, _) => "write",
-        (_, true) => "read",
-        _ => "other",
+    if spec.flags.has(Flags::WRITE) {
+        "write"
+    } else if spec.flags.has(Flags::READONLY) {
+        "read"
+    } else {
+        "other"
     }
 }
 

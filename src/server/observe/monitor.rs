@@ -38,10 +38,8 @@ impl Server {
             &session.addr
         };
         let line = line(self.now_us(), db, from, spec, args);
-        self.node()
-            .coordinator
-            .publisher()
-            .send_to_monitors(&[line]);
+        let node = self.node();
+        node.coordinator.publisher().send_to_monitors(&[line]);
     }
 }
 
@@ -54,19 +52,12 @@ pub(in crate::server) fn line_of_script(db: Db, call: &Call) -> Bytes {
 /// Formats a `MONITOR` line, such as `1339518083.107412 [0 127.0.0.1:60866] "get" "key"`.
 fn line(now_us: u64, db: Db, from: &str, spec: &'static Spec, args: &[Bytes]) -> Bytes {
     let secret = slow::secrets(spec, args);
-    let mut line = format!(
-        "{}.{:06} [{} {from}]",
-        now_us / 1_000_000,
-        now_us % 1_000_000,
-        db.0
-    );
+    let (seconds, micros) = (now_us / 1_000_000, now_us % 1_000_000);
+    let mut line = format!("{seconds}.{micros:06} [{} {from}]", db.0);
     for (at, arg) in args.iter().enumerate() {
         line.push(' ');
-        if secret(at) {
-            quote(&slow::REDACTED, &mut line)
-        } else {
-            quote(arg, &mut line)
-        }
+        let redacted = &slow::REDACTED;
+        quote(if secret(at) { redacted } else { arg }, &mut line);
     }
     line.into()
 }

@@ -9,8 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
 use super::stats::Stats;
-use super::system;
-use super::system::now_ms;
+use super::system::{self, now_ms};
 use crate::base::id::{Db, Region};
 use crate::commands::core::facts::KeyspaceFacts;
 use crate::node::CurrentNode;
@@ -65,6 +64,11 @@ impl Samples {
         }
     }
 
+    /// Returns the commands, input bytes and output bytes per second.
+    pub(super) fn rates(&self) -> (u64, f64, f64) {
+        (self.commands_per_s, self.input_per_s, self.output_per_s)
+    }
+
     /// Records the allocated bytes, and returns the peak.
     pub(crate) fn note_memory(&mut self, allocated: u64) -> u64 {
         self.peak = self.peak.max(allocated);
@@ -78,11 +82,8 @@ impl Samples {
     }
 
     fn note_sums(&mut self, now: Sums) {
-        let seconds = now
-            .at
-            .saturating_duration_since(self.last.at)
-            .as_secs_f64()
-            .max(1e-3);
+        let elapsed = now.at.saturating_duration_since(self.last.at);
+        let seconds = elapsed.as_secs_f64().max(1e-3);
         // Saturate, because the counters may have been reset since the last sample.
         let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
         self.commands_per_s = rate(now.commands, self.last.commands).round() as u64;
@@ -134,14 +135,7 @@ impl Sampler {
             samples.note_memory(system::allocated());
             samples.synced_s = self.synced_s(samples.synced_s);
         }
-        if !self
-            .current
-            .get()
-            .coordinator
-            .view()
-            .load()
-            .is_sole_member()
-        {
+        if !self.is_alone() {
             self.sample_keyspace().await;
         }
     }
@@ -160,15 +154,8 @@ impl Sampler {
     /// The databases that have keys: local counts on a single node, otherwise the latest sample of
     /// the cluster.
     pub(super) fn keyspace(&self) -> Vec<KeyspaceFacts> {
-        let alone = self
-            .current
-            .get()
-            .coordinator
-            .view()
-            .load()
-            .is_sole_member();
-        let tallies = if alone {
-            self.local_keyspace()
+        let mut tallies = if self.is_alone() {
+            self.tallies(|_| true)
         } else {
             self.samples.lock().keyspace.clone()
         };
@@ -180,11 +167,8 @@ impl Sampler {
             siblings: tally.siblings,
             avg_ttl_ms: ttls.get(&db).copied().unwrap_or(0),
         };
-        tallies
-            .into_iter()
-            .filter(|(_, tally)| tally.keys > 0)
-            .map(facts)
-            .collect()
+        tallies.retain(|_, tally| tally.keys > 0);
+        tallies.into_iter().map(facts).collect()
     }
 
     /// Counts the keys that this node coordinates, per database. The counts of all nodes add up to the cluster's.
@@ -193,22 +177,21 @@ impl Sampler {
         self.tallies(|region| view.coordinator(region.partition) == Some(view.me))
     }
 
-    fn local_keyspace(&self) -> BTreeMap<Db, KeyCounts> {
-        self.tallies(|_| true)
+    fn is_alone(&self) -> bool {
+        let node = self.current.get();
+        node.coordinator.view().load().is_sole_member()
     }
 
     fn tallies(&self, counts: impl Fn(Region) -> bool) -> BTreeMap<Db, KeyCounts> {
         let replica = self.current.get().replica().clone();
         let mut tallies: BTreeMap<Db, KeyCounts> = BTreeMap::new();
-        let regions = replica
+        for region in replica
             .regions()
-            .filter(|region| region.db != Db::OWN && counts(*region));
-        regions.for_each(|region| {
-            tallies
-                .entry(region.db)
-                .or_default()
-                .add(&replica.key_counts(region))
-        });
+            .filter(|it| it.db != Db::OWN && counts(*it))
+        {
+            let tally = tallies.entry(region.db).or_default();
+            tally.add(&replica.key_counts(region));
+        }
         tallies
     }
 
@@ -218,10 +201,8 @@ impl Sampler {
         let (replica, now) = (self.current.get().replica().clone(), u128::from(now_ms()));
         let mut sums: BTreeMap<Db, (u128, u128)> = BTreeMap::new();
         for region in replica.regions() {
-            let (ends, (keys, ms)) = (
-                replica.expiry_sum(region),
-                sums.entry(region.db).or_default(),
-            );
+            let ends = replica.expiry_sum(region);
+            let (keys, ms) = sums.entry(region.db).or_default();
             (*keys, *ms) = (*keys + u128::from(ends.keys), *ms + ends.ms);
         }
         let mean =
@@ -231,15 +212,9 @@ impl Sampler {
 
     async fn sample_keyspace(&self) {
         for db in self.dbs_to_ask() {
+            let node = self.current.get();
             // On failure keep the previous count, so that an unreachable node does not lower it.
-            if let Ok(tally) = self
-                .current
-                .get()
-                .coordinator
-                .scanner()
-                .db_key_counts(db)
-                .await
-            {
+            if let Ok(tally) = node.coordinator.scanner().db_key_counts(db).await {
                 self.samples.lock().keyspace.insert(db, tally);
             }
         }
@@ -248,26 +223,15 @@ impl Sampler {
     /// Returns the databases whose keys this sample counts across the cluster: those known to be in use, plus one in rotation, to
     /// discover databases that have keys only on other nodes.
     fn dbs_to_ask(&self) -> BTreeSet<Db> {
-        let mut local: BTreeSet<Db> = self
-            .current
-            .get()
-            .replica()
-            .regions()
-            .map(|region| region.db)
-            .collect();
+        let node = self.current.get();
+        let mut local: BTreeSet<Db> = node.replica().regions().map(|it| it.db).collect();
         local.remove(&Db::OWN);
         let mut samples = self.samples.lock();
         let next = u16::from(samples.turn) + 1;
-        samples.turn = if next < self.current.get().options().databases {
-            next as u8
-        } else {
-            0
-        };
-        let known = samples
-            .keyspace
-            .iter()
-            .filter(|(_, tally)| tally.keys > 0)
-            .map(|(db, _)| *db);
+        let databases = node.options().databases;
+        samples.turn = if next < databases { next as u8 } else { 0 };
+        let in_use = samples.keyspace.iter().filter(|(_, tally)| tally.keys > 0);
+        let known = in_use.map(|(db, _)| *db);
         known.chain(local).chain([Db(samples.turn)]).collect()
     }
 }

@@ -62,10 +62,8 @@ impl SlowLog {
     /// Applies the slow log settings.
     pub(crate) fn configure(&self, config: &Config) {
         let micros = |slow: Duration| u64::try_from(slow.as_micros()).unwrap_or(u64::MAX);
-        self.threshold.store(
-            config.slowlog_slower_than.map_or(u64::MAX, micros),
-            Ordering::Relaxed,
-        );
+        let threshold = config.slowlog_slower_than.map_or(u64::MAX, micros);
+        self.threshold.store(threshold, Ordering::Relaxed);
         self.limit.store(config.slowlog_max_len, Ordering::Relaxed);
         self.traces.store(config.slowlog_trace, Ordering::Relaxed);
         self.kept.lock().entries.truncate(config.slowlog_max_len);
@@ -119,13 +117,8 @@ impl SlowLog {
 
     /// Returns the latest `count` entries, newest first.
     pub(crate) fn latest(&self, count: usize) -> Vec<SlowEntry> {
-        self.kept
-            .lock()
-            .entries
-            .iter()
-            .take(count)
-            .cloned()
-            .collect()
+        let kept = self.kept.lock();
+        kept.entries.iter().take(count).cloned().collect()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -151,31 +144,22 @@ impl HeldArguments {
     fn shown(&self) -> Vec<Bytes> {
         let secret = secrets(self.spec, &self.args);
         let shown = |(at, arg): (usize, &Bytes)| if secret(at) { REDACTED } else { shortened(arg) };
+        let args = self.args.iter().enumerate().map(shown);
         if self.count <= MAX_ARGUMENTS {
-            return self.args.iter().enumerate().map(shown).collect();
+            return args.collect();
         }
         let more = format!("... ({} more arguments)", self.count - (MAX_ARGUMENTS - 1));
-        let first = self
-            .args
-            .iter()
-            .enumerate()
-            .take(MAX_ARGUMENTS - 1)
-            .map(shown);
-        first.chain([Bytes::from(more)]).collect()
+        args.take(MAX_ARGUMENTS - 1).chain([more.into()]).collect()
     }
 }
 
 /// Returns a truncated copy of the argument. A slice would keep the whole request alive.
 fn shortened(arg: &Bytes) -> Bytes {
-    match arg.get(..MAX_BYTES).filter(|_| arg.len() > MAX_BYTES) {
-        Some(first) => [
-            first,
-            format!("... ({} more bytes)", arg.len() - MAX_BYTES).as_bytes(),
-        ]
-        .concat()
-        .into(),
-        None => Bytes::copy_from_slice(arg),
-    }
+    let Some((first, rest @ [_, ..])) = arg.split_at_checked(MAX_BYTES) else {
+        return Bytes::copy_from_slice(arg);
+    };
+    let more = format!("... ({} more bytes)", rest.len());
+    [first, more.as_bytes()].concat().into()
 }
 
 /// Returns a predicate for the positions of the arguments that must be redacted.

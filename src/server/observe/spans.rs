@@ -65,22 +65,16 @@ impl Spans {
 
     /// Applies the configured sampling rate.
     pub(crate) fn configure(&self, config: &Config) {
-        let one_in = if config.trace_collector.is_some() {
-            config.trace_one_in
-        } else {
-            0
-        };
+        let collector = config.trace_collector.as_ref();
+        let one_in = collector.map_or(0, |_| config.trace_one_in);
         self.one_in.store(one_in, Ordering::Relaxed);
     }
 
     /// Returns whether to trace the next command.
     pub(crate) fn draw(&self) -> bool {
         let one_in = self.one_in.load(Ordering::Relaxed);
-        one_in > 0
-            && self
-                .commands
-                .fetch_add(1, Ordering::Relaxed)
-                .is_multiple_of(one_in)
+        let next_number = || self.commands.fetch_add(1, Ordering::Relaxed);
+        one_in > 0 && next_number().is_multiple_of(one_in)
     }
 
     /// Queues a traced command for the next export.
@@ -100,11 +94,8 @@ impl Spans {
             if followed.is_empty() {
                 continue;
             }
-            let name = current
-                .get()
-                .own_member()
-                .map(|member| member.name)
-                .unwrap_or_default();
+            let member = current.get().own_member();
+            let name = member.map(|member| member.name).unwrap_or_default();
             let body = export_body(&followed, &name);
             let sent = timeout(TRACE_EXPORT_TIMEOUT, post(&collector, &body.to_string())).await;
             let sent = sent.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
@@ -169,10 +160,9 @@ fn spans_of(followed: &Followed, here: &str, at: usize) -> Vec<(String, Value)> 
     let nanos = |us: u64| (began + Duration::from_micros(us)).as_nanos().to_string();
     let took_us = u64::try_from(followed.took.as_micros()).unwrap_or(u64::MAX);
     let mut steps: BTreeMap<&str, Vec<&TracedStep>> = BTreeMap::from([(here, Vec::new())]);
-    followed
-        .steps
-        .iter()
-        .for_each(|step| steps.entry(&step.node).or_default().push(step));
+    for step in &followed.steps {
+        steps.entry(&step.node).or_default().push(step);
+    }
     let (trace, root) = (id::<16>(ended, at), id::<8>(ended, at));
     let span = |(node, steps): (&str, Vec<&TracedStep>)| {
         let mine = node == here;
@@ -211,13 +201,10 @@ fn attribute(key: &str, value: &str) -> Value {
 fn id<const BYTES: usize>(now: Duration, at: usize) -> String {
     let mut bytes = [0; BYTES];
     if getrandom::fill(&mut bytes).is_err() {
-        let mark = (now.as_nanos() as u64)
-            .wrapping_add(at as u64)
-            .to_be_bytes();
-        bytes
-            .iter_mut()
-            .zip(mark)
-            .for_each(|(byte, mark)| *byte = mark);
+        let mark = (now.as_nanos() as u64).wrapping_add(at as u64);
+        for (byte, mark) in bytes.iter_mut().zip(mark.to_be_bytes()) {
+            *byte = mark;
+        }
     }
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

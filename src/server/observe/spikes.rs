@@ -41,14 +41,8 @@ impl Spikes {
     /// Reports a command's duration to the latency monitor, unless it is a blocking command such as `BLPOP`.
     pub(crate) fn ran(&self, spec: &Spec, took: Duration) {
         if !spec.flags.has(Flags::BLOCKING) {
-            self.note(
-                if spec.flags.has(Flags::FAST) {
-                    "fast-command"
-                } else {
-                    "command"
-                },
-                took,
-            );
+            let is_fast = spec.flags.has(Flags::FAST);
+            self.note(if is_fast { "fast-command" } else { "command" }, took);
         }
     }
 
@@ -90,10 +84,8 @@ impl Spikes {
         let mut events = self.events.lock();
         let before = events.len();
         events.retain(|name, _| {
-            !names.is_empty()
-                && !names
-                    .iter()
-                    .any(|named| named.eq_ignore_ascii_case(name.as_bytes()))
+            let is_same = |named: &Bytes| named.eq_ignore_ascii_case(name.as_bytes());
+            !names.is_empty() && !names.iter().any(is_same)
         });
         before - events.len()
     }

@@ -58,9 +58,8 @@ pub struct CommandStats {
 }
 
 /// Everything that a server counts.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Stats {
-    specs: Vec<&'static Spec>,
     counts: Lanes<ThreadCounts>,
     /// Counts of error replies by code. Beyond [`MOST_CODES`], unknown codes share one counter.
     errors: dashmap::DashMap<String, u64>,
@@ -109,15 +108,6 @@ impl CommandStats {
 }
 
 impl Stats {
-    pub fn new() -> Self {
-        let specs: Vec<&'static Spec> = everything().collect();
-        Stats {
-            specs,
-            counts: Lanes::default(),
-            errors: dashmap::DashMap::new(),
-        }
-    }
-
     /// Returns the calling thread's counters.
     pub fn here(&self) -> &ThreadCounts {
         self.counts.mine()
@@ -179,10 +169,8 @@ impl Stats {
         let is_ours = CODES.split(' ').any(|ours| ours == code);
         let has_own_counter =
             is_ours || self.errors.contains_key(code) || self.errors.len() < MOST_CODES;
-        *self
-            .errors
-            .entry(if has_own_counter { code } else { OTHER }.to_owned())
-            .or_default() += 1;
+        let label = if has_own_counter { code } else { OTHER };
+        *self.errors.entry(label.to_owned()).or_default() += 1;
     }
 
     /// The number of error replies for each code, sorted by code.
@@ -196,50 +184,35 @@ impl Stats {
     pub(crate) fn known_errors(&self) -> BTreeMap<&'static str, u64> {
         let mut known = BTreeMap::new();
         for error in &self.errors {
-            let code = CODES
-                .split(' ')
-                .find(|code| code == error.key())
-                .unwrap_or(OTHER);
-            *known.entry(code).or_default() += *error.value();
+            let ours = CODES.split(' ').find(|code| code == error.key());
+            *known.entry(ours.unwrap_or(OTHER)).or_default() += *error.value();
         }
         known
     }
 
     /// Returns each command with its statistics, summed over all threads.
     pub fn commands(&self) -> impl Iterator<Item = (&'static Spec, CommandStats)> {
-        self.specs.iter().enumerate().map(|(at, spec)| {
+        everything().enumerate().map(|(at, spec)| {
             let all = CommandStats::default();
-            for stats in self
-                .counts
-                .all()
-                .filter_map(|counts| counts.commands.0.get(at))
-            {
+            for stats in self.counts.all().filter_map(|it| it.commands.0.get(at)) {
                 all.sums()
                     .zip(stats.sums())
                     .for_each(|(sum, more)| sum.add(more.get()));
             }
-            (*spec, all)
+            (spec, all)
         })
     }
 
     /// Calls of all commands that ran.
     pub(crate) fn total_calls(&self) -> u64 {
-        self.counts
-            .all()
-            .flat_map(|counts| &counts.commands.0)
-            .map(|stats| stats.calls.get())
-            .sum()
+        let commands = self.counts.all().flat_map(|counts| &counts.commands.0);
+        commands.map(|stats| stats.calls.get()).sum()
     }
 
     /// Resets all statistics, for `CONFIG RESETSTAT`.
     pub(crate) fn reset(&self) {
         for counts in self.counts.all() {
-            counts
-                .commands
-                .0
-                .iter()
-                .flat_map(CommandStats::sums)
-                .for_each(Sum::reset);
+            let of_commands = counts.commands.0.iter().flat_map(CommandStats::sums);
             let sums = [
                 &counts.connections,
                 &counts.rejected_connections,
@@ -251,7 +224,7 @@ impl Stats {
                 &counts.misses,
                 &counts.unknown_commands,
             ];
-            sums.into_iter().for_each(Sum::reset);
+            of_commands.chain(sums).for_each(Sum::reset);
         }
         self.errors.clear();
     }

@@ -187,10 +187,7 @@ impl Own {
 /// Reports this node's `INFO`, settings and member list to a peer. Only the settings that `doctor` compares are included.
 impl StatusSource for Server {
     fn describe(&self) -> Reply {
-        let compared: Vec<Bytes> = doctor::ALIKE
-            .iter()
-            .map(|name| Bytes::from_static(name.as_bytes()))
-            .collect();
+        let compared = doctor::ALIKE.map(Bytes::from);
         let settings = self
             .config_get(&compared)
             .into_iter()
@@ -229,23 +226,17 @@ impl Server {
         let at = Instant::now();
         let mut reports = node.fetch_status_reports().await;
         let members = operate::nodes(&self.node());
-        let mut nodes: Vec<SurveyedNode> = items(&members)
-            .iter()
-            .map(|member| {
-                let own = reports
-                    .remove(&text(field(member, "id")))
-                    .map(|own| own.map_err(|why| why.to_string()))
-                    .unwrap_or_else(|| Err("the node has only just joined".into()));
-                let own = own.map_err(NoReport::Silent).map(|own| match items(&own) {
+        let mut nodes = Vec::from_iter(items(&members).iter().map(SurveyedNode::of));
+        for member in &mut nodes {
+            member.own = match reports.remove(&member.id) {
+                Some(Ok(own)) => Ok(match items(&own) {
                     [info, settings, members] => Own::of(info, settings, members),
                     _ => Own::default(),
-                });
-                SurveyedNode {
-                    own,
-                    ..SurveyedNode::of(member)
-                }
-            })
-            .collect();
+                }),
+                Some(Err(why)) => Err(NoReport::Silent(why.to_string())),
+                None => Err(NoReport::Silent("the node has only just joined".into())),
+            };
+        }
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
         Survey { at, nodes }
     }

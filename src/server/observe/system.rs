@@ -2,6 +2,7 @@
 //!
 //! Kernel values are parsed from `/proc`, which avoids FFI. A missing or malformed value is 0.
 
+use std::env::consts::{ARCH, OS};
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -95,11 +96,8 @@ fn group_memory(root: &Path, groups: &str) -> Option<u64> {
                 .map(move |name| Path::new(tree).join(group).join(name))
         });
         files.filter_map(|file| {
-            fs::read_to_string(root.join(file))
-                .ok()?
-                .trim()
-                .parse::<u64>()
-                .ok()
+            let limit = fs::read_to_string(root.join(file)).ok()?;
+            limit.trim().parse::<u64>().ok()
         })
     });
     limits.filter(|limit| *limit > 0).min()
@@ -108,26 +106,17 @@ fn group_memory(root: &Path, groups: &str) -> Option<u64> {
 /// Bytes of this process that are in memory.
 pub(crate) fn resident() -> u64 {
     static PAGE: LazyLock<u64> = LazyLock::new(|| auxiliary(AT_PAGESZ, 4096));
-    let pages = text("/proc/self/statm")
-        .split_whitespace()
-        .nth(1)
-        .map(number);
+    let statm = text("/proc/self/statm");
+    let pages = statm.split_whitespace().nth(1).map(number);
     pages.unwrap_or_default() * *PAGE
 }
 
 /// Kernel, release and architecture: `Linux 6.1.0 x86_64`.
 pub(crate) fn os() -> String {
     let kind = text("/proc/sys/kernel/ostype");
-    let kind = if kind.is_empty() {
-        std::env::consts::OS
-    } else {
-        kind.trim()
-    };
-    format!(
-        "{kind} {} {}",
-        text("/proc/sys/kernel/osrelease").trim(),
-        std::env::consts::ARCH
-    )
+    let kind = if kind.is_empty() { OS } else { kind.trim() };
+    let release = text("/proc/sys/kernel/osrelease");
+    format!("{kind} {} {ARCH}", release.trim())
 }
 
 /// Wall time since the epoch; a clock set before it counts as the epoch.
@@ -209,28 +198,24 @@ fn number(word: &str) -> u64 {
 /// Returns user, system and start time in ticks (fields 14, 15 and 22). Parsing starts after the process name, which may contain
 /// any character.
 fn stat_fields(stat: &str) -> [u64; 3] {
-    let fields: Vec<&str> = stat
-        .rsplit_once(')')
-        .map_or("", |(_, rest)| rest)
-        .split_whitespace()
-        .collect();
+    let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
+    let fields: Vec<&str> = after_name.split_whitespace().collect();
     [11, 12, 19].map(|at| fields.get(at).map_or(0, |word| number(word)))
 }
 
-fn max_fds(limits: &str) -> u64 {
-    let line = limits
-        .lines()
-        .find_map(|line| line.strip_prefix("Max open files"));
+/// Returns the first number on the line that starts with `label`, or 0.
+fn number_after(label: &str, text: &str) -> u64 {
+    let line = text.lines().find_map(|line| line.strip_prefix(label));
     line.and_then(|rest| rest.split_whitespace().next())
         .map_or(0, number)
 }
 
+fn max_fds(limits: &str) -> u64 {
+    number_after("Max open files", limits)
+}
+
 fn meminfo(text: &str) -> u64 {
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kilobytes = line
-        .and_then(|rest| rest.split_whitespace().next())
-        .map_or(0, number);
-    kilobytes.saturating_mul(1024)
+    number_after("MemTotal:", text).saturating_mul(1024)
 }
 
 /// Reads an entry of the auxiliary vector, or returns `otherwise`.

@@ -136,7 +136,7 @@ fn run_ids_are_unique_and_have_40_hex_digits() {
 
 #[test]
 fn percentiles_are_upper_bounds_of_histogram_buckets() {
-    let stats = Stats::new();
+    let stats = Stats::default();
     let get = find(b"get").unwrap();
     for (micros, calls) in [(20, 90), (300, 9), (u64::MAX, 1)] {
         (0..calls).for_each(|_| stats.ran(get, Duration::from_micros(micros), false));

@@ -29,23 +29,12 @@ fn identity(server: &Server, facts: &Facts, page: &mut MetricsPage) {
     };
     let (os, port) = (facts.server.os.as_str(), facts.server.tcp_port.to_string());
     page.set(&r::UP, 1);
-    page.whole(
-        &r::INSTANCE_INFO,
-        &[
-            "master",
-            redis_version(),
-            mode,
-            os,
-            facts.eviction.policy_name(),
-            &port,
-        ],
-        1,
-    );
+    let policy = facts.eviction.policy_name();
+    let labels = ["master", redis_version(), mode, os, policy, &port];
+    page.whole(&r::INSTANCE_INFO, &labels, 1);
     page.set(&r::UPTIME, facts.server.uptime_s);
-    page.set(
-        &r::START_TIME,
-        (facts.server.now_us / 1_000_000).saturating_sub(facts.server.uptime_s),
-    );
+    let now_s = facts.server.now_us / 1_000_000;
+    page.set(&r::START_TIME, now_s.saturating_sub(facts.server.uptime_s));
     page.set(&r::CONNECTED_SLAVES, 0);
 }
 
@@ -81,11 +70,8 @@ fn memory(Facts { memory, .. }: &Facts, page: &mut MetricsPage) {
     page.set(&r::MEMORY_PEAK, memory.peak);
     page.set(&r::MEMORY_MAX, memory.limit);
     page.set(&r::MEMORY_SYSTEM, memory.total_system);
-    page.gauge(
-        &r::FRAGMENTATION,
-        &[],
-        memory.rss as f64 / memory.used.max(1) as f64,
-    );
+    let fragmentation = memory.rss as f64 / memory.used.max(1) as f64;
+    page.gauge(&r::FRAGMENTATION, &[], fragmentation);
 }
 
 /// Adds the key counts, always including database 0 as redis_exporter does. Dashboards sum over nodes, so each node counts only
@@ -116,10 +102,8 @@ fn cluster(server: &Server, page: &mut MetricsPage) {
         .filter(|partition| view.coordinator(*partition).is_some())
         .count() as u64;
     let (all, slots) = (u64::from(partitions.count()), u64::from(SLOTS));
-    page.set(
-        &r::CLUSTER_ENABLED,
-        server.settings.config().cluster_port.is_some(),
-    );
+    let is_enabled = server.settings.config().cluster_port.is_some();
+    page.set(&r::CLUSTER_ENABLED, is_enabled);
     page.set(&r::CLUSTER_STATE, covered == all);
     page.set(&r::CLUSTER_SLOTS_OK, slots * covered / all.max(1));
     page.set(&r::CLUSTER_SLOTS_PFAIL, 0);

@@ -102,13 +102,7 @@ pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
         "all nodes"
     };
     let run_check = |(check, well): &(Check, &str)| match check(survey) {
-        found if found.is_empty() => {
-            vec![Finding {
-                grade: Grade::Good,
-                what: well.replace("all nodes", checked),
-                advice: String::new(),
-            }]
-        }
+        found if found.is_empty() => vec![good(well.replace("all nodes", checked), "")],
         found => found,
     };
     CHECKS.iter().flat_map(run_check).collect()
@@ -116,10 +110,23 @@ pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
 
 /// Formats the findings as text.
 pub(crate) fn text(findings: &[Finding]) -> String {
-    findings
-        .iter()
-        .map(|finding| format!("{finding}\n"))
+    findings.iter().map(|it| format!("{it}\n")).collect()
+}
+
+/// Runs `check` on the name and report of each node that has answered.
+fn check_each(survey: &Survey, check: impl Fn(&str, &Own) -> Option<Finding>) -> Vec<Finding> {
+    survey
+        .answered()
+        .filter_map(|(node, own)| check(&node.name, own))
         .collect()
+}
+
+fn good(what: String, advice: &str) -> Finding {
+    Finding {
+        grade: Grade::Good,
+        what,
+        advice: advice.to_owned(),
+    }
 }
 
 fn bad(what: String, advice: &str) -> Finding {
@@ -141,23 +148,18 @@ fn doubtful(what: String, advice: &str) -> Finding {
 fn certificates(survey: &Survey) -> Vec<Finding> {
     let advice =
         "write a new certificate to the same files: redynamo help RedynamoCertificateExpiring";
-    let finding = |(node, own): (&SurveyedNode, &Own)| match own
-        .text("certificate_seconds_left")
-        .parse::<i64>()
-        .ok()?
-        .div_euclid(86_400)
-    {
-        ..0 => Some(bad(
-            format!("the certificate of {} has expired", node.name),
-            advice,
-        )),
-        days @ 0..30 => Some(doubtful(
-            format!("the certificate of {} expires in {days} days", node.name),
-            advice,
-        )),
-        _ => None,
-    };
-    survey.answered().filter_map(finding).collect()
+    check_each(survey, |name, own| {
+        let seconds: i64 = own.text("certificate_seconds_left").parse().ok()?;
+        let subject = format!("the certificate of {name}");
+        match seconds.div_euclid(86_400) {
+            ..0 => Some(bad(format!("{subject} has expired"), advice)),
+            days @ 0..30 => Some(doubtful(
+                format!("{subject} expires in {days} days"),
+                advice,
+            )),
+            _ => None,
+        }
+    })
 }
 
 fn answers(survey: &Survey) -> Vec<Finding> {
@@ -191,14 +193,14 @@ fn answers(survey: &Survey) -> Vec<Finding> {
 }
 
 fn quorums(survey: &Survey) -> Vec<Finding> {
-    let finding = |(node, own): (&SurveyedNode, &Own)| {
+    let mut found = check_each(survey, |name, own| {
         let available = own.availability()?;
         if available.readable.min(available.writable) == KeyspaceCoverage::All
             && !available.needs_stand_ins
         {
             return None;
         }
-        let mut what = format!("at {}, {}", node.name, served_keys(available));
+        let mut what = format!("at {name}, {}", served_keys(available));
         if !available.serves {
             what = format!("{what}: {}", own.text("not_serving"));
         }
@@ -206,8 +208,7 @@ fn quorums(survey: &Survey) -> Vec<Finding> {
             what,
             "bring the unavailable nodes back, and do not stop any other node: redynamo help RedynamoQuorumAtRisk",
         ))
-    };
-    let mut found: Vec<_> = survey.answered().filter_map(finding).collect();
+    });
     let weak = survey.answered().map(|(_, own)| own.text("weak_databases"));
     if let Some(weak) = weak.max().filter(|it| !it.is_empty()) {
         found.push(doubtful(
@@ -289,10 +290,7 @@ fn strain(survey: &Survey) -> Vec<Finding> {
 }
 
 fn reachability(survey: &Survey) -> Vec<Finding> {
-    let answering: BTreeSet<&str> = survey
-        .answered()
-        .map(|(node, _)| node.name.as_str())
-        .collect();
+    let answering = BTreeSet::from_iter(survey.answered().map(|(node, _)| node.name.as_str()));
     let missed = survey.answered().flat_map(|(node, own)| {
         let missed = own
             .peers
@@ -314,22 +312,18 @@ fn layouts(survey: &Survey) -> Vec<Finding> {
     let hashes = by_value(survey, |own| own.text("layout_hash").to_owned());
     let advice = "this resolves once all nodes have the latest layout: see DYNAMO.TRANSFERS; redynamo help RedynamoLayoutDisagreement";
     let is_changing = survey.answered().any(|(_, own)| own.is("layout_changing"));
-    different(&hashes)
-        .map(|who| format!("layouts differ: {who}"))
-        .or_else(|| {
-            is_changing
-                .then(|| "the layout is changing, which needs every member to be up".to_owned())
-        })
-        .map(|what| doubtful(what, advice))
-        .into_iter()
-        .collect()
+    let what = match different(&hashes) {
+        Some(who) => format!("layouts differ: {who}"),
+        None if is_changing => {
+            "the layout is changing, which needs every member to be up".to_owned()
+        }
+        None => return Vec::new(),
+    };
+    vec![doubtful(what, advice)]
 }
 
 fn health(survey: &Survey) -> Vec<Finding> {
-    survey
-        .answered()
-        .filter_map(|(node, own)| of_health(&node.name, own))
-        .collect()
+    check_each(survey, of_health)
 }
 
 fn of_health(name: &str, own: &Own) -> Option<Finding> {
@@ -340,10 +334,9 @@ fn of_health(name: &str, own: &Own) -> Option<Finding> {
     } else if own.is("amnesiac") {
         let advice =
             "the node recovers the data from the other owners; keep them running until then";
-        Some(bad(
-            format!("{name} may have lost acknowledged writes, and does not count in quorums"),
-            advice,
-        ))
+        let what =
+            format!("{name} may have lost acknowledged writes, and does not count in quorums");
+        Some(bad(what, advice))
     } else if !own.text("sick").is_empty() {
         Some(doubtful(
             format!("{name} has given up coordinating: {}", own.text("sick")),
@@ -362,26 +355,20 @@ fn of_health(name: &str, own: &Own) -> Option<Finding> {
 /// Reports frequent scripts whose keys span coordinators. They are correct but slower, so this is only advice.
 fn scripts(survey: &Survey) -> Vec<Finding> {
     const BUSY: u64 = 100;
-    let finding = |(node, own): (&SurveyedNode, &Own)| {
+    check_each(survey, |name, own| {
         let (script, runs) = own.text("spanning_script").rsplit_once(',')?;
-        (runs.parse::<u64>().ok()? >= BUSY).then(|| Finding {
-            grade: Grade::Good,
-            what: format!(
-                "{} has run the script {script} across coordinators {runs} times",
-                node.name
-            ),
-            advice: "the script would be faster if all its keys had the same {hashtag}".to_owned(),
-        })
-    };
-    survey.answered().filter_map(finding).collect()
+        let what = format!("{name} has run the script {script} across coordinators {runs} times");
+        let advice = "the script would be faster if all its keys had the same {hashtag}";
+        (runs.parse::<u64>().ok()? >= BUSY).then(|| good(what, advice))
+    })
 }
 
 fn damage(survey: &Survey) -> Vec<Finding> {
-    let finding = |(node, own): (&SurveyedNode, &Own)| {
+    check_each(survey, |name, own| {
         let what = match own.text("damage") {
             "" if !own.is("refilling") => return None,
-            "" => format!("{} has set a damaged store aside", node.name),
-            first => format!("{} has damaged data: {first}", node.name),
+            "" => format!("{name} has set a damaged store aside"),
+            first => format!("{name} has damaged data: {first}"),
         };
         let advice = match own.text("damage_kept") {
             "" => {
@@ -390,8 +377,7 @@ fn damage(survey: &Survey) -> Vec<Finding> {
             kept => format!("its store is not replaced: {kept}; {DAMAGE_HELP}"),
         };
         Some(bad(what, &advice))
-    };
-    survey.answered().filter_map(finding).collect()
+    })
 }
 
 fn copies(survey: &Survey) -> Vec<Finding> {
@@ -425,9 +411,8 @@ fn copies(survey: &Survey) -> Vec<Finding> {
 
 fn clocks(survey: &Survey) -> Vec<Finding> {
     let off = survey.answered().flat_map(|(node, own)| {
-        let limit = own
-            .settings
-            .get("max-clock-skew-ms")
+        let set = own.settings.get("max-clock-skew-ms");
+        let limit = set
             .and_then(|text| text.parse().ok())
             .unwrap_or(USUAL_SKEW_MS);
         let peers = own.peers.iter().filter(|peer| peer.live);
@@ -448,32 +433,22 @@ fn clocks(survey: &Survey) -> Vec<Finding> {
 }
 
 fn disks(survey: &Survey) -> Vec<Finding> {
-    let full = survey.answered().filter_map(|(node, own)| {
+    let advice = "free disk space; with less than 'disk-free-min' the node accepts deletions only: redynamo help RedynamoDiskNearlyFull";
+    check_each(survey, |name, own| {
         let (free, size) = (own.number("disk_free_bytes"), own.number("disk_size_bytes"));
         let nearly = free < 2.0 * own.number("disk_free_limit_bytes") || free < size / 20.0;
-        nearly.then(|| {
-            format!(
-                "{} has {} left on its disk",
-                node.name,
-                super::status::bytes(free)
-            )
-        })
-    });
-    let advice = "free disk space; with less than 'disk-free-min' the node accepts deletions only: redynamo help RedynamoDiskNearlyFull";
-    full.map(|what| bad(what, advice)).collect()
+        let left = super::status::bytes(free);
+        nearly.then(|| bad(format!("{name} has {left} left on its disk"), advice))
+    })
 }
 
 fn limits(survey: &Survey) -> Vec<Finding> {
-    let few = survey.answered().filter_map(|(node, own)| {
-        let (files, clients) = (own.number("open_files_limit"), own.number("maxclients"));
-        let what = format!(
-            "{} may open {files} files, but allows up to {clients} clients",
-            node.name
-        );
-        (files < clients + OWN_FILES).then_some(what)
-    });
     let advice = "raise the limit (ulimit -n, LimitNOFILE= in a unit), or lower 'maxclients'";
-    few.map(|what| doubtful(what, advice)).collect()
+    check_each(survey, |name, own| {
+        let (files, clients) = (own.number("open_files_limit"), own.number("maxclients"));
+        let what = format!("{name} may open {files} files, but allows up to {clients} clients");
+        (files < clients + OWN_FILES).then(|| doubtful(what, advice))
+    })
 }
 
 fn settings(survey: &Survey) -> Vec<Finding> {
@@ -500,40 +475,25 @@ fn settings(survey: &Survey) -> Vec<Finding> {
 fn versions(survey: &Survey) -> Vec<Finding> {
     let versions = by_value(survey, |own| own.build());
     let advice = "this is expected during a rolling upgrade; finish the upgrade soon";
-    different(&versions)
-        .map(|who| doubtful(format!("versions differ: {who}"), advice))
-        .into_iter()
-        .collect()
+    let what = different(&versions).map(|who| format!("versions differ: {who}"));
+    Vec::from_iter(what.map(|what| doubtful(what, advice)))
 }
 
 fn repairs(survey: &Survey) -> Vec<Finding> {
     let all_answer = survey.answered().count() == survey.nodes.len();
-    let late = survey
-        .answered()
-        .filter(|(_, own)| all_answer && own.number("sync_overdue") > 0.0)
-        .map(|(node, own)| {
-            let what = format!(
-                "{} has not compared {} copies in time",
-                node.name,
-                own.text("sync_overdue")
-            );
-            doubtful(what, "see DYNAMO.SYNC; redynamo help RedynamoSyncStalled")
-        });
-    let hints = survey
-        .answered()
-        .filter(|(_, own)| all_answer && own.number("hints_oldest_seconds") > 60.0);
-    let hints = hints.map(|(node, own)| {
-        let what = format!(
-            "{} holds {} undelivered hints for owners that are up",
-            node.name,
-            own.text("hints")
-        );
-        doubtful(
-            what,
-            "see DYNAMO.HINTS; redynamo help RedynamoHintsPilingUp",
-        )
+    let late = check_each(survey, |name, own| {
+        let count = own.text("sync_overdue");
+        let what = format!("{name} has not compared {count} copies in time");
+        let advice = "see DYNAMO.SYNC; redynamo help RedynamoSyncStalled";
+        (all_answer && own.number("sync_overdue") > 0.0).then(|| doubtful(what, advice))
     });
-    late.chain(hints).collect()
+    let hints = check_each(survey, |name, own| {
+        let count = own.text("hints");
+        let what = format!("{name} holds {count} undelivered hints for owners that are up");
+        let advice = "see DYNAMO.HINTS; redynamo help RedynamoHintsPilingUp";
+        (all_answer && own.number("hints_oldest_seconds") > 60.0).then(|| doubtful(what, advice))
+    });
+    [late, hints].concat()
 }
 
 /// Groups node names by a value that each node reports.

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use serde_json::{Value, json};
 
-use super::doctor::{Grade, findings};
+use super::doctor::{self, Grade, findings};
 use super::{NoReport, Own, Survey, SurveyedNode};
 
 /// A column's title, and the function that formats its cells.
@@ -72,15 +72,10 @@ pub(crate) fn line(node: &SurveyedNode) -> Vec<String> {
     match &node.own {
         Ok(own) => COLUMNS.iter().map(|(_, show)| show(node, own)).collect(),
         Err(_) => {
-            let known = [
-                state_of(node).to_owned(),
-                node.zone.clone(),
-                node.weight.to_string(),
-            ];
-            known
-                .into_iter()
-                .chain(std::iter::repeat_n("-".to_owned(), COLUMNS.len() - 3))
-                .collect()
+            let state = state_of(node).to_owned();
+            let mut cells = vec![state, node.zone.clone(), node.weight.to_string()];
+            cells.resize(COLUMNS.len(), "-".to_owned());
+            cells
         }
     }
 }
@@ -89,18 +84,13 @@ pub(crate) fn line(node: &SurveyedNode) -> Vec<String> {
 pub(crate) fn contents(survey: &Survey) -> String {
     let first = survey.answered().next().map(|(_, own)| own);
     let own = |name: &str| first.map_or("?", |own| own.text(name));
-    let of_databases = first.map_or("", |own| own.text("database_replicas"));
-    let apart = if of_databases.is_empty() {
-        String::new()
-    } else {
-        format!(" (by database: {of_databases})")
+    let apart = match first.map_or("", |own| own.text("database_replicas")) {
+        "" => String::new(),
+        of_databases => format!(" (by database: {of_databases})"),
     };
     let keys = first.map_or(0, keys);
-    let copies = match own("replicas")
-        .parse::<usize>()
-        .unwrap_or(0)
-        .min(survey.owners().count())
-    {
+    let replicas = own("replicas").parse::<usize>().unwrap_or(0);
+    let copies = match replicas.min(survey.owners().count()) {
         1 => "1 copy".to_owned(),
         count => format!("{count} copies"),
     };
@@ -121,10 +111,8 @@ fn coordinators(survey: &Survey) -> String {
         let partitions = own.number("partitions_coordinated");
         (partitions > 0.0).then(|| format!("{} ({partitions} partitions)", node.name))
     });
-    let mut out = format!(
-        "coordinated by {}\n",
-        Vec::from_iter(coordinating).join(", ")
-    );
+    let names = Vec::from_iter(coordinating).join(", ");
+    let mut out = format!("coordinated by {names}\n");
     let changes = survey.answered().filter_map(|(_, own)| {
         let ago: u64 = own.text("coordinator_changed_seconds_ago").parse().ok()?;
         Some((ago, own.text("coordinator_changed")))
@@ -144,29 +132,19 @@ pub(super) fn keys(own: &Own) -> u64 {
             .is_some_and(|db| db.parse::<u8>().is_ok())
     });
     let counts = databases.filter_map(|(_, facts)| {
-        facts
-            .strip_prefix("keys=")?
-            .split(',')
-            .next()?
-            .parse::<u64>()
-            .ok()
+        let count = facts.strip_prefix("keys=")?.split(',').next()?;
+        count.parse::<u64>().ok()
     });
     counts.sum()
 }
 
 /// Formats the output of `redynamo status`.
 pub(crate) fn text(survey: &Survey) -> String {
-    let mut rows = vec![
-        std::iter::once("NODE".to_owned())
-            .chain(COLUMNS.map(|(title, _)| title.to_owned()))
-            .collect(),
-    ];
-    rows.extend(
-        survey
-            .nodes
-            .iter()
-            .map(|node| [vec![node.name.clone()], line(node)].concat()),
-    );
+    let titles = std::iter::once("NODE").chain(COLUMNS.map(|(title, _)| title));
+    let mut rows = vec![titles.map(str::to_owned).collect()];
+    for node in &survey.nodes {
+        rows.push([vec![node.name.clone()], line(node)].concat());
+    }
     let mut out = format!(
         "{}\n\n{}\n{}\n{}\n",
         survey.verdict(),
@@ -174,18 +152,12 @@ pub(crate) fn text(survey: &Survey) -> String {
         contents(survey),
         coordinators(survey)
     );
-    let wrong: Vec<_> = findings(survey)
-        .into_iter()
-        .filter(|finding| finding.grade != Grade::Good)
-        .collect();
+    let mut wrong = findings(survey);
+    wrong.retain(|finding| finding.grade != Grade::Good);
     if wrong.is_empty() {
         out.push_str("No problems found.\n");
     }
-    for finding in &wrong {
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "{finding}");
-    }
-    out
+    out + &doctor::text(&wrong)
 }
 
 /// The status of a cluster as JSON.
@@ -214,11 +186,8 @@ pub(crate) fn to_json(survey: &Survey) -> Value {
 /// Formats rows as a table with aligned columns.
 pub fn table(rows: &[Vec<String>]) -> String {
     let width = |at: usize| {
-        rows.iter()
-            .filter_map(|row| row.get(at))
-            .map(|cell| cell.chars().count())
-            .max()
-            .unwrap_or(0)
+        let cells = rows.iter().filter_map(|row| row.get(at));
+        cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
     };
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
     let mut out = String::new();

@@ -29,10 +29,8 @@ impl Survey {
     }
 
     pub(super) fn attendance(&self) -> String {
-        let name = self
-            .answered()
-            .next()
-            .map_or("?", |(_, own)| own.text("cluster_name"));
+        let first = self.answered().next();
+        let name = first.map_or("?", |(_, own)| own.text("cluster_name"));
         let (answered, nodes) = (self.answered().count(), self.nodes.len());
         format!("{name}: {answered} of {nodes} nodes answer")
     }
