@@ -70,22 +70,16 @@ impl Extended {
 
     /// Parses `text` like C's `strtold`, with correct rounding. Returns `None` for invalid text, spaces, overflow and underflow.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
-        let (negative, mantissa, exponent) = match Literal::parse(text)? {
-            Literal::Infinity { negative } => {
+        let (negative, literal) = Literal::parse(text)?;
+        let (mantissa, exponent) = match literal {
+            Literal::Infinity => {
                 return Some(Extended {
                     negative,
                     magnitude: Magnitude::Infinite,
                 });
             }
-            Literal::Hexadecimal {
-                negative,
-                mantissa,
-                exponent,
-            } => (negative, mantissa, exponent),
-            Literal::Decimal { negative, number } => {
-                let (mantissa, exponent) = number.binary()?;
-                (negative, mantissa, exponent)
-            }
+            Literal::Hexadecimal { mantissa, exponent } => (mantissa, exponent),
+            Literal::Decimal(number) => number.binary()?,
         };
         let value = Self::rounded(negative, mantissa, exponent);
         (value.is_finite() && (mantissa == 0 || !value.is_zero())).then_some(value)
@@ -150,11 +144,7 @@ impl Extended {
         } else {
             large.saturating_sub(small)
         };
-        Self::rounded(
-            self.negative,
-            sum,
-            exponent.saturating_sub(i64::from(GUARD)),
-        )
+        Self::rounded(self.negative, sum, exponent.saturating_sub(GUARD.into()))
     }
 
     fn rounded(negative: bool, mantissa: u128, exponent: i64) -> Self {
@@ -178,10 +168,10 @@ impl fmt::Display for Extended {
         match self.magnitude {
             Magnitude::Infinite => write!(f, "{sign}inf"),
             Magnitude::Finite { mantissa, exponent } if exponent >= 0 => {
+                let sign = if mantissa == 0 { "" } else { sign };
                 write!(
                     f,
-                    "{}{}",
-                    if mantissa == 0 { "" } else { sign },
+                    "{sign}{}",
                     Natural::shifted(mantissa, exponent).decimal()
                 )
             }
@@ -212,7 +202,7 @@ fn whole_and_fraction(mantissa: u64, places: u64) -> (u64, u64) {
     } else {
         mantissa
     };
-    let (digits, _) = round_shift(u128::from(fraction) * UNIT, places as u32);
+    let digits = round_shift(u128::from(fraction) * UNIT, places as u32);
     if digits == UNIT {
         (whole.saturating_add(1), 0)
     } else {
@@ -234,16 +224,16 @@ pub(super) fn round(mantissa: u128, exponent: i64, bits: u32, least: i64) -> (u6
     if shift <= 0 {
         return ((mantissa << shift.unsigned_abs().min(127)) as u64, exponent);
     }
-    match round_shift(mantissa, u32::try_from(shift).unwrap_or(u32::MAX)).0 {
+    match round_shift(mantissa, u32::try_from(shift).unwrap_or(u32::MAX)) {
         carried if carried >> bits != 0 => ((carried >> 1) as u64, exponent.saturating_add(1)),
         rounded => (rounded as u64, exponent),
     }
 }
 
-/// `value / 2^places`, to the nearest, ties to even, and whether that was exact.
-fn round_shift(value: u128, places: u32) -> (u128, bool) {
+/// `value / 2^places`, to the nearest, ties to even.
+fn round_shift(value: u128, places: u32) -> u128 {
     if places == 0 {
-        return (value, true);
+        return value;
     }
     let quotient = value.checked_shr(places).unwrap_or(0);
     let remainder = value.wrapping_sub(quotient.checked_shl(places).unwrap_or(0));
@@ -251,7 +241,7 @@ fn round_shift(value: u128, places: u32) -> (u128, bool) {
         Some(half) => remainder > half || (remainder == half && quotient & 1 == 1),
         None => false,
     };
-    (quotient.saturating_add(u128::from(up)), remainder == 0)
+    quotient.saturating_add(u128::from(up))
 }
 
 fn shift_right_sticky(value: u128, places: u32) -> u128 {
@@ -263,59 +253,33 @@ fn shift_right_sticky(value: u128, places: u32) -> u128 {
 
 /// A float literal in the syntax of C's `strtod`, except for spaces and NaN, which Redis rejects.
 pub(super) enum Literal<'a> {
-    Infinity {
-        negative: bool,
-    },
+    Infinity,
     /// `mantissa · 2^exponent`. The lowest bit of the mantissa may be a sticky bit for dropped digits.
     Hexadecimal {
-        negative: bool,
         mantissa: u128,
         exponent: i64,
     },
-    Decimal {
-        negative: bool,
-        number: Decimal<'a>,
-    },
+    Decimal(Number<'a>),
 }
 
 impl<'a> Literal<'a> {
-    pub(super) fn parse(text: &'a [u8]) -> Option<Self> {
+    /// Returns whether the number is negative, and its magnitude.
+    pub(super) fn parse(text: &'a [u8]) -> Option<(bool, Self)> {
         let (negative, rest) = split_sign(text);
         if rest.eq_ignore_ascii_case(b"inf") || rest.eq_ignore_ascii_case(b"infinity") {
-            return Some(Literal::Infinity { negative });
+            return Some((negative, Literal::Infinity));
         }
         if let [b'0', b'x' | b'X', digits @ ..] = rest {
             let (mantissa, exponent) = hexadecimal(digits)?;
-            return Some(Literal::Hexadecimal {
-                negative,
-                mantissa,
-                exponent,
-            });
+            return Some((negative, Literal::Hexadecimal { mantissa, exponent }));
         }
-        Some(Literal::Decimal {
-            negative,
-            number: Decimal::parse(rest)?,
-        })
+        let number = Number::split(rest, u8::is_ascii_digit, b'e')?;
+        Some((negative, Literal::Decimal(number)))
     }
 }
 
-/// A decimal literal: integer digits, fraction digits and exponent.
-pub(super) struct Decimal<'a> {
-    whole: &'a [u8],
-    fraction: &'a [u8],
-    exponent: i64,
-}
-
-impl<'a> Decimal<'a> {
-    fn parse(text: &'a [u8]) -> Option<Self> {
-        let number = Number::split(text, u8::is_ascii_digit, b'e')?;
-        Some(Decimal {
-            whole: number.whole,
-            fraction: number.fraction,
-            exponent: number.exponent,
-        })
-    }
-
+/// The value of a number whose digits are decimal.
+impl Number<'_> {
     pub(super) fn is_zero(&self) -> bool {
         self.digits().all(|digit| digit == b'0')
     }
@@ -355,10 +319,8 @@ impl<'a> Decimal<'a> {
         let shift = digits.leading_zeros();
         let divisor = 10u128.pow(power);
         let digits = digits << shift;
-        (
-            (digits / divisor) | u128::from(digits % divisor != 0),
-            -i64::from(shift),
-        )
+        let sticky = u128::from(digits % divisor != 0);
+        ((digits / divisor) | sticky, -i64::from(shift))
     }
 
     fn digits(&self) -> impl Iterator<Item = u8> {
@@ -367,7 +329,7 @@ impl<'a> Decimal<'a> {
 }
 
 /// The parts of an unsigned float literal.
-struct Number<'a> {
+pub(super) struct Number<'a> {
     whole: &'a [u8],
     fraction: &'a [u8],
     exponent: i64,
@@ -427,12 +389,7 @@ fn hexadecimal(text: &[u8]) -> Option<(u128, i64)> {
     let mut exponent = number
         .exponent
         .saturating_sub(4 * number.fraction.len() as i64);
-    for digit in number
-        .whole
-        .iter()
-        .chain(number.fraction)
-        .filter_map(|&digit| char::from(digit).to_digit(16))
-    {
+    for digit in number.digits().filter_map(|d| char::from(d).to_digit(16)) {
         if mantissa >> 120 == 0 {
             mantissa = mantissa << 4 | u128::from(digit);
         } else {
@@ -478,19 +435,10 @@ impl Natural {
     }
 
     fn bit_length(&self) -> u64 {
-        let zeros = self.0.iter().rev().take_while(|&&limb| limb == 0).count();
-        let limbs = self.0.len() - zeros;
-        let highest = limbs
-            .checked_sub(1)
-            .and_then(|last| self.0.get(last))
-            .copied()
-            .unwrap_or(0);
-        limbs as u64 * 32
-            - u64::from(if limbs == 0 {
-                0
-            } else {
-                highest.leading_zeros()
-            })
+        match self.0.iter().enumerate().rfind(|(_, limb)| **limb != 0) {
+            Some((at, highest)) => at as u64 * 32 + u64::from(32 - highest.leading_zeros()),
+            None => 0,
+        }
     }
 
     /// Returns the highest 97 bits or more, with the lowest as a sticky bit, and the exponent of that bit.
@@ -502,10 +450,8 @@ impl Natural {
             .iter()
             .rev()
             .fold(0u128, |bits, &limb| bits << 32 | u128::from(limb));
-        (
-            bits | u128::from(rest.iter().any(|&limb| limb != 0)),
-            below as i64 * 32,
-        )
+        let sticky = u128::from(rest.iter().any(|&limb| limb != 0));
+        (bits | sticky, below as i64 * 32)
     }
 
     /// Returns the first 68 bits of the quotient, with the lowest as a sticky bit, and the exponent of that bit. Bitwise long
@@ -528,10 +474,8 @@ impl Natural {
             quotient = quotient << 1 | u128::from(fits);
             self.multiply_add(2, 0);
         }
-        (
-            quotient | u128::from(self.bit_length() != 0),
-            difference - (STEPS - 1),
-        )
+        let sticky = u128::from(self.bit_length() != 0);
+        (quotient | sticky, difference - (STEPS - 1))
     }
 
     fn at_least(&self, other: &Natural) -> bool {
@@ -547,11 +491,8 @@ impl Natural {
     /// Subtracts `other`, which must not exceed `self`.
     fn subtract(&mut self, other: &Natural) {
         let mut borrow = false;
-        for (limb, less) in self
-            .0
-            .iter_mut()
-            .zip(other.0.iter().copied().chain(std::iter::repeat(0)))
-        {
+        let padded = other.0.iter().copied().chain(std::iter::repeat(0));
+        for (limb, less) in self.0.iter_mut().zip(padded) {
             let (once, first) = limb.overflowing_sub(less);
             let (twice, second) = once.overflowing_sub(u32::from(borrow));
             *limb = twice;

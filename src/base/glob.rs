@@ -39,12 +39,10 @@ impl Case {
 }
 
 /// Matches by backtracking only to the last `*`, which can consume anything that an earlier `*` could.
-fn search(pattern: &[u8], text: &[u8], case: Case) -> bool {
+fn search(mut pattern: &[u8], mut text: &[u8], case: Case) -> bool {
     if text.is_empty() {
         return pattern.is_empty();
     }
-    let mut pattern = pattern;
-    let mut text = text;
     let mut last_star: Option<(&[u8], &[u8])> = None;
     loop {
         if let [b'*', after @ ..] = pattern {

@@ -70,9 +70,8 @@ impl Kind {
 
     /// Looks up a type by its name, ignoring case.
     pub fn named(name: &[u8]) -> Option<Kind> {
-        let all = [Kind::Text].into_iter().chain(Kind::COLLECTIONS);
-        all.into_iter()
-            .find(|kind| kind.name().as_bytes().eq_ignore_ascii_case(name))
+        let mut all = [Kind::Text].into_iter().chain(Kind::COLLECTIONS);
+        all.find(|kind| kind.name().as_bytes().eq_ignore_ascii_case(name))
     }
 
     pub(crate) fn of_number(number: u8) -> Option<Kind> {
@@ -114,10 +113,9 @@ impl Tag {
     /// Returns the data type of the rows with this tag.
     pub fn kind(self) -> Option<Kind> {
         match self {
-            Tag::STREAM_SIDE => Some(Kind::Stream),
+            Tag::STREAM_SIDE | Tag::STREAM_PENDING => Some(Kind::Stream),
             Tag::HASH_ENDS | Tag::SEEN => Some(Kind::Hash),
             Tag::ZSET_INDEX => Some(Kind::Zset),
-            Tag::STREAM_PENDING => Some(Kind::Stream),
             Tag(number) => Kind::of_number(number),
         }
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const LANES: usize = 8;
 
 /// One `T` per thread slot (lane). A reader combines all of them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Lanes<T>([Lane<T>; LANES]);
 
 /// One thread's slot, aligned to two cache lines because processors fetch them in pairs.
@@ -20,12 +20,6 @@ static NEXT: AtomicUsize = AtomicUsize::new(0);
 thread_local! {
     /// This thread's slot index; `LANES` until one is assigned. A constant initializer makes access cheapest.
     static MINE: Cell<usize> = const { Cell::new(LANES) };
-}
-
-impl<T: Default> Default for Lanes<T> {
-    fn default() -> Self {
-        Lanes(std::array::from_fn(|_| Lane::default()))
-    }
 }
 
 impl<T> Lanes<T> {

@@ -48,13 +48,10 @@ impl Latencies {
     /// Returns the counts and resets them.
     pub(crate) fn take(&self) -> BucketCounts {
         let mut counts = BucketCounts::default();
-        for (bucket, count) in self
-            .0
-            .iter()
-            .enumerate()
-            .filter(|(_, count)| count.load(Ordering::Relaxed) > 0)
-        {
-            counts.add(bucket, count.swap(0, Ordering::Relaxed));
+        for (bucket, count) in self.0.iter().enumerate() {
+            if count.load(Ordering::Relaxed) > 0 {
+                counts.add(bucket, count.swap(0, Ordering::Relaxed));
+            }
         }
         counts
     }
@@ -82,10 +79,8 @@ impl BucketCounts {
 impl Sum for BucketCounts {
     fn sum<I: Iterator<Item = BucketCounts>>(all: I) -> Self {
         let mut sum = BucketCounts::default();
-        for counts in all {
-            for (bucket, count) in counts.buckets {
-                sum.add(bucket, count);
-            }
+        for (bucket, count) in all.flat_map(|counts| counts.buckets) {
+            sum.add(bucket, count);
         }
         sum
     }

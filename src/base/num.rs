@@ -47,12 +47,8 @@ pub(crate) fn parse_u64(text: &[u8]) -> Option<u64> {
 
 fn magnitude(digits: &[u8]) -> Option<u64> {
     digits.iter().try_fold(0u64, |value, &byte| {
-        let digit = byte.wrapping_sub(b'0');
-        if digit > 9 {
-            None
-        } else {
-            value.checked_mul(10)?.checked_add(u64::from(digit))
-        }
+        let digit = char::from(byte).to_digit(10)?;
+        value.checked_mul(10)?.checked_add(u64::from(digit))
     })
 }
 
@@ -62,14 +58,11 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
     if let Some(small) = small_integer(text) {
         return Some(small);
     }
-    let (negative, value) = match Literal::parse(text)? {
-        Literal::Infinity { negative } => (negative, f64::INFINITY),
-        Literal::Hexadecimal {
-            negative,
-            mantissa,
-            exponent,
-        } => (negative, hexadecimal(mantissa, exponent)?),
-        Literal::Decimal { negative, number } => (negative, decimal(text, number.is_zero())?),
+    let (negative, literal) = Literal::parse(text)?;
+    let value = match literal {
+        Literal::Infinity => f64::INFINITY,
+        Literal::Hexadecimal { mantissa, exponent } => hexadecimal(mantissa, exponent)?,
+        Literal::Decimal(number) => decimal(text, number.is_zero())?,
     };
     Some(if negative { -value } else { value })
 }
@@ -98,23 +91,16 @@ pub(crate) fn parse_loose_f64(text: &[u8]) -> Option<f64> {
     }
     let text = text.trim_ascii_start();
     parse_f64(text).or_else(|| match Literal::parse(text)? {
-        Literal::Decimal { negative, .. } => {
+        (negative, Literal::Decimal(_)) => {
             let value = str::from_utf8(text).ok()?.parse::<f64>().ok()?.abs();
             Some(if negative { -value } else { value })
         }
-        Literal::Hexadecimal {
-            negative,
-            mantissa,
-            exponent,
-        } => {
-            let size = if exponent + i64::from(u128::BITS - mantissa.leading_zeros()) > 0 {
-                f64::INFINITY
-            } else {
-                0.0
-            };
+        (negative, Literal::Hexadecimal { mantissa, exponent }) => {
+            let overflows = exponent + i64::from(u128::BITS - mantissa.leading_zeros()) > 0;
+            let size = if overflows { f64::INFINITY } else { 0.0 };
             Some(if negative { -size } else { size })
         }
-        Literal::Infinity { .. } => None,
+        (_, Literal::Infinity) => None,
     })
 }
 
@@ -136,7 +122,7 @@ fn hexadecimal(mantissa: u128, exponent: i64) -> Option<f64> {
 }
 
 /// A printed double: at most 32 bytes, on the stack.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct FloatText {
     bytes: [u8; 32],
     len: usize,
@@ -164,10 +150,7 @@ impl FloatText {
 /// (`1e+100`, `1.5e-10`) only where that is much shorter. Redis' algorithm, Grisu2, prints extra digits for about one double in a
 /// thousand; this function does not.
 pub(crate) fn format_f64(value: f64) -> FloatText {
-    let mut text = FloatText {
-        bytes: [0; 32],
-        len: 0,
-    };
+    let mut text = FloatText::default();
     if value.is_nan() {
         text.push(b"nan");
     } else if value.is_infinite() {
@@ -189,10 +172,7 @@ pub(crate) fn format_f64(value: f64) -> FloatText {
 fn shortest(value: f64, text: &mut FloatText) {
     let mut buffer = ryu::Buffer::new();
     let printed = buffer.format_finite(value.abs()).as_bytes();
-    let mut digits = FloatText {
-        bytes: [0; 32],
-        len: 0,
-    };
+    let mut digits = FloatText::default();
     let scale = significant(printed, &mut digits);
     if value < 0.0 {
         text.push(b"-");
@@ -203,30 +183,14 @@ fn shortest(value: f64, text: &mut FloatText) {
 /// Copies the digits of the formatted float `printed` to `digits`, without leading and trailing zeros. Returns the power of ten
 /// of the last digit copied.
 fn significant(printed: &[u8], digits: &mut FloatText) -> i32 {
-    let mark = printed
-        .iter()
-        .position(|&byte| byte == b'e')
-        .unwrap_or(printed.len());
-    let (mantissa, exponent) = printed.split_at(mark);
-    let point = mantissa
-        .iter()
-        .position(|&byte| byte == b'.')
-        .unwrap_or(mantissa.len());
+    let find = |text: &[u8], mark| text.iter().take_while(|byte| **byte != mark).count();
+    let (mantissa, exponent) = printed.split_at(find(printed, b'e'));
+    let point = find(mantissa, b'.');
     let exponent = exponent.get(1..).and_then(parse_i64).unwrap_or(0) as i32;
-    let last = mantissa
-        .iter()
-        .rposition(|byte| matches!(byte, b'1'..=b'9'))
-        .unwrap_or(0);
-    let first = mantissa
-        .iter()
-        .position(|byte| matches!(byte, b'1'..=b'9'))
-        .unwrap_or(0);
-    for (at, &byte) in mantissa
-        .iter()
-        .enumerate()
-        .take(last.saturating_add(1))
-        .skip(first)
-    {
+    let is_nonzero = |byte: &u8| matches!(byte, b'1'..=b'9');
+    let last = mantissa.iter().rposition(is_nonzero).unwrap_or(0);
+    let first = mantissa.iter().position(is_nonzero).unwrap_or(0);
+    for (at, &byte) in mantissa.iter().enumerate().take(last + 1).skip(first) {
         if at != point {
             digits.push(&[byte]);
         }
@@ -301,13 +265,9 @@ pub(crate) fn trimmed(text: &str) -> &str {
 /// [`FloatError`]; its text is the error reply.
 pub fn add_decimal(current: &[u8], increment: &[u8]) -> Result<Vec<u8>, FloatError> {
     let read = |text| parse_long_double(text).ok_or(FloatError::NotAFloat);
-    let sum = read(current)?
-        .add(read(increment)?)
-        .ok_or(FloatError::NotFinite)?;
-    if sum.is_finite() {
-        Ok(format_long_double(sum))
-    } else {
-        Err(FloatError::NotFinite)
+    match read(current)?.add(read(increment)?) {
+        Some(sum) if sum.is_finite() => Ok(format_long_double(sum)),
+        _ => Err(FloatError::NotFinite),
     }
 }
 

@@ -5,7 +5,7 @@ use super::delta::{Delta, adds_shares};
 use super::visible::VisibleRow;
 use crate::causality::counter::{cancelled_by_versions, share_of};
 use crate::causality::expiry::latest_deadline;
-use crate::causality::{Cell, Dot, Payload, RowChange, Value, Version};
+use crate::causality::{Cell, Dot, Payload, RowChange, Version};
 
 /// Whether the versions that a command wrote are still live, were replaced, or conflict with a concurrent write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,32 +32,19 @@ impl Delta {
             return false;
         }
         let values = || {
-            VisibleRow::from_versions(cell.versions(), now)
+            VisibleRow::of(cell, now)
                 .is_some_and(|v| v.values().any(|(version, _)| unknown(&version)))
         };
-        let shares = || {
-            cell.versions()
-                .iter()
-                .filter(unknown)
-                .any(|version| contributes_to_counter(version, cell, now))
-        };
-        let deadlines = || {
-            cell.versions()
-                .iter()
-                .filter(unknown)
-                .any(|version| matches!(version.payload, Payload::Expiry(_)))
-        };
+        let others = || cell.versions().iter().filter(unknown);
+        let shares = || others().any(|version| contributes_to_counter(version, cell, now));
+        let deadlines = || others().any(|version| matches!(version.payload, Payload::Expiry(_)));
         values() || (!adds_shares(change) && shares()) || (sets_values(change) && deadlines())
     }
 
     /// Returns whether the versions written by `change` are intact, replaced or in conflict in the current `cell`.
     pub fn write_outcome(&self, change: &RowChange, cell: &Cell, now: u64) -> WriteOutcome {
-        let removes = |version: &&Version| version.payload.is_tombstone();
-        let mut written = change
-            .new
-            .iter()
-            .filter(|version| !removes(version))
-            .peekable();
+        let is_written = |version: &&Version| !version.payload.is_tombstone();
+        let mut written = change.new.iter().filter(is_written).peekable();
         if written.peek().is_none() {
             // A pure deletion writes no version that could conflict.
             return WriteOutcome::Stands;
@@ -67,11 +54,7 @@ impl Delta {
         }
         if !self.conflicts(change, cell, now) {
             WriteOutcome::Stands
-        } else if cell
-            .versions()
-            .iter()
-            .any(|version| derives_from(version, change))
-        {
+        } else if cell.versions().iter().any(|it| derives_from(it, change)) {
             // This is no conflict: the row holds a version that was derived from this write, for example by `APPEND`, although
             // the versions in between have not arrived yet.
             WriteOutcome::Replaced
@@ -83,17 +66,11 @@ impl Delta {
 
 /// Returns whether `version` derives from a value that `change` wrote, through commands such as APPEND.
 fn derives_from(version: &Version, change: &RowChange) -> bool {
-    let Payload::Value(Value {
-        generation: Some(first),
-        ..
-    }) = &version.payload
-    else {
+    let Payload::Value(value) = &version.payload else {
         return false;
     };
-    change
-        .new
-        .iter()
-        .any(|own| own.dot == *first && own.dot != version.dot)
+    let first = value.generation.filter(|first| *first != version.dot);
+    first.is_some_and(|first| change.new.iter().any(|own| own.dot == first))
 }
 
 /// Returns whether a change sets or removes values, as opposed to only incrementing or setting an expiry.

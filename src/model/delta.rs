@@ -96,17 +96,11 @@ impl Delta {
 
     /// Returns the approximate size in bytes.
     pub fn approx_bytes(&self) -> usize {
-        let change = |change: &RowChange| {
-            change
-                .new
-                .iter()
-                .map(|version| version.payload.data_len())
-                .sum::<usize>()
+        let row_bytes = |(row, change): &(Bytes, RowChange)| {
+            let data: usize = change.new.iter().map(|it| it.payload.data_len()).sum();
+            ROW_OVERHEAD_BYTES + row.len() + data
         };
-        self.rows
-            .iter()
-            .map(|(row, changed)| ROW_OVERHEAD_BYTES + row.len() + change(changed))
-            .sum()
+        self.rows.iter().map(row_bytes).sum()
     }
 
     /// Returns the new values that are not inline, each with its row key and dot.

@@ -151,33 +151,19 @@ pub struct ChangedRow {
 impl ChangedRow {
     /// Returns the change to send to other replicas.
     pub fn change(&self) -> RowChange {
-        let new = self
-            .after
-            .versions()
-            .iter()
-            .filter(|version| self.made.contains(&version.dot))
-            .cloned()
-            .collect();
+        let versions = self.after.versions().iter();
+        let new = versions.filter(|version| self.made.contains(&version.dot));
         RowChange {
-            new,
+            new: new.cloned().collect(),
             superseded: self.superseded.clone(),
         }
     }
 
     /// Returns whether the change discarded a counter's increments, as SET or DEL does.
     pub(crate) fn cancels_increments(&self) -> bool {
-        let goes_on = |name: Dot| {
-            self.after
-                .versions()
-                .iter()
-                .filter_map(share_of)
-                .any(|(other, _)| other == name)
-        };
-        let taken = self
-            .before
-            .versions()
-            .iter()
-            .filter(|version| self.superseded.contains(&version.dot));
+        let goes_on = |name| has_share(&self.after, name);
+        let before = self.before.versions().iter();
+        let taken = before.filter(|version| self.superseded.contains(&version.dot));
         taken.filter_map(share_of).any(|(name, _)| !goes_on(name))
     }
 
@@ -225,20 +211,16 @@ impl<'a> Draft<'a> {
 
     /// Verifies and decodes the causal context that a client sent for `key`.
     pub(crate) fn open_context(&self, key: &[u8], text: &[u8]) -> Result<Context, ContextError> {
-        Context::open(text, self.sealer, self.scope.context().region.db, key)
+        Context::open(text, self.sealer, self.db(), key)
     }
 
     /// Returns a signed causal context for `key`, including the draft's changes.
     pub fn seal_context(&mut self, key: &[u8]) -> Result<String, Fault> {
         self.has_read = true;
-        let (sealer, db) = (self.sealer, self.scope.context().region.db);
         let more = !self.head_facts(key)?.kind_summaries().is_empty();
         let clear = more.then(|| self.row_source.clock(&self.head_row(key)));
-        Ok(Context {
-            clear,
-            ..Context::from_versions(self.row(key)?.cell.versions())
-        }
-        .seal(sealer, db, key))
+        let context = Context::from_versions(self.row(key)?.cell.versions());
+        Ok(Context { clear, ..context }.seal(self.sealer, self.db(), key))
     }
 
     pub(crate) fn db(&self) -> Db {
@@ -261,19 +243,14 @@ impl<'a> Draft<'a> {
         idle_seconds: Option<u64>,
         frequency: Option<u8>,
     ) {
-        let last_ms =
-            idle_seconds.map(|seconds| self.now().saturating_sub(seconds.saturating_mul(1000)));
-        self.row_source.restore_usage(
-            self.db(),
-            key,
-            self.now(),
-            KeyUsage {
-                last_ms,
-                frequency,
-                backdated: true,
-                unknown_until_ms: 0,
-            },
-        );
+        let now = self.now();
+        let usage = KeyUsage {
+            last_ms: idle_seconds.map(|idle| now.saturating_sub(idle.saturating_mul(1000))),
+            frequency,
+            backdated: true,
+            unknown_until_ms: 0,
+        };
+        self.row_source.restore_usage(self.db(), key, now, usage);
     }
 
     /// Returns the state from which the draft writes the region of `key`.
@@ -291,7 +268,7 @@ impl<'a> Draft<'a> {
         self.has_read = true;
         let now = self.now();
         let row = self.row(key)?;
-        let text = VisibleRow::from_versions(row.cell.versions(), now).is_some();
+        let text = VisibleRow::of(&row.cell, now).is_some();
         Ok(text || (row.more && self.kind(key)?.is_some()))
     }
 
@@ -300,17 +277,11 @@ impl<'a> Draft<'a> {
         self.has_read = true;
         let now = self.now();
         let row = self.row(key)?;
-        let text =
-            VisibleRow::from_versions(row.cell.versions(), now).map(|visible| visible.deadline());
+        let text = VisibleRow::of(&row.cell, now).map(|visible| visible.deadline());
         if !row.more {
             return Ok(text);
         }
-        let holds = self.contents(key)?;
-        Ok(if holds.parts.is_empty() {
-            text
-        } else {
-            Some(holds.ends)
-        })
+        Ok(self.contents(key)?.collections_deadline().or(text))
     }
 
     /// Returns the cell of `key`, including the draft's changes.
@@ -456,7 +427,7 @@ impl<'a> Draft<'a> {
             return self.delete_expired_collections(key, &may, super::key_reader::PAGE_ROWS as u64);
         }
         let spent = |version: &Version| version.payload.is_tombstone();
-        if row.row.cell.versions().iter().all(spent) || row.visible().is_some() {
+        if row.row.versions().all(spent) || row.visible().is_some() {
             return Ok(false);
         }
         row.delete_content();
@@ -465,13 +436,7 @@ impl<'a> Draft<'a> {
 
     /// Returns the number of concurrent values of `key`, for enforcing the sibling limit.
     pub fn sibling_count(&mut self, key: &[u8]) -> Result<usize, Fault> {
-        Ok(self
-            .row(key)?
-            .cell
-            .versions()
-            .iter()
-            .filter(|version| matches!(version.payload, Payload::Value(_)))
-            .count())
+        Ok(self.row(key)?.cell.values().count())
     }
 
     /// Returns the changed rows and the last dot counter issued.
@@ -504,14 +469,9 @@ impl<'a> Draft<'a> {
     /// Rejects a context that contains a dot which this actor has not issued yet.
     fn check_dots_issued(&mut self, key: &[u8], context: &Context) -> Result<(), Fault> {
         let DraftContext { actor, counter, .. } = self.context_of(key)?;
-        let shares = context
-            .seen
-            .iter()
-            .map(|(share, counter, _)| Dot::new(share.actor, *counter));
-        self.names_unissued |= context
-            .clear
-            .as_ref()
-            .is_some_and(|clear| clear.highest_counter(actor) > counter);
+        let Context { seen, clear, .. } = context;
+        let shares = seen.iter().map(|(share, at, _)| Dot::new(share.actor, *at));
+        self.names_unissued |= clear.iter().any(|it| it.highest_counter(actor) > counter);
         self.names_unissued |= shares
             .chain(context.dots.iter().copied())
             .any(|dot| dot.actor == actor && dot.counter > counter);
@@ -531,14 +491,13 @@ impl Row {
         !self.made.is_empty() || !self.superseded.is_empty()
     }
 
+    fn versions(&self) -> std::slice::Iter<'_, Version> {
+        self.cell.versions().iter()
+    }
+
     /// Asserts that the row's delta reproduces the draft's change on other replicas.
     fn assert_delta_matches(&self, context: &DraftContext) {
-        let DraftContext {
-            actor,
-            counter,
-            forgot,
-            ..
-        } = *context;
+        let DraftContext { actor, counter, .. } = *context;
         let is_issued = |dot: &Dot| dot.actor == actor && dot.counter <= counter;
         check!(
             self.made.iter().all(is_issued) && self.made.is_sorted_by(|a, b| a < b),
@@ -573,7 +532,7 @@ impl Row {
             // to an outdated sum would lose increments. See rule 3 (counters).
             if let Some((share, _)) = share_of(version).filter(|(share, _)| *share != dot) {
                 check!(
-                    share.actor == actor && share.counter > forgot,
+                    share.actor == actor && share.counter > context.forgot,
                     "version {dot} extends counter share {share}, which may be newer on other nodes"
                 );
             }
@@ -581,20 +540,12 @@ impl Row {
     }
 
     fn finish(self) -> ChangedRow {
-        let Row {
-            key,
-            before,
-            cell,
-            made,
-            superseded,
-            ..
-        } = self;
         ChangedRow {
-            row: key,
-            before,
-            after: strings::edits_to_patches(cell),
-            made,
-            superseded,
+            row: self.key,
+            before: self.before,
+            after: strings::edits_to_patches(self.cell),
+            made: self.made,
+            superseded: self.superseded,
         }
     }
 
@@ -605,13 +556,8 @@ impl Row {
             !matches!(version.payload, Payload::RangeTombstone(_)) && replaced(version)
         };
         let before = self.superseded.len();
-        self.superseded.extend(
-            self.cell
-                .versions()
-                .iter()
-                .filter(|version| replaced(version))
-                .map(|v| v.dot),
-        );
+        let going = self.cell.versions().iter().filter(|it| replaced(it));
+        self.superseded.extend(going.map(|version| version.dot));
         match self.superseded.len() - before {
             0 => {}
             // All versions are removed, so avoid cloning a cell that readers share.
@@ -640,6 +586,12 @@ struct Edit<'d> {
     key_ends: Deadline,
     /// For an element row, the first stamp that the passed deadline of its key does not hide, if that is still in the future.
     earliest: Stamp,
+}
+
+/// Returns whether `cell` holds a version of the counter share `name`.
+fn has_share(cell: &Cell, name: Dot) -> bool {
+    let mut shares = cell.versions().iter().filter_map(share_of);
+    shares.any(|(other, _)| other == name)
 }
 
 #[cfg(test)]

@@ -18,24 +18,18 @@ pub struct VisibleValues {
 impl VisibleValues {
     /// Returns the visible values of a [loaded](super::ReadText::load_cell) cell at `now`, or `None` if the key is absent.
     pub fn from_cell(cell: &Cell, now: u64) -> Option<VisibleValues> {
-        let visible = VisibleRow::from_versions(cell.versions(), now)?;
+        let visible = VisibleRow::of(cell, now)?;
         let first = visible.winner().map(|(version, _)| version.dot);
         let siblings = visible
             .values()
             .filter(|(version, _)| Some(version.dot) != first)
             .map(|(version, value)| {
-                (
-                    value.data.inline_bytes().clone(),
-                    visible.deadline_of(version, value),
-                )
+                let data = value.data.inline_bytes().clone();
+                (data, visible.deadline_of(version, value))
             })
             .collect();
-        Some(VisibleValues {
-            winner: (
-                visible.resolved_value().inline_bytes().clone(),
-                visible.deadline(),
-            ),
-            siblings,
-        })
+        let resolved = visible.resolved_value().inline_bytes().clone();
+        let winner = (resolved, visible.deadline());
+        Some(VisibleValues { winner, siblings })
     }
 }

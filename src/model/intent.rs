@@ -151,12 +151,9 @@ impl Intent {
             || Fault::Store("a stored transaction record (intent) cannot be decoded".into());
         let (body, values) = self.pieces.split_last().ok_or_else(invalid)?;
         let mut reader = Reader::new(load_unbudgeted(body)?);
+        let lent = |loan: &Loan| values.get(loan.number as usize).ok_or_else(invalid);
         let value = |_: &Bytes, piece: &Text| match piece.large() {
-            Some(LargeText::Lent(loan)) => values
-                .get(loan.number as usize)
-                .cloned()
-                .map(Some)
-                .ok_or_else(invalid),
+            Some(LargeText::Lent(loan)) => Ok(Some(lent(loan)?.clone())),
             _ => Ok(None),
         };
         let read = |part: &Part| {
@@ -226,11 +223,9 @@ pub(crate) fn build_region_delta(region: Region, first: Dot, changed: &[ChangedR
     let is_own = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
     let has_unused =
         changed.is_empty() || changed.iter().any(|it| it.superseded.iter().any(is_own));
+    let rows = changed.iter().map(|it| (it.row.clone(), it.change()));
     Delta {
-        rows: changed
-            .iter()
-            .map(|it| (it.row.clone(), it.change()))
-            .collect(),
+        rows: rows.collect(),
         first: has_unused.then_some(first),
         ..Delta::new(region)
     }

@@ -60,22 +60,25 @@ impl KeyContents {
     pub fn collection(&self, kind: Kind) -> Option<CollectionInfo> {
         self.parts.iter().copied().find(|held| held.kind == kind)
     }
+
+    /// Returns the key's deadline if it holds a collection.
+    pub(super) fn collections_deadline(&self) -> Option<Deadline> {
+        (!self.parts.is_empty()).then_some(self.ends)
+    }
 }
 
 /// Returns a key's type from its head row alone. Elements with their own deadlines count as present until they are deleted.
 pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     let past = elements_hidden_until(head.versions(), now);
     let there = |part: &&KindSummary| part.exists() && past.is_none_or(|past| part.latest > past);
-    let last = head
-        .summary()
-        .and_then(|summary| summary.parts.iter().rfind(there));
-    let text = || VisibleRow::from_versions(head.versions(), now).map(|_| Kind::Text);
+    let last = summaries_of(head).iter().rfind(there);
+    let text = || VisibleRow::of(head, now).map(|_| Kind::Text);
     last.map(|part| part.kind).or_else(text)
 }
 
 /// Returns a key's last write time, in milliseconds since the epoch.
 pub(crate) fn last_write_ms(head: &Cell) -> Option<u64> {
-    let parts = head.summary().into_iter().flat_map(|it| &it.parts);
+    let parts = summaries_of(head).iter();
     let versions = head.versions().iter().map(|version| version.stamp.ms());
     versions.chain(parts.map(|part| part.latest)).max()
 }
@@ -97,16 +100,12 @@ pub(crate) fn is_expired_key(head: &Cell, now: u64) -> bool {
 #[inline]
 pub(crate) fn may_have_expired_data(head: &Cell, now: u64) -> bool {
     let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
-    is_expired_key(head, now)
-        || head
-            .summary()
-            .is_some_and(|summary| summary.parts.iter().any(is_due))
+    is_expired_key(head, now) || summaries_of(head).iter().any(is_due)
 }
 
 /// Returns the earliest deadline of a key or its fields, according to the head row.
 pub(crate) fn earliest_deadline(head: &Cell, now: u64) -> Option<u64> {
-    let text =
-        VisibleRow::from_versions(head.versions(), now).and_then(|visible| visible.deadline().ms());
+    let text = VisibleRow::of(head, now).and_then(|visible| visible.deadline().ms());
     let Some(summary) = head.summary() else {
         return text;
     };
@@ -114,9 +113,7 @@ pub(crate) fn earliest_deadline(head: &Cell, now: u64) -> Option<u64> {
     let whole = key_level_deadline(head.versions())
         .ms()
         .filter(|_| there().next().is_some());
-    let own = there()
-        .filter(|part| part.ending > 0)
-        .map(|part| part.next_end);
+    let own = there().filter(|it| it.ending > 0).map(|it| it.next_end);
     text.into_iter().chain(whole).chain(own).min()
 }
 
@@ -132,20 +129,13 @@ pub struct Element {
 impl Element {
     /// Returns the element's winning value, including counter increments.
     pub fn text(&self, now: u64) -> Bytes {
-        VisibleRow::from_versions(self.cell.versions(), now)
+        VisibleRow::of(&self.cell, now)
             .map(|visible| visible.resolved_value().inline_bytes().clone())
             .unwrap_or_default()
     }
 
-    fn from_row_if_visible(
-        (row, cell): (Bytes, Arc<Cell>),
-        held: CollectionInfo,
-        now: u64,
-    ) -> Option<Element> {
-        Some(long_member::row_to_element(
-            &row,
-            unexpired_cell(cell, held, now)?,
-        ))
+    fn from_row_if_visible((row, cell): KeyedCell, held: CollectionInfo, now: u64) -> Option<Self> {
+        unexpired_cell(cell, held, now).map(|cell| long_member::row_to_element(&row, cell))
     }
 }
 
@@ -202,11 +192,7 @@ pub struct HeadFacts {
 impl HeadFacts {
     /// Returns the summaries of the key's collections, ignoring expiry.
     pub fn kind_summaries(&self) -> &[KindSummary] {
-        let stored = || {
-            self.head
-                .summary()
-                .map_or(&[][..], |summary| &summary.parts)
-        };
+        let stored = || summaries_of(&self.head);
         self.changed.as_deref().unwrap_or_else(stored)
     }
 }
@@ -238,11 +224,7 @@ pub trait KeyReader: ReadText {
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
     /// Returns the first or last row with the prefix `kin`, if it is cached.
-    fn cached_end_row(
-        &mut self,
-        kin: &Bytes,
-        last: bool,
-    ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault>;
+    fn cached_end_row(&mut self, kin: &Bytes, last: bool) -> Result<Option<KeyedCell>, Fault>;
 
     /// Counts the rows of the same collection or index that sort before `row`, which need not exist.
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault>;
@@ -255,33 +237,25 @@ pub trait KeyReader: ReadText {
 
     /// Returns the summary of the key's collection of type `kind`.
     fn kind_summary(&mut self, key: &[u8], kind: Kind) -> Result<Option<KindSummary>, Fault> {
-        Ok(self
-            .head_facts(key)?
-            .kind_summaries()
-            .iter()
-            .find(|part| part.kind == kind)
-            .cloned())
+        let facts = self.head_facts(key)?;
+        let mut parts = facts.kind_summaries().iter();
+        Ok(parts.find(|part| part.kind == kind).cloned())
     }
 
     /// Returns the data types that `key` holds, with their sizes and expiry.
     fn contents(&mut self, key: &[u8]) -> Result<KeyContents, Fault> {
         let (known, now) = (self.head_facts(key)?, self.now());
-        let text = VisibleRow::from_versions(known.head.versions(), now).is_some();
-        let ends = key_level_deadline(known.head.versions());
+        let text = VisibleRow::of(&known.head, now).is_some();
+        let mut ends = key_level_deadline(known.head.versions());
         let past = ends.expired_cutoff_ms(known.head.versions(), now);
         let mut parts = SmallVec::new();
         for part in known.kind_summaries() {
             parts.extend(self.collection_info(key, part, past)?);
         }
-        Ok(KeyContents {
-            text,
-            ends: if parts.is_empty() {
-                Deadline::Never
-            } else {
-                ends
-            },
-            parts,
-        })
+        if parts.is_empty() {
+            ends = Deadline::Never;
+        }
+        Ok(KeyContents { text, parts, ends })
     }
 
     /// Counts the unexpired elements of a collection. Those written up to `past` have expired with the key.
@@ -339,7 +313,7 @@ pub trait KeyReader: ReadText {
                 let cell = self.row(&RowKey::element(&head, kind.tag(), &name))?;
                 // Confirm in the field's own row that it has expired, because the expiry index may not reflect an uncommitted
                 // change.
-                let there = |at| VisibleRow::from_versions(cell.versions(), at).is_some();
+                let there = |at| VisibleRow::of(&cell, at).is_some();
                 if there(0) && !there(now) && (ended.len() as u64) < most {
                     ended.push(name);
                 }
@@ -409,11 +383,7 @@ pub trait KeyReader: ReadText {
         limit: usize,
     ) -> Result<Elements, Fault> {
         let ((from, to), now) = (span.row_bounds(&self.head_row(key), tag), self.now());
-        let (rows, next) = self.rows(&from, &to, limit)?;
-        let there = rows
-            .into_iter()
-            .filter_map(|row| Element::from_row_if_visible(row, held, now));
-        Ok((there.collect(), next.map(|row| RowKey::element_of(&row))))
+        Ok(visible_page(self.rows(&from, &to, limit)?, held, now))
     }
 
     /// Reads about `limit` elements from the end of `span`, descending. If there may be more, also returns the end of the next
@@ -438,11 +408,7 @@ pub trait KeyReader: ReadText {
         limit: usize,
     ) -> Result<Elements, Fault> {
         let ((from, to), now) = (span.row_bounds(&self.head_row(key), tag), self.now());
-        let (rows, next) = self.rows_back(&from, &to, limit)?;
-        let there = rows
-            .into_iter()
-            .filter_map(|row| Element::from_row_if_visible(row, held, now));
-        Ok((there.collect(), next.map(|row| RowKey::element_of(&row))))
+        Ok(visible_page(self.rows_back(&from, &to, limit)?, held, now))
     }
 
     /// Returns the first or last element if it is cached. On `None`, the caller must read a page.
@@ -480,13 +446,8 @@ pub trait KeyReader: ReadText {
         let mut from = Some(Bytes::new());
         let mut rank = 0;
         while let Some(first) = from {
-            let (page, next) = self.tagged_page(
-                key,
-                held,
-                tag,
-                ElementRange::new(&first, Some(name)),
-                PAGE_ROWS,
-            )?;
+            let span = ElementRange::new(&first, Some(name));
+            let (page, next) = self.tagged_page(key, held, tag, span, PAGE_ROWS)?;
             (from, rank) = (next, rank + page.len() as u64);
         }
         Ok(rank)
@@ -511,16 +472,11 @@ pub trait KeyReader: ReadText {
             let row = self.row_at_rank(&RowKey::element(&self.head_row(key), tag, b""), rank)?;
             return Ok(row.map(|row| RowKey::element_of(&row)));
         }
-        let (mut left, back) = if rank < from_end {
-            (rank, false)
-        } else {
-            (from_end - 1, true)
-        };
+        let back = rank >= from_end;
+        let mut left = if back { from_end - 1 } else { rank };
         let mut from = Some(Bytes::new());
         while let Some(place) = from {
-            let limit = usize::try_from(left + 1)
-                .unwrap_or(PAGE_ROWS)
-                .min(PAGE_ROWS);
+            let limit = (left + 1).min(PAGE_ROWS as u64) as usize;
             let (page, next) = if back {
                 let to = Some(&place[..]).filter(|place| !place.is_empty());
                 self.tagged_page_back(key, held, tag, ElementRange { from: b"", to }, limit)?
@@ -607,7 +563,10 @@ pub trait KeyReader: ReadText {
 }
 
 /// A page of rows in scan order, and a cursor if there may be more.
-pub type RowPage = (Vec<(Bytes, Arc<Cell>)>, Option<Bytes>);
+pub type RowPage = (Vec<KeyedCell>, Option<Bytes>);
+
+/// A row's key and content.
+pub type KeyedCell = (Bytes, Arc<Cell>);
 
 /// Returns an element's cell without the versions that expired with the key, or `None` if nothing is visible.
 pub(crate) fn unexpired_cell(
@@ -616,14 +575,11 @@ pub(crate) fn unexpired_cell(
     now: u64,
 ) -> Option<Arc<Cell>> {
     if let Some(until) = held.hidden_until
-        && cell
-            .versions()
-            .iter()
-            .any(|version| version.stamp.ms() <= until)
+        && cell.versions().iter().any(|it| it.stamp.ms() <= until)
     {
         Arc::make_mut(&mut cell).retain(|version| version.stamp.ms() > until);
     }
-    VisibleRow::from_versions(cell.versions(), now)?;
+    VisibleRow::of(&cell, now)?;
     Some(cell)
 }
 
@@ -670,6 +626,12 @@ fn visible_elements(
     })
 }
 
+fn visible_page((rows, next): RowPage, held: CollectionInfo, now: u64) -> Elements {
+    let visible = |row| Element::from_row_if_visible(row, held, now);
+    let elements = rows.into_iter().filter_map(visible).collect();
+    (elements, next.map(|row| RowKey::element_of(&row)))
+}
+
 impl KeyReader for View<'_> {
     fn now(&self) -> u64 {
         View::now(self)
@@ -704,11 +666,7 @@ impl KeyReader for View<'_> {
         Ok((rows, next))
     }
 
-    fn cached_end_row(
-        &mut self,
-        kin: &Bytes,
-        last: bool,
-    ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
+    fn cached_end_row(&mut self, kin: &Bytes, last: bool) -> Result<Option<KeyedCell>, Fault> {
         let mut found = self.source().cached_end_row(kin, last)?;
         self.load_elements(found.as_mut_slice())?;
         Ok(found)
@@ -728,4 +686,9 @@ impl KeyReader for View<'_> {
             changed: None,
         })
     }
+}
+
+/// Returns the summaries of the collections that a head row describes.
+fn summaries_of(head: &Cell) -> &[KindSummary] {
+    head.summary().map_or(&[], |summary| &summary.parts)
 }

@@ -55,10 +55,9 @@ pub(crate) fn attach_member(cell: &mut Cell, member: &[u8]) {
 
 /// Returns the member that is attached to a cell of a sorted set, if it has one.
 pub(crate) fn attached_member(cell: &Cell) -> Option<Bytes> {
-    let value = cell
-        .texts()
-        .find(|text| text.inline_bytes().len() > SCORE_BYTES)?;
-    Some(value.inline_bytes().slice(SCORE_BYTES..))
+    let mut values = cell.texts().map(Text::inline_bytes);
+    let value = values.find(|value| value.len() > SCORE_BYTES)?;
+    Some(value.slice(SCORE_BYTES..))
 }
 
 /// Converts a row of any collection to an element. A long member moves from the value back into the name.

@@ -26,9 +26,5 @@ pub(crate) fn hash_prefix(name: &[u8]) -> u64 {
 
 /// Strips the hash prefix from an element name.
 pub(crate) fn strip_hash_prefix(name: &Bytes) -> Bytes {
-    if name.len() < HASH_BYTES {
-        Bytes::new()
-    } else {
-        name.slice(HASH_BYTES..)
-    }
+    name.slice(HASH_BYTES.min(name.len())..)
 }

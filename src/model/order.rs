@@ -19,7 +19,7 @@ const SYNTHETIC_DOT_BIT: u64 = 1 << 63;
 /// `next`, and carries the dot counter of the element's insertion. Returns `None` if another actor inserted the element, because
 /// counters of different actors are not comparable.
 pub(crate) fn order_preserving_dot(cell: &Cell, next: Dot) -> Option<Dot> {
-    let (first, _) = cell.versions().iter().find_map(insertion_dot_and_stamp)?;
+    let (first, _) = first_insertion(cell)?;
     let unique = Rng::new(next.actor.0).next_u64().wrapping_add(next.counter);
     (first.actor == next.actor)
         .then(|| Dot::new(ActorId(unique), first.counter | SYNTHETIC_DOT_BIT))
@@ -27,22 +27,18 @@ pub(crate) fn order_preserving_dot(cell: &Cell, next: Dot) -> Option<Dot> {
 
 /// Sorts rows by insertion order, or by last write time if several actors inserted them.
 pub(crate) fn sort_by_insertion<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
-    let first = |row: &T| {
-        cell(row)
-            .versions()
-            .iter()
-            .find_map(insertion_dot_and_stamp)
-    };
+    let first = |row: &T| first_insertion(cell(row));
     let writer = |row: &T| first(row).map(|(dot, _)| dot.actor);
     // Dot counters give the insertion order only if one actor inserted all rows. Otherwise sort by the last write time.
-    if rows
-        .windows(2)
-        .all(|pair| writer(&pair[0]) == writer(&pair[1]))
-    {
+    if rows.windows(2).all(|it| writer(&it[0]) == writer(&it[1])) {
         rows.sort_by_cached_key(|row| first(row).map(|(dot, _)| dot.counter))
     } else {
         rows.sort_by_cached_key(|row| first(row).map(|(dot, stamp)| (stamp, dot)))
     }
+}
+
+fn first_insertion(cell: &Cell) -> Option<(Dot, Stamp)> {
+    cell.versions().iter().find_map(insertion_dot_and_stamp)
 }
 
 /// Returns the dot of the write that inserted the element, and the stamp of its latest write.

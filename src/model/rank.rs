@@ -14,7 +14,7 @@ use crate::causality::Cell;
 
 /// Returns whether a row holds an element, and so has a rank. An expired element keeps its rank until it is deleted.
 pub(crate) fn has_rank(cell: &Cell) -> bool {
-    VisibleRow::from_versions(cell.versions(), 0).is_some()
+    VisibleRow::of(cell, 0).is_some()
 }
 
 /// Calls `each` with the rows in `[from, to)` that hold an element, in order, until it returns `Break`.
@@ -38,12 +38,8 @@ fn scan_elements_paged(
     let mut from = Some(from.clone());
     while let Some(first) = from {
         let (rows, next) = row_source.range(&first, to, page)?;
-        if rows
-            .iter()
-            .filter(|(_, cell)| has_rank(cell))
-            .try_for_each(|(row, _)| each(row))
-            .is_break()
-        {
+        let mut ranked = rows.iter().filter(|(_, cell)| has_rank(cell));
+        if ranked.try_for_each(|(row, _)| each(row)).is_break() {
             return Ok(());
         }
         from = next;

@@ -68,9 +68,8 @@ pub(crate) fn repairs_for_row(
     let cell = without_hidden(&cell, &clears);
     let right = RowKey::tag_and_element(&element)
         .and_then(|(tag, _)| index_row_of(&head, tag, &element, &cell));
+    let right = right.map(|(row, cell)| (row, Arc::new(cell)));
     let is_right = right.as_ref().is_some_and(|(right, _)| right == row);
-    let rows = [(row.clone(), Arc::default())]
-        .into_iter()
-        .chain(right.map(|(row, cell)| (row, Arc::new(cell))));
+    let rows = [(row.clone(), Arc::default())].into_iter().chain(right);
     Ok(rows.filter(|_| !is_right).collect())
 }

@@ -70,27 +70,18 @@ impl RowKey {
     /// Returns the half-open range of all rows in this row's collection or index. `None` for an invalid row key.
     pub(crate) fn collection_bounds(row: &Bytes) -> Option<(Bytes, Bytes)> {
         let first = row.slice(..=Self::tag_offset(row)?);
-        let mut end = first.to_vec();
-        *end.last_mut()? = end.last()?.saturating_add(1);
-        Some((first, end.into()))
+        let end = with_last_byte(&first, first.last()?.saturating_add(1));
+        Some((first, end))
     }
 
     /// Returns the exclusive upper bound of the rows with `tag` under the key whose head row is `head`.
     pub(crate) fn tag_upper_bound(head: &[u8], tag: Tag) -> Bytes {
-        let mut out = head.to_vec();
-        if let Some(last) = out.last_mut() {
-            *last = tag.byte().saturating_add(1);
-        }
-        out.into()
+        with_last_byte(head, tag.byte().saturating_add(1))
     }
 
     /// Returns the exclusive upper bound of all rows of the key whose head row is `head`.
     pub fn key_upper_bound(head: &[u8]) -> Bytes {
-        let mut out = head.to_vec();
-        if let Some(last) = out.last_mut() {
-            *last = u8::MAX;
-        }
-        out.into()
+        with_last_byte(head, u8::MAX)
     }
 
     /// Returns the offset of the tag byte, or `None` for an invalid row key.
@@ -143,20 +134,15 @@ impl RowKey {
 
     /// Returns the head row of a row's key. `None` for an invalid row key.
     pub fn head_of(row: &[u8]) -> Option<Bytes> {
-        let mut head = row.get(..=Self::tag_offset(row)?)?.to_vec();
-        *head.last_mut()? = Tag::HEAD.byte();
-        Some(head.into())
+        Self::collection_prefix(row).map(|prefix| with_last_byte(prefix, Tag::HEAD.byte()))
     }
 
     pub fn decode(row: Bytes) -> Decoded<RowKey> {
         let mut reader = Reader::new(row);
         let db = Db(reader.u8()?);
         let token = Token::from_raw(reader.u64()?).ok_or(DecodeError::Invalid("token"))?;
-        Ok(RowKey {
-            db,
-            token,
-            key: reader.bytes()?,
-        })
+        let key = reader.bytes()?;
+        Ok(RowKey { db, token, key })
     }
 
     /// Returns the region of an encoded row key. `None` for an invalid one.
@@ -169,10 +155,7 @@ impl RowKey {
 
     /// Returns the token of an encoded row key. `None` for an invalid one.
     pub fn token_of(row: &[u8]) -> Option<Token> {
-        row.get(1..9)
-            .and_then(|raw| raw.try_into().ok())
-            .map(u64::from_be_bytes)
-            .and_then(Token::from_raw)
+        Token::from_raw(u64::from_be_bytes(*row.get(1..)?.first_chunk()?))
     }
 }
 
@@ -183,6 +166,14 @@ pub(crate) fn next_row_key(row: &[u8]) -> Bytes {
     next.extend_from_slice(row);
     next.push(0);
     next.into()
+}
+
+fn with_last_byte(row: &[u8], byte: u8) -> Bytes {
+    let mut out = row.to_vec();
+    if let Some(last) = out.last_mut() {
+        *last = byte;
+    }
+    out.into()
 }
 
 #[cfg(test)]

@@ -41,20 +41,15 @@ pub fn to_value(score: f64) -> Bytes {
 
 /// Decodes the score in a member's stored value.
 pub fn from_value(value: &[u8]) -> f64 {
-    let score = value
-        .first_chunk()
-        .map_or(0.0, |bytes| f64::from_be_bytes(*bytes));
+    let score = value.first_chunk().copied().map_or(0.0, f64::from_be_bytes);
     if score.is_nan() { 0.0 } else { score }
 }
 
 impl VisibleRow<'_> {
     /// Returns the score of a sorted-set member.
     pub fn score(&self) -> f64 {
-        score_of(
-            self.versions(),
-            self.winner()
-                .map(|(_, value)| from_value(value.data.inline_bytes())),
-        )
+        let winner = self.winner().map(|(_, value)| value.data.inline_bytes());
+        score_of(self.versions(), winner.map(|data| from_value(data)))
     }
 }
 

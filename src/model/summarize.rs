@@ -42,11 +42,8 @@ pub fn summarize(
     let mut summary = before.summary().cloned().unwrap_or_default();
     let fresh: Vec<&Clock> = added_tombstones(before, after).collect();
     for clear in &fresh {
-        if !summary
-            .parts
-            .iter()
-            .all(|part| part.is_covered_by(clear, clock))
-        {
+        let is_covered = |part: &KindSummary| part.is_covered_by(clear, clock);
+        if !summary.parts.iter().all(is_covered) {
             return None;
         }
         if !summary.parts.is_empty() {
@@ -54,34 +51,19 @@ pub fn summarize(
             summary.hidden.get_or_insert_default().join(clear);
         }
     }
-    for TouchedRow {
-        tag,
-        row,
-        before,
-        after,
-    } in touched
-    {
+    for change @ TouchedRow { tag, row, .. } in touched {
         let Some(kind) = tag.kind() else { continue };
-        let (before, after) = (
-            without_hidden(before, &fresh),
-            without_hidden(after, &fresh),
-        );
+        let before = without_hidden(&change.before, &fresh);
+        let after = without_hidden(&change.after, &fresh);
         let part = summary.kind_summary_mut(kind);
-        summarize_row_change(part, *tag, element_name(row), &before, &after);
+        let name = RowKey::tag_and_element(row).map_or(&[][..], |(_, name)| name);
+        summarize_row_change(part, *tag, name, &before, &after);
         part.digest ^= digest_of(&hash, row, &before) ^ digest_of(&hash, row, &after);
     }
     for part in &summary.parts {
-        let KindSummary {
-            rows,
-            count,
-            side,
-            shares,
-            ending,
-            digest,
-            ..
-        } = *part;
+        let KindSummary { rows, digest, .. } = *part;
         check!(
-            (count + side).max(shares).max(ending) <= rows,
+            (part.count + part.side).max(part.shares).max(part.ending) <= rows,
             "a key summary counts more than its {rows} rows"
         );
         // The digest is the XOR of the row hashes, so it must be 0 without rows. See rule 9 (digests).
@@ -108,15 +90,15 @@ pub fn add_row_to_summary(
     cell: &Cell,
     hash: impl Fn(&[u8], &Cell) -> u128,
 ) {
-    let tag = RowKey::tag_and_element(row)
-        .map(|(tag, _)| tag)
-        .filter(|tag| tag.role() != RowRole::Index && !cell.is_empty());
-    let Some((tag, kind)) = tag.and_then(|tag| Some((tag, tag.kind()?))) else {
-        return;
-    };
-    let part = summary.kind_summary_mut(kind);
-    summarize_row_change(part, tag, element_name(row), &Cell::default(), cell);
-    part.digest ^= hash(row, cell);
+    if let Some((tag, name)) = RowKey::tag_and_element(row)
+        && tag.role() != RowRole::Index
+        && !cell.is_empty()
+        && let Some(kind) = tag.kind()
+    {
+        let part = summary.kind_summary_mut(kind);
+        summarize_row_change(part, tag, name, &Cell::default(), cell);
+        part.digest ^= hash(row, cell);
+    }
 }
 
 /// Returns the range tombstones that a change of the head row adds.
@@ -144,7 +126,7 @@ pub fn index_row_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(B
         Kind::Stream if tag == Tag::STREAM_SIDE => Tag::STREAM_PENDING,
         _ => return None,
     };
-    let visible = VisibleRow::from_versions(cell.versions(), 0)?;
+    let visible = VisibleRow::of(cell, 0)?;
     let (_, name) = RowKey::tag_and_element(row).filter(|_| tag.role() != RowRole::Index)?;
     let name = match index {
         Tag::HASH_ENDS => [&visible.deadline().ms()?.to_be_bytes(), name].concat(),
@@ -217,6 +199,7 @@ pub(crate) fn indexed_element_row(head: &[u8], index: &[u8], cell: &Cell) -> Opt
 /// One row's contribution to its collection's summary.
 #[derive(Default)]
 struct RowContribution {
+    rows: u64,
     count: u64,
     side: u64,
     shares: u64,
@@ -229,18 +212,14 @@ impl RowContribution {
             return RowContribution::default();
         }
         // Evaluate at time 0, so that expired elements count until they are deleted.
-        let visible = VisibleRow::from_versions(cell.versions(), 0);
+        let visible = VisibleRow::of(cell, 0);
         let there = |role| u64::from(visible.is_some() && tag.role() == role);
+        let counts = |it: &Version| share_of(it).is_some() || cancelled_by_version(it).is_some();
         RowContribution {
+            rows: 1,
             count: there(RowRole::Element),
             side: there(RowRole::Side),
-            shares: cell
-                .versions()
-                .iter()
-                .any(|version| {
-                    share_of(version).is_some() || cancelled_by_version(version).is_some()
-                })
-                .into(),
+            shares: cell.versions().iter().any(counts).into(),
             end: visible.as_ref().and_then(|visible| visible.deadline().ms()),
         }
     }
@@ -261,50 +240,30 @@ pub(super) fn summarize_row_change(
         );
         (count + new).saturating_sub(old)
     };
-    let (old, new) = (
-        RowContribution::from_cell(tag, before),
-        RowContribution::from_cell(tag, after),
-    );
-    part.rows = moved(
-        part.rows,
-        (!before.is_empty()).into(),
-        (!after.is_empty()).into(),
-    );
+    let old = RowContribution::from_cell(tag, before);
+    let new = RowContribution::from_cell(tag, after);
+    part.rows = moved(part.rows, old.rows, new.rows);
     part.count = moved(part.count, old.count, new.count);
     part.side = moved(part.side, old.side, new.side);
     part.shares = moved(part.shares, old.shares, new.shares);
-    part.ending = moved(
-        part.ending,
-        old.end.is_some().into(),
-        new.end.is_some().into(),
-    );
+    let ending = |row: &RowContribution| u64::from(row.end.is_some());
+    part.ending = moved(part.ending, ending(&old), ending(&new));
     part.next_end = if part.ending == 0 {
         u64::MAX
     } else {
         new.end.map_or(part.next_end, |end| end.min(part.next_end))
     };
-    after
-        .versions()
-        .iter()
-        .for_each(|version| part.record_write(version.dot, version.stamp.ms()));
+    for version in after.versions() {
+        part.record_write(version.dot, version.stamp.ms());
+    }
     // A version that overwrote a counter lists each actor's increments that it replaced. Add those actors to the key summary, so
     // that deleting the collection keeps that list and the increments cannot reappear.
-    let seen = after
-        .versions()
-        .iter()
-        .filter_map(cancelled_by_version)
-        .flat_map(CancelledSums::iter);
+    let sums = after.versions().iter().filter_map(cancelled_by_version);
+    let seen = sums.flat_map(CancelledSums::iter);
     seen.for_each(|(share, counter, _)| part.record_write(Dot::new(share.actor, *counter), 0));
     if part.kind == Kind::List && !after.is_empty() {
         part.widen_bounds(name);
     }
-}
-
-/// Returns the element name in a row key.
-fn element_name(row: &[u8]) -> &[u8] {
-    RowKey::tag_and_element(row)
-        .map(|(_, name)| name)
-        .unwrap_or_default()
 }
 
 /// Returns `cell` without the versions that the range tombstones `clears` cover.

@@ -165,9 +165,7 @@ pub(crate) fn load_unbudgeted(text: &Text) -> Result<Bytes, Fault> {
         return Ok(bytes.clone());
     }
     let part = TextSizes::default().part;
-    read_into_buffer(0..text.len(), part, None, |part| {
-        text.read(part).map_err(Fault::from)
-    })
+    read_into_buffer(0..text.len(), part, None, |part| Ok(text.read(part)?))
 }
 
 /// Returns a range of an edited value. `below` holds the base value's bytes in that range.
@@ -193,10 +191,7 @@ impl TextSource for OpenEdited {
 
     fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
         let below = self.base.as_ref().map(|base| base.read(range.clone()));
-        Ok(apply_edits_to_range(
-            &self.edited,
-            below.transpose()?,
-            range,
-        ))
+        let below = below.transpose()?;
+        Ok(apply_edits_to_range(&self.edited, below, range))
     }
 }

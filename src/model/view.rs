@@ -9,7 +9,7 @@ use super::compact::CompactLimits;
 use super::draft::DraftContext;
 use super::image::VisibleValues;
 use super::key_list::{Flush, KeyPage, PageRequest};
-use super::key_reader::{KeyReader, PAGE_ROWS, RowPage, may_have_expired_data};
+use super::key_reader::{KeyReader, KeyedCell, PAGE_ROWS, RowPage, may_have_expired_data};
 use super::rank;
 use super::row::RowKey;
 use super::text::{ReadText, TextSizes};
@@ -74,8 +74,10 @@ impl From<NoHeadroom> for Fault {
 pub(crate) const UNISSUED_DOT_MESSAGE: &str =
     "a request refers to a write by this node that is missing from its disk";
 
+const NO_PAGES: &str = "internal error: this row source cannot read the pages of a large value";
+
 /// A lazy iterator over rows in order.
-pub type CellScroll = Box<dyn Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>> + Send>;
+pub type CellScroll = Box<dyn Iterator<Item = Result<KeyedCell, Fault>> + Send>;
 
 /// Provides rows to views and drafts. A missing row reads as an empty cell.
 pub trait RowSource {
@@ -95,11 +97,7 @@ pub trait RowSource {
     }
 
     /// Returns the first or last row with the prefix `kin`, if it is cached.
-    fn cached_end_row(
-        &mut self,
-        _kin: &[u8],
-        _last: bool,
-    ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
+    fn cached_end_row(&mut self, _kin: &[u8], _last: bool) -> Result<Option<KeyedCell>, Fault> {
         Ok(None)
     }
 
@@ -127,16 +125,12 @@ pub trait RowSource {
 
     /// Reads a small byte range of a paged value.
     fn read_pages(&mut self, _paged: &PagedText, _range: Range<usize>) -> Result<Bytes, Fault> {
-        Err(Fault::Store(
-            "internal error: this row source cannot read the pages of a large value".into(),
-        ))
+        Err(Fault::Store(NO_PAGES.into()))
     }
 
     /// Opens a snapshot of a paged value, which later writes do not affect.
     fn open_pages(&mut self, _paged: &PagedText) -> Result<Text, Fault> {
-        Err(Fault::Store(
-            "internal error: this row source cannot read the pages of a large value".into(),
-        ))
+        Err(Fault::Store(NO_PAGES.into()))
     }
 
     /// Returns the size thresholds for large values.
@@ -211,7 +205,7 @@ pub trait RowSource {
 fn read_all_pages(
     start: &Bytes,
     mut read: impl FnMut(&Bytes) -> Result<RowPage, Fault>,
-) -> Result<Vec<(Bytes, Arc<Cell>)>, Fault> {
+) -> Result<Vec<KeyedCell>, Fault> {
     let (mut rows, mut next) = (Vec::new(), Some(start.clone()));
     while let Some(start) = next {
         let (page, rest) = read(&start)?;
@@ -287,15 +281,10 @@ impl<'a> View<'a> {
 
     /// Returns the signed causal context for a client that has read `cell` under `key`.
     pub fn seal_context(&self, key: &[u8], cell: &Cell) -> String {
-        let more = cell
-            .summary()
-            .is_some_and(|summary| !summary.parts.is_empty());
+        let more = cell.summary().is_some_and(|it| !it.parts.is_empty());
         let clear = more.then(|| self.row_source.clock(&RowKey::head(self.db, key)));
-        Context {
-            clear,
-            ..Context::from_versions(cell.versions())
-        }
-        .seal(self.sealer, self.db, key)
+        let context = Context::from_versions(cell.versions());
+        Context { clear, ..context }.seal(self.sealer, self.db, key)
     }
 
     /// Returns the signed causal context for a client that has read one row of a collection.
@@ -343,8 +332,7 @@ impl<'a> View<'a> {
         if cell.summary().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);
         }
-        Ok(VisibleRow::from_versions(cell.versions(), self.now())
-            .map(|visible| visible.resolved_value()))
+        Ok(VisibleRow::of(&cell, self.now()).map(|visible| visible.resolved_value()))
     }
 
     /// Returns the type of `key` as ordinary commands see it, or `None` if the key does not exist.
@@ -354,33 +342,25 @@ impl<'a> View<'a> {
 
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let cell = self.cell(key)?;
-        let text = VisibleRow::from_versions(cell.versions(), self.now()).is_some();
+        let text = VisibleRow::of(&cell, self.now()).is_some();
         Ok(text || (cell.summary().is_some() && self.kind(key)?.is_some()))
     }
 
     /// Returns the expiry of `key`, or `None` if the key does not exist.
     pub(crate) fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         let cell = self.cell(key)?;
-        let text = VisibleRow::from_versions(cell.versions(), self.now())
-            .map(|visible| visible.deadline());
+        let text = VisibleRow::of(&cell, self.now()).map(|visible| visible.deadline());
         if cell.summary().is_none() {
             return Ok(text);
         }
-        let holds = self.contents(key)?;
-        Ok(if holds.parts.is_empty() {
-            text
-        } else {
-            Some(holds.ends)
-        })
+        Ok(self.contents(key)?.collections_deadline().or(text))
     }
 
     /// Returns a copy of the visible string values of `key` with their deadlines.
     pub fn visible_values(&mut self, key: &[u8]) -> Result<Option<VisibleValues>, Fault> {
         let cell = self.cell(key)?;
-        Ok(VisibleValues::from_cell(
-            &*self.load_cell(cell)?,
-            self.now(),
-        ))
+        let loaded = self.load_cell(cell)?;
+        Ok(VisibleValues::from_cell(&loaded, self.now()))
     }
 }
 

@@ -6,7 +6,7 @@ use super::score;
 use crate::base::num::parse_i64;
 use crate::causality::counter::{cancelled_by_versions, net_total, share_of};
 use crate::causality::expiry::{Deadline, latest_deadline, value_deadline};
-use crate::causality::{Payload, Text, Value, Version};
+use crate::causality::{Cell, Payload, Text, Value, Version};
 
 /// The visible state of an existing key or element.
 #[derive(Debug, Clone)]
@@ -21,12 +21,8 @@ impl<'a> VisibleRow<'a> {
     /// Evaluates `row` at `now` (milliseconds since the epoch). Returns `None` if the key is absent.
     pub fn from_versions(row: &'a [Version], now: u64) -> Option<VisibleRow<'a>> {
         // Fast path: nearly every key has one value and no deadline.
-        if let [
-            only @ Version {
-                payload: Payload::Value(value),
-                ..
-            },
-        ] = row
+        if let [only] = row
+            && let Payload::Value(value) = &only.payload
             && value.deadline.is_none()
         {
             return Some(VisibleRow {
@@ -47,12 +43,15 @@ impl<'a> VisibleRow<'a> {
             .max_by_key(|(version, _)| (version.stamp, version.dot));
         let end = latest_deadline(row);
         let seen = cancelled_by_versions(row.iter());
-        visible.shares = net_total(
-            row.iter()
-                .filter(|version| !end.hides(version.stamp, row, now)),
-            &seen,
-        );
+        let unexpired = row.iter().filter(|it| !end.hides(it.stamp, row, now));
+        visible.shares = net_total(unexpired, &seen);
         (visible.winner.is_some() || visible.shares.is_some()).then_some(visible)
+    }
+
+    /// Returns what a reader sees of `cell` at `now`, if anything.
+    #[inline]
+    pub(super) fn of(cell: &'a Cell, now: u64) -> Option<VisibleRow<'a>> {
+        Self::from_versions(cell.versions(), now)
     }
 
     /// Returns the unexpired values in dot order. If there are several, they are siblings.
@@ -91,10 +90,8 @@ impl<'a> VisibleRow<'a> {
     pub fn resolved_value(&self) -> Text {
         let spelled = |number: i128| Bytes::from(number.to_string()).into();
         let of_score = || {
-            self.row
-                .iter()
-                .filter_map(share_of)
-                .any(|(_, share)| share.reached.is_some())
+            let mut shares = self.row.iter().filter_map(share_of);
+            shares.any(|(_, share)| share.reached.is_some())
         };
         match (self.winner, self.shares) {
             (_, Some(_)) if of_score() => score::to_value(self.score()).into(),

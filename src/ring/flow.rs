@@ -43,18 +43,12 @@ impl Network {
         cost: u32,
     ) -> EdgeId {
         let pipe = self.edges.len();
-        self.edges.push(Edge {
-            to: to.0,
-            capacity,
-            cost: i64::from(cost),
-        });
-        self.edges.push(Edge {
-            to: from.0,
-            capacity: 0,
-            cost: -i64::from(cost),
-        });
-        self.leaving[from.0].push(pipe);
-        self.leaving[to.0].push(pipe + 1);
+        let cost = i64::from(cost);
+        let both_ways = [(from.0, to.0, capacity, cost), (to.0, from.0, 0, -cost)];
+        for (from, to, capacity, cost) in both_ways {
+            self.leaving[from].push(self.edges.len());
+            self.edges.push(Edge { to, capacity, cost });
+        }
         EdgeId(pipe)
     }
 
@@ -113,11 +107,8 @@ impl Network {
         let mut queue = VecDeque::from([source]);
         levels[source] = 0;
         while let Some(at) = queue.pop_front() {
-            for edge in self
-                .residual_edges(at)
-                .filter(|edge| self.reduced_cost(at, edge, potential) == 0)
-            {
-                if levels[edge.to] == UNREACHED {
+            for edge in self.residual_edges(at) {
+                if self.reduced_cost(at, edge, potential) == 0 && levels[edge.to] == UNREACHED {
                     levels[edge.to] = levels[at] + 1;
                     queue.push_back(edge.to);
                 }
@@ -164,11 +155,8 @@ impl Network {
 
     /// Augments `path` by its bottleneck capacity.
     fn augment(&mut self, path: &[usize]) -> u64 {
-        let amount = path
-            .iter()
-            .map(|&edge| self.edges[edge].capacity)
-            .min()
-            .unwrap_or(0);
+        let capacities = path.iter().map(|&edge| self.edges[edge].capacity);
+        let amount = capacities.min().unwrap_or(0);
         for &edge in path {
             self.edges[edge].capacity -= amount;
             self.edges[edge ^ 1].capacity += amount;

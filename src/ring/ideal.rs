@@ -110,6 +110,13 @@ impl IdealLoads {
         self.zones.iter().flat_map(|zone| &zone.nodes)
     }
 
+    /// Maps each node to the index of its zone.
+    pub(super) fn zone_indexes(&self) -> BTreeMap<NodeId, usize> {
+        let zones = self.zones.iter().enumerate();
+        let nodes = zones.flat_map(|(at, zone)| zone.nodes.iter().map(move |n| (n.id, at)));
+        nodes.collect()
+    }
+
     /// Distributes all partition replicas over the zones in proportion to weight, within each zone's minimum and maximum. Each
     /// iteration pins either the zones below their minimum or those above their maximum, whichever are further out in total
     /// (pinning the others would only push them further out), and redistributes the remaining replicas.
@@ -119,10 +126,7 @@ impl IdealLoads {
         loop {
             let level = Level::of(free.iter().flat_map(|zone| &zone.nodes), places, partitions);
             free.iter_mut().for_each(|zone| zone.set_shares(level));
-            let short: u128 = free
-                .iter()
-                .map(|zone| zone.scaled_shortfall(partitions))
-                .sum();
+            let short: u128 = free.iter().map(|it| it.scaled_shortfall(partitions)).sum();
             let over: u128 = free.iter().map(|zone| zone.scaled_excess(partitions)).sum();
             if short == 0 && over == 0 {
                 return;
@@ -160,10 +164,8 @@ impl Zone {
         for node in &mut self.nodes {
             node.share = level.share(node.weight);
         }
-        self.share = Share::new(
-            self.nodes.iter().map(|node| node.share.of).sum(),
-            level.weight,
-        );
+        let sum = self.nodes.iter().map(|node| node.share.of).sum();
+        self.share = Share::new(sum, level.weight);
     }
 
     /// Returns the number of replicas by which the zone's ideal load falls short of its minimum, or 0. The result is multiplied
@@ -215,11 +217,8 @@ impl Level {
             if level.weight == weight {
                 return level;
             }
-            level = Level {
-                places: rest,
-                weight,
-                cap,
-            };
+            level.places = rest;
+            level.weight = weight;
         }
     }
 
@@ -229,10 +228,8 @@ impl Level {
     }
 
     fn share(self, weight: u32) -> Share {
-        Share::new(
-            (u128::from(weight) * self.places).min(self.cap * self.weight),
-            self.weight,
-        )
+        let uncapped = u128::from(weight) * self.places;
+        Share::new(uncapped.min(self.cap * self.weight), self.weight)
     }
 }
 

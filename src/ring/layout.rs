@@ -100,11 +100,8 @@ impl Layout {
     }
 
     pub fn member(&self, id: NodeId) -> Option<&LayoutMember> {
-        let at = self
-            .members
-            .binary_search_by_key(&id, |member| member.id)
-            .ok()?;
-        self.members.get(at)
+        let at = self.members.binary_search_by_key(&id, |member| member.id);
+        self.members.get(at.ok()?)
     }
 
     /// Returns the owners of `partition`, coordinator first, or an empty list for an invalid partition. Any prefix is a valid
@@ -118,22 +115,13 @@ impl Layout {
     /// Returns a region's owners: the first N owners of its partition, where N is its database's replication factor.
     pub fn owners_of(&self, region: Region) -> &[NodeId] {
         let owners = self.owners(region.partition);
-        let turned = self.uses_next_replica_counts(region.partition);
-        let replicas = self
-            .turning
-            .as_ref()
-            .filter(|_| turned)
-            .map_or(&self.replicas, |(next, _)| next);
+        let replicas = match &self.turning {
+            Some((next, turned)) if turned.contains(&region.partition) => next,
+            _ => &self.replicas,
+        };
         owners
             .get(..replicas.of(region.db).into())
             .unwrap_or(owners)
-    }
-
-    /// Returns whether `partition` already uses the next layout's replication factors during a transition.
-    pub(super) fn uses_next_replica_counts(&self, partition: Partition) -> bool {
-        self.turning
-            .as_ref()
-            .is_some_and(|(_, turned)| turned.contains(&partition))
     }
 
     /// Counts the partitions that `node` owns and coordinates.
@@ -152,13 +140,8 @@ impl Layout {
         &self,
         other: &Layout,
     ) -> impl Iterator<Item = Option<Db>> + use<> {
-        let own: BTreeSet<Db> = self
-            .replicas
-            .overrides()
-            .keys()
-            .chain(other.replicas.overrides().keys())
-            .copied()
-            .collect();
+        let mut own: BTreeSet<Db> = self.replicas.overrides().keys().copied().collect();
+        own.extend(other.replicas.overrides().keys());
         [None].into_iter().chain(own.into_iter().map(Some))
     }
 
@@ -175,15 +158,11 @@ impl Layout {
         &'a self,
         next: &'a Layout,
     ) -> impl Iterator<Item = Partition> + 'a {
-        let same = |(one, other): (&[NodeId], &[NodeId])| {
-            one.len() == other.len() && one.iter().all(|owner| other.contains(owner))
-        };
         let kinds: Vec<Option<Db>> = self.replication_classes(next).collect();
         let differs = move |db: &Option<Db>, at| {
-            !same((
-                self.owners_of(region_of(*db, at)),
-                next.owners_of(region_of(*db, at)),
-            ))
+            let old = self.owners_of(region_of(*db, at));
+            let new = next.owners_of(region_of(*db, at));
+            old.len() != new.len() || old.iter().any(|owner| !new.contains(owner))
         };
         self.partitions
             .iter()
@@ -193,24 +172,15 @@ impl Layout {
     /// Returns the layout in effect during the transition to `next`. Partitions in `kept` retain their current owners, and the
     /// rest use those of `next`. It has the members of both layouts.
     pub(crate) fn transitional(&self, next: &Layout, kept: &BTreeSet<Partition>) -> Layout {
-        let members = self
-            .members
-            .iter()
-            .chain(&next.members)
-            .map(|member| (member.id, member.clone()));
-        let members: BTreeMap<NodeId, LayoutMember> = members.collect();
+        let members = self.members.iter().chain(&next.members);
+        let members: BTreeMap<_, _> = members.map(|it| (it.id, it.clone())).collect();
         let owners = self.partitions.iter().map(|at| {
-            if kept.contains(&at) { self } else { next }
-                .owners(at)
-                .to_vec()
+            let layout = if kept.contains(&at) { self } else { next };
+            layout.owners(at).to_vec()
         });
-        let turned = || {
-            self.partitions
-                .iter()
-                .filter(|at| !kept.contains(at))
-                .collect()
-        };
-        let turning = (self.replicas != next.replicas).then(|| (next.replicas.clone(), turned()));
+        let turned = self.partitions.iter().filter(|at| !kept.contains(at));
+        let turning =
+            (self.replicas != next.replicas).then(|| (next.replicas.clone(), turned.collect()));
         Layout {
             owners: owners.collect(),
             members: members.into_values().collect(),
@@ -230,10 +200,7 @@ impl Layout {
     /// Returns the nodes that become owners of `partition`, in at least one database, when `next` replaces this layout.
     pub(crate) fn new_owners(&self, partition: Partition, next: &Layout) -> BTreeSet<NodeId> {
         self.replication_classes(next)
-            .flat_map(|db| {
-                self.moves_in(region_of(db, partition), next)
-                    .collect::<Vec<_>>()
-            })
+            .flat_map(|db| self.moves_in(region_of(db, partition), next))
             .map(|(_, to)| to)
             .collect()
     }
@@ -257,15 +224,12 @@ impl Layout {
     fn min_moves_of(&self, db: Option<Db>, replicas: u8, previous: &Layout) -> u64 {
         let ideal = IdealLoads::new(&self.members, self.partitions, replicas);
         let places = u64::from(self.partitions.count()) * ideal.owners;
-        let held = |id| previous.owned_partition_count(id, db);
-        let gained: u64 = ideal
-            .nodes()
-            .map(|node| node.share.floor().saturating_sub(held(node.id)))
-            .sum();
-        let kept: u64 = ideal
-            .nodes()
-            .map(|node| node.share.ceil().min(held(node.id)))
-            .sum();
+        let (mut gained, mut kept) = (0, 0);
+        for node in ideal.nodes() {
+            let held = previous.owned_partition_count(node.id, db);
+            gained += node.share.floor().saturating_sub(held);
+            kept += node.share.ceil().min(held);
+        }
         gained.max(places.saturating_sub(kept))
     }
 
@@ -320,9 +284,7 @@ impl Layout {
         if format == FORMAT_WITH_OVERRIDES {
             replicas.read_overrides(&mut reader)?;
         }
-        let members = (0..reader.count()?)
-            .map(|_| read_member(&mut reader))
-            .collect::<Decoded<Vec<_>>>()?;
+        let members: Vec<_> = reader.list(read_member)?;
         let owners = partitions
             .iter()
             .map(|_| read_owners(&mut reader, &members))
@@ -401,12 +363,8 @@ impl Layout {
             self.owners.len() == usize::from(self.partitions.count()),
             || "partitions are missing".into(),
         )?;
-        let weighted: BTreeSet<NodeId> = self
-            .members
-            .iter()
-            .filter(|m| m.weight > 0)
-            .map(|m| m.id)
-            .collect();
+        let weighted = self.members.iter().filter(|m| m.weight > 0);
+        let weighted: BTreeSet<NodeId> = weighted.map(|m| m.id).collect();
         let due = weighted.len().min(self.replicas.max_factor().into());
         for (partition, owners) in self.owners.iter().enumerate() {
             let distinct: BTreeSet<NodeId> = owners.iter().copied().collect();
@@ -418,11 +376,9 @@ impl Layout {
                     "partition {partition} has an owner that is not a member with a positive weight"
                 )
             })?;
-            ensure(owners.len() == due, || {
-                format!(
-                    "partition {partition} has {} owners, not {due}",
-                    owners.len()
-                )
+            let count = owners.len();
+            ensure(count == due, || {
+                format!("partition {partition} has {count} owners, not {due}")
             })?;
         }
         Ok(())
@@ -431,24 +387,13 @@ impl Layout {
     /// Checks that each owner list, and each prefix of it, is spread over zones as evenly as possible.
     fn check_zones(&self) -> Result<(), String> {
         let ideal = self.ideal_loads();
-        let zone_of: BTreeMap<NodeId, usize> = ideal
-            .zones
-            .iter()
-            .enumerate()
-            .flat_map(|(at, zone)| zone.nodes.iter().map(move |n| (n.id, at)))
-            .collect();
+        let zone_of = ideal.zone_indexes();
         for (partition, owners) in self.owners.iter().enumerate() {
             let zones: Vec<usize> = owners
                 .iter()
                 .filter_map(|owner| zone_of.get(owner).copied())
                 .collect();
-            let used = |until: usize, zone: usize| {
-                zones
-                    .iter()
-                    .take(until)
-                    .filter(|&&other| other == zone)
-                    .count()
-            };
+            let used = |until, zone| zones.iter().take(until).filter(|it| **it == zone).count();
             for (at, zone) in ideal.zones.iter().enumerate() {
                 let here = used(zones.len(), at) as u64;
                 let fair = (zone.least..=zone.most).contains(&here);
@@ -457,10 +402,8 @@ impl Layout {
                 })?;
             }
             for (at, &zone) in zones.iter().enumerate() {
-                let first = zones
-                    .iter()
-                    .skip(at)
-                    .all(|&later| used(at, zone) <= used(at, later));
+                let mut rest = zones.iter().skip(at);
+                let first = rest.all(|&later| used(at, zone) <= used(at, later));
                 ensure(first, || {
                     format!("partition {partition} reuses a zone before all zones are used")
                 })?;
@@ -507,24 +450,19 @@ fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), String>
 }
 
 fn read_member(reader: &mut Reader) -> Decoded<LayoutMember> {
-    let id = NodeId(reader.u64()?);
-    let weight = u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("weight"))?;
     Ok(LayoutMember {
-        id,
-        weight,
+        id: NodeId(reader.u64()?),
+        weight: u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("weight"))?,
         zone: reader.text()?,
     })
 }
 
 fn read_owners(reader: &mut Reader, members: &[LayoutMember]) -> Decoded<Vec<NodeId>> {
-    let owner = |reader: &mut Reader| {
+    reader.list(|reader| {
         let index = usize::try_from(reader.varint()?).ok();
-        index
-            .and_then(|index| members.get(index))
-            .map(|member| member.id)
-            .ok_or(DecodeError::Invalid("owner"))
-    };
-    (0..reader.count()?).map(|_| owner(reader)).collect()
+        let member = index.and_then(|index| members.get(index));
+        Ok(member.ok_or(DecodeError::Invalid("owner"))?.id)
+    })
 }
 
 #[cfg(test)]

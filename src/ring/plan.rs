@@ -86,26 +86,21 @@ fn choose_owners(ideal: &IdealLoads, partitions: Partitions, before: PreviousLay
     let drains = add_weight_limits(&mut dealer, ideal, partitions);
     let floating = ideal.owners - ideal.zones.iter().map(|zone| zone.least).sum::<u64>();
     for partition in shuffled(partitions, before.version()) {
-        let place = dealer.add_vertex();
+        let place = dealer.net.add_vertex();
         dealer.add_source_edge(place, floating);
         let zones = sorted(ideal.zones.iter().zip(&drains), |(zone, _)| {
             zone_affinity(partition, zone)
         });
         for (zone, drains) in zones {
-            let entry = dealer.add_vertex();
+            let entry = dealer.net.add_vertex();
             dealer.add_source_edge(entry, zone.least);
             dealer.net.add_edge(place, entry, zone.most - zone.least, 0);
             let nodes = sorted(zone.nodes.iter().zip(drains), |(node, _)| {
                 node_affinity(partition, node.id, node.share)
             });
             for (node, drain) in nodes {
-                dealer.add_candidate_edge(
-                    partition,
-                    entry,
-                    node.id,
-                    *drain,
-                    before.was_owner(partition, node.id, ideal.owners),
-                );
+                let kept = before.was_owner(partition, node.id, ideal.owners);
+                dealer.add_candidate_edge(partition, entry, node.id, *drain, kept);
             }
         }
     }
@@ -121,10 +116,8 @@ fn add_weight_limits(
 ) -> Vec<Vec<Vertex>> {
     let places = u64::from(partitions.count()) * ideal.owners;
     let shares = ideal.zones.iter().map(|zone| {
-        (
-            zone.share,
-            zone.nodes.iter().map(|node| node.share).collect(),
-        )
+        let of_nodes = zone.nodes.iter().map(|node| node.share);
+        (zone.share, of_nodes.collect())
     });
     dealer.add_load_limits(places, shares.collect())
 }
@@ -137,12 +130,7 @@ fn order_owners(
     before: PreviousLayout,
     stays: bool,
 ) -> Owners {
-    let zone_of: BTreeMap<NodeId, usize> = ideal
-        .zones
-        .iter()
-        .enumerate()
-        .flat_map(|(at, zone)| zone.nodes.iter().map(move |n| (n.id, at)))
-        .collect();
+    let zone_of = ideal.zone_indexes();
     let mut ordered: Owners = vec![Vec::new(); chosen.len()];
     for position in 0..ideal.owners as usize {
         let eligible = |((partition, list), left): ((Partition, &Vec<NodeId>), &Vec<NodeId>)| {
@@ -153,12 +141,8 @@ fn order_owners(
                 .find(|node| stays && before.had_position(partition, position, *node));
             kept.map_or(fresh, |node| vec![node])
         };
-        let eligible = partitions
-            .iter()
-            .zip(&ordered)
-            .zip(&chosen)
-            .map(eligible)
-            .collect();
+        let lists = partitions.iter().zip(&ordered).zip(&chosen);
+        let eligible = lists.map(eligible).collect();
         let next = assign_position(position, partitions, &ordered, eligible, before);
         for ((list, left), next) in ordered.iter_mut().zip(&mut chosen).zip(next) {
             left.retain(|owner| !next.contains(owner));
@@ -197,29 +181,22 @@ fn assign_position(
     let mut shares: BTreeMap<NodeId, BTreeMap<Option<NodeId>, u128>> = BTreeMap::new();
     for (list, eligible) in ordered.iter().zip(&eligible) {
         for node in eligible {
-            *shares
-                .entry(*node)
-                .or_default()
-                .entry(list.last().copied())
-                .or_default() += SHARE_DENOMINATOR / eligible.len() as u128;
+            let pairs = shares.entry(*node).or_default();
+            *pairs.entry(list.last().copied()).or_default() +=
+                SHARE_DENOMINATOR / eligible.len() as u128;
         }
     }
     let mut dealer = AssignmentNetwork::new();
     let drains = add_position_limits(&mut dealer, partitions, &shares);
     for ((partition, list), eligible) in partitions.iter().zip(ordered).zip(eligible) {
-        let place = dealer.add_vertex();
+        let place = dealer.net.add_vertex();
         dealer.add_source_edge(place, 1);
         for node in sorted(eligible.into_iter(), |node| {
             node_affinity(partition, *node, Share::new(1, 1))
         }) {
             let kept = before.had_position(partition, position, node);
-            dealer.add_candidate_edge(
-                partition,
-                place,
-                node,
-                drains[&(node, list.last().copied())],
-                kept,
-            );
+            let drain = drains[&(node, list.last().copied())];
+            dealer.add_candidate_edge(partition, place, node, drain, kept);
         }
     }
     dealer.solve(partitions)
@@ -237,10 +214,8 @@ fn add_position_limits(
 ) -> BTreeMap<(NodeId, Option<NodeId>), Vertex> {
     let share = |parts| Share::new(parts, SHARE_DENOMINATOR);
     let groups = shares.values().map(|pairs| {
-        (
-            share(pairs.values().sum()),
-            pairs.values().map(|p| share(*p)).collect(),
-        )
+        let of_pairs = pairs.values().map(|p| share(*p));
+        (share(pairs.values().sum()), of_pairs.collect())
     });
     let drains = dealer.add_load_limits(partitions.count().into(), groups.collect());
     let names = shares
@@ -290,14 +265,8 @@ impl PreviousLayout<'_> {
     /// its first `count` owners are considered, since owners later in the list store fewer databases.
     fn was_owner(self, partition: Partition, node: NodeId, count: u64) -> bool {
         let owners = self.owners(partition);
-        let alike = self
-            .0
-            .is_none_or(|layout| layout.replicas().overrides().is_empty());
-        let first = if alike {
-            None
-        } else {
-            owners.get(..count as usize)
-        };
+        let with_overrides = self.0.filter(|it| !it.replicas().overrides().is_empty());
+        let first = with_overrides.and_then(|_| owners.get(..count as usize));
         first.unwrap_or(owners).contains(&node)
     }
 
@@ -330,10 +299,6 @@ impl AssignmentNetwork {
         }
     }
 
-    fn add_vertex(&mut self) -> Vertex {
-        self.net.add_vertex()
-    }
-
     /// Adds an edge from the flow network's source to the vertex `at`, with capacity `places` and no cost.
     fn add_source_edge(&mut self, at: Vertex, places: u64) {
         self.net.add_edge(self.source, at, places, 0);
@@ -360,18 +325,14 @@ impl AssignmentNetwork {
         places: u64,
         groups: Vec<(Share, Vec<Share>)>,
     ) -> Vec<Vec<Vertex>> {
-        let spill = self.add_vertex();
+        let spill = self.net.add_vertex();
         let mut due = 0;
         let mut drains = Vec::new();
         for (group, shares) in groups {
-            let remainder = self.add_vertex();
+            let remainder = self.net.add_vertex();
             let taken = shares.iter().map(|share| share.floor()).sum();
-            drains.push(
-                shares
-                    .into_iter()
-                    .map(|share| self.add_load_limit(share, 0, remainder))
-                    .collect(),
-            );
+            let limit = |share| self.add_load_limit(share, remainder);
+            drains.push(shares.into_iter().map(limit).collect());
             self.add_rounding_edges(remainder, group, taken, spill);
             due += group.floor();
         }
@@ -379,9 +340,9 @@ impl AssignmentNetwork {
         drains
     }
 
-    fn add_load_limit(&mut self, share: Share, taken: u64, remainder: Vertex) -> Vertex {
-        let at = self.add_vertex();
-        self.add_rounding_edges(at, share, taken, remainder);
+    fn add_load_limit(&mut self, share: Share, remainder: Vertex) -> Vertex {
+        let at = self.net.add_vertex();
+        self.add_rounding_edges(at, share, 0, remainder);
         at
     }
 

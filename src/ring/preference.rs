@@ -37,32 +37,20 @@ pub struct Ring {
 impl Ring {
     /// Computes the preference lists of `layout`, with one entry per partition and member.
     pub fn new(layout: Layout) -> Ring {
-        let next = layout
-            .turning
-            .as_ref()
-            .map_or_else(Vec::new, |(next, _)| next.factors_by_db());
-        let turned = layout.turning.iter().flat_map(|_| {
-            layout
-                .partitions()
-                .iter()
-                .map(|at| layout.uses_next_replica_counts(at))
-        });
-        let own = layout.replicas().overrides().keys();
-        let dbs_with_own_n: BTreeSet<Db> = own
-            .chain(
-                layout
-                    .turning
-                    .iter()
-                    .flat_map(|(next, _)| next.overrides().keys()),
-            )
-            .copied()
-            .collect();
+        let mut dbs_with_own_n: BTreeSet<Db> =
+            layout.replicas.overrides().keys().copied().collect();
+        let (mut next, mut turned) = (Vec::new(), Vec::new());
+        if let Some((replicas, partitions)) = &layout.turning {
+            next = replicas.factors_by_db();
+            turned.extend(layout.partitions.iter().map(|at| partitions.contains(&at)));
+            dbs_with_own_n.extend(replicas.overrides().keys());
+        }
         Ring {
             dbs_with_own_n: dbs_with_own_n.into_iter().collect(),
             hash: layout.hash(),
             lists: preference_lists(&layout),
             replicas: [layout.replicas().factors_by_db(), next],
-            turned: turned.collect(),
+            turned,
             layout,
         }
     }
@@ -90,17 +78,11 @@ impl Ring {
     /// Returns a region's replication factor. During a layout change, `other` selects the layout that the partition does not use:
     /// the new one before it switches, and the old one afterwards.
     fn replicas(&self, region: Region, other: bool) -> usize {
-        let turned = self
-            .turned
-            .get(usize::from(region.partition.0))
-            .copied()
-            .unwrap_or(false);
+        let turned = self.turned.get(usize::from(region.partition.0)) == Some(&true);
         let next = !self.turned.is_empty() && turned != other;
         self.replicas[usize::from(next)]
             .get(usize::from(region.db.0))
-            .copied()
-            .unwrap_or(1)
-            .into()
+            .map_or(1, |count| usize::from(*count))
     }
 
     /// Returns the databases that override the replication factor in the current or the next layout. All other databases have the
@@ -193,10 +175,9 @@ pub(super) fn preference_lists(layout: &Layout) -> Vec<NodeId> {
     for last_round in [false, true] {
         for partition in layout.partitions().iter().rev() {
             let owners = layout.owners(partition);
-            owners
-                .iter()
-                .rev()
-                .for_each(|owner| move_to_front(&mut walk, *owner));
+            for owner in owners.iter().rev() {
+                move_to_front(&mut walk, *owner);
+            }
             if last_round {
                 backwards.push(domains.sorted(&walk, owners.len()));
             }
@@ -219,20 +200,10 @@ struct StandInOrder {
 
 impl StandInOrder {
     fn new(layout: &Layout) -> StandInOrder {
-        let zones: BTreeSet<&str> = layout
-            .members()
-            .iter()
-            .map(|member| member.zone.as_str())
-            .collect();
-        let number: HashMap<&str, usize> = zones
-            .iter()
-            .enumerate()
-            .map(|(at, zone)| (*zone, at))
-            .collect();
-        let of = layout
-            .members()
-            .iter()
-            .map(|m| (m.id, (number[m.zone.as_str()], m.weight > 0)));
+        let members = layout.members().iter();
+        let zones: BTreeSet<&str> = members.clone().map(|m| m.zone.as_str()).collect();
+        let number: HashMap<&str, usize> = zones.iter().copied().zip(0..).collect();
+        let of = members.map(|m| (m.id, (number[m.zone.as_str()], m.weight > 0)));
         StandInOrder {
             of: of.collect(),
             zones: zones.len(),
@@ -246,16 +217,11 @@ impl StandInOrder {
         let ranked = walk.iter().enumerate().map(|(at, node)| {
             let (zone, owning) = self.of[node];
             used[zone] += 1;
-            (
-                (
-                    at >= owners,
-                    // Sort members of weight 0 last, but only among the stand-ins. Owners must keep their order, because a
-                    // database with a smaller N is owned by the first N nodes of the list.
-                    at >= owners && !owning,
-                    if at < owners { 0 } else { used[zone] },
-                ),
-                *node,
-            )
+            // Sort members of weight 0 last, but only among the stand-ins. Owners must keep their order, because a
+            // database with a smaller N is owned by the first N nodes of the list.
+            let is_last = at >= owners && !owning;
+            let zone_uses = if at < owners { 0 } else { used[zone] };
+            ((at >= owners, is_last, zone_uses), *node)
         });
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_by_key(|(rank, _)| *rank);

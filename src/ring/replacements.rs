@@ -21,11 +21,7 @@ impl Layout {
     /// survivor has non-zero weight.
     pub(crate) fn with_replacements(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
         let may_own = |id: &NodeId| self.member(*id).is_some_and(|member| member.weight > 0);
-        if !self
-            .members
-            .iter()
-            .any(|member| member.weight > 0 && is_left(member.id))
-        {
+        if !self.members.iter().any(|m| m.weight > 0 && is_left(m.id)) {
             return None;
         }
         let least = usize::from(self.replicas.min_factor());

@@ -82,12 +82,8 @@ impl Replicas {
 
     /// Formats the overrides as `database=N` pairs, such as `5=2,7=1`.
     pub(crate) fn format_overrides(&self) -> String {
-        let own: Vec<String> = self
-            .own
-            .iter()
-            .map(|(db, replicas)| format!("{}={replicas}", db.0))
-            .collect();
-        own.join(",")
+        let own = self.own.iter().map(|(db, n)| format!("{}={n}", db.0));
+        own.collect::<Vec<_>>().join(",")
     }
 
     /// Clamps every replication factor to `1..=most`.

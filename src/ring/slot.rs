@@ -102,10 +102,7 @@ pub(crate) fn hashtag(key: &[u8]) -> &[u8] {
         let rest = key.get(open + 1..)?;
         rest.get(..memchr(b'}', rest)?)
     });
-    match tag {
-        Some(tag) if !tag.is_empty() => tag,
-        _ => key,
-    }
+    tag.filter(|tag| !tag.is_empty()).unwrap_or(key)
 }
 
 /// CRC-16/XMODEM: polynomial 0x1021, initial value 0, nothing reflected.
@@ -142,27 +139,7 @@ static CRC16_AHEAD: [[u16; 256]; 3] = {
     tables
 };
 
-const CRC16: [u16; 256] = crc16_table();
-
-const fn crc16_table() -> [u16; 256] {
-    let mut table = [0; 256];
-    let mut byte = 0;
-    while byte < 256 {
-        let mut crc = (byte as u16) << 8;
-        let mut bit = 0;
-        while bit < 8 {
-            crc = if crc & 0x8000 == 0 {
-                crc << 1
-            } else {
-                (crc << 1) ^ 0x1021
-            };
-            bit += 1;
-        }
-        table[byte] = crc;
-        byte += 1;
-    }
-    table
-}
+const CRC16: [u16; 256] = crc::Crc::<u16>::new(&crc::CRC_16_XMODEM).table()[0];
 
 #[cfg(test)]
 mod tests {

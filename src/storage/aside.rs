@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Bytes, BytesMut};
 
-use super::format::{STORE_FILES, ignore_not_found, replace_file, sync_dir};
+use super::format::{STORE_FILES, ignore_not_found, parse_file_names, replace_file, sync_dir};
 use super::{Batch, Change, segment};
 use crate::metrics;
 
@@ -52,12 +52,8 @@ pub fn request_replacement(dir: &Path, why: &str) -> io::Result<()> {
     let order = dir.join(REPLACEMENT_REQUEST);
     fs::create_dir_all(&order)?;
     sync_dir(dir)?;
-    replace_file(
-        &order,
-        "WHY.new",
-        REASON_FILE,
-        format!("{why}\n").as_bytes(),
-    )
+    let line = format!("{why}\n");
+    replace_file(&order, "WHY.new", REASON_FILE, line.as_bytes())
 }
 
 /// Returns whether the store will be moved to `damaged/` when it is next opened.
@@ -107,15 +103,11 @@ pub(crate) fn remove_damaged_stores(dir: &Path) -> io::Result<()> {
 }
 
 fn damaged_store_numbers(dir: &Path) -> io::Result<Vec<u64>> {
-    let (aside, mut numbers) = (dir.join(DAMAGED_DIR), Vec::new());
-    if aside.try_exists()? && !aside.is_file() {
-        for entry in fs::read_dir(aside)? {
-            let name = entry?.file_name();
-            let number = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
-            numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
-        }
+    let aside = dir.join(DAMAGED_DIR);
+    if !aside.try_exists()? || aside.is_file() {
+        return Ok(Vec::new());
     }
-    Ok(numbers)
+    parse_file_names(&aside, |name| name.strip_prefix(PREFIX)?.parse().ok())
 }
 
 fn damaged_store_path(dir: &Path, number: u64) -> PathBuf {

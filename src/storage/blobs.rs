@@ -14,14 +14,14 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::capacity::DiskCapacity;
 use super::damage::is_data_loss;
-use super::format::sync_dir;
+use super::format::{parse_file_names, sync_dir};
 use super::{Damage, DamagedPart, StoreError};
 
 const BLOCK_BYTES: usize = 4096;
@@ -84,7 +84,7 @@ impl BlobFiles {
 
     /// Returns the total size of the blob files.
     pub(crate) fn disk_bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+        self.bytes.load(Relaxed)
     }
 
     fn path(&self, id: u64) -> PathBuf {
@@ -174,21 +174,14 @@ impl Blobs for BlobFiles {
         };
         fs::remove_file(&path).map_err(write_error)?;
         let less = |bytes: u64| Some(bytes.saturating_sub(len));
-        let _ = self
-            .bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+        let _ = self.bytes.fetch_update(Relaxed, Relaxed, less);
         Ok(())
     }
 
     fn list(&self) -> Result<Vec<u64>, StoreError> {
         let unread = |error: io::Error| StoreError::Unreachable(format!("blobs: {error}").into());
-        let mut ids = Vec::new();
-        for entry in fs::read_dir(&self.dir).map_err(unread)? {
-            let name = entry.map_err(unread)?.file_name();
-            let name = name.to_str().filter(|name| name.len() == 16);
-            ids.extend(name.and_then(|name| u64::from_str_radix(name, 16).ok()));
-        }
-        Ok(ids)
+        let id = |name: &str| u64::from_str_radix(name, 16).ok();
+        parse_file_names(&self.dir, |name| id(name).filter(|_| name.len() == 16)).map_err(unread)
     }
 }
 
@@ -200,8 +193,7 @@ impl FileWriter {
     }
 
     fn append(&mut self, out: &[u8]) -> io::Result<()> {
-        self.all_bytes
-            .fetch_add(out.len() as u64, Ordering::Relaxed);
+        self.all_bytes.fetch_add(out.len() as u64, Relaxed);
         self.file.write_all(out)?;
         self.unsynced += out.len() as u64;
         if self.unsynced >= SYNC_INTERVAL_BYTES {

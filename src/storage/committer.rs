@@ -220,13 +220,10 @@ impl Committer {
         let ticket = self.enqueue(|queue| {
             queue.extend(changes)?;
             let until = before.min(queue.next_batch);
-            let now = until.min(
-                queue
-                    .first_batch
-                    .saturating_add(MAX_NOTES_DROPPED_PER_BATCH),
-            );
-            if now > queue.first_batch {
-                queue.extend(notes::drop_rows(queue.first_batch, now))?;
+            let first = queue.first_batch;
+            let now = until.min(first.saturating_add(MAX_NOTES_DROPPED_PER_BATCH));
+            if now > first {
+                queue.extend(notes::drop_rows(first, now))?;
                 queue.first_batch = now;
             }
             more = now < until;
@@ -447,11 +444,8 @@ impl Committer {
             }
             self.0.lead_group_commit();
         }
-        if !waiting
-            .registered
-            .as_ref()
-            .is_some_and(|waker| waker.will_wake(context.waker()))
-        {
+        let registered = waiting.registered.as_ref();
+        if !registered.is_some_and(|waker| waker.will_wake(context.waker())) {
             if number.register(ticket.0, context.waker()) {
                 return Poll::Ready(Ok(()));
             }
@@ -527,23 +521,13 @@ impl Inner {
         count
     }
 
-    fn commit(
-        &self,
-        DequeuedBatch {
-            mut changes,
-            last,
-            bytes,
-            next_batch,
-        }: DequeuedBatch,
-        staged: Option<StagedBatch>,
-    ) {
+    fn commit(&self, mut taken: DequeuedBatch, staged: Option<StagedBatch>) {
         if self.failure.get().is_some() {
             return;
         }
-        let (ticket, batch) = (
-            self.committed.reached(),
-            self.committed_batch.load(Ordering::Acquire),
-        );
+        let (last, next_batch) = (taken.last, taken.next_batch);
+        let ticket = self.committed.reached();
+        let batch = self.committed_batch.load(Ordering::Acquire);
         enforce!(
             last > ticket,
             "write {last} was committed out of order, after {ticket}"
@@ -555,8 +539,8 @@ impl Inner {
         if invariant::has_failed() {
             return self.fail(StoreError::Failed("an assertion failed".into()));
         }
-        keep_last_change_per_row(&mut changes);
-        let count = changes.len() as u64;
+        keep_last_change_per_row(&mut taken.changes);
+        let count = taken.changes.len() as u64;
         let always = self.policy() == SyncPolicy::Always;
         let durability = if always {
             Durability::Synced
@@ -565,14 +549,14 @@ impl Inner {
         };
         let guard = FailOnPanic(self);
         let written = match staged {
-            Some(staged) => self.store.write_staged(staged, changes, durability),
-            None => self.store.write(changes, durability),
+            Some(staged) => self.store.write_staged(staged, taken.changes, durability),
+            None => self.store.write(taken.changes, durability),
         };
         std::mem::forget(guard);
         if let Err(error) = written {
             return self.fail(error);
         }
-        self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.pending_bytes.fetch_sub(taken.bytes, Ordering::Relaxed);
         self.add_to_totals([1, count, u64::from(always)]);
         self.committed_batch.store(next_batch, Ordering::Release);
         self.committed.advance(last);
@@ -665,15 +649,11 @@ impl Queue {
         if (self.changes.len(), self.notes.len()) == (before.0, before.1) {
             return Ok((Ticket(self.last), 0, None));
         }
-        self.bytes = self
-            .bytes
-            .saturating_add(self.notes.len().saturating_sub(before.1));
+        let note_bytes = self.notes.len().saturating_sub(before.1);
+        self.bytes = self.bytes.saturating_add(note_bytes);
         self.last = self.last.saturating_add(1);
-        Ok((
-            Ticket(self.last),
-            self.bytes.saturating_sub(before.2),
-            self.waker.take(),
-        ))
+        let added = self.bytes.saturating_sub(before.2);
+        Ok((Ticket(self.last), added, self.waker.take()))
     }
 
     fn extend(&mut self, changes: impl IntoIterator<Item = Change>) -> Result<(), StoreError> {

@@ -42,12 +42,12 @@ use super::format::{DataDir, Fingerprint, OpenError, boot_id};
 use super::memtable::{Memtable, Rows};
 use super::segment;
 use super::staged::{self, Stage, StagedFile};
-use super::tables::Tables;
+use super::tables::{Tables, damaged_store};
 use super::wal::{self, RecoveredWal, SealedSegment, Wal, Writer};
 use super::{
-    Batch, Blobs, Change, Damage, Durability, KeyspaceSnapshot, MAX_ROW_KEY_BYTES, RESERVED_KEY,
-    RangeResult, RowIterator, Space, StagedBatch, Store, StoreError, StoreFileVerifier, StoreUsage,
-    StoredPage, Visitor, aside,
+    Batch, Blobs, Change, Damage, Durability, KeyspaceSnapshot, RangeResult, RowIterator,
+    RowResult, Space, StagedBatch, Store, StoreError, StoreUsage, StoredPage, Visitor, aside,
+    check_key,
 };
 use crate::base::timeouts::storage::{
     FLUSH_RECHECK, MERGE_INTERVAL, STAGED_FLUSH_WAIT, STORE_IDLE_AFTER,
@@ -105,11 +105,8 @@ impl DiskStore {
     fn begin_refill(&self) -> Result<(), OpenError> {
         let path = self.dir.path();
         self.dir.damage().set_refilling(true);
-        if self
-            .range(Space::Node, b"", b"", 1)
-            .map_err(to_open_error(path))?
-            .is_empty()
-        {
+        let first = self.range(Space::Node, b"", b"", 1);
+        if first.map_err(to_open_error(path))?.is_empty() {
             let rows = aside::read_node_rows(path)
                 .ok_or_else(|| OpenError::damaged(path, "its file NODE cannot be read"))?;
             self.write(rows, Durability::Synced)
@@ -180,7 +177,7 @@ impl DiskStore {
 
 impl Store for DiskStore {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if key.is_empty() || key.len() > MAX_ROW_KEY_BYTES || key == RESERVED_KEY {
+        if check_key(key).is_err() {
             return Ok(None);
         }
         let known = self.shared.current_memtables().get(space, key);
@@ -204,17 +201,13 @@ impl Store for DiskStore {
     }
 
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        self.shared
-            .merged_rows(space, from, to)
-            .take(limit)
-            .collect()
+        let rows = self.shared.merged_rows(space, from, to);
+        rows.take(limit).collect()
     }
 
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        self.shared
-            .merged_rows_descending(space, from, to)
-            .take(limit)
-            .collect()
+        let rows = self.shared.merged_rows_descending(space, from, to);
+        rows.take(limit).collect()
     }
 
     fn page(
@@ -470,7 +463,7 @@ impl Shared {
         space: Space,
         from: &[u8],
         to: &[u8],
-    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
+    ) -> impl Iterator<Item = RowResult> + use<> {
         let (layers, tables) = self.memtable_and_table_rows(space, from, to);
         MergeIterator::new(layers, tables)
     }
@@ -482,7 +475,7 @@ impl Shared {
         to: &[u8],
     ) -> (
         Vec<Rows>,
-        impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<>,
+        impl DoubleEndedIterator<Item = RowResult> + use<>,
     ) {
         let rows = self.current_memtables();
         let layers = if !to.is_empty() && from >= to {
@@ -501,7 +494,7 @@ impl Shared {
         space: Space,
         from: &[u8],
         to: &[u8],
-    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
+    ) -> impl Iterator<Item = RowResult> + use<> {
         let (layers, tables) = self.memtable_and_table_rows(space, from, to);
         let layers = layers.into_iter().map(Rows::into_descending).collect();
         MergeIterator::new(layers, tables.rev())
@@ -540,7 +533,8 @@ impl Shared {
     }
 
     fn flush_one(&self, oldest: Option<&SealedSegment>) -> Result<(), String> {
-        self.wal.ensure_spare_segment().map_err(|e| e.to_string())?;
+        let text = |error: io::Error| error.to_string();
+        self.wal.ensure_spare_segment().map_err(text)?;
         let Some(oldest) = oldest else { return Ok(()) };
         self.wal
             .sync_through(oldest.marker)
@@ -548,14 +542,10 @@ impl Shared {
         self.tables.ingest(&oldest.memtable, oldest.marker)?;
         // Keep the memtable in a variable, so that it is freed outside the lock.
         let gone = self.rows.write().sealed.remove(0);
-        self.wal
-            .remove(gone.marker.segment)
-            .map_err(|e| e.to_string())?;
+        self.wal.remove(gone.marker.segment).map_err(text)?;
         self.notify_flushed();
         let staged = gone.staged.map(|it| staged::path_of(self.wal.dir(), it));
-        staged
-            .map_or(Ok(()), std::fs::remove_file)
-            .map_err(|e| e.to_string())
+        staged.map_or(Ok(()), std::fs::remove_file).map_err(text)
     }
 
     /// Runs the merge thread, which merges tables and reclaims disk space until the store closes.
@@ -581,12 +571,9 @@ impl Shared {
     }
 
     fn fit_segment_size(&self) {
-        self.segment_bytes.store(
-            self.capacity()
-                .target_file_bytes()
-                .min(self.options.segment_bytes),
-            Ordering::Relaxed,
-        );
+        let fitting = self.capacity().target_file_bytes();
+        let bytes = fitting.min(self.options.segment_bytes);
+        self.segment_bytes.store(bytes, Ordering::Relaxed);
     }
 
     fn compact(&self) -> Result<(), String> {
@@ -599,13 +586,11 @@ impl Shared {
     /// Seals the active WAL segment early if its rows overwrite or delete much data in the tables. That disk space can be
     /// reclaimed only after the segment is flushed, and on an idle node the segment would never fill up.
     fn seal_to_reclaim_disk(&self) {
+        let tables = &self.tables;
         let removes_much = Space::ALL.into_iter().any(|space| {
             let (rows, count) = self.active_rows(space);
-            let replaced = self.tables.bytes_replaced_by(space, rows, count);
-            replaced > 0
-                && self
-                    .tables
-                    .is_worth_rewriting(space, replaced, self.capacity(), false)
+            let replaced = tables.bytes_replaced_by(space, rows, count);
+            replaced > 0 && tables.is_worth_rewriting(space, replaced, self.capacity(), false)
         });
         let mut writer = self.wal.writer();
         if removes_much && self.can_rotate(&writer) {
@@ -674,9 +659,7 @@ impl Shared {
 
 fn to_open_error(dir: &Path) -> impl FnOnce(StoreError) -> OpenError + '_ {
     move |error| match error {
-        StoreError::Damaged(what) => {
-            OpenError::damaged(dir, StoreFileVerifier::message_with_damaged_file(dir, what))
-        }
+        StoreError::Damaged(what) => damaged_store(dir, &what),
         other => OpenError::io(dir)(io::Error::other(other)),
     }
 }

@@ -295,10 +295,9 @@ impl DataDir {
     }
 
     fn begin_creation(&self) -> Result<(), OpenError> {
-        remove_dir(&self.tables_dir())?;
-        remove_dir(&self.wal_dir())?;
-        remove_dir(&self.path.join(BLOBS))?;
-        remove_dir(&self.path.join(LOAD_STATE))?;
+        for name in [ROWS, WAL, BLOBS, LOAD_STATE] {
+            remove_dir(&self.path.join(name))?;
+        }
         for name in [MARK, MARK_NEW] {
             remove_file(&self.path.join(name))?;
         }
@@ -368,10 +367,8 @@ fn check_no_foreign_files(path: &Path) -> Result<(), OpenError> {
         // do not report foreign files, since locking the directory will fail later.
         let ours = (name != MARK && exists(&path.join(FORMAT_NEW))?) || exists(&path.join(FORMAT))?;
         if taken && !ours && !exists(&path.join(FORMAT_LOADING))? {
-            return Err(OpenError::NotOurs {
-                dir: path.to_owned(),
-                name,
-            });
+            let dir = path.to_owned();
+            return Err(OpenError::NotOurs { dir, name });
         }
     }
     Ok(())
@@ -414,23 +411,16 @@ fn check_format(dir: &Path) -> Result<u32, OpenError> {
     if lines.next() != Some(FORMAT_MAGIC) {
         return Err(damaged());
     }
-    let version = lines
+    let found = lines
         .next()
         .and_then(|l| l.strip_prefix("format ")?.parse::<u32>().ok())
         .ok_or_else(damaged)?;
-    if !(1..=FORMAT_VERSION).contains(&version) {
-        return Err(OpenError::UnknownFormat {
-            dir: dir.to_owned(),
-            found: version,
-        });
+    let dir = dir.to_owned();
+    match found {
+        OLDEST_FORMAT..=FORMAT_VERSION => Ok(found),
+        1..OLDEST_FORMAT => Err(OpenError::ObsoleteFormat { dir, found }),
+        _ => Err(OpenError::UnknownFormat { dir, found }),
     }
-    if version < OLDEST_FORMAT {
-        return Err(OpenError::ObsoleteFormat {
-            dir: dir.to_owned(),
-            found: version,
-        });
-    }
-    Ok(version)
 }
 
 /// Verifies `FORMAT` and `MARK`, and returns those that fail.
@@ -467,10 +457,8 @@ fn decode_mark(raw: Vec<u8>) -> Option<Bytes> {
 }
 
 fn machine_id() -> Vec<u8> {
-    let known = ["/etc/machine-id", "/var/lib/dbus/machine-id"];
-    known
-        .iter()
-        .find_map(|path| fs::read(path).ok())
+    fs::read("/etc/machine-id")
+        .or_else(|_| fs::read("/var/lib/dbus/machine-id"))
         .unwrap_or_default()
 }
 
@@ -496,6 +484,18 @@ fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Makes changes to a directory's entries durable.
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
+}
+
+/// Parses the names in `dir`, skipping those that `parse` rejects or that are not UTF-8.
+pub(super) fn parse_file_names<T>(
+    dir: &Path,
+    parse: impl Fn(&str) -> Option<T>,
+) -> io::Result<Vec<T>> {
+    let mut parsed = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        parsed.extend(entry?.file_name().to_str().and_then(&parse));
+    }
+    Ok(parsed)
 }
 
 /// Treats an error of this kind as success.

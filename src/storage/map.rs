@@ -1,7 +1,6 @@
 //! A sorted map on disk, for tools whose bookkeeping may outgrow memory. Nodes do not use it.
 
 use std::io;
-use std::ops::Bound;
 use std::path::Path;
 
 use ::fjall::config::PartitioningPolicy;
@@ -79,13 +78,10 @@ impl DiskMap {
         from: &[u8],
         to: &[u8],
     ) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> + use<> {
-        let rows = self
-            .rows
-            .range::<&[u8], _>((Bound::Included(from), Bound::Excluded(to)));
+        let rows = self.rows.range(from..to);
         rows.map(|row| {
-            row.into_inner()
-                .map(|(key, value)| (key.into(), value.into()))
-                .map_err(to_io_error)
+            let (key, value) = row.into_inner().map_err(to_io_error)?;
+            Ok((key.into(), value.into()))
         })
     }
 

@@ -141,15 +141,11 @@ impl MemoryStore {
     /// Restores the rows from a snapshot, and the `MARK` file too if `with_mark`. A `MARK` file that is newer than the rows lets
     /// a node detect the rollback.
     pub fn restore(&self, snapshot: &DiskImage, with_mark: bool) {
-        let mark = if with_mark {
-            snapshot.mark.clone()
-        } else {
-            self.disk.lock().mark.clone()
-        };
-        self.load_image(DiskImage {
-            mark,
-            ..snapshot.clone()
-        });
+        let mut image = snapshot.clone();
+        if !with_mark {
+            image.mark = self.disk.lock().mark.clone();
+        }
+        self.load_image(image);
     }
 
     /// Changes the fingerprint, as if the disk had moved to another machine.
@@ -180,21 +176,15 @@ impl MemoryStore {
     }
 
     fn clear_corruption(&self, batch: &[Change]) {
-        let mut faults = self.faults.write();
-        if !faults.rotten.is_empty() {
-            faults
-                .rotten
-                .retain(|(space, key)| !batch.iter().any(|c| c.space == *space && c.key == *key));
+        let rotten = &mut self.faults.write().rotten;
+        if !rotten.is_empty() {
+            rotten.retain(|(space, key)| !batch.iter().any(|c| c.space == *space && c.key == *key));
         }
     }
 
     fn check_not_corrupt(&self, space: Space, key: &[u8]) -> Result<(), StoreError> {
-        let faults = self.faults.read();
-        if !faults.rotten.is_empty()
-            && faults
-                .rotten
-                .contains(&(space, Bytes::copy_from_slice(key)))
-        {
+        let rotten = &self.faults.read().rotten;
+        if !rotten.is_empty() && rotten.contains(&(space, Bytes::copy_from_slice(key))) {
             return Err(StoreError::Damaged(
                 format!("a corrupt row in {}", space.name()).into(),
             ));
@@ -216,7 +206,7 @@ impl MemoryStore {
 impl Store for MemoryStore {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.check_not_corrupt(space, key)?;
-        Ok(keyspace_rows(&self.rows.read(), space).get(key).cloned())
+        Ok(self.rows.read()[space as usize].get(key).cloned())
     }
 
     fn visit(
@@ -237,18 +227,14 @@ impl Store for MemoryStore {
     }
 
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        self.collect_rows(
-            space,
-            rows_between(&self.rows.read(), space, from, to).take(limit),
-        )
+        let rows = self.rows.read();
+        self.collect_rows(space, rows_between(&rows, space, from, to).take(limit))
     }
 
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         let rows = self.rows.read();
-        self.collect_rows(
-            space,
-            rows_between(&rows, space, from, to).rev().take(limit),
-        )
+        let descending = rows_between(&rows, space, from, to).rev();
+        self.collect_rows(space, descending.take(limit))
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
@@ -301,13 +287,9 @@ impl Store for MemoryStore {
 
     fn usage(&self) -> StoreUsage {
         let rows = self.rows.read();
-        let bytes = rows
-            .iter()
-            .flatten()
-            .map(|(key, value)| key.len().saturating_add(value.len()) as u64)
-            .sum();
+        let size = |(key, value): (&Bytes, &Bytes)| key.len().saturating_add(value.len()) as u64;
         StoreUsage {
-            disk_bytes: bytes,
+            disk_bytes: rows.iter().flatten().map(size).sum(),
             ..StoreUsage::default()
         }
     }
@@ -361,10 +343,6 @@ impl Disk {
     }
 }
 
-fn keyspace_rows(rows: &Rows, space: Space) -> &BTreeMap<Bytes, Bytes> {
-    &rows[space as usize]
-}
-
 /// Returns the rows in `[from, to)`. An empty `to` means no upper bound.
 fn rows_between<'a>(
     rows: &'a Rows,
@@ -376,7 +354,7 @@ fn rows_between<'a>(
         b"" => Bound::Unbounded,
         to => Bound::Excluded(to.max(from)),
     };
-    keyspace_rows(rows, space).range::<[u8], _>((Bound::Included(from), end))
+    rows[space as usize].range::<[u8], _>((Bound::Included(from), end))
 }
 
 fn apply(rows: &mut Rows, batch: Batch) {

@@ -73,9 +73,7 @@ impl Row {
     }
 
     pub(crate) fn key(&self) -> &[u8] {
-        self.bytes
-            .get(..usize::from(self.key_len))
-            .unwrap_or_default()
+        self.bytes.get(..self.key_len.into()).unwrap_or_default()
     }
 
     /// Returns the key without copying it.
@@ -86,10 +84,8 @@ impl Row {
 
     /// Returns the value without copying it; `None` for a tombstone.
     pub(crate) fn value(&self) -> Option<Bytes> {
-        (!self.removed).then(|| {
-            self.bytes
-                .slice(usize::from(self.key_len).min(self.bytes.len())..)
-        })
+        let start = usize::from(self.key_len).min(self.bytes.len());
+        (!self.removed).then(|| self.bytes.slice(start..))
     }
 }
 
@@ -121,11 +117,10 @@ impl Memtable {
     fn are_in_same_leaf(&self, rows: &[(Space, Row)]) -> bool {
         let leaf =
             |(space, row): &(Space, Row)| self.index(*space).leaf(row.key()).map(Arc::as_ptr);
-        rows.len() < 2
-            || rows
-                .first()
-                .and_then(leaf)
-                .is_some_and(|first| rows.last().and_then(leaf) == Some(first))
+        match rows {
+            [first, .., last] => leaf(first).is_some_and(|first| leaf(last) == Some(first)),
+            _ => true,
+        }
     }
 
     fn prefetch_rows(&self, rows: &[(Space, Row)]) {

@@ -376,7 +376,10 @@ impl KeyspaceSnapshot for BTreeMap<Bytes, Bytes> {
 }
 
 /// A lazy iterator over sorted rows.
-pub type RowIterator = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>> + Send>;
+pub type RowIterator = Box<dyn Iterator<Item = RowResult> + Send>;
+
+/// A row's key and value, or the error that prevented reading them.
+pub type RowResult = Result<(Bytes, Bytes), StoreError>;
 
 /// The size at which a page of rows ends early. Unit tests use a small one, to check that all readers continue after a short page.
 pub(crate) const MAX_PAGE_BYTES: usize = if cfg!(test) { 2_000 } else { 1 << 20 };
@@ -390,10 +393,7 @@ pub struct StoredPage {
 }
 
 impl StoredPage {
-    fn from_rows(
-        rows: impl Iterator<Item = Result<(Bytes, Bytes), StoreError>>,
-        limit: usize,
-    ) -> Result<StoredPage, StoreError> {
+    fn from_rows(rows: impl Iterator<Item = RowResult>, limit: usize) -> Result<Self, StoreError> {
         let (mut page, mut bytes) = (StoredPage::default(), 0);
         for row in rows.take(limit) {
             let (key, value) = row?;

@@ -197,10 +197,8 @@ pub(super) fn read_rows(rows: &Bytes, mut each: impl FnMut(Space, Row)) -> Decod
         if end > rows.len() {
             return Err(DecodeError::Truncated);
         }
-        each(
-            *space,
-            Row::new(rows.slice(begin..end), key_len, kind & TOMBSTONE_FLAG != 0),
-        );
+        let row = Row::new(rows.slice(begin..end), key_len, kind & TOMBSTONE_FLAG != 0);
+        each(*space, row);
         at = end;
     }
     if at == rows.len() {

@@ -19,11 +19,10 @@ mod stale;
 #[cfg(test)]
 pub(super) mod tests;
 
-use std::fs;
 use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -40,12 +39,12 @@ use self::stale::StaleEstimate;
 use super::capacity::DiskCapacity;
 use super::damage::is_data_loss;
 use super::disk_options::DiskOptions;
-use super::format::{DataDir, OpenError};
+use super::format::{DataDir, OpenError, parse_file_names};
 use super::memtable::{Memtable, Row};
 use super::wal::FlushPosition;
 use super::{
-    Damage, DamagedPart, MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, StoreFileVerifier,
-    StoreUsage,
+    Damage, DamagedPart, MAX_ROW_KEY_BYTES, RESERVED_KEY, RowResult, Space, StoreError,
+    StoreFileVerifier, StoreUsage,
 };
 use crate::base::codec::Reader;
 
@@ -117,27 +116,22 @@ impl TablesSnapshot {
         space: Space,
         from: &[u8],
         to: &[u8],
-    ) -> impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
+    ) -> impl DoubleEndedIterator<Item = RowResult> + use<> {
         let [before, behind] = self.cuts.ranges_by_tree(space, from, to).map(|part| {
             let (tree, from, to) = part?;
             let bounds = bounds(from, to)?;
             let rows = self.snapshot.range::<&[u8], _>(trees[tree], bounds);
             Some(rows.map(move |row| (tree, row)))
         });
-        let rows = before
-            .into_iter()
-            .flatten()
-            .chain(behind.into_iter().flatten());
+        let behind = behind.into_iter().flatten();
+        let rows = before.into_iter().flatten().chain(behind);
         let pair = |(tree, row): (usize, ::fjall::Guard)| {
             row.into_inner()
                 .map(|(key, value)| (detach_from_block(tree, key), detach_from_block(tree, value)))
         };
         let damage = self.damage.clone();
         rows.map(move |row| pair(row).map_err(|error| read_error(&damage, &error)))
-            .filter(|row| match row {
-                Ok((key, _)) => *key != RESERVED_KEY[..],
-                Err(_) => true,
-            })
+            .filter(|row| !matches!(row, Ok((key, _)) if *key == RESERVED_KEY[..]))
     }
 }
 
@@ -150,11 +144,7 @@ impl FrozenTables {
     }
 
     /// Returns the rows of `[from, to)` in key order.
-    pub(crate) fn rows(
-        &self,
-        from: &[u8],
-        to: &[u8],
-    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
+    pub(crate) fn rows(&self, from: &[u8], to: &[u8]) -> impl Iterator<Item = RowResult> + use<> {
         self.moment
             .rows(self.trees.each_ref(), self.space, from, to)
     }
@@ -206,13 +196,9 @@ impl Tables {
         space: Space,
         from: &[u8],
         to: &[u8],
-    ) -> impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
-        let rows = moment.rows(
-            std::array::from_fn(|tree| self.tree(space, tree)),
-            space,
-            from,
-            to,
-        );
+    ) -> impl DoubleEndedIterator<Item = RowResult> + use<> {
+        let trees = std::array::from_fn(|tree| self.tree(space, tree));
+        let rows = moment.rows(trees, space, from, to);
         let micros = if space == Space::Data {
             self.skipped_micros.clone()
         } else {
@@ -223,11 +209,9 @@ impl Tables {
 
     /// Takes a snapshot of one keyspace.
     pub(crate) fn snapshot_keyspace(&self, space: Space) -> FrozenTables {
-        let moment = self.snapshot();
-        let trees = std::array::from_fn(|tree| self.tree(space, tree).clone());
         FrozenTables {
-            moment,
-            trees,
+            moment: self.snapshot(),
+            trees: std::array::from_fn(|tree| self.tree(space, tree).clone()),
             space,
         }
     }
@@ -289,17 +273,14 @@ impl Tables {
     /// Returns the usage statistics of the tables.
     pub(crate) fn usage(&self, capacity: DiskCapacity) -> StoreUsage {
         let steps = |number: &AtomicU64| number.load(Ordering::Relaxed);
+        let merge_bytes = |tree| {
+            self.disk_bytes_for_merge(tree, capacity)
+                .max(moving::copy_overhead_bytes(tree))
+        };
         StoreUsage {
             disk_bytes: self.all_trees().map(Keyspace::disk_space).sum(),
             tables: self.all_trees().map(|tree| tree.table_count() as u64).sum(),
-            merge_bytes: self
-                .all_trees()
-                .map(|tree| {
-                    self.disk_bytes_for_merge(tree, capacity)
-                        .max(moving::copy_overhead_bytes(tree))
-                })
-                .max()
-                .unwrap_or_default(),
+            merge_bytes: self.all_trees().map(merge_bytes).max().unwrap_or_default(),
             is_congested: self.is_level_0_congested(),
             compactions_running: steps(&self.steps.running),
             compactions_done: steps(&self.steps.done),
@@ -326,9 +307,7 @@ impl Tables {
     }
 
     fn all_trees(&self) -> impl Iterator<Item = &Keyspace> {
-        Space::ALL
-            .into_iter()
-            .flat_map(|space| self.trees_of(space))
+        Space::ALL.into_iter().flat_map(|it| self.trees_of(it))
     }
 
     /// Flushes one keyspace of a memtable to tables. Also stores `marker`, the flushed WAL position, if given.
@@ -342,11 +321,8 @@ impl Tables {
         for (tree, from, to) in cuts.ranges_by_tree(space, b"", b"").into_iter().flatten() {
             // Record the flushed WAL position only with the last key range, once all other rows are written.
             let marker = marker.clone().filter(|_| to.is_empty());
-            ingest(
-                self.tree(space, tree),
-                memtable.range(space, from, to),
-                marker,
-            )?;
+            let rows = memtable.range(space, from, to);
+            ingest(self.tree(space, tree), rows, marker)?;
         }
         Ok(())
     }
@@ -359,10 +335,8 @@ impl CompactionCounters {
         self.running.fetch_add(1, Ordering::Relaxed);
         let began = Instant::now();
         let done = step();
-        self.micros.fetch_add(
-            u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
-            Ordering::Relaxed,
-        );
+        let micros = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.micros.fetch_add(micros, Ordering::Relaxed);
         self.running.fetch_sub(1, Ordering::Relaxed);
         self.done
             .fetch_add(u64::from(matches!(done, Ok(true))), Ordering::Relaxed);
@@ -410,14 +384,10 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         .worker_threads_unchecked(0)
         .open()
         .map_err(failed)?;
-    if let Some(lost) = Space::ALL
-        .iter()
-        .find(|s| dir.has_keyspace(**s) && !db.keyspace_exists(s.name()))
-    {
-        return Err(OpenError::damaged(
-            dir.path(),
-            format!("the rows of '{}' are missing", lost.name()),
-        ));
+    let is_lost = |s: &Space| dir.has_keyspace(*s) && !db.keyspace_exists(s.name());
+    if let Some(lost) = Space::ALL.into_iter().find(is_lost) {
+        let what = format!("the rows of '{}' are missing", lost.name());
+        return Err(OpenError::damaged(dir.path(), what));
     }
     let open = |space: Space| {
         db.keyspace(space.name(), || keyspace_options(options.compress, 0))
@@ -458,9 +428,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
 /// Returns the limit on open table files: a quarter of the process's descriptor limit, capped at fjall's default.
 fn max_open_tables() -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    usize::try_from(files / 4)
-        .unwrap_or(usize::MAX)
-        .clamp(10, 900)
+    (files / 4).clamp(10, 900) as usize
 }
 
 /// Keeps fjall's default Bloom filters on all levels. Lookups of absent rows are common, since every write reads first.
@@ -492,11 +460,12 @@ fn check_files(dir: &DataDir) -> Result<(), OpenError> {
     if !rows.join("version").is_file() {
         return Err(OpenError::damaged(dir.path(), "rows/version is missing"));
     }
-    match newest_fjall_log(&rows) {
-        Ok(Some(_)) => Ok(()),
-        Ok(None) => Err(OpenError::damaged(dir.path(), "rows/0.jnl is missing")),
-        Err(source) => Err(OpenError::Io { path: rows, source }),
+    let log_number = |name: &str| name.strip_suffix(".jnl")?.parse::<u64>().ok();
+    let logs = parse_file_names(&rows, log_number).map_err(OpenError::io(&rows))?;
+    if logs.is_empty() {
+        return Err(OpenError::damaged(dir.path(), "rows/0.jnl is missing"));
     }
+    Ok(())
 }
 
 /// Converts a panic during opening into an error, since fjall panics on some corrupt files.
@@ -504,15 +473,8 @@ fn catch_open_panic<T>(
     dir: &DataDir,
     open: impl FnOnce() -> Result<T, OpenError>,
 ) -> Result<T, OpenError> {
-    catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|_| {
-        Err(OpenError::damaged(
-            dir.path(),
-            StoreFileVerifier::message_with_damaged_file(
-                dir.path(),
-                "the database cannot be opened",
-            ),
-        ))
-    })
+    catch_unwind(AssertUnwindSafe(open))
+        .unwrap_or_else(|_| Err(damaged_store(dir.path(), "the database cannot be opened")))
 }
 
 /// Classifies an error from opening the database. An I/O error does not imply corruption: opening also writes, and the disk may
@@ -520,25 +482,15 @@ fn catch_open_panic<T>(
 fn open_error(path: &Path, error: Error) -> OpenError {
     match error {
         Error::Locked => OpenError::InUse(path.to_owned()),
-        _ if is_corruption(&error) => OpenError::damaged(
-            path,
-            StoreFileVerifier::message_with_damaged_file(path, describe_error(&error)),
-        ),
+        _ if is_corruption(&error) => damaged_store(path, &describe_error(&error)),
         Error::Io(source) => OpenError::io(path)(source),
         other => OpenError::io(path)(io::Error::other(describe_error(&other))),
     }
 }
 
-fn newest_fjall_log(dir: &Path) -> io::Result<Option<PathBuf>> {
-    let mut newest = None;
-    for entry in fs::read_dir(dir)? {
-        let name = entry?.file_name();
-        let number = name
-            .to_str()
-            .and_then(|n| n.strip_suffix(".jnl")?.parse::<u64>().ok());
-        newest = newest.max(number);
-    }
-    Ok(newest.map(|n| dir.join(format!("{n}.jnl"))))
+/// Reports `what`, and the damaged file if a check of the store finds one.
+pub(super) fn damaged_store(dir: &Path, what: &str) -> OpenError {
+    OpenError::damaged(dir, StoreFileVerifier::message_with_damaged_file(dir, what))
 }
 
 fn io_cause(error: &Error) -> Option<&io::Error> {
@@ -582,21 +534,15 @@ fn bounds<'a>(from: &'a [u8], to: &'a [u8]) -> Option<Bounds<'a>> {
     if !to.is_empty() && from >= to {
         return None;
     }
-    let start = from
-        .get(..MAX_ROW_KEY_BYTES)
-        .filter(|_| from.len() > MAX_ROW_KEY_BYTES);
-    let end = to
-        .get(..MAX_ROW_KEY_BYTES)
-        .filter(|_| to.len() > MAX_ROW_KEY_BYTES);
-    let start = start.map_or(Bound::Included(from), Bound::Excluded);
-    let end = end.map_or(
-        if to.is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Excluded(to)
-        },
-        Bound::Included,
-    );
+    let truncated = |key: &'a [u8]| {
+        key.get(..MAX_ROW_KEY_BYTES)
+            .filter(|it| it.len() < key.len())
+    };
+    let start = truncated(from).map_or(Bound::Included(from), Bound::Excluded);
+    let end = match to {
+        [] => Bound::Unbounded,
+        _ => truncated(to).map_or(Bound::Excluded(to), Bound::Included),
+    };
     match (start, end) {
         (Bound::Excluded(a), Bound::Included(b)) if a == b => None,
         both => Some(both),

@@ -70,9 +70,7 @@ impl HashTree {
 
     /// Returns the hashes of the root's children.
     pub(crate) fn branches(&self) -> Hashes {
-        self.0
-            .as_ref()
-            .map_or([0; BRANCHES], |levels| levels.branches)
+        self.0.as_ref().map_or([0; BRANCHES], |it| it.branches)
     }
 
     /// Returns the leaf hashes of a branch. `branch` is taken modulo [`BRANCHES`].

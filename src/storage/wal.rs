@@ -36,7 +36,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::Change;
 use super::damage::is_data_loss;
 use super::file_check::BadFile;
-use super::format::{OpenError, sync_dir};
+use super::format::{OpenError, parse_file_names, sync_dir};
 use super::memtable::Memtable;
 use super::segment::{self, HEADER_BYTES, Header};
 use super::staged;
@@ -99,9 +99,8 @@ pub(super) struct SealedSegment {
 impl Wal {
     /// Opens the WAL in `dir` for writing, with a new segment after those that [`recover`] found.
     pub(crate) fn open(dir: &Path, boot: u128, found: &RecoveredWal) -> io::Result<Wal> {
-        let first = Segment::create(dir, found.next_number, boot)?;
         let writer = Writer {
-            segment: first,
+            segment: Segment::create(dir, found.next_number, boot)?,
             len: HEADER_BYTES as u64,
             sequence: found.last,
             next_number: found.next_number.saturating_add(1),
@@ -109,17 +108,13 @@ impl Wal {
             unsynced: Vec::new(),
             block: BytesMut::new(),
         };
-        let dir = dir.to_owned();
-        let synced = AtomicU64::new(found.last);
-        let len = AtomicU64::new(writer.len);
-        let writer = Mutex::new(writer);
         Ok(Wal {
-            dir,
+            dir: dir.to_owned(),
             boot,
-            writer,
+            len: AtomicU64::new(writer.len),
+            writer: Mutex::new(writer),
             sync_failed: Mutex::new(false),
-            synced,
-            len,
+            synced: AtomicU64::new(found.last),
         })
     }
 
@@ -146,13 +141,8 @@ impl Wal {
             writer.block = BytesMut::with_capacity(len.max(BLOCK_BYTES));
         }
         let (salt, sequence) = (writer.segment.salt, writer.sequence.saturating_add(1));
-        segment::put_frame(
-            &mut writer.block,
-            salt,
-            sequence,
-            self.synced.load(Ordering::Acquire),
-            changes,
-        );
+        let synced = self.synced.load(Ordering::Acquire);
+        segment::put_frame(&mut writer.block, salt, sequence, synced, changes);
         let frame = writer.block.split().freeze();
         (&*writer.segment.file).write_all(&frame)?;
         writer.sequence = sequence;
@@ -301,11 +291,8 @@ impl Segment {
         file.write_all(&Header { number, salt, boot }.encode())?;
         file.sync_all()?;
         sync_dir(dir)?;
-        Ok(Segment {
-            file: Arc::new(file),
-            number,
-            salt,
-        })
+        let file = Arc::new(file);
+        Ok(Segment { file, number, salt })
     }
 }
 
@@ -389,13 +376,8 @@ pub(super) fn recover(
             if error.raw_os_error().is_some() && !is_data_loss(&error) {
                 return OpenError::io(dir)(error);
             }
-            damage_error(
-                dir,
-                format!(
-                    "rows in {} of the journal: {error}",
-                    name_of(found.header.number)
-                ),
-            )
+            let name = name_of(found.header.number);
+            damage_error(dir, format!("rows in {name} of the journal: {error}"))
         })?;
         if at == HEADER_BYTES {
             recovered.obsolete.push(found.path.clone());
@@ -416,10 +398,8 @@ pub(super) fn recover(
         recovered.notice = check_truncatable(dir, &segments, gap, boot)?;
         truncate_at_gap(&segments, gap).map_err(OpenError::io(dir))?;
     }
-    let kept = segments
-        .iter()
-        .take(gap.map_or(segments.len(), |gap| gap.segment + 1));
-    for (segment, found) in kept.enumerate() {
+    let kept = gap.map_or(segments.len(), |gap| gap.segment + 1);
+    for (segment, found) in segments.iter().take(kept).enumerate() {
         let end = gap
             .filter(|gap| gap.segment == segment)
             .map_or(found.raw.len(), |gap| gap.at);
@@ -456,10 +436,8 @@ fn find_segments(
             // The segment's creation was interrupted. It holds no frames, since the header is synced first.
             Err(_) if raw.len() <= HEADER_BYTES => recovered.obsolete.push(path),
             _ => {
-                return Err(damage_error(
-                    dir,
-                    format!("{} of the journal has no valid header", name_of(number)),
-                ));
+                let what = format!("{} of the journal has no valid header", name_of(number));
+                return Err(damage_error(dir, what));
             }
         }
     }
@@ -527,12 +505,10 @@ fn check_truncatable(
     let name = name_of(found.header.number);
     let at = gap.at;
     if found.header.boot == boot || synced >= gap.missing {
-        return Err(damage_error(
-            dir,
-            format!(
-                "{name} of the journal, byte {at}: a corrupt record is followed by valid records"
-            ),
-        ));
+        let what = format!(
+            "{name} of the journal, byte {at}: a corrupt record is followed by valid records"
+        );
+        return Err(damage_error(dir, what));
     }
     Ok(Some(format!(
         "{name} of the journal ends at byte {at}: {frames} writes after that point had not been synced when the machine stopped"
@@ -545,13 +521,11 @@ fn truncate_at_gap(segments: &[FoundSegment], gap: Gap) -> io::Result<()> {
     for found in segments.iter().skip(gap.segment + 1).rev() {
         fs::remove_file(&found.path)?;
     }
-    match segments.get(gap.segment) {
-        Some(found) => File::options()
-            .write(true)
-            .open(&found.path)?
-            .set_len(gap.at as u64),
-        None => Ok(()),
+    if let Some(found) = segments.get(gap.segment) {
+        let file = File::options().write(true).open(&found.path)?;
+        file.set_len(gap.at as u64)?;
     }
+    Ok(())
 }
 
 fn damage_error(dir: &Path, what: impl Into<String>) -> OpenError {
@@ -563,15 +537,9 @@ fn read_error<'a>(dir: &'a Path, path: &'a Path) -> impl FnOnce(io::Error) -> Op
 }
 
 fn segment_files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let number = name
-            .to_str()
-            .and_then(|name| name.strip_prefix("segment-")?.parse().ok());
-        files.extend(number.map(|number| (number, entry.path())));
-    }
+    let mut files = parse_file_names(dir, |name| {
+        Some((name.strip_prefix("segment-")?.parse().ok()?, dir.join(name)))
+    })?;
     files.sort_unstable();
     Ok(files)
 }

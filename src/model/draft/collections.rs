@@ -41,15 +41,15 @@ impl Draft<'_> {
         kind: Kind,
     ) -> Result<Option<CollectionInfo>, Fault> {
         let held = match kind {
-            Kind::Text => self.contents(key).and_then(|holds| match holds.kind() {
-                None => Ok(None),
-                Some(Kind::Text) => Ok(Some(CollectionInfo {
+            Kind::Text => match self.kind(key)? {
+                None => None,
+                Some(Kind::Text) => Some(CollectionInfo {
                     kind,
                     count: 1,
                     hidden_until: None,
-                })),
-                Some(_) => Err(Fault::WrongKind),
-            })?,
+                }),
+                Some(_) => return Err(Fault::WrongKind),
+            },
             _ => self.open_collection(key, kind)?,
         };
         if held.is_none() {
@@ -116,11 +116,8 @@ impl Draft<'_> {
         element: &Element,
     ) -> Result<bool, Fault> {
         let head_at = self.editor().locate_head(key)?;
-        let row = RowKey::element(
-            &self.rows.row_at(head_at).key,
-            held.kind.tag(),
-            &element.name,
-        );
+        let head = &self.rows.row_at(head_at).key;
+        let row = RowKey::element(head, held.kind.tag(), &element.name);
         // Put the scanned cell into the draft, to avoid reading the row again. Do not if the cell may be incomplete, because the
         // scan omitted versions that expired with the key.
         if held.hidden_until.is_none() && self.rows.position_of(&row).is_none() {
@@ -277,17 +274,13 @@ impl Draft<'_> {
     /// Deletes all collections under `key` before it is overwritten, and returns the TTL for the new value. This is `ttl`, except
     /// that `Ttl::Keep` becomes the collections' expiry time if the key held only collections.
     pub(super) fn clear_for_overwrite(&mut self, key: &[u8], ttl: Ttl) -> Result<Ttl, Fault> {
-        let carried = match ttl {
-            Ttl::Keep => {
-                let holds = self.contents(key)?;
-                if holds.parts.is_empty() || holds.text {
-                    ttl
-                } else {
-                    Ttl::Set(holds.ends)
-                }
+        let mut carried = ttl;
+        if ttl == Ttl::Keep {
+            let holds = self.contents(key)?;
+            if !holds.parts.is_empty() && !holds.text {
+                carried = Ttl::Set(holds.ends);
             }
-            ttl => ttl,
-        };
+        }
         self.editor().delete_collections(key)?;
         Ok(carried)
     }
@@ -330,22 +323,15 @@ impl Draft<'_> {
     ) -> Result<bool, Fault> {
         let (now, holds) = (self.now(), self.contents(key)?);
         if holds.kind().is_none() {
-            let rows = !self
-                .editor()
-                .kind_summaries(key)?
-                .iter()
-                .all(KindSummary::has_only_tombstones);
+            let parts = self.editor().kind_summaries(key)?;
+            let rows = !parts.iter().all(KindSummary::has_only_tombstones);
             self.editor().delete_collections(key)?;
             return Ok(self.editor().clear_head_row(key)? || rows);
         }
         let mut reaped = 0;
         for held in holds.parts {
-            let due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
-            if self
-                .kind_summary(key, held.kind)?
-                .is_some_and(|part| due(&part))
-                || held.hidden_until.is_some()
-            {
+            let due = |part: KindSummary| part.ending > 0 && part.next_end < now;
+            if self.kind_summary(key, held.kind)?.is_some_and(due) || held.hidden_until.is_some() {
                 reaped += self.delete_expired_elements(key, held, may, most)?;
             }
         }
@@ -360,54 +346,40 @@ impl Draft<'_> {
         may: &dyn Fn(&Bytes) -> bool,
         most: u64,
     ) -> Result<usize, Fault> {
-        if held.hidden_until.is_none() {
+        let tag = held.kind.tag();
+        let Some(until) = held.hidden_until else {
             let mut ended = self.expired_fields(key, held.kind, most)?;
             ended.retain(|name| may(name));
             for name in &ended {
                 self.editor()
-                    .change_element(key, held.kind.tag(), name, |edit| edit.delete_content())?;
+                    .change_element(key, tag, name, |edit| edit.delete_content())?;
             }
             self.clear_deadline_if_empty(key, held.kind)?;
             return Ok(ended.len());
-        }
+        };
         let (head, now) = (self.head_row(key), self.now());
-        let mut from = RowKey::element(&head, held.kind.tag(), b"");
-        let end = RowKey::tag_upper_bound(&head, held.kind.tag());
+        let mut from = RowKey::element(&head, tag, b"");
+        let end = RowKey::tag_upper_bound(&head, tag);
         let mut reaped = 0;
         while reaped < PAGE_ROWS {
             let (rows, next) = self.rows(&from, &end, PAGE_ROWS)?;
             for (row, cell) in rows {
-                let hidden = |version: &Version| {
-                    held.hidden_until
-                        .is_some_and(|until| version.stamp.ms() <= until)
-                };
-                let left = cell
-                    .versions()
-                    .iter()
-                    .filter(|version| !hidden(version))
-                    .cloned()
-                    .collect::<Cell>();
+                let left = cell.versions().iter().filter(|it| it.stamp.ms() > until);
+                let left: Cell = left.cloned().collect();
                 let name = RowKey::element_of(&row);
-                if VisibleRow::from_versions(cell.versions(), 0).is_some()
-                    && VisibleRow::from_versions(left.versions(), now).is_none()
-                {
+                if VisibleRow::of(&cell, 0).is_some() && VisibleRow::of(&left, now).is_none() {
                     self.editor()
-                        .change_element(key, held.kind.tag(), &name, |edit| {
-                            edit.delete_content()
-                        })?;
+                        .change_element(key, tag, &name, |edit| edit.delete_content())?;
                     reaped += 1;
                 } else if left.versions().len() < cell.versions().len() {
                     // Only some of the element's versions have expired. An empty edit suffices, because every edit removes
                     // expired versions and updates the index row.
-                    self.editor()
-                        .change_element(key, held.kind.tag(), &name, |_| ())?;
+                    self.editor().change_element(key, tag, &name, |_| ())?;
                     reaped += 1;
                 }
             }
-            match next {
-                Some(next) => from = next,
-                None => break,
-            }
+            let Some(next) = next else { break };
+            from = next;
         }
         Ok(reaped)
     }
@@ -425,15 +397,9 @@ impl Draft<'_> {
             // Keep the expiry versions, because they may also apply to the key's collections.
             let mut named = context.clone();
             let ends = |version: &&Version| matches!(version.payload, Payload::Expiry(_));
-            let ends: Vec<Dot> = self
-                .row(key)?
-                .cell
-                .versions()
-                .iter()
-                .filter(ends)
-                .map(|end| end.dot)
-                .collect();
-            named.dots.retain(|dot| !ends.contains(dot));
+            for end in self.row(key)?.versions().filter(ends) {
+                named.dots.retain(|dot| *dot != end.dot);
+            }
             self.edit(key)?.remove_with_context(&named);
             return Ok(self.contents(key)?.text);
         }
@@ -488,10 +454,7 @@ fn with_summary(cell: &Arc<Cell>, summary: Option<KeySummary>) -> Arc<Cell> {
 }
 
 pub(super) fn kind_summary_mut(parts: &mut KindSummaries, kind: Kind) -> &mut KindSummary {
-    let at = parts
-        .iter()
-        .position(|part| part.kind >= kind)
-        .unwrap_or(parts.len());
+    let at = parts.iter().take_while(|part| part.kind < kind).count();
     if parts.get(at).is_none_or(|part| part.kind != kind) {
         parts.insert(at, KindSummary::new(kind));
     }

@@ -26,13 +26,12 @@ impl Draft<'_> {
             RowKey::decode(head).map_err(|error| Fault::Store(error.to_string()))?;
         self.in_database(db, |draft| {
             if draft.row(&key)?.more {
-                draft
-                    .delete_expired_collections(&key, &|_| true, u64::MAX)
-                    .map(drop)
+                draft.delete_expired_collections(&key, &|_| true, u64::MAX)
             } else {
-                draft.delete_expired(&key, |_| true).map(drop)
+                draft.delete_expired(&key, |_| true)
             }
         })
+        .map(drop)
     }
 
     /// Counts the written keys that had expired but were not deleted yet.

@@ -10,7 +10,7 @@ use crate::memory::Budget;
 use crate::model::TextSizes;
 use crate::model::compact::CompactLimits;
 use crate::model::key_list::{KeyPage, PageRequest};
-use crate::model::key_reader::{HeadFacts, RowPage};
+use crate::model::key_reader::{HeadFacts, KeyedCell, RowPage};
 use crate::model::view::{CellScroll, View};
 
 impl Draft<'_> {
@@ -56,10 +56,8 @@ impl Draft<'_> {
         }
         let mut own = self.rows.changes_of(from).draft_rows(range, usize::MAX);
         self.load_elements(&mut own)?;
-        Ok(self
-            .rows
-            .changes_of(from)
-            .merge_into_iter(stored, own, *descends))
+        let changes = self.rows.changes_of(from);
+        Ok(changes.merge_into_iter(stored, own, *descends))
     }
 
     /// Runs `read` on a read-only view that includes the draft's changes.
@@ -105,11 +103,7 @@ impl KeyReader for Draft<'_> {
         self.page_of_range((from, to), true, limit)
     }
 
-    fn cached_end_row(
-        &mut self,
-        kin: &Bytes,
-        last: bool,
-    ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
+    fn cached_end_row(&mut self, kin: &Bytes, last: bool) -> Result<Option<KeyedCell>, Fault> {
         self.has_read = true;
         if !self.rows.elements_unchanged(kin) {
             return Ok(None);
@@ -136,19 +130,12 @@ impl KeyReader for Draft<'_> {
         if self.rows.elements_unchanged(kin) {
             return self.row_source.at_rank(kin, rank);
         }
-        if self.rows.is_range_deleted(kin) {
-            return Ok(self
-                .rows
-                .changes_of(kin)
-                .rank_changes(kin)
-                .added
-                .at_rank(rank)
-                .cloned());
+        let is_cleared = self.rows.is_range_deleted(kin);
+        let changes = self.rows.changes_of(kin).rank_changes(kin);
+        if is_cleared {
+            return Ok(changes.added.at_rank(rank).cloned());
         }
-        let changes = self.rows.changes_of(kin);
-        changes
-            .rank_changes(kin)
-            .at_rank(self.row_source, kin, rank)
+        changes.at_rank(self.row_source, kin, rank)
     }
 
     fn head_facts(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {

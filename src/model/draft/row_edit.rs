@@ -4,7 +4,7 @@ use super::*;
 
 impl Edit<'_> {
     pub(super) fn visible(&self) -> Option<VisibleRow<'_>> {
-        VisibleRow::from_versions(self.row.cell.versions(), self.context.moment.now)
+        VisibleRow::of(&self.row.cell, self.context.moment.now)
     }
 
     pub(super) fn set(&mut self, data: Text, ttl: Ttl) {
@@ -20,28 +20,17 @@ impl Edit<'_> {
         let seen = self.supersede_and_cancel_sums(|version| {
             !(keeps_expiry && matches!(version.payload, Payload::Expiry(_)))
         });
-        self.write_expiring(
-            until,
-            Payload::Value(Value {
-                data,
-                deadline: deadline.ms(),
-                generation,
-                seen,
-            }),
-        );
+        let value = value_payload(data, deadline, generation, seen);
+        self.write_expiring(until, value);
     }
 
     /// Overwrites an existing element, preserving its position in insertion order.
     pub(super) fn set_keeping_order(&mut self, data: Bytes, deadline: Deadline) {
         let next = Dot::new(self.context.actor, self.context.counter + 1);
         let generation = order::order_preserving_dot(&self.row.cell, next);
-        let value = Value {
-            data: data.into(),
-            deadline: deadline.ms(),
-            generation,
-            seen: self.supersede_and_cancel_sums(|_| true),
-        };
-        self.write_expiring(deadline, Payload::Value(value));
+        let seen = self.supersede_and_cancel_sums(|_| true);
+        let value = value_payload(data.into(), deadline, generation, seen);
+        self.write_expiring(deadline, value);
     }
 
     pub(super) fn replace_winner(&mut self, data: Text) {
@@ -61,15 +50,8 @@ impl Edit<'_> {
         stamp = until
             .ms()
             .map_or(stamp, |ms| stamp.min(Stamp::last_in_ms(ms)));
-        self.write_at(
-            stamp,
-            Payload::Value(Value {
-                data,
-                deadline: deadline.ms(),
-                generation,
-                seen,
-            }),
-        );
+        let value = value_payload(data, deadline, generation, seen);
+        self.write_at(stamp, value);
     }
 
     pub(super) fn increment(&mut self, by: i64) -> Result<i64, IncrError> {
@@ -91,17 +73,14 @@ impl Edit<'_> {
         collections: Option<u64>,
         shared: SharedFeatures,
     ) {
-        let values = self
-            .visible()
-            .into_iter()
-            .flat_map(|visible| visible.values().collect::<SmallVec<[_; 2]>>());
+        let values = self.visible().into_iter().flat_map(|it| it.values());
         let mut generations: Vec<Dot> = values
             .map(|(version, value)| expiry::ttl_generation(version, value))
             .collect();
         if collections.is_some() && !generations.is_empty() {
             generations.push(expiry::WHOLE_KEY);
         }
-        let stamps = self.row.cell.versions().iter().map(|it| it.stamp.ms());
+        let stamps = self.row.versions().map(|it| it.stamp.ms());
         let latest = stamps.chain(collections).max().unwrap_or_default();
         self.row
             .supersede(|version| matches!(version.payload, Payload::Expiry(_)));
@@ -135,13 +114,8 @@ impl Edit<'_> {
         let seen = self.supersede_and_cancel_sums(|_| true);
         // Write the winning value last, because the higher dot wins among equal timestamps.
         for (data, deadline) in image.siblings.iter().chain([&image.winner]) {
-            let value = Value {
-                data: data.clone().into(),
-                deadline: deadline.ms(),
-                generation: None,
-                seen: seen.clone(),
-            };
-            self.write_expiring(*deadline, Payload::Value(value));
+            let value = value_payload(data.clone().into(), *deadline, None, seen.clone());
+            self.write_expiring(*deadline, value);
         }
     }
 
@@ -149,13 +123,8 @@ impl Edit<'_> {
     pub(super) fn put_with_context(&mut self, data: Bytes, deadline: Deadline, context: &Context) {
         self.supersede_context(context);
         let seen = self.retain_needed_sums(context.seen.clone());
-        let value = Value {
-            data: data.into(),
-            deadline: deadline.ms(),
-            generation: None,
-            seen,
-        };
-        self.write_expiring(deadline, Payload::Value(value));
+        let value = value_payload(data.into(), deadline, None, seen);
+        self.write_expiring(deadline, value);
     }
 
     pub(super) fn remove_with_context(&mut self, context: &Context) {
@@ -196,16 +165,14 @@ impl Edit<'_> {
     /// Returns the dot and stamp of the winning value, if the row has several concurrent values.
     fn winner_among_siblings(&self) -> Option<(Dot, Stamp)> {
         let visible = self.visible()?;
-        let winner = visible
-            .winner()
-            .map(|(version, _)| (version.dot, version.stamp))?;
-        (visible.values().count() > 1).then_some(winner)
+        let (winner, _) = visible.winner()?;
+        (visible.values().count() > 1).then_some((winner.dot, winner.stamp))
     }
 
     /// Supersedes the versions that match `replaced`, which must include all values, increments and counter tombstones. Returns
     /// the per-actor counter sums that the new version cancels.
     fn supersede_and_cancel_sums(&mut self, replaced: impl Fn(&Version) -> bool) -> CancelledSums {
-        let seen = cancelled_by_replacing(self.row.cell.versions().iter());
+        let seen = cancelled_by_replacing(self.row.versions());
         self.row.supersede(replaced);
         self.retain_needed_sums(seen)
     }
@@ -214,14 +181,7 @@ impl Edit<'_> {
     /// of other actors, and this actor's from before a data loss. Shares still in the row are kept too. The rest need no record:
     /// the local clock has all their dots, so merging removes any remaining copy.
     pub(super) fn retain_needed_sums(&self, mut seen: CancelledSums) -> CancelledSums {
-        let live = |share: Dot| {
-            self.row
-                .cell
-                .versions()
-                .iter()
-                .filter_map(share_of)
-                .any(|(name, _)| name == share)
-        };
+        let live = |share| has_share(&self.row.cell, share);
         let DraftContext { actor, forgot, .. } = *self.context;
         seen.retain(|share| share.actor != actor || share.counter <= forgot || live(share));
         seen
@@ -246,10 +206,7 @@ impl Edit<'_> {
                 version.dot.counter > removed
                     && share_of(version).is_some_and(|(name, _)| name == share)
             });
-            went_on
-                && known
-                    .get(share)
-                    .is_none_or(|(counter, _)| counter < removed)
+            went_on && known.get(share).is_none_or(|(at, _)| at < removed)
         });
         self.leave_counter_tombstone(torn);
     }
@@ -288,30 +245,20 @@ impl Edit<'_> {
     fn add_to_share(&mut self, by: i64) {
         let until = expiry::latest_deadline(self.row.cell.versions());
         let (first, sum) = self.supersede_own_share().unzip();
-        self.write_expiring(
-            until,
-            Payload::Share(CounterShare::new(
-                first,
-                sum.unwrap_or(0).saturating_add(by.into()),
-            )),
-        );
+        let share = CounterShare::new(first, sum.unwrap_or(0).saturating_add(by.into()));
+        self.write_expiring(until, Payload::Share(share));
     }
 
     /// Supersedes this actor's running sum in the counter, if any, and returns its id and value for the next increment.
     pub(super) fn supersede_own_share(&mut self) -> Option<(Dot, i128)> {
         let DraftContext { actor, forgot, .. } = *self.context;
-        let shares = self
-            .row
-            .cell
-            .versions()
-            .iter()
-            .filter(|version| version.dot.actor == actor)
-            .filter_map(share_of);
+        let own_versions = self.row.versions().filter(|it| it.dot.actor == actor);
         // Find this actor's newest counter share. It comes last, because versions are sorted by dot.
-        let own = shares
+        let (name, sum) = own_versions
+            .filter_map(share_of)
             .filter(|(share, _)| share.actor == actor && share.counter > forgot)
-            .last();
-        let (name, sum) = own.map(|(name, share)| (name, share.sum))?;
+            .last()
+            .map(|(name, share)| (name, share.sum))?;
         self.row.supersede(|version| {
             version.dot.actor == actor && share_of(version).is_some_and(|(share, _)| share == name)
         });
@@ -331,26 +278,27 @@ impl Edit<'_> {
         let stays = |version: &Version| {
             share_of(version).is_some() || matches!(version.payload, Payload::RangeTombstone(_))
         };
-        let withdrawn: SmallVec<[Dot; 2]> = change
-            .new
-            .iter()
-            .filter(|version| !stays(version))
-            .map(|version| version.dot)
-            .collect();
-        let going = self
-            .row
-            .cell
-            .versions()
-            .iter()
-            .filter(|version| withdrawn.contains(&version.dot));
-        let seen = cancelled_by_versions(going);
-        self.row
-            .supersede(|version| withdrawn.contains(&version.dot));
-        self.row.mark_superseded(
-            withdrawn
-                .into_iter()
-                .chain(change.superseded.iter().copied()),
-        );
+        let undone = change.new.iter().filter(|version| !stays(version));
+        let withdrawn: SmallVec<[Dot; 2]> = undone.map(|version| version.dot).collect();
+        let goes = |version: &Version| withdrawn.contains(&version.dot);
+        let seen = cancelled_by_versions(self.row.versions().filter(|it| goes(it)));
+        self.row.supersede(goes);
+        self.row.mark_superseded(withdrawn.into_iter());
+        self.row.mark_superseded(change.superseded.iter().copied());
         self.leave_counter_tombstone(self.retain_needed_sums(seen));
     }
+}
+
+fn value_payload(
+    data: Text,
+    ends: Deadline,
+    generation: Option<Dot>,
+    seen: CancelledSums,
+) -> Payload {
+    Payload::Value(Value {
+        data,
+        deadline: ends.ms(),
+        generation,
+        seen,
+    })
 }

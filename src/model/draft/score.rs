@@ -60,14 +60,12 @@ impl Edit<'_> {
             beside: hash_other_dots(self.row.cell.versions(), None),
         };
         let added = if own.is_nan() { by } else { own };
-        self.write_expiring(
-            until,
-            Payload::Share(CounterShare {
-                first,
-                sum: added.to_bits().into(),
-                reached: Some(reached),
-            }),
-        );
+        let share = CounterShare {
+            first,
+            sum: added.to_bits().into(),
+            reached: Some(reached),
+        };
+        self.write_expiring(until, Payload::Share(share));
         Some(sum)
     }
 }

@@ -21,8 +21,7 @@ impl Draft<'_> {
             return Err(Fault::WrongKind);
         }
         let row = self.row(key)?;
-        Ok(VisibleRow::from_versions(row.cell.versions(), now)
-            .map(|visible| visible.resolved_value()))
+        Ok(VisibleRow::of(&row.cell, now).map(|visible| visible.resolved_value()))
     }
 
     /// Like [`Draft::string`], but loads all bytes.
@@ -66,8 +65,7 @@ impl Draft<'_> {
         }
         let now = self.now();
         let row = self.row(key)?;
-        let winner = VisibleRow::from_versions(row.cell.versions(), now)
-            .and_then(|visible| visible.winner());
+        let winner = VisibleRow::of(&row.cell, now).and_then(|visible| visible.winner());
         // Replicate the edit as a patch only if `old` is a committed version, which other replicas also store. An uncommitted
         // value or a counter's computed total must be written in full.
         let stored = winner

@@ -111,12 +111,8 @@ impl WorkingSet {
     }
 
     fn build_row_index(&mut self) {
-        self.places = self
-            .rows
-            .iter()
-            .map(|row| row.key.clone())
-            .zip(0..)
-            .collect();
+        let keys = self.rows.iter().map(|row| row.key.clone());
+        self.places = keys.zip(0..).collect();
     }
 
     pub(super) fn position_of(&self, key: &Bytes) -> Option<usize> {

@@ -45,9 +45,7 @@ impl Location for Bucket {
         let prefix = &self.config.prefix;
         let found = self.client.list(prefix)?.prefixes;
         let names = found.iter().filter_map(|found| found.strip_prefix(prefix));
-        Ok(names
-            .map(|name| name.trim_end_matches('/').into())
-            .collect())
+        Ok(names.map(|it| it.trim_end_matches('/').into()).collect())
     }
 
     fn files(&self, backup: &str) -> io::Result<Vec<String>> {
@@ -58,10 +56,9 @@ impl Location for Bucket {
     }
 
     fn open(&self, backup: &str, file: &str) -> io::Result<Box<dyn Read + Send>> {
-        let key = self.key(backup, file);
         Ok(Box::new(Download {
             client: self.client.clone(),
-            key,
+            key: self.key(backup, file),
             range: Cursor::default(),
             rest: Some(0),
         }))
@@ -120,14 +117,13 @@ impl ObjectUpload {
                 "more than {MAX_PARTS} parts are needed: raise backup-s3-part-size"
             )));
         };
+        let ObjectUpload { client, key, .. } = self;
         let upload = match &self.upload {
             Some(upload) => upload,
-            None => self.upload.insert(self.client.begin_upload(&self.key)?),
+            None => self.upload.insert(client.begin_upload(key)?),
         };
-        self.etags.push(
-            self.client
-                .put_part(&self.key, upload, number, &self.part)?,
-        );
+        let etag = client.put_part(key, upload, number, &self.part)?;
+        self.etags.push(etag);
         self.part.clear();
         Ok(())
     }

@@ -94,11 +94,9 @@ impl Manifest {
         let superseded = |file: &&String| {
             file.starts_with(&node) && !file.ends_with(MANIFEST_SUFFIX) && **file != self.file
         };
-        location
-            .files(backup)?
-            .iter()
-            .filter(superseded)
-            .try_for_each(|file| location.remove(backup, file))
+        let files = location.files(backup)?;
+        let mut old = files.iter().filter(superseded);
+        old.try_for_each(|file| location.remove(backup, file))
     }
 
     /// Encodes the manifest as JSON.
@@ -133,10 +131,8 @@ impl Manifest {
         let fields: Value = serde_json::from_slice(bytes).ok()?;
         let hex = |value: &Value| u64::from_str_radix(value.as_str()?, 16).ok();
         let nodes = |list: &Value| -> Option<Vec<NodeId>> {
-            list.as_array()?
-                .iter()
-                .map(|id| hex(id).map(NodeId))
-                .collect()
+            let ids = list.as_array()?.iter();
+            ids.map(|id| hex(id).map(NodeId)).collect()
         };
         let owners = nodes(&fields["owners"])?;
         let named = |id: &NodeId| Some((*id, fields["names"][id.to_string()].as_str()?.to_owned()));
@@ -158,9 +154,7 @@ impl Manifest {
             owners,
             absent: nodes(&fields["absent"]).unwrap_or_default(),
             name_reused: fields["name-reused"] == true,
-            keep: fields["keep"]
-                .as_u64()
-                .and_then(|keep| keep.try_into().ok()),
+            keep: fields["keep"].as_u64().and_then(|n| n.try_into().ok()),
             write_quorum: fields["write-quorum"].as_u64()?,
             began_ms: fields["began-ms"].as_u64()?,
             file: fields["file"].as_str()?.to_owned(),
@@ -190,10 +184,8 @@ impl CatalogEntry {
         files.sort();
         for file in files.iter().filter(|file| file.ends_with(MANIFEST_SUFFIX)) {
             let mut bytes = Vec::new();
-            match location
-                .open(name, file)
-                .and_then(|file| file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes))
-            {
+            let opened = location.open(name, file);
+            match opened.and_then(|file| file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes)) {
                 Ok(_) => manifests.extend(Manifest::decode(&bytes)),
                 // Skip a manifest that has disappeared since the listing: another node is deleting this backup.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -211,9 +203,7 @@ impl CatalogEntry {
 
     /// Returns the manifest with the latest start time, which has the most recent member list.
     pub(crate) fn newest(&self) -> Option<&Manifest> {
-        self.manifests
-            .iter()
-            .max_by_key(|manifest| manifest.began_ms)
+        self.manifests.iter().max_by_key(|it| it.began_ms)
     }
 
     /// Returns whether the backup has a verified data file from `node`.
@@ -252,10 +242,8 @@ impl CatalogEntry {
 /// cluster.
 pub(crate) fn scheduled_name(cluster: ClusterId, second: u64) -> String {
     let time = Timestamp::from_second(second.cast_signed()).unwrap_or_default();
-    format!(
-        "{SCHEDULED_PREFIX}{}-{cluster}",
-        time.strftime("%Y%m%dT%H%M%SZ")
-    )
+    let time = time.strftime("%Y%m%dT%H%M%SZ");
+    format!("{SCHEDULED_PREFIX}{time}-{cluster}")
 }
 
 /// Returns whether `name` is that of a scheduled backup of `cluster`.

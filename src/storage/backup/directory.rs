@@ -31,11 +31,8 @@ impl BackupDirectory {
                 .find_map(|path| fs::metadata(path).ok())
                 .map(|found| found.dev())
         };
-        let reserve = if device(&self.root) == device(data) {
-            bytes
-        } else {
-            0
-        };
+        let shares_disk = device(&self.root) == device(data);
+        let reserve = if shares_disk { bytes } else { 0 };
         BackupDirectory { reserve, ..self }
     }
 
@@ -97,9 +94,8 @@ fn names_in(directory: &Path, wanted: fn(&Path) -> bool) -> io::Result<Vec<Strin
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
     };
     let entries = entries.iter().filter(|entry| wanted(&entry.path()));
-    Ok(entries
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .collect())
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    Ok(names.collect())
 }
 
 struct NewFile {

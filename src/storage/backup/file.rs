@@ -104,19 +104,13 @@ impl BackupWriter {
         if frame.is_empty() {
             return Ok(());
         }
-        let too_long = || {
-            io::Error::new(
-                io::ErrorKind::InvalidInput,
-                "a frame is too long for a backup file",
-            )
-        };
         let stored = lz4::compress_prepend_size(frame);
-        let len = u32::try_from(stored.len())
-            .ok()
-            .filter(|len| frame.len().max(*len as usize) <= MAX_FRAME_BYTES)
-            .ok_or_else(too_long)?;
+        if frame.len().max(stored.len()) > MAX_FRAME_BYTES {
+            let why = "a frame is too long for a backup file";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
         let checksum = xxh3_64(&stored);
-        self.write_header(len, checksum)?;
+        self.write_header(stored.len() as u32, checksum)?;
         self.file.write_all(&stored)?;
         self.frames += 1;
         self.summary.add_frame(stored.len(), checksum);
@@ -223,27 +217,18 @@ impl BackupReader {
         }
         let mut frame = Vec::new();
         // Grow the buffer while reading, so that a corrupt length cannot cause a large allocation.
-        if self
-            .file
-            .by_ref()
-            .take(len as u64)
-            .read_to_end(&mut frame)?
-            < len
-        {
+        let mut body = self.file.by_ref().take(len as u64);
+        if body.read_to_end(&mut frame)? < len {
             return Err(corruption_error("it is truncated"));
         }
         if xxh3_64(&frame) != sum {
             return Err(corruption_error("a frame does not match its checksum"));
         }
-        let frame = self
-            .format
-            .unpack(frame)
-            .ok_or_else(|| corruption_error("a frame cannot be decompressed"))?;
+        let unpacked = self.format.unpack(frame);
+        let frame = unpacked.ok_or_else(|| corruption_error("a frame cannot be decompressed"))?;
         self.summary.add_frame(len, sum);
-        self.place = FramePosition {
-            at: self.place.at + HEADER_BYTES + len as u64,
-            frames: self.place.frames + 1,
-        };
+        self.place.at += HEADER_BYTES + len as u64;
+        self.place.frames += 1;
         Ok(Some(frame.into()))
     }
 }

@@ -81,31 +81,23 @@ impl S3Error {
     }
 
     fn is_transient(&self) -> bool {
-        matches!(
-            self,
-            S3Error::Transport(_)
-                | S3Error::Role {
-                    is_transient: true,
-                    ..
-                }
-                | S3Error::Refused {
-                    status: 200 | 408 | 429 | 500 | 502..=504,
-                    ..
-                }
-        ) || self.has_code("RequestTimeout")
-            || self.has_code("BadDigest")
+        match self {
+            S3Error::Transport(_) => true,
+            S3Error::Role { is_transient, .. } => *is_transient,
+            S3Error::Refused { status, code } => {
+                matches!(status, 200 | 408 | 429 | 500 | 502..=504)
+                    || matches!(code.as_str(), "RequestTimeout" | "BadDigest")
+            }
+            _ => false,
+        }
     }
 
     /// Returns whether the error may mean that the credentials expired. Some services report an expired temporary key as invalid.
     fn may_be_expired_credentials(&self) -> bool {
-        [
-            "ExpiredToken",
-            "InvalidToken",
-            "TokenRefreshRequired",
-            "InvalidAccessKeyId",
-        ]
-        .iter()
-        .any(|code| self.has_code(code))
+        self.has_code("ExpiredToken")
+            || self.has_code("InvalidToken")
+            || self.has_code("TokenRefreshRequired")
+            || self.has_code("InvalidAccessKeyId")
     }
 }
 
@@ -244,15 +236,11 @@ impl Client {
         bytes: &[u8],
     ) -> Result<String> {
         let response = self.send(bytes, &|credentials| {
-            sign_with_checksum(
-                self.bucket.upload_part(credentials, key, number, upload),
-                bytes,
-            )
+            let action = self.bucket.upload_part(credentials, key, number, upload);
+            sign_with_checksum(action, bytes)
         })?;
-        let etag = response
-            .headers()
-            .get("etag")
-            .and_then(|etag| etag.to_str().ok());
+        let header = response.headers().get("etag");
+        let etag = header.and_then(|etag| etag.to_str().ok());
         etag.map(str::to_owned).ok_or(S3Error::Malformed("ETag"))
     }
 
@@ -318,12 +306,10 @@ impl Client {
         // Completing an upload can fail after the status 200 has been sent.
         let failed_late = is_post && error_code(&body).is_some();
         if failed_late || !head.status.is_success() {
-            let code = error_code(&body)
-                .or(head.status.canonical_reason())
-                .unwrap_or_default();
+            let code = error_code(&body).or(head.status.canonical_reason());
             return Err(S3Error::Refused {
                 status: head.status.as_u16(),
-                code: code.to_owned(),
+                code: code.unwrap_or_default().to_owned(),
             });
         }
         Ok(Response::from_parts(head, body))
@@ -331,11 +317,8 @@ impl Client {
 }
 
 fn error_code(body: &[u8]) -> Option<&str> {
-    let (code, _) = str::from_utf8(body)
-        .ok()?
-        .split_once("<Code>")?
-        .1
-        .split_once("</Code>")?;
+    let (_, rest) = str::from_utf8(body).ok()?.split_once("<Code>")?;
+    let (code, _) = rest.split_once("</Code>")?;
     (code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_graphic())).then_some(code)
 }
 

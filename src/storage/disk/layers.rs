@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::storage::memtable::{Memtable, RowCursor, Rows};
 use crate::storage::tables::FrozenTables;
 use crate::storage::wal::SealedSegment;
-use crate::storage::{KeyspaceSnapshot, RangeResult, Space, StoreError};
+use crate::storage::{KeyspaceSnapshot, RangeResult, RowResult, Space, StoreError};
 
 /// The active and sealed memtables.
 pub(super) struct Layers {
@@ -29,12 +29,10 @@ pub(super) struct FrozenLayers {
 
 impl FrozenLayers {
     pub(crate) fn new(space: Space, layers: &Layers, tables: FrozenTables) -> FrozenLayers {
+        let memtables = layers.newest_first().map(|it| it.snapshot_keyspace(space));
         FrozenLayers {
             space,
-            memtables: layers
-                .newest_first()
-                .map(|rows| rows.snapshot_keyspace(space))
-                .collect(),
+            memtables: memtables.collect(),
             tables,
         }
     }
@@ -78,24 +76,18 @@ impl Layers {
 /// Merges the memtables and tables in key order. The newest entry for a key wins.
 pub(super) struct MergeIterator<L, I> {
     layers: Vec<L>,
-    next: Option<Result<(Bytes, Bytes), StoreError>>,
+    next: Option<RowResult>,
     stored: I,
 }
 
-impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator
-    for MergeIterator<L, I>
-{
-    type Item = Result<(Bytes, Bytes), StoreError>;
+impl<L: RowCursor, I: Iterator<Item = RowResult>> Iterator for MergeIterator<L, I> {
+    type Item = RowResult;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             // `min_by` returns the first of equal keys, which comes from the newest memtable.
-            let newest = self
-                .layers
-                .iter()
-                .filter_map(L::peek)
-                .min_by(|a, b| L::order(a.key(), b.key()))
-                .cloned();
+            let heads = self.layers.iter().filter_map(L::peek);
+            let newest = heads.min_by(|a, b| L::order(a.key(), b.key())).cloned();
             let Some(row) = newest else {
                 return self.next_table_row();
             };
@@ -116,7 +108,7 @@ impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Itera
     }
 }
 
-impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> MergeIterator<L, I> {
+impl<L: RowCursor, I: Iterator<Item = RowResult>> MergeIterator<L, I> {
     /// Merges the memtable cursors `layers`, given newest first, with the table rows `stored`.
     pub(crate) fn new(layers: Vec<L>, mut stored: I) -> Self {
         MergeIterator {
@@ -126,7 +118,7 @@ impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Merge
         }
     }
 
-    fn next_table_row(&mut self) -> Option<Result<(Bytes, Bytes), StoreError>> {
+    fn next_table_row(&mut self) -> Option<RowResult> {
         std::mem::replace(&mut self.next, self.stored.next())
     }
 }

@@ -79,11 +79,8 @@ pub(super) trait SortedEntries {
     fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let numbers = self.abbreviated_keys();
         let Some(number) = self.common_prefix().abbreviate(key) else {
-            return Err(if self.key(0).is_some_and(|first| key < first) {
-                0
-            } else {
-                numbers.len()
-            });
+            let is_before = self.key(0).is_some_and(|first| key < first);
+            return Err(if is_before { 0 } else { numbers.len() });
         };
         let mut start = numbers.partition_point(|other| *other < number);
         let rest = numbers.get(start..).unwrap_or_default();
@@ -97,10 +94,7 @@ pub(super) trait SortedEntries {
         let mut end = start + alike;
         while start < end {
             let middle = start.midpoint(end);
-            match self
-                .key(middle)
-                .map_or(Ordering::Greater, |other| other.cmp(key))
-            {
+            match self.key(middle).map_or(Ordering::Greater, |it| it.cmp(key)) {
                 Ordering::Equal => return Ok(middle),
                 Ordering::Less => start = middle + 1,
                 Ordering::Greater => end = middle,
@@ -123,16 +117,11 @@ pub(super) trait SortedEntries {
 
     /// Computes the common prefix of the current entries.
     fn compute_prefix(&self) -> CommonPrefix {
-        let last = self
-            .abbreviated_keys()
-            .len()
-            .checked_sub(1)
-            .and_then(|last| self.key(last));
-        self.key(0)
-            .zip(last)
-            .map_or(CommonPrefix::default(), |(first, last)| {
-                CommonPrefix::between(first, last)
-            })
+        let last = self.abbreviated_keys().len().checked_sub(1);
+        match (self.key(0), last.and_then(|last| self.key(last))) {
+            (Some(first), Some(last)) => CommonPrefix::between(first, last),
+            _ => CommonPrefix::default(),
+        }
     }
 }
 

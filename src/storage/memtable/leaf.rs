@@ -43,12 +43,11 @@ impl Leaf {
     }
 
     fn empty(guide: CommonPrefix) -> Leaf {
-        let (places, numbers) = ([0; LEAF_ROWS], [0; LEAF_ROWS]);
         Leaf {
             len: 0,
             guide,
-            places,
-            numbers,
+            places: [0; LEAF_ROWS],
+            numbers: [0; LEAF_ROWS],
             rows: [const { None }; LEAF_ROWS],
         }
     }
@@ -71,14 +70,10 @@ impl Leaf {
     /// Prefetches every cache line that a search needs. Does not branch on the loaded data, so loads for several leaves can
     /// overlap.
     pub(crate) fn prefetch(&self) -> u64 {
-        let lines = self
-            .numbers
-            .iter()
-            .step_by(CACHE_LINE_BYTES / size_of::<AbbreviatedKey>());
-        lines.fold(
-            self.len as u64 ^ u64::from(self.places[0]),
-            |seen, number| seen ^ number,
-        )
+        let per_line = CACHE_LINE_BYTES / size_of::<AbbreviatedKey>();
+        let lines = self.numbers.iter().step_by(per_line);
+        let header = self.len as u64 ^ u64::from(self.places[0]);
+        lines.fold(header, |seen, number| seen ^ number)
     }
 
     /// Prefetches the row that this key would replace, if there is one.
@@ -139,10 +134,8 @@ impl Leaf {
     fn rebuild_prefix(&mut self) {
         self.guide = self.compute_prefix();
         for at in 0..self.len {
-            self.numbers[at] = self
-                .key(at)
-                .and_then(|key| self.guide.abbreviate(key))
-                .unwrap_or_default();
+            let number = self.key(at).and_then(|key| self.guide.abbreviate(key));
+            self.numbers[at] = number.unwrap_or_default();
         }
     }
 

@@ -22,10 +22,8 @@ impl Rows {
     /// Creates an iterator over `[from, to)`. The first of `groups` must be the one that would contain `from`.
     pub(super) fn new(groups: Vec<Arc<Group>>, from: &[u8], to: &[u8]) -> Rows {
         let leaf = groups.first().map_or(0, |group| group.seek(from));
-        let row = groups
-            .first()
-            .and_then(|group| group.child(leaf))
-            .map_or(0, |leaf| leaf.lower_bound(from));
+        let first = groups.first().and_then(|group| group.child(leaf));
+        let row = first.map_or(0, |leaf| leaf.lower_bound(from));
         let mut rows = Rows {
             groups,
             group: 0,
@@ -41,10 +39,8 @@ impl Rows {
         let Some(group) = self.groups.get(self.group) else {
             return;
         };
-        if group
-            .child(self.leaf)
-            .is_some_and(|leaf| self.row < leaf.len())
-        {
+        let leaf = group.child(self.leaf);
+        if leaf.is_some_and(|leaf| self.row < leaf.len()) {
             return;
         }
         (self.leaf, self.row) = (self.leaf + 1, 0);
@@ -55,27 +51,18 @@ impl Rows {
 
     /// Turns the range into a descending one.
     pub(crate) fn into_descending(self) -> DescendingRows {
-        let Rows {
-            mut groups,
-            group,
-            leaf,
-            row,
-            to,
-        } = self;
-        groups.drain(..group.min(groups.len()));
+        let Rows { mut groups, to, .. } = self;
+        groups.drain(..self.group.min(groups.len()));
         let mut rows = DescendingRows {
             groups,
-            first: (leaf, row),
+            first: (self.leaf, self.row),
             leaf: 0,
             left: 0,
         };
         rows.enter_last_group();
         if let Some(last) = rows.groups.last().filter(|_| !to.is_empty()) {
-            let leaf = last.seek(&to);
-            (rows.leaf, rows.left) = (
-                leaf,
-                last.child(leaf).map_or(0, |leaf| leaf.lower_bound(&to)),
-            );
+            rows.leaf = last.seek(&to);
+            rows.left = last.child(rows.leaf).map_or(0, |it| it.lower_bound(&to));
         }
         rows.skip_exhausted_leaf();
         rows
@@ -115,20 +102,14 @@ impl DescendingRows {
 
     /// Positions the iterator at the end of the last remaining group of B+ tree leaves.
     fn enter_last_group(&mut self) {
-        self.enter_leaf(
-            self.groups
-                .last()
-                .map_or(0, |group| group.len().saturating_sub(1)),
-        );
+        let leaves = self.groups.last().map_or(0, |group| group.len());
+        self.enter_leaf(leaves.saturating_sub(1));
     }
 
     fn enter_leaf(&mut self, leaf: usize) {
-        let rows = self
-            .groups
-            .last()
-            .and_then(|group| group.child(leaf))
-            .map_or(0, |leaf| leaf.len());
-        (self.leaf, self.left) = (leaf, rows);
+        let entered = self.groups.last().and_then(|group| group.child(leaf));
+        self.leaf = leaf;
+        self.left = entered.map_or(0, |leaf| leaf.len());
     }
 }
 
@@ -156,11 +137,8 @@ impl RowCursor for Rows {
     }
 
     fn peek(&self) -> Option<&Row> {
-        let row = self
-            .groups
-            .get(self.group)?
-            .child(self.leaf)?
-            .row(self.row)?;
+        let leaf = self.groups.get(self.group)?.child(self.leaf)?;
+        let row = leaf.row(self.row)?;
         (self.to.is_empty() || row.key() < &self.to[..]).then_some(row)
     }
 
@@ -176,10 +154,8 @@ impl RowCursor for DescendingRows {
     }
 
     fn peek(&self) -> Option<&Row> {
-        self.groups
-            .last()?
-            .child(self.leaf)?
-            .row(self.left.checked_sub(1)?)
+        let leaf = self.groups.last()?.child(self.leaf)?;
+        leaf.row(self.left.checked_sub(1)?)
     }
 
     fn advance(&mut self) {

@@ -199,12 +199,8 @@ fn repair_run_overflow(tree: &Path) -> io::Result<()> {
 
 /// Builds the contents of the `current` file that points to a manifest.
 fn encode_current_file(number: u64, list: &[u8]) -> Vec<u8> {
-    [
-        &number.to_le_bytes()[..],
-        &xxh3_128(list).to_le_bytes(),
-        &[0],
-    ]
-    .concat()
+    let checksum = xxh3_128(list).to_le_bytes();
+    [&number.to_le_bytes()[..], &checksum, &[0]].concat()
 }
 
 fn tables_section(list: &[u8]) -> Option<Range<usize>> {

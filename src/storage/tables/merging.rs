@@ -169,19 +169,13 @@ impl Tables {
         let changed = || tree.tree.current_version().id() != before;
         // A copying compaction drops the tables of its source, so merging them must not take the space that deletions need.
         let can_wait = !is_due && self.is_copying_from(space, tree);
-        let available = if can_wait {
-            capacity.free / 2
-        } else {
-            capacity.free
-        };
+        let available = capacity.free / if can_wait { 2 } else { 1 };
         let merged = self.steps.measure_step(|| {
             if !has_multi_run_level(tree) && self.disk_bytes_for_merge(tree, capacity) <= available
             {
                 let unseen = self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-                tree.tree.compact(
-                    leveled_strategy(self.target_table_bytes(tree, capacity)),
-                    unseen,
-                )?;
+                let strategy = leveled_strategy(self.target_table_bytes(tree, capacity));
+                tree.tree.compact(strategy, unseen)?;
             }
             // Small keyspaces have no second LSM tree to copy their live rows into, so fall back to a major compaction.
             if is_due && !changed() && !uses_copying_compaction(space) && bytes <= capacity.free / 2
@@ -257,9 +251,6 @@ fn largest_merged_table(tree: &Keyspace) -> u64 {
 }
 
 pub(super) fn leveled_strategy(table_bytes: u64) -> Arc<Leveled> {
-    Arc::new(
-        Leveled::default()
-            .with_l0_threshold(RUNS_TO_MERGE)
-            .with_table_target_size(table_bytes),
-    )
+    let leveled = Leveled::default().with_l0_threshold(RUNS_TO_MERGE);
+    Arc::new(leveled.with_table_target_size(table_bytes))
 }

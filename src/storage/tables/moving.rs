@@ -103,20 +103,11 @@ impl TreeSplits {
         from: &'a [u8],
         to: &'a [u8],
     ) -> [Option<TreeRange<'a>>; 2] {
-        let TreeSplit {
-            from: tree,
-            into,
-            until,
-        } = &self.0[space as usize];
-        let moved = (from < &until[..]).then(|| {
-            let to = if to.is_empty() || to > &until[..] {
-                &until[..]
-            } else {
-                to
-            };
-            (*into, from, to)
-        });
-        let others = (to.is_empty() || to > &until[..]).then(|| (*tree, from.max(&until[..]), to));
+        let cut = &self.0[space as usize];
+        let until = &cut.until[..];
+        let passes_cut = to.is_empty() || to > until;
+        let moved = (from < until).then_some((cut.into, from, if passes_cut { until } else { to }));
+        let others = passes_cut.then(|| (cut.from, from.max(until), to));
         [moved, others]
     }
 
@@ -202,10 +193,10 @@ impl Tables {
     }
 
     fn open_tree(&self, space: Space, tree: usize) -> Result<(), Error> {
-        let slot = tree
-            .checked_sub(1)
-            .map(|at| &self.others[space as usize][at]);
-        if let Some(slot) = slot.filter(|slot| slot.get().is_none()) {
+        if let Some(at) = tree.checked_sub(1)
+            && let slot = &self.others[space as usize][at]
+            && slot.get().is_none()
+        {
             let options = || keyspace_options(self.compress, tree);
             let opened = self.db.keyspace(&tree_name(space, tree), options)?;
             manifest::sync_parent_dir(&opened)?;
@@ -247,11 +238,8 @@ impl Tables {
         })
     }
 
-    fn copy_next_batch(
-        &self,
-        space: Space,
-        DiskCapacity { free, size }: DiskCapacity,
-    ) -> Result<bool, Error> {
+    fn copy_next_batch(&self, space: Space, capacity: DiskCapacity) -> Result<bool, Error> {
+        let DiskCapacity { free, size } = capacity;
         if !uses_copying_compaction(space) || free < MIN_FREE_BYTES_TO_COPY {
             return Ok(false);
         }
@@ -268,10 +256,7 @@ impl Tables {
         }
         // Keep the new tables small: the next compaction needs enough temporary space to copy a whole table.
         let most = STEP_BYTES.min(free / 8).min(size / 64);
-        let mut left = self
-            .db
-            .snapshot()
-            .range::<&[u8], _>(from, (Bound::Included(&cut.until[..]), Bound::Unbounded));
+        let mut left = self.db.snapshot().range(from, &cut.until[..]..);
         // Write each row at once: a collected row would keep its whole block in memory, including the obsolete rows in it.
         let (mut ingestion, mut bytes) = (None, 0);
         let next = loop {

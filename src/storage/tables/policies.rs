@@ -12,6 +12,8 @@ use std::path::Path;
 use ::fjall::config::{CompressionPolicy, PartitioningPolicy};
 use ::fjall::{AbstractTree, AnyTree, CompressionType, Error, Keyspace, SeqNo};
 
+use crate::storage::format::parse_file_names;
+
 /// The per-level compression policy of redynamo 0.2 and earlier.
 pub(super) const LEGACY_COMPRESSION: [CompressionType; 3] = [
     CompressionType::None,
@@ -56,11 +58,7 @@ pub(super) fn upgrade_policies(rows: &Path) -> Result<(), Error> {
     config.path = keyspaces.join("0");
     let settings = config.open()?;
     let seqno = settings.get_highest_seqno().map_or(0, |last| last + 1);
-    for entry in std::fs::read_dir(keyspaces)? {
-        let name = entry?.file_name();
-        let Some(id) = name.to_str().and_then(|id| id.parse::<u64>().ok()) else {
-            continue;
-        };
+    for id in parse_file_names(&keyspaces, |name| name.parse::<u64>().ok())? {
         for (name, former) in LEGACY_POLICIES_ENCODED {
             let key = [b"c", &id.to_be_bytes()[..], name.as_bytes()].concat();
             let policy = settings.get(&key, SeqNo::MAX)?;

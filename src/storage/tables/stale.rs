@@ -2,7 +2,7 @@
 //!
 //! Only a row's uncompressed size is known, so each keyspace also tracks its compression ratio.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::Ordering::Relaxed;
 
 use ::fjall::{AbstractTree, Error, Keyspace};
 
@@ -39,9 +39,7 @@ pub(super) struct StaleEstimate {
 
 impl StaleEstimate {
     /// Estimates stale data from table metadata, assuming that each tombstone deletes a row of average size.
-    pub(crate) fn from_table_metadata<'a>(
-        trees: impl Iterator<Item = &'a Keyspace>,
-    ) -> StaleEstimate {
+    pub(crate) fn from_table_metadata<'a>(trees: impl Iterator<Item = &'a Keyspace>) -> Self {
         let (mut stale, mut removals, mut items) = (StaleEstimate::default(), 0, 0);
         for tree in trees {
             let block = u64::from(tree.config.data_block_size_policy[0]);
@@ -164,16 +162,14 @@ impl Tables {
             return false;
         }
         if self.is_copying(space) || self.tombstone_count(space) < MIN_TOMBSTONES_TO_COMPACT {
-            self.skipped_micros.store(0, Ordering::Relaxed);
+            self.skipped_micros.store(0, Relaxed);
             return false;
         }
         let uncompressed =
             self.stored_bytes(space) as f64 / self.stale[space as usize].lock().compression_ratio();
         let cost = uncompressed as u64 / REWRITTEN_BYTES_PER_MICRO;
         self.skipped_micros
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |lost| {
-                (lost > cost).then_some(0)
-            })
+            .fetch_update(Relaxed, Relaxed, |lost| (lost > cost).then_some(0))
             .is_ok()
     }
 

@@ -4,7 +4,7 @@ mod planted;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use ::fjall::config::CompressionPolicy;
 

@@ -133,15 +133,8 @@ impl RowEditor<'_> {
     ) -> Result<(), Fault> {
         let at = self.locate_row(head.clone())?;
         let row = &mut self.set.rows[at];
-        let held: SmallVec<[Dot; 2]> = dots
-            .iter()
-            .copied()
-            .filter(|dot| row.cell.holds(*dot))
-            .collect();
-        if !held.is_empty() {
-            Arc::make_mut(&mut row.cell).retain(|version| !held.contains(&version.dot));
-            row.superseded.extend(held);
-        }
+        let held = dots.iter().copied().filter(|dot| row.cell.holds(*dot));
+        row.supersede_dots(held.collect());
         Ok(())
     }
 
@@ -179,12 +172,8 @@ impl RowEditor<'_> {
         self.set.collections_mut(head_at);
         let by_row = rows <= ROW_BY_ROW_DELETE_MAX_ROWS;
         let DraftContext { actor, forgot, .. } = self.draft_context_for(key)?;
-        if by_row
-            || (rows <= EAGER_COUNTER_DELETE_MAX_ROWS
-                && parts
-                    .iter()
-                    .any(|part| part.has_foreign_shares(Some(actor), forgot)))
-        {
+        let is_foreign = |part: &KindSummary| part.has_foreign_shares(Some(actor), forgot);
+        if by_row || (rows <= EAGER_COUNTER_DELETE_MAX_ROWS && parts.iter().any(is_foreign)) {
             self.delete_rows_singly(key, by_row)?;
         }
         if !by_row {
@@ -216,7 +205,7 @@ impl RowEditor<'_> {
         let spent = |version: &Version| version.payload.is_tombstone();
         let at = self.locate_head(key)?;
         let mut head = self.set.edit(at, self.scope);
-        let all_spent = head.row.cell.versions().iter().all(spent);
+        let all_spent = head.row.versions().all(spent);
         if !all_spent {
             head.delete_content();
         }
@@ -309,15 +298,7 @@ impl Edit<'_> {
     }
 
     fn remove_versions_where(&mut self, ended: impl Fn(&Version) -> bool) {
-        let going: SmallVec<[Version; 2]> = self
-            .row
-            .cell
-            .versions()
-            .iter()
-            .filter(|v| ended(v))
-            .cloned()
-            .collect();
-        let seen = cancelled_by_replacing(going.iter());
+        let seen = cancelled_by_replacing(self.row.versions().filter(|it| ended(it)));
         self.row.supersede(ended);
         self.leave_counter_tombstone(self.retain_needed_sums(seen));
     }
@@ -326,10 +307,14 @@ impl Edit<'_> {
 impl Row {
     /// Supersedes the row's range tombstones, and merges their clocks into the new tombstone `clear`.
     fn supersede_range_tombstones(&mut self, clear: &mut Clock) {
-        let former: SmallVec<[Dot; 2]> = self.cell.range_tombstones().map(|(dot, _)| dot).collect();
         self.cell
             .range_tombstones()
             .for_each(|(_, clock)| clear.join(clock));
+        self.supersede_dots(self.cell.range_tombstones().map(|(dot, _)| dot).collect());
+    }
+
+    /// Supersedes the given versions, even if they are range tombstones.
+    fn supersede_dots(&mut self, former: SmallVec<[Dot; 2]>) {
         if !former.is_empty() {
             Arc::make_mut(&mut self.cell).retain(|version| !former.contains(&version.dot));
             self.superseded.extend(former);

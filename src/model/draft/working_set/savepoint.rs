@@ -15,6 +15,7 @@ use crate::model::row::RowKey;
 use crate::model::visible::VisibleRow;
 
 /// The previous state of each row changed since the savepoint.
+#[derive(Default)]
 pub(super) struct Savepoint {
     rows: Vec<SavedRow>,
 }
@@ -51,23 +52,15 @@ impl KeyTransition {
 
     /// Returns whether the visible elements of the key are unchanged.
     pub(crate) fn is_unchanged_for_readers(&self, now: u64) -> bool {
-        let text = |cell: &Cell| {
-            VisibleRow::from_versions(cell.versions(), now).map(|visible| visible.resolved_value())
-        };
+        let text = |cell: &Cell| VisibleRow::of(cell, now).map(|visible| visible.resolved_value());
         !is_expired_key(&self.before, now)
-            && self
-                .rows
-                .iter()
-                .all(|(_, before, after)| text(before) == text(after))
+            && self.rows.iter().all(|(_, old, new)| text(old) == text(new))
     }
 
     /// Returns the expired hash fields that were removed or overwritten, sorted by deadline.
     pub(crate) fn expired_fields(&self, now: u64) -> Vec<Bytes> {
-        let end =
-            |cell: &Cell| VisibleRow::from_versions(cell.versions(), 0).map(|it| it.deadline());
-        let has_expired = |cell: &Cell| {
-            end(cell).is_some() && VisibleRow::from_versions(cell.versions(), now).is_none()
-        };
+        let end = |cell: &Cell| VisibleRow::of(cell, 0).map(|it| it.deadline());
+        let has_expired = |cell: &Cell| end(cell).is_some() && VisibleRow::of(cell, now).is_none();
         let mut rows: Vec<_> = self
             .rows
             .iter()
@@ -79,10 +72,8 @@ impl KeyTransition {
 
     /// Returns the existing hash fields that were changed or removed, in the order of the changes.
     pub(crate) fn changed_fields(&self, now: u64) -> Vec<Bytes> {
-        let rows = self
-            .rows
-            .iter()
-            .filter(|(_, before, _)| VisibleRow::from_versions(before.versions(), now).is_some());
+        let shows = |cell: &Cell| VisibleRow::of(cell, now).is_some();
+        let rows = self.rows.iter().filter(|(_, before, _)| shows(before));
         rows.filter_map(|(row, ..)| field_of(row)).collect()
     }
 
@@ -93,7 +84,7 @@ impl KeyTransition {
         came: bool,
         is_meant: impl Fn(Tag, &[u8]) -> bool,
     ) -> usize {
-        let shows = |cell: &Cell| VisibleRow::from_versions(cell.versions(), now).is_some();
+        let shows = |cell: &Cell| VisibleRow::of(cell, now).is_some();
         let meant = self.rows.iter().filter(|(row, ..)| {
             RowKey::tag_and_element(row).is_some_and(|(tag, name)| is_meant(tag, name))
         });
@@ -113,14 +104,7 @@ impl RowEditor<'_> {
     /// Sets a savepoint, replacing the previous one.
     pub fn set_savepoint(&mut self) {
         self.set.saves += 1;
-        let mut rows = self
-            .set
-            .saved
-            .take()
-            .map(|saved| saved.rows)
-            .unwrap_or_default();
-        rows.clear();
-        self.set.saved = Some(Savepoint { rows });
+        self.set.saved.get_or_insert_default().rows.clear();
     }
 
     /// Rolls back to the savepoint. Dots issued since then will be reused.
@@ -166,10 +150,8 @@ impl WorkingSet {
                 }
             };
             if row.key != head {
-                let after = row.cell.clone();
-                changed[place]
-                    .rows
-                    .push((row.key.clone(), before.cell.clone(), after));
+                let change = (row.key.clone(), before.cell.clone(), row.cell.clone());
+                changed[place].rows.push(change);
             }
         }
         changed
@@ -177,10 +159,8 @@ impl WorkingSet {
 
     fn key_transition(&self, saved: &Savepoint, head: Bytes) -> Option<KeyTransition> {
         let now = &self.rows[self.position_of(&head)?];
-        let kept = now
-            .kept
-            .filter(|(save, _)| *save == self.saves)
-            .and_then(|(_, place)| saved.rows.get(place));
+        let place = now.kept.filter(|(save, _)| *save == self.saves);
+        let kept = place.and_then(|(_, place)| saved.rows.get(place));
         let after = now.current_cell();
         let before = kept.map_or_else(
             || after.clone(),

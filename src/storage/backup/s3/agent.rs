@@ -35,12 +35,8 @@ pub(super) fn for_server(
         .and_then(|all| all.for_url(&url))
         .and_then(parse_http_proxy);
     let mut trusted = Vec::new();
-    if proxy
-        .iter()
-        .map(Proxy::uri)
-        .chain([&url])
-        .any(|url| url.scheme_str() == Some("https"))
-    {
+    let is_https = |url: &Uri| url.scheme_str() == Some("https");
+    if proxy.iter().map(Proxy::uri).any(is_https) || is_https(&url) {
         trusted = match config.authority_file.as_deref() {
             None => rustls_native_certs::load_native_certs().certs,
             file => rustls_native_certs::load_certs_from_paths(file, None).certs,
@@ -64,11 +60,8 @@ pub(super) fn for_server(
         ().chain(ConnectProxyConnector::default())
             .chain(TcpConnector::default())
             .chain(TlsConnector(tls));
-    Ok(Agent::with_parts(
-        settings,
-        connector,
-        DefaultResolver::default(),
-    ))
+    let resolver = DefaultResolver::default();
+    Ok(Agent::with_parts(settings, connector, resolver))
 }
 
 fn parse_http_proxy(proxy: &str) -> Option<Proxy> {
@@ -97,11 +90,8 @@ impl<Plain: Transport> Connector<Plain> for TlsConnector {
         if !details.needs_tls() {
             return Ok(Some(plain));
         }
-        let host = details
-            .uri
-            .host()
-            .unwrap_or_default()
-            .trim_matches(['[', ']']);
+        let host = details.uri.host().unwrap_or_default();
+        let host = host.trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned()).map_err(|_| Error::HostNotFound)?;
         let mut session = ClientConnection::new(self.0.clone(), name)?;
         let mut socket = TransportAdapter::new(plain, details.current_time.clone());

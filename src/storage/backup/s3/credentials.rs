@@ -148,23 +148,16 @@ impl IamRole {
                     Some(file) => Some(read_token(file)?),
                     None => token.as_ref().map(|token| token.as_str().to_owned()),
                 };
-                TemporaryCredentials::from_json(&self.get(
-                    url,
-                    "authorization",
-                    token.as_deref(),
-                )?)
+                let body = self.get(url, "authorization", token.as_deref())?;
+                TemporaryCredentials::from_json(&body)
             }
             RoleSource::Instance { endpoint } => {
                 let request = self.agent.put(format!("{endpoint}/latest/api/token"));
                 let request = request.header("x-aws-ec2-metadata-token-ttl-seconds", "60");
                 let token = match response_text(request.send("")) {
                     // Without an IMDSv2 token, fall back to IMDSv1. In a container, the hop limit may drop the token response.
-                    Err(
-                        RoleError::Refused {
-                            status: 403..=405, ..
-                        }
-                        | RoleError::Transport(_),
-                    ) => None,
+                    Err(RoleError::Refused { status, .. }) if (403..=405).contains(&status) => None,
+                    Err(RoleError::Transport(_)) => None,
                     token => Some(token?),
                 };
                 let get = |role: &str| {
