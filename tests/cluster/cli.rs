@@ -25,6 +25,9 @@ mod support {
 
 use support::{redynamo, text};
 
+use crate::common::launch::{holds_within, send_signal};
+use crate::process::{TIMEOUT, signal};
+
 #[test]
 fn version_and_help_go_to_standard_output() {
     let output = redynamo(&["--version"], "");
@@ -227,13 +230,13 @@ fn ping_fails_when_no_node_is_listening() {
 }
 
 /// The pid of a daemonized node, which is killed on drop.
-struct Background(String);
+struct Background(Option<u32>);
 
 impl Drop for Background {
     fn drop(&mut self) {
-        let _ = std::process::Command::new("kill")
-            .args(["-9", &self.0])
-            .status();
+        if let Some(pid) = self.0 {
+            send_signal(pid, "KILL");
+        }
     }
 }
 
@@ -252,7 +255,7 @@ fn daemonize_returns_once_the_node_serves_or_reports_the_startup_error() {
     };
     let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
     let output = redynamo(&["redis-server", "-"], &settings("one"));
-    let mut node = Background(read("one/redis.pid").trim().to_owned());
+    let mut node = Background(read("one/redis.pid").trim().parse().ok());
     assert_eq!(
         output.status.code(),
         Some(0),
@@ -283,23 +286,10 @@ fn daemonize_returns_once_the_node_serves_or_reports_the_startup_error() {
         read("two/redis.log")
     );
 
-    assert!(
-        std::process::Command::new("kill")
-            .arg(&node.0)
-            .status()
-            .unwrap()
-            .success()
-    );
-    let began = std::time::Instant::now();
-    while !read("one/redis.pid").is_empty() {
-        assert!(
-            began.elapsed().as_secs() < 60,
-            "it does not end:\n{}",
-            read("one/redis.log")
-        );
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
-    node.0.clear();
+    signal(node.0.unwrap(), "TERM");
+    let has_ended = holds_within(TIMEOUT, 10, || read("one/redis.pid").is_empty());
+    assert!(has_ended, "it does not end:\n{}", read("one/redis.log"));
+    node.0 = None;
     let output = redynamo(&["wait", "0", "--port", &port_text], "");
     assert_eq!(output.status.code(), Some(1));
     assert!(
@@ -307,6 +297,14 @@ fn daemonize_returns_once_the_node_serves_or_reports_the_startup_error() {
         "{}",
         text(&output.stderr)
     );
+}
+
+/// Finds the pid of a node in the output of `redynamo local`.
+fn pid_of(said: &str, node: &str) -> u32 {
+    let (_, after) = said
+        .split_once(&format!("{node} is starting, pid "))
+        .unwrap();
+    after.lines().next().unwrap().parse().unwrap()
 }
 
 /// Tests `redynamo local` with this test binary acting as a fake node.
@@ -322,8 +320,8 @@ mod local {
     use redynamo::cli::survey::Entrance;
     use tokio::sync::oneshot;
 
-    /// Long enough for a busy machine.
-    const TIMEOUT: Duration = Duration::from_secs(60);
+    use super::pid_of;
+    use crate::process::{TIMEOUT, signal};
 
     type Said = Arc<Mutex<Vec<u8>>>;
 
@@ -419,14 +417,6 @@ mod local {
         }
     }
 
-    fn pid_of(said: &Said, node: &str) -> String {
-        let text = text(said);
-        let (_, after) = text
-            .split_once(&format!("{node} is starting, pid "))
-            .unwrap();
-        after.lines().next().unwrap().to_owned()
-    }
-
     #[tokio::test]
     async fn a_local_cluster_survives_a_killed_node_and_stops_on_request() {
         let (plan, port) = plan(3, &[]);
@@ -442,11 +432,7 @@ mod local {
         until(&said, &format!("node-2 | listening on {}", port + 1)).await;
         assert!(text(&said).contains(&format!("redis-cli -p {}", port + 2)));
 
-        let status = std::process::Command::new("sh")
-            .args(["-c", &format!("kill -9 {}", pid_of(&said, "node-2"))])
-            .status()
-            .unwrap();
-        assert!(status.success());
+        signal(pid_of(&text(&said), "node-2"), "KILL");
         until(
             &said,
             "node-2 is dead: signal: 9 (SIGKILL); 2 nodes are left. To bring it back:",
@@ -513,21 +499,20 @@ mod local {
 
 /// Tests `redynamo local 3` with the real binary and real nodes.
 mod real_local {
-    use std::fs::File;
     use std::path::Path;
-    use std::process::{Child, Command, ExitStatus, Stdio};
-    use std::thread::sleep;
-    use std::time::{Duration, Instant};
+    use std::process::{Command, Stdio};
 
     use redynamo::cli::ping::ping;
     use redynamo::cli::survey::Entrance;
 
-    const TIMEOUT: Duration = Duration::from_secs(60);
+    use super::pid_of;
+    use crate::common::launch::Process;
+    use crate::process::{TIMEOUT, eventually, signal};
 
     /// A `redynamo local` process. Dropping it stops the process and its nodes.
     struct Local {
-        child: Child,
-        said: tempfile::NamedTempFile,
+        process: Process,
+        _said: tempfile::NamedTempFile,
         port: u16,
     }
 
@@ -547,90 +532,34 @@ mod real_local {
                     "--dir",
                 ])
                 .arg(dir);
-            let log = File::create(said.path()).unwrap();
-            command
-                .stdin(Stdio::null())
-                .stdout(log.try_clone().unwrap())
-                .stderr(log);
+            let mut process = Process::logging_to(said.path().to_owned());
+            process.start(&mut command);
             Local {
-                child: command.spawn().unwrap(),
-                said,
+                process,
+                _said: said,
                 port,
             }
         }
 
         fn text(&self) -> String {
-            std::fs::read_to_string(self.said.path()).unwrap()
+            self.process.log()
         }
 
         fn until(&self, wanted: &str) {
-            let began = Instant::now();
-            while !self.text().contains(wanted) {
-                assert!(
-                    began.elapsed() < TIMEOUT,
-                    "'{wanted}' was not said in:\n{}",
-                    self.text()
-                );
-                sleep(Duration::from_millis(10));
-            }
+            self.process.wait_until_it_says(TIMEOUT, wanted);
         }
 
-        fn signal(&self, pid: &str, name: &str) {
-            assert!(
-                Command::new("kill")
-                    .args([&format!("-{name}"), pid])
-                    .status()
-                    .unwrap()
-                    .success()
-            );
-        }
-
-        fn ended(&mut self) -> ExitStatus {
-            let began = Instant::now();
-            loop {
-                if let Some(status) = self.child.try_wait().unwrap() {
-                    return status;
-                }
-                assert!(
-                    began.elapsed() < TIMEOUT,
-                    "it does not end:\n{}",
-                    self.text()
-                );
-                sleep(Duration::from_millis(10));
-            }
+        fn answers(&self, node: u16) -> bool {
+            let entrance = Entrance {
+                address: format!("127.0.0.1:{}", self.port + node),
+                ..Entrance::default()
+            };
+            ping(&entrance, TIMEOUT).is_ok()
         }
 
         fn until_silent(&self) {
-            let began = Instant::now();
-            for node in 0..3 {
-                while ping(
-                    &Entrance {
-                        address: format!("127.0.0.1:{}", self.port + node),
-                        ..Entrance::default()
-                    },
-                    TIMEOUT,
-                )
-                .is_ok()
-                {
-                    assert!(began.elapsed() < TIMEOUT, "node {node} still answers");
-                    sleep(Duration::from_millis(10));
-                }
-            }
+            eventually("no node answers", || !(0..3).any(|node| self.answers(node)));
         }
-    }
-
-    impl Drop for Local {
-        fn drop(&mut self) {
-            let _ = self.child.kill();
-            let _ = self.child.wait();
-        }
-    }
-
-    fn pid_of(text: &str, node: &str) -> String {
-        let (_, after) = text
-            .split_once(&format!("{node} is starting, pid "))
-            .unwrap();
-        after.lines().next().unwrap().to_owned()
     }
 
     #[test]
@@ -654,7 +583,7 @@ mod real_local {
         );
 
         let victim = pid_of(&local.text(), "node-2");
-        local.signal(&victim, "KILL");
+        signal(victim, "KILL");
         local.until("node-2 is dead: signal: 9 (SIGKILL); 2 nodes are left. To bring it back:");
         // The printed command must restart the killed node.
         let text = local.text();
@@ -664,45 +593,20 @@ mod real_local {
             .unwrap()
             .trim()
             .to_owned();
-        let returned = Command::new("sh")
-            .args(["-c", &format!("exec {command}")])
-            .stdout(Stdio::null())
-            .spawn();
-        let mut returned = Ended(returned.unwrap());
-        let began = Instant::now();
-        while ping(
-            &Entrance {
-                address: format!("127.0.0.1:{}", local.port + 1),
-                ..Entrance::default()
-            },
-            TIMEOUT,
-        )
-        .is_err()
-        {
-            assert!(began.elapsed() < TIMEOUT, "it does not return: {command}");
-            sleep(Duration::from_millis(10));
-        }
-        let pid = local.child.id().to_string();
-        local.signal(&pid, "INT");
-        assert_eq!(local.ended().code(), Some(0), "{}", local.text());
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("exec {command}")]);
+        let mut returned = Process::spawn(shell.stdout(Stdio::null()));
+        returned.wait_until_ready(TIMEOUT, || local.answers(1));
+        signal(local.process.pid(), "INT");
+        let status = local.process.wait_for_the_end(TIMEOUT);
+        assert_eq!(status.code(), Some(0), "{}", local.text());
         assert!(
             local.text().contains("All nodes have stopped."),
             "{}",
             local.text()
         );
-        returned.0.kill().unwrap();
-        returned.0.wait().unwrap();
+        returned.kill();
         local.until_silent();
-    }
-
-    /// A child process that is killed on drop.
-    struct Ended(Child);
-
-    impl Drop for Ended {
-        fn drop(&mut self) {
-            let _ = self.0.kill();
-            let _ = self.0.wait();
-        }
     }
 
     #[test]
@@ -710,14 +614,12 @@ mod real_local {
         let dir = tempfile::tempdir().unwrap();
         let mut local = Local::start(dir.path());
         local.until("3 nodes are ready");
-        local.child.kill().unwrap();
-        local.child.wait().unwrap();
+        local.process.kill();
         local.until_silent();
         // The data directories are unlocked and can be opened again.
         let mut again = Local::start(dir.path());
         again.until("3 nodes are ready");
-        let pid = again.child.id().to_string();
-        again.signal(&pid, "TERM");
-        assert_eq!(again.ended().code(), Some(0), "{}", again.text());
+        let status = again.process.terminate(TIMEOUT);
+        assert_eq!(status.code(), Some(0), "{}", again.text());
     }
 }

@@ -137,8 +137,7 @@ impl Node {
 
     /// Waits until the log contains `wanted`.
     pub fn wait_until_it_says(&self, wanted: &str) {
-        let is_said = holds_within(TIMEOUT, 10, || self.log().contains(wanted));
-        assert!(is_said, "'{wanted}' was not said in:\n{}", self.log());
+        self.process.wait_until_it_says(TIMEOUT, wanted);
     }
 
     pub fn wire(&self) -> Wire {

@@ -1,8 +1,7 @@
 //! Tests redis-rs against a single node, and against three nodes in standalone and cluster mode.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::{BufRead, BufReader};
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{ChildStdin, Command};
 use std::time::{Duration, Instant};
 
 use redis::{
@@ -11,10 +10,9 @@ use redis::{
 };
 use tempfile::TempDir;
 
+use super::common::launch::{Process, holds_within, send_signal};
 use super::ports::free_base;
-
-/// Long enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use super::process::{TIMEOUT, eventually, program, signal};
 
 /// The name of the node that joins during a test.
 const JOINED: &str = "joined";
@@ -24,9 +22,9 @@ type Run = (u16, u16, (String, u16, String, redis::Value));
 
 /// Nodes that end with the test: they stop when their standard input closes.
 struct Nodes {
-    process: Child,
+    process: Process,
     /// The nodes exit when this pipe closes.
-    _lifeline: Option<ChildStdin>,
+    _lifeline: ChildStdin,
     ports: Vec<u16>,
     /// The cluster-mode ports. Empty for a single node.
     modes: Vec<u16>,
@@ -59,14 +57,7 @@ impl Nodes {
             .arg("server")
             .query(&mut connection)
             .unwrap();
-        let id: String = info.get("process_id").unwrap();
-        assert!(
-            Command::new("kill")
-                .args(["-KILL", &id])
-                .status()
-                .unwrap()
-                .success()
-        );
+        signal(info.get("process_id").unwrap(), "KILL");
     }
 
     /// Adds a node, and waits until it owns its partitions.
@@ -138,7 +129,7 @@ impl Nodes {
         let base = free_base(count);
         let modes = free_base(count);
         let dir = tempfile::tempdir().unwrap();
-        let mut command = super::process::program();
+        let mut command = program();
         if count > 1 {
             command.args([
                 "local",
@@ -151,28 +142,18 @@ impl Nodes {
             "--port",
             &base.to_string(),
             "--dir",
-            dir.path().to_str().unwrap(),
+            dir.path().join("data").to_str().unwrap(),
             "--admin-port",
             "off",
         ]);
-        words(&mut command)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped());
-        let mut process = command.spawn().unwrap();
-        let lifeline = process.stdin.take();
-        let said = BufReader::new(process.stdout.take().unwrap());
+        let mut process = Process::logging_to(dir.path().join("log"));
+        let lifeline = process.start_with_input(words(&mut command));
         let ready = if count > 1 {
             "nodes are ready"
         } else {
             "Ready to accept connections"
         };
-        let mut lines = said.lines().map_while(Result::ok);
-        assert!(
-            lines.any(|line| line.contains(ready)),
-            "the nodes ended before they were ready"
-        );
-        // The output must be drained, or the nodes block.
-        std::thread::spawn(move || lines.for_each(drop));
+        process.wait_until_it_says(TIMEOUT, ready);
         let modes = if count > 1 {
             (modes..modes + count).collect()
         } else {
@@ -191,16 +172,11 @@ impl Nodes {
 
     /// Waits until every node can write to all others.
     fn await_each_other(&self) {
-        let deadline = Instant::now() + TIMEOUT;
         let all = i64::try_from(self.ports.len()).unwrap();
         for port in &self.ports {
-            while !written_by_all(*port, all).unwrap_or(true) {
-                assert!(
-                    Instant::now() < deadline,
-                    "the nodes do not find each other"
-                );
-                std::thread::sleep(Duration::from_millis(20));
-            }
+            eventually("the nodes find each other", || {
+                written_by_all(*port, all).unwrap_or(true)
+            });
         }
     }
 
@@ -217,14 +193,13 @@ impl Nodes {
 
 impl Drop for Nodes {
     fn drop(&mut self) {
-        // SIGTERM makes `redynamo local` stop its child nodes too.
-        let told = Command::new("kill")
-            .args(["-TERM", &self.process.id().to_string()])
-            .status();
-        if told.is_err() {
-            let _ = self.process.kill();
+        // SIGTERM makes `redynamo local` stop its child nodes too. `terminate` could panic while a failed test unwinds.
+        if send_signal(self.process.pid(), "TERM") {
+            let _ = holds_within(TIMEOUT, 5, || self.process.ended().is_some());
         }
-        let _ = self.process.wait();
+        if std::thread::panicking() {
+            eprintln!("--- the nodes said:\n{}", self.process.log());
+        }
     }
 }
 

@@ -2,13 +2,15 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::process::{Child, ChildStdin, Command, Output, Stdio};
+use std::process::{ChildStdin, Command, Output};
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::process::{Cluster, TIMEOUT, program, signal};
+use tempfile::NamedTempFile;
+
+use super::common::launch::Process;
+use super::process::{Cluster, TIMEOUT, eventually, program, signal};
 use super::wire::{Value, Wire};
 
 /// Commands that the log test skips: they block, close the connection, stop the node, or log a backup name.
@@ -291,7 +293,7 @@ fn status_and_doctor_report_a_healthy_cluster_and_a_dead_node() {
         assert!(text.contains(line), "{line} in\n{text}");
     }
     cluster.nodes[2].kill();
-    let began = std::time::Instant::now();
+    let began = Instant::now();
     loop {
         let (output, text) = shown(&["status"], port);
         if text.contains("\nnode-3  dead") && text.contains("BAD   node-3 does not answer") {
@@ -313,9 +315,9 @@ fn status_and_doctor_report_a_healthy_cluster_and_a_dead_node() {
 
 /// A subcommand running in a pseudo-terminal, with its captured output.
 struct Screen {
-    child: Child,
+    process: Process,
     keys: ChildStdin,
-    drawn: Arc<Mutex<Vec<u8>>>,
+    _drawn: NamedTempFile,
 }
 
 impl Screen {
@@ -335,57 +337,23 @@ impl Screen {
                 "/dev/null",
             ])
             .env("TERM", "xterm");
-        let mut child = script
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let keys = child.stdin.take().unwrap();
-        let mut output = child.stdout.take().unwrap();
-        let drawn = Arc::<Mutex<Vec<u8>>>::default();
-        let kept = drawn.clone();
-        std::thread::spawn(move || {
-            let mut part = [0; 4096];
-            while let Ok(count @ 1..) = output.read(&mut part) {
-                kept.lock().unwrap().extend(&part[..count]);
-            }
-        });
-        Screen { child, keys, drawn }
+        let drawn = NamedTempFile::new().unwrap();
+        let mut process = Process::logging_to(drawn.path().to_owned());
+        let keys = process.start_with_input(&mut script);
+        Screen {
+            process,
+            keys,
+            _drawn: drawn,
+        }
     }
 
     fn wait_for(&self, wanted: &str) {
-        wait_until(
-            || String::from_utf8_lossy(&self.drawn.lock().unwrap()).contains(wanted),
-            wanted,
-        );
+        self.process.wait_until_it_says(TIMEOUT, wanted);
     }
 
     fn press_q(mut self) {
         self.keys.write_all(b"q").unwrap();
-        wait_until(
-            || {
-                self.child
-                    .try_wait()
-                    .unwrap()
-                    .is_some_and(|status| status.success())
-            },
-            "its end",
-        );
-    }
-}
-
-impl Drop for Screen {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn wait_until(mut is_so: impl FnMut() -> bool, what: &str) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < TIMEOUT, "{what}");
-        sleep(Duration::from_millis(10));
+        assert!(self.process.wait_for_the_end(TIMEOUT).success());
     }
 }
 
@@ -421,10 +389,9 @@ fn the_key_count_metrics_of_all_nodes_sum_to_dbsize() {
     // Nodes exchange key counts about once a second, and must not add them to their own metric.
     for node in &cluster.nodes {
         let mut wire = node.wire();
-        wait_until(
-            || wire.say("INFO keyspace").text().contains("db0:keys=280,"),
-            "a node that knows of all keys",
-        );
+        eventually("the node knows of all keys", || {
+            wire.say("INFO keyspace").text().contains("db0:keys=280,")
+        });
     }
     let counted: Vec<u64> = cluster
         .nodes

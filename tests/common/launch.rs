@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -37,13 +37,23 @@ impl Process {
     }
 
     pub fn start(&mut self, command: &mut Command) {
+        self.launch(command.stdin(Stdio::null()));
+    }
+
+    /// Starts the process, and returns a pipe to its standard input.
+    pub fn start_with_input(&mut self, command: &mut Command) -> ChildStdin {
+        self.launch(command.stdin(Stdio::piped()));
+        self.child.as_mut().unwrap().stdin.take().unwrap()
+    }
+
+    fn launch(&mut self, command: &mut Command) {
         assert!(!self.runs(), "{} runs", self.command);
         if let Some(log) = &self.log {
             let log = File::options().create(true).append(true).open(log).unwrap();
             command.stdout(log.try_clone().unwrap()).stderr(log);
         }
         self.command = format!("{command:?}");
-        let child = command.stdin(Stdio::null()).spawn();
+        let child = command.spawn();
         self.child = Some(child.unwrap_or_else(|error| panic!("{command:?}: {error}")));
     }
 
@@ -58,6 +68,13 @@ impl Process {
                 self.fail("does not answer");
             }
             sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Waits until the log contains `wanted`. Panics after `limit`.
+    pub fn wait_until_it_says(&self, limit: Duration, wanted: &str) {
+        if !holds_within(limit, 10, || self.log().contains(wanted)) {
+            self.fail(&format!("does not say '{wanted}'"));
         }
     }
 
