@@ -182,6 +182,10 @@ fn main() {
         .map(|power| 10u64.pow(power))
         .take_while(|size| *size <= options.most)
         .collect();
+    let Some(&largest) = sizes.last() else {
+        eprintln!("--most must be at least 10");
+        std::process::exit(2);
+    };
     let heads: Vec<String> = sizes.iter().map(|size| format!("{size:>10}")).collect();
     println!("{:<10}{}        last / first", "elements", heads.concat());
     let wanted = |name: &str| {
@@ -224,7 +228,7 @@ fn main() {
             println!("{name:<10}{} µs {:>9.2}", shown.concat(), last / first);
         }
         if kind.key == "set" {
-            delete(&mut wire, "set:0", sizes[sizes.len() - 1]);
+            delete(&mut wire, &key_names(kind, largest)[0], largest);
             drop((wire, node));
             read_through_both(options.read);
         }
@@ -237,12 +241,17 @@ struct Sized {
     size: u64,
 }
 
-/// Creates enough collections of `size` elements that the measured writes do not enlarge them much.
-fn keys_of(wire: &mut Wire, kind: &Kind, size: u64) -> Vec<String> {
+/// Names enough collections of `size` elements that the measured writes do not enlarge them much.
+fn key_names(kind: &Kind, size: u64) -> Vec<String> {
     let count = ((ROUND * ROUNDS * 2) as u64).div_ceil(size);
-    let keys: Vec<String> = (0..count)
+    (0..count)
         .map(|at| format!("{}:{}", kind.key, if count == 1 { 0 } else { size + at }))
-        .collect();
+        .collect()
+}
+
+/// Creates the collections of `size` elements, and returns their keys.
+fn keys_of(wire: &mut Wire, kind: &Kind, size: u64) -> Vec<String> {
+    let keys = key_names(kind, size);
     for key in &keys {
         // Large sizes reuse one key, which already holds a tenth of the elements.
         let from = if wire.call(&["EXISTS", key]).int() == 1 {
