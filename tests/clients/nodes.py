@@ -279,14 +279,17 @@ class Local:
         self.joined[-1].process.wait(PATIENCE)
         self.wait_for_a_layout_after(layout)
 
-    def layout(self) -> tuple[int, bool]:
-        """The version that is in force, and whether a change is on its way."""
-        said = ask(self.ports[0], "DYNAMO.LAYOUT")
-        return int(re.findall(rb"version\r\n:(\d+)", said)[0]), b"change\r\n$-1" not in said
+    def layout(self) -> tuple[bytes, bool]:
+        """The hash of the layout in force, and whether a change is on its way.
 
-    def wait_for_a_layout_after(self, before: tuple[int, bool]) -> None:
+        The version would not do: until a cluster holds data, a join changes its layout but not the version.
+        """
+        said = ask(self.ports[0], "DYNAMO.LAYOUT")
+        return re.findall(rb"hash\r\n\$32\r\n(\w+)", said)[0], b"change\r\n$-1" not in said
+
+    def wait_for_a_layout_after(self, before: tuple[bytes, bool]) -> None:
         deadline = time.monotonic() + PATIENCE
-        while (now := self.layout())[0] <= before[0] or now[1]:
+        while (now := self.layout())[0] == before[0] or now[1]:
             if time.monotonic() > deadline:
                 raise RuntimeError(f"the layout does not change: {now}")
             time.sleep(0.05)
