@@ -381,6 +381,8 @@ fn a_transaction_needs_no_majority_if_none_of_its_commands_does() {
     let mut cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[0].wire();
     run(&mut wire, &["DYNAMO.WITH W 3 SET a 0"]);
+    // This read follows the outcome of the write to all owners, so that the survivor can apply it.
+    run(&mut wire, &["DYNAMO.WITH R 3 GET a"]);
     cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
     eventually("the majority is missed", || wire.say("GET a").is_error());
     eventually("a weak write succeeds", || {
