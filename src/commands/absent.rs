@@ -65,7 +65,7 @@ const NO_ELECTIONS: &str =
     "nodes watch each other, and any live one can be the master: there is nothing to manage";
 const NO_EPOCHS: &str = "there are no epochs; DYNAMO LAYOUT shows which layout is in force";
 const NO_MODULES: &str = "JSON and Bloom filters are built in; no others can be loaded";
-const NO_REPLICATION: &str = "nodes are equal, none replicates another; --join makes a cluster, and `redynamo import` follows a Redis";
+const NO_REPLICATION: &str = "nodes replicate and fail over by themselves; --join makes a cluster, and `redynamo import` follows a Redis";
 
 const SHARES: &str = "nodes share the slots by their weights: DYNAMO JOIN gives a node its share, DYNAMO WEIGHT changes it";
 

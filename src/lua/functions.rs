@@ -74,8 +74,8 @@ pub(crate) fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
 
 /// Returns whether `name` is valid for a library or a function.
 pub(crate) fn is_name(name: &[u8]) -> bool {
-    let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
-    !name.is_empty() && name.iter().all(is_letter)
+    let is_name_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+    !name.is_empty() && name.iter().all(is_name_byte)
 }
 
 /// Reads the name, description and flags of each registered function from a Lua table.

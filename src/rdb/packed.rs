@@ -112,6 +112,7 @@ impl Packed {
             first @ 0x80..0xC0 => self.take(first & 0x3F),
             first @ 0xC0..0xE0 => {
                 let bits = ((first & 0x1F) << 8 | self.unsigned(1)?) as i64;
+                // Sign-extend the 13-bit two's complement number.
                 let sign = bits & (1 << 12);
                 Some(decimal(bits - 2 * sign))
             }

@@ -148,8 +148,12 @@ impl<R: Read> SnapshotReader<R> {
 
     /// Verifies the snapshot's checksum, if any: there is none before RDB 5, and `rdbchecksum no` writes 0.
     fn check_sum(&mut self) -> Result<()> {
+        if self.version < 5 {
+            return Ok(());
+        }
         let computed = self.input.checksum;
-        if self.version < 5 || [0, computed].contains(&u64::from_le_bytes(self.input.array()?)) {
+        let stated = u64::from_le_bytes(self.input.array()?);
+        if stated == 0 || stated == computed {
             Ok(())
         } else {
             Err(RdbError::Checksum)

@@ -101,7 +101,7 @@ pub(super) fn nodes(node: &Node) -> Reply {
         let id = standing.member.id;
         let described = described(&view, &members, standing);
         let believed = believed(&view, standing, opinions.get(&id));
-        let own = known_of_itself(node, id == view.me);
+        let own = local_only_fields(node, id == view.me);
         let tls = standing.member.with_client_port(true);
         let tls = tls.map(|member| ("tls-address", Reply::bulk(member.client_addr())));
         let fields = described.into_iter().chain(believed);
@@ -111,7 +111,7 @@ pub(super) fn nodes(node: &Node) -> Reply {
 
 /// Returns the `DYNAMO.NODES` fields that nodes do not share with each other. Their values are nil unless the entry describes
 /// this node (`myself`).
-fn known_of_itself(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
+fn local_only_fields(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
     let own = |reply: Reply| if myself { reply } else { Reply::Nil };
     let own_bool = |yes: bool| own(Reply::Bool(yes));
 

@@ -146,8 +146,8 @@ pub(crate) const LIBRARY_LOAD: Duration = Duration::from_millis(500);
 /// write delays its reply for the clients that it wakes.
 pub(crate) const BLOCKED_TURN: Duration = Duration::from_millis(250);
 /// The initial and maximum backoff before a blocked client registers again in the wait queues of its keys.
-pub(crate) const REQUEUE_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(20), Duration::from_millis(640));
+pub(crate) const MIN_REQUEUE_BACKOFF: Duration = Duration::from_millis(20);
+pub(crate) const MAX_REQUEUE_BACKOFF: Duration = Duration::from_millis(640);
 
 // Time limits of pub/sub, `MONITOR` and client-side caching
 

@@ -178,8 +178,8 @@ fn named(name: &[u8]) -> Option<&'static Spec> {
 }
 
 pub(super) fn is_foreign(name: &[u8]) -> bool {
-    let is_letter = |byte: &u8| matches!(byte, b'a'..=b'z' | b'_' | b'|');
-    let is_name = |rest: &[u8]| !rest.is_empty() && rest.iter().all(is_letter);
+    let is_name_byte = |byte: &u8| matches!(byte, b'a'..=b'z' | b'_' | b'|');
+    let is_name = |rest: &[u8]| !rest.is_empty() && rest.iter().all(is_name_byte);
     FOREIGN
         .split_whitespace()
         .any(|foreign| match foreign.strip_suffix('*') {

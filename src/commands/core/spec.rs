@@ -677,6 +677,6 @@ impl Spec {
             _ => true,
         };
         let least = usize::from(self.arity.unsigned_abs());
-        whole && (count == least || self.arity < 0 && count > least)
+        whole && (count == least || (self.arity < 0 && count > least))
     }
 }

@@ -101,7 +101,7 @@ fn graph(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let name = String::from_utf8_lossy(call.arg(2));
     let event = event.ok_or_else(|| format!("ERR No samples available for event '{name}'"))?;
     let (rows, columns) = GRAPH;
-    let shown = event.samples.rchunks(columns).next().unwrap_or_default();
+    let shown = &event.samples[event.samples.len().saturating_sub(columns)..];
     let high = shown.iter().map(|(_, ms)| *ms).max().unwrap_or(0);
     let low = shown.iter().map(|(_, ms)| *ms).min().unwrap_or(0);
     let title = format!(

@@ -12,17 +12,18 @@ use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, misused};
 use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
-pub use crate::commands::core::requests::{Listening, News};
+pub use crate::commands::core::requests::Listening;
+pub use crate::commands::core::requests::News;
 use crate::commands::core::session::{ClientMode, Session, Subscription};
 use crate::commands::core::spec::{
     ClusterCall, ClusterFn, Flags, Group, Handler, Keys, Reach, Spec,
 };
 use crate::commands::help;
 use crate::memory::{HEADROOM, NoHeadroom};
-use crate::resp::{Reply, parts};
+use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
-    subscribes("PSUBSCRIBE", "pattern [pattern ...]", Handler::Session(subscribe)).reach(Reach::ChannelPatterns).doc(
+    subscribes("PSUBSCRIBE", "pattern [pattern ...]", Handler::Session(subscribe_patterns)).reach(Reach::ChannelPatterns).doc(
         "Subscribes to channels that match patterns.",
         "2.0.0",
         "O(N) where N is the number of patterns the client is already subscribed to.",
@@ -40,7 +41,7 @@ pub static TABLE: &[Spec] = &[
     Spec::new("PUBSUB", "", Group::PubSub, Handler::Container)
         .doc("A container for commands about subscriptions.", "2.8.0", "Depends on subcommand.")
         .children(SUBCOMMANDS),
-    subscribes("PUNSUBSCRIBE", "[pattern [pattern ...]]", Handler::Session(unsubscribe)).doc(
+    subscribes("PUNSUBSCRIBE", "[pattern [pattern ...]]", Handler::Session(unsubscribe_patterns)).doc(
         "Ends subscriptions to patterns; all of them if none is named.",
         "2.0.0",
         "O(N+M) where N is the number of patterns the client is already subscribed and M is the number of total \
@@ -57,7 +58,7 @@ pub static TABLE: &[Spec] = &[
         .access(NO_KEY)
         .mark(Mark::CountsAsWrite)
         .in_script(InScript::PublishesToShard),
-    subscribes("SSUBSCRIBE", "shardchannel [shardchannel ...]", Handler::Session(subscribe)).reach(Reach::Channels)
+    subscribes("SSUBSCRIBE", "shardchannel [shardchannel ...]", Handler::Session(subscribe_shards)).reach(Reach::Channels)
         .keys(Keys::ALL)
         .access(NO_KEY)
         .doc(
@@ -65,12 +66,12 @@ pub static TABLE: &[Spec] = &[
             "7.0.0",
             "O(N) where N is the number of shard channels to subscribe to.",
         ),
-    subscribes("SUBSCRIBE", "channel [channel ...]", Handler::Session(subscribe)).reach(Reach::Channels).doc(
+    subscribes("SUBSCRIBE", "channel [channel ...]", Handler::Session(subscribe_channels)).reach(Reach::Channels).doc(
         "Subscribes to channels.",
         "2.0.0",
         "O(N) where N is the number of channels to subscribe to.",
     ),
-    subscribes("SUNSUBSCRIBE", "[shardchannel [shardchannel ...]]", Handler::Session(unsubscribe))
+    subscribes("SUNSUBSCRIBE", "[shardchannel [shardchannel ...]]", Handler::Session(unsubscribe_shards))
         .keys(Keys::ALL)
         .access(NO_KEY)
         .doc(
@@ -78,7 +79,7 @@ pub static TABLE: &[Spec] = &[
             "7.0.0",
             "O(N) where N is the number of clients already subscribed to a shard channel.",
         ),
-    subscribes("UNSUBSCRIBE", "[channel [channel ...]]", Handler::Session(unsubscribe)).doc(
+    subscribes("UNSUBSCRIBE", "[channel [channel ...]]", Handler::Session(unsubscribe_channels)).doc(
         "Ends subscriptions to channels; all of them if none is named.",
         "2.0.0",
         "O(N) where N is the number of clients already subscribed to a channel.",
@@ -116,30 +117,43 @@ static SUBCOMMANDS: &[Spec] = &[
     ),
 ];
 
-const COMMON: Flags = Flags::PUBSUB.and(Flags::LOADING).and(Flags::STALE);
-const SENDS: Flags = COMMON.and(Flags::FAST);
+const SENDS: Flags = Flags::PUBSUB
+    .and(Flags::LOADING)
+    .and(Flags::STALE)
+    .and(Flags::FAST);
 const NO_KEY: &[&[&str]] = &[&["not_key"]];
 
 const fn subscribes(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
-    Spec::new(name, syntax, Group::PubSub, run).flags(COMMON.and(Flags::NOSCRIPT))
+    Spec::new(name, syntax, Group::PubSub, run).flags(
+        Flags::PUBSUB
+            .and(Flags::NOSCRIPT)
+            .and(Flags::LOADING)
+            .and(Flags::STALE),
+    )
 }
 
 const fn sub(name: &'static str, syntax: &'static str, run: ClusterFn) -> Spec {
     Spec::new(name, syntax, Group::PubSub, Handler::Cluster(run))
         .of("PUBSUB")
-        .flags(COMMON)
+        .flags(Flags::PUBSUB.and(Flags::LOADING).and(Flags::STALE))
 }
 
 impl Listening {
     /// Combines the nodes' replies into the client's reply.
     pub fn combine(&self, answers: Vec<Reply>) -> Reply {
-        let answers = answers.iter().map(parts::items);
+        let items = |reply: Reply| match reply {
+            Reply::Array(items) => items,
+            _ => Vec::new(),
+        };
+        let answers = answers.into_iter().map(items);
         match self {
             Listening::Numbers { channels, .. } => {
                 let mut sums = vec![0i64; channels.len()];
                 for numbers in answers {
                     for (sum, number) in sums.iter_mut().zip(numbers) {
-                        *sum = sum.saturating_add(parts::int(number).unwrap_or(0));
+                        if let Reply::Int(number) = number {
+                            *sum = sum.saturating_add(number);
+                        }
                     }
                 }
                 let pairs = channels.iter().zip(sums);
@@ -155,9 +169,9 @@ impl Listening {
     }
 }
 
-fn united<'a>(answers: impl Iterator<Item = &'a [Reply]>) -> std::collections::BTreeSet<Bytes> {
-    let name = |reply: &Reply| match reply {
-        Reply::Bulk(name) => Some(name.clone()),
+fn united(answers: impl Iterator<Item = Vec<Reply>>) -> std::collections::BTreeSet<Bytes> {
+    let name = |reply| match reply {
+        Reply::Bulk(name) => Some(name),
         _ => None,
     };
     answers.flatten().filter_map(name).collect()
@@ -177,19 +191,33 @@ fn send(call: &Call, session: &Session, host: &dyn Host, shard: bool) -> Answer 
     Ok(int_reply(receivers))
 }
 
-/// Returns the kind of subscription that a command begins or ends.
-fn kind_of(call: &Call) -> Subscription {
-    match call.spec.name {
-        "PSUBSCRIBE" | "PUNSUBSCRIBE" => Subscription::Pattern,
-        "SSUBSCRIBE" | "SUNSUBSCRIBE" => Subscription::Shard,
-        _ => Subscription::Channel,
-    }
+fn subscribe_channels(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
+    subscribe(call, session, host, Subscription::Channel)
+}
+
+fn subscribe_patterns(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
+    subscribe(call, session, host, Subscription::Pattern)
+}
+
+fn subscribe_shards(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
+    subscribe(call, session, host, Subscription::Shard)
+}
+
+fn unsubscribe_channels(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
+    unsubscribe(call, session, host, Subscription::Channel)
+}
+
+fn unsubscribe_patterns(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
+    unsubscribe(call, session, host, Subscription::Pattern)
+}
+
+fn unsubscribe_shards(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
+    unsubscribe(call, session, host, Subscription::Shard)
 }
 
 /// Subscribes to each named channel or pattern. The reply holds the messages already queued for the client, followed by one
 /// confirmation per name.
-fn subscribe(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
-    let kind = kind_of(call);
+fn subscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscription) -> Answer {
     if HEADROOM.is_exhausted() {
         return Err(NoHeadroom.into());
     }
@@ -198,15 +226,18 @@ fn subscribe(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
         if host.subscribe(session.id, kind, name) {
             session.subscribed.add(kind);
         }
-        let name = Reply::Bulk(name.clone());
-        replies.push(confirmation(kind.word(), name, session, kind));
+        replies.push(confirmation(
+            kind.word(),
+            Reply::Bulk(name.clone()),
+            session,
+            kind,
+        ));
     }
     Ok(Reply::Several(replies))
 }
 
 /// Ends subscriptions. Messages received until then come before the confirmation, none after it.
-fn unsubscribe(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
-    let kind = kind_of(call);
+fn unsubscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscription) -> Answer {
     let names = match call.args.get(1..) {
         Some(names @ [_, ..]) => names.to_vec(),
         _ => host.subscriptions(session.id, kind),
@@ -233,7 +264,11 @@ fn unsubscribe(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
 
 fn confirmation(word: &'static str, name: Reply, session: &Session, kind: Subscription) -> Reply {
     let count = session.subscribed.counted_with(kind);
-    Reply::Push(vec![Reply::bulk_static(word), name, int_reply(count)])
+    Reply::Push(vec![
+        Reply::bulk_static(word),
+        name,
+        Reply::Int(count.into()),
+    ])
 }
 
 /// Ends all subscriptions of a connection, and returns its queued messages.
@@ -246,9 +281,11 @@ pub(super) fn leave(session: &mut Session, host: &dyn Host) -> Vec<Reply> {
         Subscription::Pattern,
         Subscription::Shard,
     ] {
-        for name in &host.subscriptions(session.id, kind) {
-            host.unsubscribe(session.id, kind, name);
-        }
+        host.subscriptions(session.id, kind)
+            .iter()
+            .for_each(|name| {
+                host.unsubscribe(session.id, kind, name);
+            });
     }
     session.subscribed = Default::default();
     host.messages(session.id)

@@ -224,8 +224,8 @@ fn shutdown(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
         return Err(SYNTAX.into());
     }
     if asked("ABORT") {
-        let aborted = host.abort_shutdown().then(Reply::ok);
-        return aborted.ok_or("ERR No shutdown in progress.".into());
+        let reply = host.abort_shutdown().then(Reply::ok);
+        return reply.ok_or("ERR No shutdown in progress.".into());
     }
     host.shutdown(asked("NOW"));
     session.reply_mode = ReplyMode::Off;

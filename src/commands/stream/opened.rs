@@ -447,5 +447,9 @@ pub fn fields(data: &Bytes) -> Vec<Reply> {
 /// Decodes a stream entry into alternating field names and values, as bytes.
 pub(super) fn field_texts(data: &Bytes) -> impl Iterator<Item = Bytes> + use<> {
     let mut reader = Reader::new(data.clone());
-    std::iter::from_fn(move || (reader.remaining() > 0).then(|| reader.bytes().ok())?)
+    std::iter::from_fn(move || {
+        (reader.remaining() > 0)
+            .then(|| reader.bytes().ok())
+            .flatten()
+    })
 }

@@ -118,9 +118,10 @@ impl<'a> Asked<'a> {
             }
             at = 5;
         }
+        let count = u64::try_from(call.int(at + 2)?).unwrap_or(0);
         Ok(Asked {
             idle,
-            count: u64::try_from(call.int(at + 2)?).unwrap_or(0),
+            count,
             from: Id::parse_from(call.arg(at))?,
             until: Id::parse_until(call.arg(at + 1))?,
             consumer: call.args.get(at + 3),

@@ -33,7 +33,7 @@ use tokio::time::{sleep, timeout};
 
 use super::queues::{ALL_KEYS_INDEX, WaitQueueKey, WaitQueues, WaiterId};
 use crate::base::id::{Db, NodeId, Region};
-use crate::base::timeouts::replication::{BLOCKED_TURN, REQUEUE_BACKOFF};
+use crate::base::timeouts::replication::{BLOCKED_TURN, MAX_REQUEUE_BACKOFF, MIN_REQUEUE_BACKOFF};
 use crate::causality::Cell;
 use crate::cluster::ClusterView;
 use crate::commands::Call;
@@ -364,7 +364,7 @@ pub async fn run_blocking_command<E>(
         return Ok(current().run(task).await);
     };
     let mut ended = pin!(ended);
-    let mut pause = REQUEUE_BACKOFF.0;
+    let mut pause = MIN_REQUEUE_BACKOFF;
     let period = (waits.retry_after)(&task.call());
     let next_retry = || OptionFuture::from(period.map(sleep));
     let mut retry = pin!(next_retry());
@@ -398,14 +398,14 @@ pub async fn run_blocking_command<E>(
             tried = try_command(current(), woken).await;
             if matches!(tried, BlockingTryResult::Nothing) {
                 places.0[place].register_wake_up();
-                pause = REQUEUE_BACKOFF.0;
+                pause = MIN_REQUEUE_BACKOFF;
             }
         }
         drop(places);
         tokio::select! {
             biased;
             end = &mut ended => return Err(end),
-            () = sleep(pause) => pause = (pause * 2).min(REQUEUE_BACKOFF.1),
+            () = sleep(pause) => pause = (pause * 2).min(MAX_REQUEUE_BACKOFF),
         }
     }
 }

@@ -507,7 +507,7 @@ impl Guard {
 impl Drop for Guard {
     fn drop(&mut self) {
         /// The capacity to which the table shrinks after a large step.
-        const KEPT: usize = 4_096;
+        const KEPT_CAPACITY: usize = 4_096;
         let has_waiters = self.locks.with_table(|table| {
             for key in &self.keys {
                 table.update(*key, |entry| match self.mode {
@@ -515,8 +515,8 @@ impl Drop for Guard {
                     _ => entry.owner = 0,
                 });
             }
-            if self.keys.len() > KEPT {
-                table.entries.shrink_to(KEPT);
+            if self.keys.len() > KEPT_CAPACITY {
+                table.entries.shrink_to(KEPT_CAPACITY);
             }
             if self.mode == Mode::Everything {
                 table.everything = (table.everything.0 - 1, false);

@@ -199,7 +199,11 @@ impl Opened<'_> {
         got: bool,
     ) -> Result<(), Fault> {
         let (now, known) = (draft.now(), self.consumer(draft, group, name)?);
-        let active = got.then_some(now).or_else(|| known?.active);
+        let active = if got {
+            Some(now)
+        } else {
+            known.and_then(|it| it.active)
+        };
         self.put_consumer(draft, group, name, Consumer { seen: now, active })
     }
 
