@@ -33,6 +33,7 @@ mod grow;
 mod hotkeys;
 mod import;
 mod incomplete;
+mod key_by_key;
 mod kill;
 mod large;
 mod limits;

@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::damage::tool;
 use super::injection::{HANGS, Injection, SYNCS};
+use super::place::coordinator;
 use super::process::{Cluster, Node, eventually, free_ports, signal};
 use super::wire::{Value, Wire, request};
 
@@ -92,6 +93,11 @@ fn while_counting(node: &Node, work: impl FnOnce()) {
 
 #[test]
 fn a_coordinator_that_hangs_again_and_again_is_replaced_once_and_catches_up() {
+    hang_repeatedly(3);
+}
+
+/// Pauses the first coordinator `hangs` times. It must lose its role once, and catch up each time.
+fn hang_repeatedly(hangs: usize) {
     let cluster = three(&[]);
     let [first, second, third] = &cluster.nodes[..] else {
         panic!()
@@ -99,7 +105,7 @@ fn a_coordinator_that_hangs_again_and_again_is_replaced_once_and_catches_up() {
     let changes = || third.figure("redynamo_coordinator_changes_total");
     let before = changes();
     while_counting(third, || {
-        for hang in 0..3 {
+        for hang in 0..hangs {
             signal(first.pid(), "STOP");
             eventually("it is missed", || info(third, "nodes_live") == "2");
             await_coordinator(third, "node-2");
@@ -373,4 +379,128 @@ fn status_warns_of_quorums_that_are_too_small_for_the_number_of_copies() {
     assert!(!warns());
     assert!(!cluster.nodes[0].wire().say("DYNAMO.REPLICAS 4").is_error());
     eventually("status warns", warns);
+}
+
+/// Founds a cluster with two of three nodes, adds the third after a write, and kills the first as soon as `wait` allows it.
+fn kill_a_founder_after_wait() {
+    let parent = tempfile::tempdir().unwrap();
+    let words = ["--found-by-majority", "yes", "--strict-databases", "all"];
+    let mut nodes =
+        ["node-1", "node-2", "node-3"].map(|name| Node::new(parent.path(), name, &words));
+    let peers = Vec::from_iter(nodes.iter().map(|it| format!("127.0.0.1:{}", it.peer_port)));
+    for node in &mut nodes {
+        node.words.extend(["--join".to_owned(), peers.join(",")]);
+    }
+    let wait = |node: &Node| {
+        let (is_done, said) = tool(node, &["wait", "60"]);
+        assert!(is_done, "{said}");
+    };
+    let [first, second, third] = &mut nodes;
+    first.start();
+    second.start();
+    wait(first);
+    wait(second);
+    assert_eq!(first.wire().say("SET early x"), "OK".into());
+    third.start();
+    wait(third);
+    first.kill();
+    for node in [&*second, &*third] {
+        eventually("it is missed", || info(node, "nodes_live") == "2");
+        let mut wire = node.wire();
+        assert_eq!(wire.say("GET early"), "x".into());
+        for key in 0..20 {
+            assert_eq!(wire.say(&format!("SET key:{key} x")), "OK".into());
+        }
+    }
+}
+
+#[test]
+fn a_new_cluster_may_lose_a_node_once_wait_has_returned() {
+    kill_a_founder_after_wait();
+}
+
+#[test]
+fn a_single_node_serves_again_once_its_dead_first_joiner_is_removed() {
+    let mut cluster = Cluster::of(2, &SMALL);
+    let [first, joiner] = &mut cluster.nodes[..] else {
+        panic!()
+    };
+    assert_eq!(first.wire().say("SET before x"), "OK".into());
+    assert!(tool(first, &["wait"]).0);
+    joiner.kill();
+    eventually("it is missed", || info(first, "nodes_live") == "1");
+    let refusal = first.wire().say("SET during x");
+    assert!(refusal.error().starts_with("NOREPLICAS"), "{refusal:?}");
+    let (is_done, said) = tool(first, &["remove", "node-2", "--yes"]);
+    assert!(is_done, "{said}");
+    assert_eq!(first.wire().say("SET after x"), "OK".into());
+    assert_eq!(first.wire().say("GET before"), "x".into());
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long: waits for ten hangs and recoveries"]
+    fn a_coordinator_that_hangs_ten_times_is_replaced_once() {
+        hang_repeatedly(10);
+    }
+
+    #[test]
+    #[ignore = "long: repeats a race"]
+    fn six_new_clusters_may_each_lose_a_node_once_wait_has_returned() {
+        (0..6).for_each(|_| kill_a_founder_after_wait());
+    }
+
+    /// Nodes keep only so many recent replies. Those of other clients must not displace the proof that a command did not run.
+    #[test]
+    #[ignore = "long: keeps five nodes busy"]
+    fn commands_in_flight_survive_a_failover_beside_long_replies() {
+        const SCRIPT: &str = "redis.call('INCR', KEYS[1]) return string.rep('x', 200000)";
+        let cluster = Cluster::of(5, &[]);
+        let (hanging, asked) = (&cluster.nodes[0], &cluster.nodes[4]);
+        let keys = Vec::from_iter((0..100).map(|key| format!("count:{key}")));
+        for key in &keys {
+            assert_eq!(asked.wire().call(&["INCR", key]), Value::Int(1));
+        }
+        assert!(cluster.nodes.iter().all(|node| tool(node, &["wait"]).0));
+        eventually("all coordinate", || coordinators(asked).len() == 5);
+        let keys_of = |node: &Node| {
+            let (mut wire, mut own) = (asked.wire(), keys.clone());
+            own.retain(|key| coordinator(&wire.call(&["DYNAMO.WHERE", key])).unwrap() == node.name);
+            own
+        };
+        let (is_done, scripts) = (AtomicBool::new(false), AtomicUsize::new(0));
+        let run_scripts = |key: String| {
+            let mut wire = asked.wire();
+            while !is_done.load(Relaxed) {
+                let reply = wire.call(&["EVAL", SCRIPT, "1", &key]);
+                scripts.fetch_add(usize::from(!reply.is_error()), Relaxed);
+            }
+        };
+        let in_flight = keys_of(hanging);
+        assert!(!in_flight.is_empty(), "no command would be in flight");
+        let busy = Vec::from_iter(
+            cluster.nodes[1..4]
+                .iter()
+                .flat_map(|it| keys_of(it).into_iter().take(4)),
+        );
+        let mut clients = Vec::from_iter(in_flight.iter().map(|_| asked.wire()));
+        scope(|threads| {
+            let _ends = Raise(&is_done);
+            for key in busy {
+                threads.spawn(move || run_scripts(key));
+            }
+            eventually("30 MB of replies have passed", || {
+                scripts.load(Relaxed) >= 150
+            });
+            signal(hanging.pid(), "STOP");
+            for (client, key) in clients.iter_mut().zip(&in_flight) {
+                client.send(&request(&["INCR", key])).unwrap();
+            }
+            for client in &mut clients {
+                assert_eq!(client.read().unwrap(), Value::Int(2));
+            }
+        });
+    }
 }
