@@ -141,6 +141,7 @@ fn run(shape: Shape, seed: u64, plant: impl FnOnce(&World)) -> (Vec<String>, usi
                 Err(why) => violations.push(format!("{}: {why}", backup.name)),
             }
         }
+        violations.append(&mut run.findings.violations.lock());
         violations.extend(assertions::take());
         ([run.workload.anomalies(), violations].concat(), restored)
     })
