@@ -24,7 +24,7 @@ pub enum DemotionReason {
     NotReady,
     /// A majority of the members could not reach it.
     Unreachable,
-    /// A majority of the members found it slow to respond, although it had little to do.
+    /// A majority of the members found it slow to respond or to store, although it had little to do.
     Slow,
     /// It could not reach owners that were running.
     CutOff,
@@ -204,12 +204,14 @@ impl Demotions {
 pub struct Assessment {
     /// Whether the sender uses much CPU time, which explains slow responses.
     pub is_busy: bool,
+    /// How long the sender's writes have lately waited for its disk.
+    pub(crate) disk_wait_ms: u64,
     /// The members that respond much more slowly to the sender than another member does.
     pub(crate) slow: Vec<NodeId>,
     pub demotions: Demotions,
 }
 
-wire!(struct Assessment { is_busy, slow, demotions });
+wire!(struct Assessment { is_busy, disk_wait_ms, slow, demotions });
 
 #[cfg(test)]
 mod tests {
@@ -300,7 +302,7 @@ mod tests {
 
         #[test]
         fn assessment_encoding_round_trips(demotions in any_demotions(), is_busy: bool) {
-            let sent = Assessment { is_busy, slow: vec![B], demotions };
+            let sent = Assessment { is_busy, disk_wait_ms: 7, slow: vec![B], demotions };
             prop_assert_eq!(Assessment::from_bytes(sent.to_bytes()), Ok(sent));
         }
 

@@ -27,12 +27,12 @@ struct RoundTrips {
 }
 
 impl PingDelays {
-    /// Records a ping to `peer` that `took` this long, and ended at `now`. The delay of a peer that `is_busy` does not count.
+    /// Records a ping to `peer` that was `sent` then, and `took` this long. The delay of a peer that `is_busy` does not count.
     pub(crate) fn record_ping(
         &mut self,
         peer: NodeId,
         (took, is_busy): (Duration, bool),
-        now: Duration,
+        sent: Duration,
         failure_timeout: Duration,
     ) {
         let trips = self.0.entry(peer).or_insert(RoundTrips {
@@ -43,10 +43,10 @@ impl PingDelays {
         trips.fastest = trips.fastest.min(took);
         // Skip extra pings, such as those for read leases, so that the kept ones always span several seconds.
         let spacing = timeouts::node::ping_sample(failure_timeout);
-        if trips.last_at.is_some_and(|at| now < at + spacing) {
+        if trips.last_at.is_some_and(|at| sent < at + spacing) {
             return;
         }
-        trips.last_at = Some(now);
+        trips.last_at = Some(sent);
         let took = if is_busy { trips.fastest } else { took };
         trips.recent.push_back(took);
         if trips.recent.len() > PINGS_KEPT {

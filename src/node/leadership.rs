@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
 use super::shared::NodeCore;
 use super::watch::Liveness;
@@ -40,6 +41,8 @@ struct State {
     /// For each member, including this node: the members that it finds slow.
     slow: BTreeMap<NodeId, Vec<NodeId>>,
     cpu: CpuUse,
+    /// How long the last sampled write took to be stored.
+    disk_wait: Duration,
     /// The last committed ticket, while later ones wait.
     stall: ConditionTimer<Ticket>,
     cut_off: ConditionTimer<()>,
@@ -104,6 +107,7 @@ impl Leadership {
         let mut state = self.state.lock();
         Some(Assessment {
             is_busy: state.cpu.record_and_check_busy(now, used),
+            disk_wait_ms: state.disk_wait.as_millis() as u64,
             slow: state.slow.get(&self.core.me).cloned().unwrap_or_default(),
             demotions: state.demotions.clone(),
         })
@@ -123,9 +127,30 @@ impl Leadership {
         state.demotions.merge(&theirs.demotions);
         state.slow.insert(peer, theirs.slow);
         if let Some(took) = round_trip {
+            let sent = now.saturating_sub(took);
+            // A ping does not wait for the disk, but commands do.
+            let disk_wait = Duration::from_millis(theirs.disk_wait_ms);
+            let took = took + disk_wait.saturating_sub(timeouts::node::usual_disk_wait(timeout));
             state
                 .delays
-                .record_ping(peer, (took, is_busy), now, timeout);
+                .record_ping(peer, (took, is_busy), sent, timeout);
+        }
+    }
+
+    /// Samples how long writes wait for this node's disk, so that peers can tell if it is slow.
+    pub(super) async fn disk_wait_loop(self: Arc<Self>) {
+        let committer = self.core.replica().committer();
+        while !self.core.is_stopping() {
+            if !self.core.view().is_sole_member() {
+                let began = Instant::now();
+                // A store that has failed makes the node unready.
+                let _ = committer.wait(committer.last_submitted()).await;
+                self.state.lock().disk_wait = began.elapsed();
+            }
+            sleep(timeouts::node::ping_sample(
+                self.core.options.failure_timeout,
+            ))
+            .await;
         }
     }
 

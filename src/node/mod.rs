@@ -224,6 +224,7 @@ impl Node {
         self.spawn(self.chores.clone().throttle_loop());
         self.spawn(self.gossip.clone().ping_loop());
         self.spawn(self.gossip.clone().lease_loop());
+        self.spawn(self.leadership.clone().disk_wait_loop());
         self.spawn(self.catch_up.clone().catch_up_loop());
         self.spawn(self.sync_schedule.clone().sync_loop());
         self.spawn(self.layout.clone().layout_loop());

@@ -61,6 +61,7 @@ pub const MENU: &[Fault] = &[
     Fault::Sick(Sickness::CannotConnect),
     Fault::Sick(Sickness::CannotBeReached),
     Fault::Sick(Sickness::HungDisk),
+    Fault::Sick(Sickness::SlowDisk),
     Fault::Sick(Sickness::Starved),
     Fault::Sick(Sickness::Flapping),
     Fault::Sick(Sickness::WrongClockAtStart),

@@ -68,6 +68,17 @@ fn a_coordinator(cluster: &Cluster) -> usize {
     cluster.nodes.iter().position(|it| it.name == name).unwrap()
 }
 
+/// Waits until the node called `name` coordinates nothing.
+fn await_no_role(wire: &mut Wire, name: &str) {
+    let began = Instant::now();
+    let has_role =
+        |it: &Value| it.field("name").text() == name && it.field("coordinated").int() > 0;
+    while wire.say("DYNAMO.NODES").items().iter().any(has_role) {
+        assert!(began.elapsed() < HEALED_WITHIN, "{name} keeps its role");
+        sleep(Duration::from_millis(100));
+    }
+}
+
 fn write_many(wire: &mut Wire, count: u64) {
     for first in (0..count).step_by(100) {
         let pairs = (first..first + 100).map(|key| format!("{{{first}}}{key} {first}"));
@@ -85,7 +96,16 @@ fn fall_sick(cluster: &mut Cluster, node: usize, sickness: Sickness) -> [Duratio
     let mut sick = None;
     let during = longest_pause(cluster, Some(node), |cluster| {
         sick = Some(Sick::begin(cluster, node, sickness));
-        sleep(time);
+        let began = Instant::now();
+        if matches!(sickness, Sickness::Starved | Sickness::SlowDisk) {
+            let other = &cluster.nodes[(node + 1) % cluster.len()];
+            await_no_role(
+                &mut other.wire(HEALED_WITHIN).unwrap(),
+                &cluster.nodes[node].name,
+            );
+            println!("{sickness:?} node is left after {:.1?}", began.elapsed());
+        }
+        sleep(time.saturating_sub(began.elapsed()));
     });
     if sickness == Sickness::Paused {
         let other = &cluster.nodes[(node + 1) % cluster.len()];

@@ -25,6 +25,8 @@ pub enum Sickness {
     CannotBeReached,
     /// Writes and syncs of its log hang.
     HungDisk,
+    /// Writes and syncs of its log take 300 ms.
+    SlowDisk,
     /// It gets a twentieth of its CPU time.
     Starved,
     /// It hangs for longer than the failure timeout, again and again.
@@ -34,12 +36,13 @@ pub enum Sickness {
 }
 
 impl Sickness {
-    pub const ALL: [Sickness; 8] = [
+    pub const ALL: [Sickness; 9] = [
         Sickness::Paused,
         Sickness::Isolated,
         Sickness::CannotConnect,
         Sickness::CannotBeReached,
         Sickness::HungDisk,
+        Sickness::SlowDisk,
         Sickness::Starved,
         Sickness::Flapping,
         Sickness::WrongClockAtStart,
@@ -74,11 +77,16 @@ impl Sick {
             Sickness::Isolated => cut([from, to].concat(), Cut::Swallow),
             Sickness::CannotConnect => cut(from, Cut::Calls),
             Sickness::CannotBeReached => cut(to, Cut::Calls),
-            Sickness::HungDisk => {
+            Sickness::HungDisk | Sickness::SlowDisk => {
+                let delay = if sickness == Sickness::HungDisk {
+                    HANGS
+                } else {
+                    "delay_enter=300000"
+                };
                 let log = std::fs::read_dir(cluster.nodes[node].data().join("journal")).unwrap();
                 let log = Vec::from_iter(log.flatten().map(|entry| entry.path()));
                 let calls = format!("write,writev,pwrite64,pwritev,{SYNCS}");
-                Cause::Injection(Injection::into(pid, &calls, HANGS, &log))
+                Cause::Injection(Injection::into(pid, &calls, delay, &log))
             }
             Sickness::WrongClockAtStart => {
                 let node = &mut cluster.nodes[node];

@@ -192,7 +192,7 @@ async fn in_use(config: SimConfig, seed: u64) -> Arc<World> {
 fn violations(config: SimConfig, sickness: Sickness, sick: usize, seed: u64) -> Vec<String> {
     let time = match sickness {
         Sickness::Flapping => seconds(20),
-        Sickness::Starved => LEFT_WITHIN + seconds(4),
+        Sickness::Starved | Sickness::SlowDisk => LEFT_WITHIN + seconds(4),
         _ => seconds(6),
     };
     simulate(async {
@@ -205,16 +205,25 @@ fn violations(config: SimConfig, sickness: Sickness, sick: usize, seed: u64) -> 
             coordinators(&world, observer).contains(&Some(world.id(sick)))
         };
         let serving = Service::during(&world, observer, ends + seconds(4));
-        let (service, kept_its_role) = join(serving, fault).await;
+        // A disk shows itself slow only while it has writes, and the sick node may own none of the counters.
+        let (start, keys) = (Instant::now(), (0..).map(|key| key % 100));
+        let writing = async {
+            for key in keys.take_while(|_| sickness == Sickness::SlowDisk && start.elapsed() < ends)
+            {
+                send(&world, observer, &format!("SET other:{key} 1")).await;
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let (service, kept_its_role, ()) = join3(serving, fault, writing).await;
         let is_left = begins + PAUSES.0 + seconds(1);
         let mut found = service.outages(sick, |began| match sickness {
-            Sickness::Starved | Sickness::Flapping if began < ends => PAUSES.0,
+            Sickness::Starved | Sickness::SlowDisk | Sickness::Flapping if began < ends => PAUSES.0,
             _ if began < is_left => PAUSES.0,
             _ => PAUSES.1,
         });
         found.extend(service.wrong_counts());
         let late = service.median(sick, begins + LEFT_WITHIN..ends);
-        if sickness == Sickness::Starved && late > PAUSES.1 / 5 {
+        if matches!(sickness, Sickness::Starved | Sickness::SlowDisk) && late > PAUSES.1 / 5 {
             found.push(format!("commands still take {late:?}"));
         }
         if kept_its_role {
@@ -294,6 +303,11 @@ fn clients_are_served_while_a_node_connects_but_cannot_be_reached() {
 #[test]
 fn clients_are_served_while_a_disk_hangs() {
     check(Sickness::HungDisk);
+}
+
+#[test]
+fn clients_are_served_by_another_node_while_a_disk_is_slow() {
+    check(Sickness::SlowDisk);
 }
 
 #[test]

@@ -134,6 +134,11 @@ pub(crate) fn ping_sample(failure_timeout: Duration) -> Duration {
     failure_timeout / 10
 }
 
+/// A write may wait this long for a healthy disk, as when each write is synced.
+pub(crate) fn usual_disk_wait(failure_timeout: Duration) -> Duration {
+    failure_timeout / 40
+}
+
 /// A peer is slow only if most pings take this much longer than its fastest one.
 pub(crate) fn slow_ping(failure_timeout: Duration) -> Duration {
     failure_timeout / 80

@@ -24,6 +24,8 @@ pub enum Sickness {
     CannotBeReached,
     /// Its disk neither stores anything nor fails.
     HungDisk,
+    /// Its disk takes up to 400 ms for each write.
+    SlowDisk,
     /// It gets a twentieth of its CPU time.
     Starved,
     /// It stands still for two failure timeouts, runs for as long, and so on.
@@ -31,6 +33,7 @@ pub enum Sickness {
 }
 
 impl Sickness {
+    /// All but the slow disk, for which random runs have a source of its own.
     pub const ALL: [Sickness; 7] = [
         Sickness::Paused,
         Sickness::Isolated,
@@ -56,6 +59,11 @@ impl Sickness {
             }
             Sickness::CannotBeReached => {
                 cut(world, (at, name), Cut::HalfOpen, [false, true], end).await
+            }
+            Sickness::SlowDisk => {
+                world.set_slow_disk(at, true);
+                sleep_until(end).await;
+                world.set_slow_disk(at, false);
             }
             Sickness::HungDisk => {
                 let node = world.node(at);
