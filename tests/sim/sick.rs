@@ -497,6 +497,12 @@ fn a_node_that_returns_link_by_link_uses_no_stand_in_for_owners_that_run() {
     }
 }
 
+/// Tells node `from` at once that it cannot connect to node `to`, as a real link does when it is reset.
+fn refuse_connection(world: &World, from: usize, to: usize) {
+    let (node, _) = world.node(from).unwrap();
+    node.gossip.note_connect_failed(world.id(to));
+}
+
 /// Returns the faults that nodes 0 to 2 ascribe to themselves.
 fn own_faults(world: &World) -> Vec<DemotionReason> {
     let fault = |at| {
@@ -514,7 +520,10 @@ fn the_survivors_of_two_deaths_do_not_take_themselves_for_cut_off() {
             sleep(Duration::from_millis(world.below(250))).await;
             for at in 3..5 {
                 match seed % 2 {
-                    0 => world.crash(at, Crash::Kill),
+                    0 => {
+                        world.crash(at, Crash::Kill);
+                        (0..3).for_each(|survivor| refuse_connection(&world, survivor, at));
+                    }
                     _ => world.set_paused(at, true),
                 }
             }
@@ -557,7 +566,13 @@ fn reads_are_served_while_their_coordinator_cannot_connect() {
                 }
             };
             let fault = Sickness::CannotConnect.befall(world, 0, seconds(6), 1);
-            join(join_all((0..KEYS).map(read)), fault).await;
+            let resets = async {
+                sleep(Duration::from_millis(100)).await;
+                (1..world.len())
+                    .filter(|_| seed % 2 == 0)
+                    .for_each(|to| refuse_connection(world, 0, to));
+            };
+            join3(join_all((0..KEYS).map(read)), fault, resets).await;
             world.end();
         });
     }
