@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use redynamo::base::id::Db;
 use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
@@ -340,6 +341,50 @@ fn a_leaving_node_finishes_a_flush_whose_participant_fails() {
             }
             sleep(Duration::from_secs(10)).await;
             assert!(world.node(0).unwrap().0.members.has_left(), "{seed}");
+            world.end();
+        });
+    }
+}
+
+/// A replica that loses a version without getting its successor can never apply the patch between them. See rule 13 (patches).
+#[test]
+fn a_repair_never_leaves_a_replica_without_a_value_that_is_being_edited() {
+    for seed in 0..10 {
+        simulate(async {
+            let (world, key, _) = &slow_cluster(seed).await;
+            let set = format!("SET {key} {}", "a".repeat(200));
+            assert_eq!(send(world, 1, &set).await, Reply::ok());
+            sleep(Duration::from_secs(2)).await;
+            world.net.set_weather(Weather {
+                delay_ms: 20,
+                reordering: 0.3,
+                loss: 0.02,
+                ..Weather::default()
+            });
+            let repeat = |line: String| async move {
+                for _ in 0..100 {
+                    send(world, 1, &line).await;
+                    sleep(Duration::from_millis(world.below(20))).await;
+                }
+            };
+            let clients = [
+                format!("APPEND {key} b"),
+                format!("DYNAMO.WITH R 3 GET {key}"),
+            ];
+            let watching = async {
+                loop {
+                    for (node, _) in (0..3).filter_map(|at| world.node(at)) {
+                        let region = node.coordinator.region_of(Db(0), key.as_bytes());
+                        assert_eq!(node.replica().key_counts(region).keys, 1, "seed {seed}");
+                    }
+                    sleep(Duration::from_millis(1)).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = join_all(clients.map(repeat)) => {}
+                () = watching => {}
+            }
             world.end();
         });
     }

@@ -636,7 +636,10 @@ impl QuorumReader {
             let change = replica
                 .anti_entropy()
                 .change_for_peer(region, row, answer)?;
-            if !change.is_empty() {
+            // If the row was written since the query, the change would remove a version and lack its successor. See rule 13
+            // (patches).
+            let cell = replica.reader().cell(region, row)?;
+            if !change.is_empty() && question.vetted.were_compared(peer, &cell) {
                 repair.rows.push((row.clone(), change));
             }
         }

@@ -98,6 +98,14 @@ impl CheckedVersions {
         unchecked.map(|it| it.peer)
     }
 
+    /// Returns whether every version in `cell` was in the query to `peer` or in its response.
+    pub(crate) fn were_compared(&self, peer: NodeId, cell: &Cell) -> bool {
+        let covers = |noted: &Dots| cell.dots().all(|dot| noted.binary_search(&dot).is_ok());
+        self.by_peer
+            .iter()
+            .any(|it| it.peer == peer && covers(&it.dots))
+    }
+
     /// Returns the peers that were queried before this node last received a collection element for the keys being read. Their
     /// responses cannot show whether that element is superseded.
     pub(crate) fn peers_with_stale_answers(

@@ -13,7 +13,7 @@ use super::Router;
 use super::inbound::{RequestHandler, has_many_rows};
 use crate::base::id::{NodeId, Region};
 use crate::causality::text::LargeText;
-use crate::causality::{Dot, RowChange, Text};
+use crate::causality::{Dot, Text};
 use crate::metrics;
 use crate::model::{Delta, Fault, KeySet};
 use crate::peer::response::{failure_response, refuse, respond_now};
@@ -133,11 +133,20 @@ async fn fetch_patched_row(
     // newer versions in its response, since queued deltas will deliver them.
     let mut later = syncs.fetch_row_delta(from, region, row, patches).await?;
     transfers.decline_loans(from, &mut later);
-    let superseded = later.rows.pop().map(|(_, change)| change.superseded);
-    let gone = RowChange {
-        superseded: superseded.unwrap_or_default(),
-        ..RowChange::default()
+    let Some((_, mut gone)) = later.rows.pop() else {
+        return Ok(());
     };
+    if !std::mem::take(&mut gone.new)
+        .iter()
+        .all(|it| is_seen(&it.dot))
+    {
+        // Unless the fetched row is past a patch, its result is the base of the next one. See rule 13 (patches).
+        let cell = router.replica.reader().cell(region, row)?;
+        let values = || cell.values().map(|it| it.dot);
+        let is_past =
+            |patch: Dot| values().any(|it| it.actor == patch.actor && it.counter > patch.counter);
+        gone.superseded.retain(|patch| is_past(*patch));
+    }
     let gone = Delta::of_row(region, row.clone(), gone);
     router.replica.apply(&gone, env.now_ms(), false)?;
     Ok(())
