@@ -208,10 +208,14 @@ pub fn replace_value_data(
 
 /// Issues an extra dot if a step has no changes in this region, or changes a row only by deleting versions. Neither would
 /// otherwise issue a dot, but each part of a step needs one as its id, and `WAIT` needs one to tell from a replica's clock
-/// whether it has applied the deletion.
+/// whether it has applied the deletion. A patch needs one too: a replica may drop the patch, and must still know that the part
+/// committed.
 pub(crate) fn issue_marker_dot(actor: ActorId, (changed, counter): &mut RegionChanges) {
     *counter += u64::from(changed.is_empty());
-    if let Some(row) = changed.iter_mut().find(|row| row.made.is_empty()) {
+    let needs_marker = |row: &&mut ChangedRow| {
+        row.made.is_empty() || row.after.texts().any(|it| it.patch().is_some())
+    };
+    if let Some(row) = changed.iter_mut().find(needs_marker) {
         *counter += 1;
         row.made.push(Dot::new(actor, *counter));
         row.superseded.push(Dot::new(actor, *counter));

@@ -1,5 +1,6 @@
 //! Values whose transfer outlasts many peer timeouts. These tests use tiny chunks, each of which takes a round trip.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
 use redynamo::model::TextSizes;
 use redynamo::node::LayoutRequest;
+use redynamo::peer::{Request, Response, StepRequest};
 use redynamo::replication::Task;
 use redynamo::resp::{Arguments, Reply};
 use simulator::config::Weather;
@@ -388,4 +390,41 @@ fn a_repair_never_leaves_a_replica_without_a_value_that_is_being_edited() {
             world.end();
         });
     }
+}
+
+/// A takeover rejects a part that is in no clock and no intent, and the step's other parts would then be discarded.
+#[test]
+fn an_owner_that_drops_an_overtaken_patch_still_knows_that_its_step_committed() {
+    simulate(async {
+        let (world, key, _) = &slow_cluster(0).await;
+        let run = async |line: String| {
+            assert!(!send(world, 1, &line).await.is_error());
+            sleep(Duration::from_secs(1)).await;
+        };
+        // Loses the chosen requests of steps that node 2 sends or receives.
+        let lose = |is_lost: fn(&StepRequest) -> bool| {
+            let owner = world.id(2);
+            *world.net.interceptor.lock() =
+                Some(Arc::new(move |(from, to), request, send| match &request {
+                    Request::Step(step) if [from, to].contains(&owner) && is_lost(step) => {
+                        Box::pin(ready(Ok(Response::Done)))
+                    }
+                    _ => send(&request),
+                }));
+        };
+        run(format!("SET {key} {}", "a".repeat(200))).await;
+        lose(|it| matches!(it, StepRequest::Conclude { .. } | StepRequest::Judge { .. }));
+        run(format!("APPEND {key} b")).await;
+        lose(|_| true);
+        run(format!("APPEND {key} c")).await;
+        run(format!("DYNAMO.WITH R 3 GET {key}")).await;
+        let replica = world.node(2).unwrap().0.replica().clone();
+        let part = replica.intents().all()[0].id;
+        assert!(!replica.clock(part.region).contains(part.dot));
+        lose(|_| false);
+        sleep(Duration::from_secs(1)).await;
+        assert!(replica.intents().all().is_empty());
+        assert!(replica.clock(part.region).contains(part.dot));
+        world.end();
+    });
 }

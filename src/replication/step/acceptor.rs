@@ -267,7 +267,7 @@ pub(super) async fn apply(
     Ok(())
 }
 
-/// Drops the rows whose patch can never apply because its base version was superseded, for example by an unfenced write. The
+/// Drops the patches that can never apply because their base version was superseded, for example by an unfenced write. A
 /// patch's dot stays unseen, so anti-entropy fetches the result if any replica has it.
 pub(crate) fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
     let region = delta.region;
@@ -279,12 +279,16 @@ pub(crate) fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
         is_gone.then(|| row.clone())
     });
     let overtaken: BTreeSet<_> = overtaken.collect();
-    if !overtaken.is_empty() {
-        delta.rows.retain(|(row, _)| !overtaken.contains(row));
-        // Applying the delta would mark the dot in `delta.first` as seen even if no rows are left. Clear it, so that the dropped
-        // patch stays unseen and anti-entropy can fetch its result.
-        delta.first = None;
+    if overtaken.is_empty() {
+        return;
     }
+    let mut rows = std::mem::take(&mut delta.rows);
+    for (_, change) in rows.iter_mut().filter(|(row, _)| overtaken.contains(row)) {
+        change.new.clear();
+        // The marker among these dots tells a takeover that the part has committed. See rule 18 (fences).
+        change.superseded.retain(|dot| delta.is_own_dot(*dot));
+    }
+    delta.rows = rows;
 }
 
 pub(super) fn done_if(is_done: bool) -> StepResponse {

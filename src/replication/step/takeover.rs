@@ -506,7 +506,7 @@ async fn claim_and_merge_from(
     }
     let fences = std::mem::take(&mut gathered.fences);
     let intents = std::mem::take(&mut gathered.intents);
-    // Call `has` only for its side effect: if a dot belongs to this node but it has no record of issuing it, the replica learns
+    // Ask only for its side effect: if a dot belongs to this node but it has no record of issuing it, the replica learns
     // that its disk has lost writes. See rule 6 (amnesia).
     for part in intents.iter().flat_map(Intent::parts) {
         _ = replica.has_seen_dot(part.region, part.dot);
