@@ -396,7 +396,9 @@ fn a_repair_never_leaves_a_replica_without_a_value_that_is_being_edited() {
 #[test]
 fn an_owner_that_drops_an_overtaken_patch_still_knows_that_its_step_committed() {
     simulate(async {
-        let (world, key, _) = &slow_cluster(0).await;
+        let mut config = config(3, 3, 8);
+        config.options.sync_interval = Duration::from_secs(3_600);
+        let (world, key, _) = &slow_cluster_of(config, 0).await;
         let run = async |line: String| {
             assert!(!send(world, 1, &line).await.is_error());
             sleep(Duration::from_secs(1)).await;
