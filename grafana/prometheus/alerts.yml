@@ -1,6 +1,7 @@
-# Each alert names the node that it is about (`instance`), and the page that says what to do.
+# Each alert names the node that it is about (`instance`, or `node` if it has no target), and the page that says what to do.
 # The pages are served by the Prometheus of grafana/compose.yaml: elsewhere put its address, or that of your own pages, in
 # place of http://localhost:9090/user.
+# Edit grafana/prometheus/alerts.yml, and copy it to the chart's files/, since Helm reads nothing outside a chart.
 # critical: data or clients are in danger now. warning: they will be, if nobody does anything.
 groups:
   - name: redynamo
@@ -23,6 +24,19 @@ groups:
           description: The node is paused, hung or overloaded, or its machine cannot be reached.
           runbook_url: http://localhost:9090/user/RedynamoNodeSilent.md
 
+      # Service discovery drops a pod without an address or a terminated machine, which then has no `up` either.
+      - alert: RedynamoNodeMissing
+        expr: >-
+          max by (job, node) (redynamo_peer_live{job="redynamo"}) == 0
+          unless on (job, node) redynamo_node_info{job="redynamo"}
+          unless on (job, node) (last_over_time(redynamo_node_info{job="redynamo"}[1d]) and on (job, instance) up{job="redynamo"} == 0)
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} is a member, but neither its peers nor Prometheus see it"
+          description: Its machine or pod may be gone. Others serve its keys meanwhile.
+          runbook_url: http://localhost:9090/user/RedynamoNodeSilent.md
+
       - alert: RedynamoNetworkCut
         expr: >-
           redynamo_node_info{job="redynamo"}
@@ -31,7 +45,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Other nodes do not reach {{ $labels.node }}, which runs
-          description: The network between nodes is cut, in one direction at least. Both sides accept writes; conflicting writes are kept as siblings.
+          description: The network between nodes is cut, in one direction at least. A minority refuses commands, except in sloppy databases, which keep conflicting writes as siblings.
           runbook_url: http://localhost:9090/user/RedynamoNetworkCut.md
 
       - alert: RedynamoQuorumAtRisk

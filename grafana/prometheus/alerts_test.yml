@@ -34,6 +34,30 @@ tests:
         exp_samples: [{labels: '{alertname="RedynamoNodeSick", node="a", reason="slow"}', value: 1}]
       - {expr: 'count(ALERTS)', eval_time: 2m10s, exp_samples: []}
 
+  - name: each dead member has one alert, also if its target has vanished, never existed or now is another node
+    interval: 5s
+    input_series:
+      - {series: 'up{job="redynamo", instance="listed:1"}', values: "1x11 0x20"}
+      - {series: 'scrape_duration_seconds{job="redynamo", instance="listed:1"}', values: "0.01x32"}
+      - {series: 'up{job="redynamo", instance="vanished:1"}', values: "1x11 stale"}
+      - {series: 'up{job="redynamo", instance="reused:1"}', values: "1x32"}
+      - {series: 'redynamo_node_info{job="redynamo", instance="listed:1", node="listed"}', values: "1x11 stale"}
+      - {series: 'redynamo_node_info{job="redynamo", instance="vanished:1", node="vanished"}', values: "1x11 stale"}
+      - {series: 'redynamo_node_info{job="redynamo", instance="reused:1", node="replaced"}', values: "1x11 stale"}
+      - {series: 'redynamo_peer_live{job="redynamo", instance="a:1", node="listed"}', values: "1x11 0x20"}
+      - {series: 'redynamo_peer_live{job="redynamo", instance="a:1", node="vanished"}', values: "1x11 0x20"}
+      - {series: 'redynamo_peer_live{job="redynamo", instance="a:1", node="replaced"}', values: "1x11 0x20"}
+      - {series: 'redynamo_peer_live{job="redynamo", instance="a:1", node="unlisted"}', values: "1x11 0x20"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS)', eval_time: 55s, exp_samples: []}
+      - expr: count by (alertname, instance, node) (ALERTS{alertstate="firing"})
+        eval_time: 1m50s
+        exp_samples:
+          - {labels: '{alertname="RedynamoNodeDown", instance="listed:1"}', value: 1}
+          - {labels: '{alertname="RedynamoNodeMissing", node="vanished"}', value: 1}
+          - {labels: '{alertname="RedynamoNodeMissing", node="replaced"}', value: 1}
+          - {labels: '{alertname="RedynamoNodeMissing", node="unlisted"}', value: 1}
+
   - name: a disk that fills up
     interval: 1m
     input_series:
