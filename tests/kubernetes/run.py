@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the Helm chart on a Kubernetes of its own: `tests/kubernetes/run.py [BINARY]`.
 
-It needs root, iproute2, iptables, openssl and micromamba. Logs are left in target/kubernetes-logs.
+It needs root, iproute2, iptables, openssl, promtool and micromamba. Logs are left in target/kubernetes-logs.
 """
 
 import os

@@ -149,6 +149,8 @@ def wrong_changes_touch_no_pod(shop: Release) -> None:
     shell("kubectl create secret generic junk --from-literal tls.crt=a --from-literal tls.key=a --from-literal ca.crt=a")
     for values, expected in {
         "config.maxclient=5": "Correct 'config' ... Did you mean 'maxclients'",
+        "config.user='a on +nosuchcommand'": "Correct 'config' ... Unknown command",
+        "serviceAccount.name=missing": "no ServiceAccount missing: create it",
         "nodes=1": "does not shrink to one node: keep",
         "storage.size=20Gi": "storage ... cannot change: keep ...10Gi",
         "existingSecret=missing": "no Secret missing with the key password: create it",
@@ -244,16 +246,50 @@ def the_service_monitor_leads_to_all_metrics(shop: Release) -> None:
         assert "\nredynamo_node_info{" in shop.exchange(name, port, f"GET {endpoint['path']} HTTP/1.0\r\n\r\n", address)
 
 
-def gets_a_service_monitor(shop: Release) -> None:
+def the_alerts_select_only_their_release(shop: Release) -> None:
+    (spec,) = (it["spec"] for it in shop.api.call(MONITORS.replace("servicemonitors", "prometheusrules"))["items"])
+    rules, file = spec["groups"][0]["rules"], shop.kubelet.directory / "rules.json"
+    shipped = pathlib.Path("grafana/prometheus/alerts.yml").read_text()
+    assert [rule["alert"] for rule in rules] == re.findall(r"- alert: (\w+)", shipped)
+    for rule in rules:
+        assert rule["expr"].count("{") == rule["expr"].count(f'namespace="default", service="{shop.name}-nodes"') > 0, rule
+        assert shop.pod(0).execute(rule["annotations"]["runbook"]).startswith("# Redynamo")
+    file.write_text(json.dumps(spec))
+    shell(f"promtool check rules {file}")
+
+
+def gets_a_service_monitor_and_alerts(shop: Release) -> None:
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    shop.api.call("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", "POST", {
-        "metadata": {"name": "servicemonitors.monitoring.coreos.com"},
-        "spec": {"group": "monitoring.coreos.com", "names": {"kind": "ServiceMonitor", "plural": "servicemonitors"},
-                 "scope": "Namespaced", "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}]},
-    })
-    until("the kind is known", lambda: "monitoring.coreos.com/v1" in shell("kubectl api-versions"))
+    for kind in ("ServiceMonitor", "PrometheusRule"):
+        shop.api.call("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", "POST", {
+            "metadata": {"name": f"{kind.lower()}s.monitoring.coreos.com"},
+            "spec": {"group": "monitoring.coreos.com", "names": {"kind": kind, "plural": f"{kind.lower()}s"},
+                     "scope": "Namespaced", "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}]},
+        })
+    until("the kinds are known", lambda: shell("kubectl api-resources").count("monitoring.coreos.com/v1") == 2)
     shop.follow("Metrics")
     the_service_monitor_leads_to_all_metrics(shop)
+    the_alerts_select_only_their_release(shop)
+
+
+def gets_a_network_policy(shop: Release) -> None:
+    """No network plugin enforces it here, so this works out which ports it opens to pods with certain labels."""
+    def selects(peer: dict, labels: dict[str, str]) -> bool:
+        return peer["podSelector"]["matchLabels"].items() <= labels.items()
+
+    def open_ports(labels: dict[str, str]) -> set[str]:
+        rules = [it for it in policy["ingress"] if not it.get("from") or any(selects(peer, labels) for peer in it["from"])]
+        return {port["name"] for port in shop.pod(0).container["ports"] for rule in rules
+                if "ports" not in rule or port["containerPort"] in [it["port"] for it in rule["ports"]]}
+
+    shop.follow("Network policy")
+    (policy,) = (it["spec"] for it in shop.api.call("/apis/networking.k8s.io/v1/networkpolicies")["items"])
+    node = shop.pod(0).metadata["labels"]
+    job = next(pod for name, pod in shop.kubelet.pods.items() if "-change-" in name).metadata["labels"]
+    assert selects(policy, node)
+    assert open_ports(node) == open_ports(job) == {"redis", "sentinel", "peer", "admin"}
+    assert open_ports({"app": "web"}) == {"redis", "sentinel", "admin"}
+    assert open_ports(node | {"app.kubernetes.io/instance": "other"}) == {"admin"}
 
 
 def changes_over_to_tls(shop: Release) -> None:
@@ -289,16 +325,21 @@ def one_node_with_own_secrets_grows_and_gets_a_new_password(shop: Release) -> No
     files = certificates.issue(directory / "own", f"DNS:{own.service}")
     own.secret, own.tls = "own", ssl.create_default_context(cafile=files / "ca.crt")
     own.tls.load_cert_chain(files / "tls.crt", files / "tls.key")
+    machines = {"key": "kubernetes.io/hostname", "operator": "In", "values": ["machine-6", "machine-7"]}
     (directory / "own.json").write_text(json.dumps({
         "nodes": 1, "image": {"repository": "redynamo", "pullSecrets": [{"name": "registry"}]}, "existingSecret": "own",
         "tls": {"mode": "required", "existingSecret": "own", "clientCertificates": True}, "spread": {"machines": "preferred"},
         "config": {"hint-limit": 50000000, "read-leases": False, "backup-schedule": "0 3 * * *",
-                   "user": ["a on nopass", "b on nopass"]},
+                   "user": ["a on nopass", "b on >hush$(SET)"]},
+        "serviceAccount": {"create": True, "annotations": {"role": "backups"}},
+        "affinity": {"nodeAffinity": {
+            "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{"matchExpressions": [machines]}]}}},
         "podLabels": {"a": "b"}, "tolerations": [{"operator": "Exists"}], "extraEnv": [{"name": "REDYNAMO_TIMEOUT", "value": "77"}],
         "extraVolumes": [{"name": "more", "emptyDir": {}}], "extraVolumeMounts": [{"name": "more", "mountPath": "/more"}],
     }))
     shell(f"""kubectl label nodes --all topology.kubernetes.io/zone-
-              kubectl create secret generic own --from-file {files} --from-literal={{password,cluster-secret,sentinel-password}}=x
+              kubectl create secret generic own --from-file {files} --from-literal={{password,cluster-secret,sentinel-password}}=x \
+                  --from-literal=backup-s3-{{access,secret}}-key=hush
               {INSTALL} own {CHART} --values {directory}/own.json""")
     own.settles(1)
     own.fill()
@@ -306,8 +347,16 @@ def one_node_with_own_secrets_grows_and_gets_a_new_password(shop: Release) -> No
     assert [own.ask(f"CONFIG GET {name}")[1] for name in names] == ["50000000", "no", "0 3 * * *", "77", "default", "yes"]
     assert own.ask("ACL USERS") == ["a", "b", "default"]
     assert own.exchange(own.service, 26379, "ROLE\r\nQUIT\r\n").startswith("-NOAUTH")
+    assert own.ask("AUTH b hush$(SET)") == ["+OK"]
+    assert own.pod(0).variables["REDYNAMO_BACKUP_S3_SECRET_KEY"] == "hush"
+    assert "hush" not in shell("kubectl get pods,statefulsets,jobs -o json")
+    account = own.api.call(f"{NAMESPACE}/serviceaccounts/{own.pod(0).spec['serviceAccountName']}")
+    assert account["metadata"]["annotations"]["role"] == "backups"
+    shell(f"{own.upgrade} --set 'config.user=b on >changed'")
+    until("the pod has the changed user", lambda: own.ask("AUTH b changed") == ["+OK"])
     shell(f"{own.upgrade} --set nodes=3")
     own.holds_all(3)
+    assert {own.pod(number).spec["nodeName"] for number in range(3)} == set(machines["values"])
     shell(f"""kubectl patch secret own --patch '{{"stringData": {{"password": "new"}}}}'
               kubectl rollout restart statefulset {own.name}""")
     own.holds_all(3)
@@ -323,7 +372,8 @@ STEPS = [
     beside_a_dead_pod_the_service_answers_and_no_other_stops,
     the_first_pod_loses_its_volume,
     all_pods_die_and_return_at_new_addresses,
-    gets_a_service_monitor,
+    gets_a_service_monitor_and_alerts,
+    gets_a_network_policy,
     changes_over_to_tls,
     data_and_password_outlast_the_release,
     one_node_with_own_secrets_grows_and_gets_a_new_password,

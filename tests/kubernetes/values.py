@@ -1,4 +1,4 @@
-"""What needs only Helm: the chart's version, and that each wrong value gets one line with cause and cure."""
+"""What needs only Helm: the chart's version, its secrets, and that each wrong value gets one line with cause and cure."""
 
 import pathlib
 import re
@@ -25,6 +25,13 @@ WRONG = {
     "config.port=1": "config.port is decided by the chart: remove it",
     "config.requirepass=a": "config.requirepass is a secret: put it into existingSecret",
     "serviceMonitor.enabled=true": "needs the Prometheus Operator: install it",
+    "prometheusRule.enabled=true": "set serviceMonitor.enabled too",
+    "prometheusRule.without={RedynamoNode}": "RedynamoNode, which is no alert",
+    "serviceAccount.annotations.a=b": "would do nothing: set serviceAccount.create",
+    "networkPolicy.clientsFrom[0].ipBlock.cidr=10.0.0.0/8": "would keep nobody out",
+    "config.maxmemory=1gb": "config.maxmemory 1gb does not fit into memory, which is 1Gi",
+    "config.MaxMemory=1100M": "does not fit into memory",
+    "config.maxmemory=4000000000": "does not fit into memory",
 }
 
 
@@ -37,6 +44,22 @@ def refused(line: str, expected: str) -> None:
     assert re.search(pattern(expected), said), f"`{line}` says {said}"
 
 
+def secrets_are_in_no_pod() -> None:
+    table = "".join(file.read_text() for file in pathlib.Path("src/config").glob("*.rs"))
+    concealed = set(re.findall(r'\("([a-z0-9-]+)",[^\n]*\s*\.concealed\(\)', table))
+    assert "backup-s3-secret-key" in concealed
+    for name in concealed | {"user"}:
+        rendered = shell(f"{TEMPLATE} --set config.{name}=hush || true")
+        assert "hush" not in rendered and re.search("--include /concealed|is a secret: put it", rendered), name
+
+
+def takes_the_values_of_0_3_0() -> None:
+    """`helm upgrade --reuse-values` lacks the values that were added since."""
+    absent = "affinity=null,serviceAccount=null,networkPolicy=null,prometheusRule=null"
+    line = f"{TEMPLATE} --set existingSecret=own"
+    assert shell(f"{line} --set {absent}") == shell(line)
+
+
 def check() -> None:
     version = re.search(r'^version = "(.*)"', pathlib.Path("Cargo.toml").read_text(), re.MULTILINE)[1]
     assert f"\nversion: {version}\nappVersion: {version}\n" in pathlib.Path(CHART, "Chart.yaml").read_text()
@@ -46,3 +69,6 @@ def check() -> None:
     refused(TEMPLATE.replace("shop", "s" * 44), "the release's name ... up to 43")
     for name in re.findall(r"^(\w+):", pathlib.Path(CHART, "values.yaml").read_text(), re.MULTILINE):
         refused(f"{TEMPLATE} --set '{name}=?'", f'{name} is "?": use')
+    shell(f"{TEMPLATE} --set config.maxmemory=1g")
+    secrets_are_in_no_pod()
+    takes_the_values_of_0_3_0()

@@ -22,7 +22,8 @@ storage:
   # Empty: the default class.
   className: ""
 
-# A Secret with the keys password and cluster-secret, and optionally sentinel-password and cluster-secret-alternate.
+# A Secret with the keys password and cluster-secret, and optionally sentinel-password, cluster-secret-alternate,
+# backup-s3-access-key and backup-s3-secret-key.
 # Empty: the chart makes one. Set it if you deploy the output of helm template, which would make new passwords each time.
 existingSecret: ""
 
@@ -38,12 +39,15 @@ tls:
 sentinelMasterName: mymaster
 
 # Settings of redynamo.conf, such as {appendfsync: always}. A list repeats the setting.
+# Keys, passphrases and users reach the pods through a Secret, the others as arguments.
 config: {}
 
 # Whether pods lie in different zones, and on different machines: required or preferred.
 spread:
   zones: preferred
   machines: required
+# As in a pod's spec. The rule of spread.machines is added to it.
+affinity: {}
 
 # How long a pod that is to stop waits until the cluster can do without it. Make it longer than a node takes to catch up.
 stopWaitSeconds: 900
@@ -57,11 +61,33 @@ service:
   type: ClusterIP
   annotations: {}
 
-# Needs the Prometheus Operator.
+# The nodes call no Kubernetes API. An account of their own lets them take a cloud role for backups.
+serviceAccount:
+  create: false
+  # Empty: the name of the StatefulSet with create, else the namespace's default account.
+  name: ""
+  # Such as {eks.amazonaws.com/role-arn: "arn:aws:iam::111122223333:role/backups"}.
+  annotations: {}
+
+# Closes the peer port to all but the release's pods.
+networkPolicy:
+  enabled: false
+  # Who else may reach the client ports, and the admin port, such as [{podSelector: {matchLabels: {app: web}}}]. Empty: anyone.
+  clientsFrom: []
+  metricsFrom: []
+
+# These two need the Prometheus Operator.
 serviceMonitor:
   enabled: false
   interval: 15s
   labels: {}
+prometheusRule:
+  enabled: false
+  labels: {}
+  # Names of alerts to leave out.
+  without: []
+  # Where you serve the pages of docs/runbooks. Empty: each alert names the command that prints its page.
+  runbookUrl: ""
 
 clusterDomain: cluster.local
 

@@ -20,16 +20,30 @@ config: &map ['\{.*\}', "use a map of names and values"]
 spread:
   zones: &spread ['"(required|preferred)"', "use required or preferred"]
   machines: *spread
+affinity: *map
 stopWaitSeconds: ['\d{1,6}', "use a number of seconds, such as 900"]
 dnsCacheSeconds: ['\d{1,4}', "use a number of seconds, such as 30"]
 disruptionBudget: *bool
 service:
   type: ['"(ClusterIP|NodePort|LoadBalancer)"', "use ClusterIP, NodePort or LoadBalancer"]
   annotations: &texts ['\{("[^"]+":"(\\.|[^"\\])*",?)*\}', "use a map whose values are in quotes"]
+serviceAccount:
+  create: *bool
+  name: *name
+  annotations: *texts
+networkPolicy:
+  enabled: *bool
+  clientsFrom: &sources ['\[(\{.*\})?\]', "use a list of maps, as under 'from' in a NetworkPolicy"]
+  metricsFrom: *sources
 serviceMonitor:
   enabled: *bool
   interval: ['"[1-9]\d*[sm]"', "use a time such as 15s or 1m"]
   labels: *texts
+prometheusRule:
+  enabled: *bool
+  labels: *texts
+  without: ['\[("\w+",?)*\]', "use a list of alerts, such as [RedynamoSlow]"]
+  runbookUrl: ['"(https?://\S+)?"', 'use an address that begins with https:// or http://, or ""']
 clusterDomain: ['"[a-z0-9.-]+"', "use the DNS domain of your Kubernetes, usually cluster.local"]
 podAnnotations: *texts
 podLabels: *texts

@@ -1,5 +1,6 @@
 {{/* Refuses wrong values. Every template begins with it, since any may be rendered first. */}}
 {{- define "redynamo.check" }}
+  {{- $_ := merge .Values (.Files.Get "files/added.yaml" | fromYaml) }}
   {{- /* A parent chart adds the two that are left out. */}}
   {{- $values := omit .Values "global" "enabled" }}
   {{- include "redynamo.checkMap" (dict "path" "" "values" $values "rules" (.Files.Get "files/rules.yaml" | fromYaml)) }}
@@ -17,6 +18,29 @@
   {{- end }}
   {{- if and .Values.serviceMonitor.enabled (not (.Capabilities.APIVersions.Has "monitoring.coreos.com/v1")) }}
     {{- fail "serviceMonitor.enabled needs the Prometheus Operator: install it, or give helm template --api-versions monitoring.coreos.com/v1" }}
+  {{- end }}
+  {{- if and .Values.prometheusRule.enabled (not .Values.serviceMonitor.enabled) }}
+    {{- fail "prometheusRule.enabled needs the labels that the ServiceMonitor gives to metrics: set serviceMonitor.enabled too" }}
+  {{- end }}
+  {{- range .Values.prometheusRule.without }}
+    {{- if not (contains (printf "alert: %s\n" .) ($.Files.Get "files/alerts.yml")) }}
+      {{- fail (printf "prometheusRule.without has %s, which is no alert: use names from the chart's files/alerts.yml" .) }}
+    {{- end }}
+  {{- end }}
+  {{- if and .Values.serviceAccount.annotations (not .Values.serviceAccount.create) }}
+    {{- fail "serviceAccount.annotations would do nothing: set serviceAccount.create, or annotate your own account" }}
+  {{- end }}
+  {{- with .Values.networkPolicy }}
+    {{- if and (or .clientsFrom .metricsFrom) (not .enabled) }}
+      {{- fail "networkPolicy.enabled is false, so its other values would keep nobody out: set it to true, or remove them" }}
+    {{- end }}
+  {{- end }}
+  {{- range include "redynamo.statements" . | fromYamlArray }}
+    {{- if hasPrefix "maxmemory " (lower .) }}
+      {{- if ge (include "redynamo.bytes" . | float64) (mulf (include "redynamo.memoryMi" $) 1048576) }}
+        {{- fail (printf "config.%s does not fit into memory, which is %s, so the pod would be killed: remove it, or raise memory" . $.Values.memory) }}
+      {{- end }}
+    {{- end }}
   {{- end }}
   {{- range $name, $_ := .Values.config }}
     {{- with get (include "redynamo.secretSettings" $ | fromYaml) (lower $name | trimSuffix "-file") }}
@@ -52,6 +76,11 @@
   {{- $namespace := .Release.Namespace }}
   {{- /* Every namespace has this one. */}}
   {{- if lookup "v1" "ConfigMap" $namespace "kube-root-ca.crt" }}
+    {{- with .Values.serviceAccount }}
+      {{- if and .name (not .create) (not (lookup "v1" "ServiceAccount" $namespace .name)) }}
+        {{- fail (printf "namespace %s has no ServiceAccount %s: create it, or set serviceAccount.create" $namespace .name) }}
+      {{- end }}
+    {{- end }}
     {{- range list (list .Values.existingSecret "password" "cluster-secret") (list .Values.tls.existingSecret "tls.crt" "tls.key" "ca.crt") }}
       {{- if $name := first . }}
         {{- $secret := lookup "v1" "Secret" $namespace $name }}

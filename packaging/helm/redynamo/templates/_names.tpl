@@ -16,6 +16,10 @@
 {{ .Values.existingSecret | default (include "redynamo.name" .) }}
 {{- end }}
 
+{{- define "redynamo.account" -}}
+{{ .Values.serviceAccount.name | default (.Values.serviceAccount.create | ternary (include "redynamo.name" .) "default") }}
+{{- end }}
+
 {{- define "redynamo.release" -}}
 app.kubernetes.io/name: redynamo
 app.kubernetes.io/instance: {{ .Release.Name | quote }}

@@ -40,20 +40,6 @@ cluster-secret-alternate: cluster-secret-alternate
 sentinel-requirepass: sentinel-password
 {{- end }}
 
-{{/* The user's settings, as flags. YAML has made booleans of yes and no, and floats of numbers. */}}
-{{- define "redynamo.flags" -}}
-- --maxmemory {{ div (mul (include "redynamo.memoryMi" .) 3) 4 }}mb
-{{- range $name, $values := .Values.config }}
-{{- range kindIs "slice" $values | ternary $values (list $values) }}
-{{- $text := toJson . }}
-{{- if kindIs "bool" . }}{{ $text = ternary "yes" "no" . }}{{ else if and . (kindIs "string" .) }}{{ $text = . }}{{ end }}
-{{- if not (kindIs "invalid" .) }}
-- {{ printf "--%s %s" $name $text | replace "$" "$$" | quote }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- end }}
-
 {{/* What all containers have in common. It ends with the variables, so that more can follow. */}}
 {{- define "redynamo.container" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
@@ -68,6 +54,9 @@ volumeMounts:
   {{- if ne .Values.tls.mode "none" }}
   - {name: tls, mountPath: /tls, readOnly: true}
   {{- end }}
+  {{- if include "redynamo.concealed" . }}
+  - {name: concealed, mountPath: /concealed, readOnly: true}
+  {{- end }}
   {{- range .Values.extraVolumeMounts }}
   - {{ toJson . }}
   {{- end }}
@@ -78,7 +67,12 @@ env:
   {{- range $name, $value := include "redynamo.settings" . | fromYaml }}
   - {name: REDYNAMO_{{ upper $name | replace "-" "_" }}, value: {{ quote $value }}}
   {{- end }}
-  {{- range $name, $key := include "redynamo.secretSettings" . | fromYaml }}
+  {{- $secrets := include "redynamo.secretSettings" . | fromYaml }}
+  {{- /* These may come from extraEnv instead, and a variable must not be listed twice. */}}
+  {{- range list "backup-s3-access-key" "backup-s3-secret-key" }}
+  {{- if not (contains (upper . | replace "-" "_") (toJson $.Values.extraEnv)) }}{{ $_ := set $secrets . . }}{{ end }}
+  {{- end }}
+  {{- range $name, $key := $secrets }}
   - name: REDYNAMO_{{ upper $name | replace "-" "_" }}
     valueFrom:
       secretKeyRef:
@@ -94,6 +88,10 @@ env:
 {{/* What all pods have in common. It ends with the volumes, so that more can follow. */}}
 {{- define "redynamo.pod" -}}
 automountServiceAccountToken: false
+{{- /* At the first install, the hook runs before the chart's account exists. */}}
+{{- if not (and .IsHook .Values.serviceAccount.create) }}
+serviceAccountName: {{ include "redynamo.account" . | quote }}
+{{- end }}
 # The variables of a Service called redynamo would look like settings.
 enableServiceLinks: false
 securityContext: {{ toJson .Values.podSecurityContext }}
@@ -105,9 +103,22 @@ volumes:
   {{- if ne .Values.tls.mode "none" }}
   - {name: tls, secret: {secretName: {{ quote .Values.tls.existingSecret }}}}
   {{- end }}
+  {{- if include "redynamo.concealed" . }}
+  - {name: concealed, secret: {secretName: {{ include "redynamo.concealedSecret" . }}}}
+  {{- end }}
   {{- range .Values.extraVolumes }}
   - {{ toJson . }}
   {{- end }}
+{{- end }}
+
+{{/* The user's affinity, with the rule that keeps nodes on different machines. */}}
+{{- define "redynamo.affinity" -}}
+{{- $selector := dict "matchLabels" (include "redynamo.selector" . | fromYaml) }}
+{{- $rule := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector }}
+{{- if eq .Values.spread.machines "preferred" }}{{ $rule = dict "weight" 100 "podAffinityTerm" $rule }}{{ end }}
+{{- $kind := print .Values.spread.machines "DuringSchedulingIgnoredDuringExecution" }}
+{{- $rules := append (get (.Values.affinity.podAntiAffinity | default dict) $kind | default list) $rule }}
+{{- merge (dict "podAntiAffinity" (dict $kind $rules)) .Values.affinity | toJson }}
 {{- end }}
 
 {{/* Runs a script of files/. It is part of the pod, so that it always fits the pod's image and settings. */}}

@@ -1,5 +1,6 @@
 {{- include "redynamo.check" . }}
 {{- $before := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "redynamo.name" .) }}
+{{- $hook := set (pick . "Values" "Release" "Chart") "IsHook" true }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -17,11 +18,12 @@ spec:
       labels: {{ merge (dict "app.kubernetes.io/component" "change") (include "redynamo.release" . | fromYaml) .Values.podLabels | toJson }}
     spec:
       restartPolicy: Never
-      {{- include "redynamo.pod" . | nindent 6 }}
+      affinity: {{ pick .Values.affinity "nodeAffinity" | toJson }}
+      {{- include "redynamo.pod" $hook | nindent 6 }}
         - {name: data, emptyDir: {}}
       containers:
         - name: change
-          {{- include "redynamo.container" (set (pick . "Values" "Release" "Chart") "IsHook" true) | nindent 10 }}
+          {{- include "redynamo.container" $hook | nindent 10 }}
             - {name: DOMAIN, value: {{ include "redynamo.domain" . }}}
             - {name: NODES, value: "{{ .Values.nodes }}"}
             - {name: SHRINKS, value: "{{ gt (dig "spec" "replicas" 0 $before | int) (int .Values.nodes) }}"}

@@ -2,6 +2,10 @@
 {{- include "redynamo.checkInstalled" . }}
 {{- $selector := dict "matchLabels" (include "redynamo.selector" . | fromYaml) }}
 {{- $scheme := eq .Values.tls.mode "required" | ternary "HTTPS" "HTTP" }}
+{{- $annotations := dict "kubectl.kubernetes.io/default-container" "node" }}
+{{- /* A pod reads its Secret and gets its role only when it starts, so a change of either must replace it. */}}
+{{- with include "redynamo.concealed" . }}{{ $_ := set $annotations "checksum/config" (sha256sum .) }}{{ end }}
+{{- with .Values.serviceAccount.annotations }}{{ $_ := set $annotations "checksum/account" (toJson . | sha256sum) }}{{ end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -20,7 +24,7 @@ spec:
   template:
     metadata:
       labels: {{ merge dict $selector.matchLabels .Values.podLabels | toJson }}
-      annotations: {{ merge dict .Values.podAnnotations (dict "kubectl.kubernetes.io/default-container" "node") | toJson }}
+      annotations: {{ merge dict .Values.podAnnotations $annotations | toJson }}
     spec:
       {{- include "redynamo.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ add .Values.stopWaitSeconds (get .Values.config "shutdown-timeout" | default 10) 20 }}
@@ -29,14 +33,7 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: {{ eq .Values.spread.zones "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
           labelSelector: {{ toJson $selector }}
-      affinity:
-        podAntiAffinity:
-          {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector | toJson }}
-          {{- if eq .Values.spread.machines "required" }}
-          requiredDuringSchedulingIgnoredDuringExecution: [{{ $apart }}]
-          {{- else }}
-          preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ $apart }}}]
-          {{- end }}
+      affinity: {{ include "redynamo.affinity" . }}
       initContainers:
         - name: prepare
           {{- include "redynamo.container" . | nindent 10 }}
