@@ -10,7 +10,7 @@ use redynamo::base::id::Db;
 use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
 use redynamo::model::TextSizes;
-use redynamo::node::LayoutRequest;
+use redynamo::node::{Failover, LayoutRequest};
 use redynamo::peer::{Request, Response, StepRequest};
 use redynamo::replication::Task;
 use redynamo::resp::{Arguments, Reply};
@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, coordinated_by, keys_of, send, started, unfenced};
 use super::simulate;
+use super::sloppy_steps::exec;
 
 const LEN: usize = 30_000;
 
@@ -392,6 +393,25 @@ fn a_repair_never_leaves_a_replica_without_a_value_that_is_being_edited() {
     }
 }
 
+/// Loses the chosen requests of steps that node 2 sends or receives.
+fn lose(world: &World, is_lost: fn(&StepRequest) -> bool) {
+    let owner = world.id(2);
+    *world.net.interceptor.lock() =
+        Some(Arc::new(move |(from, to), request, send| match &request {
+            Request::Step(step) if [from, to].contains(&owner) && is_lost(step) => {
+                Box::pin(ready(Ok(Response::Done)))
+            }
+            _ => send(&request),
+        }));
+}
+
+fn tells_outcome(request: &StepRequest) -> bool {
+    matches!(
+        request,
+        StepRequest::Conclude { .. } | StepRequest::Judge { .. }
+    )
+}
+
 /// A takeover rejects a part that is in no clock and no intent, and the step's other parts would then be discarded.
 #[test]
 fn an_owner_that_drops_an_overtaken_patch_still_knows_that_its_step_committed() {
@@ -403,30 +423,60 @@ fn an_owner_that_drops_an_overtaken_patch_still_knows_that_its_step_committed() 
             assert!(!send(world, 1, &line).await.is_error());
             sleep(Duration::from_secs(1)).await;
         };
-        // Loses the chosen requests of steps that node 2 sends or receives.
-        let lose = |is_lost: fn(&StepRequest) -> bool| {
-            let owner = world.id(2);
-            *world.net.interceptor.lock() =
-                Some(Arc::new(move |(from, to), request, send| match &request {
-                    Request::Step(step) if [from, to].contains(&owner) && is_lost(step) => {
-                        Box::pin(ready(Ok(Response::Done)))
-                    }
-                    _ => send(&request),
-                }));
-        };
         run(format!("SET {key} {}", "a".repeat(200))).await;
-        lose(|it| matches!(it, StepRequest::Conclude { .. } | StepRequest::Judge { .. }));
+        lose(world, tells_outcome);
         run(format!("APPEND {key} b")).await;
-        lose(|_| true);
+        lose(world, |_| true);
         run(format!("APPEND {key} c")).await;
         run(format!("DYNAMO.WITH R 3 GET {key}")).await;
         let replica = world.node(2).unwrap().0.replica().clone();
         let part = replica.intents().all()[0].id;
         assert!(!replica.clock(part.region).contains(part.dot));
-        lose(|_| false);
+        lose(world, |_| false);
         sleep(Duration::from_secs(1)).await;
         assert!(replica.intents().all().is_empty());
         assert!(replica.clock(part.region).contains(part.dot));
+        world.end();
+    });
+}
+
+/// Anti-entropy is off, as it is for a region that the node no longer owns.
+#[test]
+fn a_successor_fetches_the_base_of_an_open_patch_from_the_coordinator_of_its_region() {
+    simulate(async {
+        let mut config = config(3, 3, 8);
+        config.options.sync_interval = Duration::from_secs(3_600);
+        let (world, ..) = &slow_cluster_of(config, 0).await;
+        let partition = |key: &String| world.config.partitions.of_key(key.as_bytes());
+        let small = coordinated_by(world, 2)
+            .take(50)
+            .min_by_key(partition)
+            .unwrap();
+        let large = coordinated_by(world, 1)
+            .find(|it| partition(it) > partition(&small))
+            .unwrap();
+        let fail_over = async |how| {
+            world.node(1).unwrap().0.gossip.fail_over(how).unwrap();
+            sleep(Duration::from_secs(2)).await;
+        };
+        fail_over(Failover::To(world.id(1))).await;
+        lose(world, |_| true);
+        send(world, 1, &format!("SET {large} {}", "a".repeat(200))).await;
+        lose(world, tells_outcome);
+        exec(
+            world,
+            1,
+            &[format!("SET {small} 1"), format!("APPEND {large} b")],
+        )
+        .await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(world.node(2).unwrap().0.replica().intents().all().len(), 1);
+        fail_over(Failover::Reset).await;
+        lose(world, |_| false);
+        assert_eq!(
+            send(world, 2, &format!("INCR {small}")).await,
+            Reply::Int(2)
+        );
         world.end();
     });
 }

@@ -58,7 +58,7 @@ fn spawn_finish_intent(node: &Arc<Node>, from: NodeId, id: Part, committed: bool
         return;
     };
     // Poll the future once before spawning it, so that a small intent is applied before the peer's next request is handled.
-    let mut concluding = finish_intent(node.clone(), from, intent, committed).boxed();
+    let mut concluding = finish_intent(node.clone(), Some(from), intent, committed).boxed();
     if (&mut concluding).now_or_never().is_none() {
         node.env.spawn(concluding);
     }
@@ -104,20 +104,23 @@ async fn resolve_intent(node: Arc<Node>, intent: Arc<Intent>) {
     if committed {
         steps.republish_if_deposed(&intent);
     }
-    let partition = intent.id.region.partition;
-    let source = node.coordinator.view().load().coordinator(partition);
-    finish_intent(node.clone(), source.unwrap_or(node.me), intent, committed).await;
+    finish_intent(node.clone(), None, intent, committed).await;
 }
 
-/// Applies an intent if `committed`, then removes it. Missing rows that its deltas depend on are fetched from the peer `source`.
-async fn finish_intent(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committed: bool) {
+/// Applies an intent if `committed`, then removes it. `reporter` is the coordinator that sent the outcome, if one did.
+async fn finish_intent(
+    node: Arc<Node>,
+    reporter: Option<NodeId>,
+    intent: Arc<Intent>,
+    committed: bool,
+) {
     if !node.concluding.0.lock().insert(intent.id) {
         return;
     }
     let coordinator = &node.coordinator;
     let applying = async {
         match acceptor::deltas_of(coordinator.steps(), &intent).await {
-            Ok(deltas) => apply_intent_deltas(&node, source, deltas).await,
+            Ok(deltas) => apply_intent_deltas(&node, reporter, deltas).await,
             Err(_) => false,
         }
     };
@@ -139,13 +142,21 @@ async fn finish_intent(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, com
     node.concluding.0.lock().remove(&intent.id);
 }
 
-/// Applies the deltas of a committed intent, and returns whether all succeeded.
-async fn apply_intent_deltas(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
+/// Applies the deltas of a committed intent, and returns whether all succeeded. Missing rows that a delta depends on are fetched
+/// from `reporter`, or else from the coordinator of that delta's region: the intent's regions may no longer share their owners.
+async fn apply_intent_deltas(
+    node: &Arc<Node>,
+    reporter: Option<NodeId>,
+    deltas: Vec<Delta>,
+) -> bool {
     let (now_ms, mut later) = (node.env.now_ms(), Vec::new());
     deltas
         .chunks(16)
         .for_each(|some| node.replica().reader().prefetch_deltas(some.iter()));
     for mut delta in deltas {
+        let partition = delta.region.partition;
+        let coordinator = || node.coordinator.view().load().coordinator(partition);
+        let source = reporter.or_else(coordinator).unwrap_or(node.me);
         acceptor::drop_overtaken_patches(node.replica(), &mut delta);
         let request = Request::Delta(DeltaRequest::Apply {
             delta,
