@@ -226,7 +226,10 @@ def all_pods_die_and_return_at_new_addresses(shop: Release) -> None:
     until("a pod that cannot serve is not ready", lambda: not shop.pod(0).is_ready)
     shop.break_pod(0)
     refused(f"{shop.upgrade} --set nodes=1", "No node answers, ... when the cluster is up")
-    shell("kubectl delete pods -l app.kubernetes.io/component=node")
+    before = [shop.pod(number) for number in range(3)]
+    # kubectl's own wait can hang when a new pod takes the name at once.
+    shell("kubectl delete pods -l app.kubernetes.io/component=node --wait=false")
+    until("all pods are new", lambda: all(shop.pod(number) not in before for number in range(3)))
     shop.kubelet.broken.clear()
     shop.holds_all(3)
 
