@@ -140,17 +140,33 @@ impl Leadership {
     /// Samples how long writes wait for this node's disk, so that peers can tell if it is slow.
     pub(super) async fn disk_wait_loop(self: Arc<Self>) {
         let committer = self.core.replica().committer();
+        let (timeout, mut suspect_until) = (self.core.options.failure_timeout, Instant::now());
         while !self.core.is_stopping() {
             if !self.core.view().is_sole_member() {
+                // A sample at a random moment sees only the rest of a wait, or an idle disk, and so can miss a slow one.
+                if Instant::now() < suspect_until {
+                    self.await_next_write().await;
+                }
                 let began = Instant::now();
                 // A store that has failed makes the node unready.
                 let _ = committer.wait(committer.last_submitted()).await;
-                self.state.lock().disk_wait = began.elapsed();
+                let waited = began.elapsed();
+                self.state.lock().disk_wait = waited;
+                if waited > timeouts::node::usual_disk_wait(timeout) {
+                    suspect_until = Instant::now() + timeout;
+                }
             }
-            sleep(timeouts::node::ping_sample(
-                self.core.options.failure_timeout,
-            ))
-            .await;
+            sleep(timeouts::node::ping_sample(timeout)).await;
+        }
+    }
+
+    /// Returns when a write is submitted, or none has come for a while. It polls, so that writes pay nothing for it.
+    async fn await_next_write(&self) {
+        let committer = self.core.replica().committer();
+        let (interval, limit) = timeouts::node::next_write(self.core.options.failure_timeout);
+        let (before, began) = (committer.last_submitted(), Instant::now());
+        while committer.last_submitted() == before && began.elapsed() < limit {
+            sleep(interval).await;
         }
     }
 

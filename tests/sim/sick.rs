@@ -311,6 +311,23 @@ fn clients_are_served_by_another_node_while_a_disk_is_slow() {
 }
 
 #[test]
+fn a_slow_disk_is_noticed_although_it_is_idle_much_of_the_time() {
+    for seed in 0..10 {
+        simulate(async {
+            let world = in_use(Shape::Three.config(), seed).await;
+            world.set_slow_disk(0, true);
+            let began = Instant::now();
+            while coordinators(&world, 1).contains(&Some(world.id(0))) {
+                assert!(began.elapsed() < LEFT_WITHIN, "seed {seed}");
+                send(&world, 1, "INCR counter:0").await;
+                sleep(Duration::from_millis(600 + world.below(300))).await;
+            }
+            world.end();
+        });
+    }
+}
+
+#[test]
 fn clients_are_served_at_full_speed_soon_after_a_node_becomes_slow() {
     check(Sickness::Starved);
 }

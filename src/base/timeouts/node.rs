@@ -139,6 +139,11 @@ pub(crate) fn usual_disk_wait(failure_timeout: Duration) -> Duration {
     failure_timeout / 40
 }
 
+/// How often, and for how long, a node whose disk seems slow looks for the next write to time.
+pub(crate) fn next_write(failure_timeout: Duration) -> (Duration, Duration) {
+    (failure_timeout / 200, failure_timeout / 2)
+}
+
 /// A peer is slow only if most pings take this much longer than its fastest one.
 pub(crate) fn slow_ping(failure_timeout: Duration) -> Duration {
     failure_timeout / 80
