@@ -200,10 +200,13 @@ impl NodeCore {
     /// Whether this node may coordinate: it has caught up, has not resigned, and its store accepts writes.
     pub fn is_ready(&self) -> bool {
         let may = self.ready.load(Ordering::Relaxed) && !self.resignation.has_resigned();
-        // A node with a damaged table reports not ready, so that peers coordinate instead and do not rely on its copies.
+        // A node with a damaged table reports not ready, so that peers coordinate instead and do not rely on its copies. So
+        // does one with a damaged intent: its takeovers would never end, because no peer can fetch that intent.
+        let replica = self.replica();
         let is_damaged =
-            self.replica().damage().affects_whole_store() && !self.view().is_sole_member();
-        may && !is_damaged && self.replica().intake().accepts(Intake::All)
+            replica.damage().affects_whole_store() || !replica.intents().damaged_blobs().is_empty();
+        may && (!is_damaged || self.view().is_sole_member())
+            && replica.intake().accepts(Intake::All)
     }
 
     /// Returns the health state that this node reports to its peers.

@@ -15,7 +15,7 @@ use crate::base::id::{Partition, Region, Term};
 use crate::base::wire::Wire;
 use crate::model::Fault;
 use crate::model::intent::{Fence, Intent, Part};
-use crate::storage::{Change, Space, Store, StoreError, Ticket};
+use crate::storage::{Change, DamagedPart, Space, Store, StoreError, Ticket};
 
 /// The range of row keys in [`Space::Node`] under which fences and intents are stored.
 pub(crate) const STEP_KEYS: std::ops::Range<&[u8]> = FENCE_PREFIX..b"stepj";
@@ -138,6 +138,15 @@ impl IntentLog {
     pub fn all(&self) -> Vec<Arc<Intent>> {
         let intents = &self.state.lock().intents;
         intents.values().map(|(_, intent)| intent.clone()).collect()
+    }
+
+    /// Returns the blobs of all intents that are known to be damaged.
+    pub(crate) fn damaged_blobs(&self) -> Vec<DamagedPart> {
+        if self.pages.damage().failed_reads() == 0 {
+            return Vec::new();
+        }
+        let damaged = |intent: Arc<Intent>| self.pages.damaged_intent_blobs(&intent);
+        self.all().into_iter().flat_map(damaged).collect()
     }
 
     /// Returns a consistent snapshot of the fences and intents of the regions that `is_wanted` selects. An intent is omitted if

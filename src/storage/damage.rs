@@ -54,6 +54,14 @@ impl Damage {
         error
     }
 
+    /// Makes a damaged blob count as a file that the whole store depends on.
+    pub(crate) fn extend_to_store(&self, part: &DamagedPart) {
+        let mut parts = self.parts.lock();
+        if let (DamagedPart::Value(id), Some(what)) = (part, parts.get(part).cloned()) {
+            parts.insert(DamagedPart::File(format!("{id:016x}").into()), what);
+        }
+    }
+
     /// Removes a repaired or deleted file or value from the list of corrupt data.
     pub fn forget(&self, part: &DamagedPart) {
         self.parts.lock().remove(part);

@@ -138,6 +138,11 @@ async fn finish_intent(
     // An intent that could not be applied is kept and retried later.
     if is_done {
         let _ = step::remove_intent(coordinator.steps(), &intent, committed);
+    } else {
+        // No retry mends damage, and peers remove their copies of a committed intent. Only a refill brings its writes.
+        for blob in node.replica().pages().damaged_intent_blobs(&intent) {
+            node.replica().damage().extend_to_store(&blob);
+        }
     }
     node.concluding.0.lock().remove(&intent.id);
 }

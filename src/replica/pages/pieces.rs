@@ -7,7 +7,7 @@ use crate::causality::Text;
 use crate::causality::text::LargeText;
 use crate::model::intent::{Intent, replace_value_data, value_placeholder};
 use crate::model::{Delta, Fault};
-use crate::storage::Ticket;
+use crate::storage::{DamagedPart, Ticket};
 
 impl Pages {
     /// Encodes the deltas and their large values as the payload of an intent. Blocks if it must write a blob.
@@ -60,6 +60,14 @@ impl Pages {
                 *piece = Text::from_source(blob);
             }
         }
+    }
+
+    /// Returns the blobs of an intent that are known to be damaged.
+    pub(crate) fn damaged_intent_blobs(&self, intent: &Intent) -> Vec<DamagedPart> {
+        let blob_of = |piece| Blob::from_backed_text(piece, &self.blob_store);
+        let blobs = intent.pieces.iter().filter_map(blob_of);
+        let parts = blobs.map(|blob| DamagedPart::Value(blob.id));
+        parts.filter(|part| self.damage.has(part)).collect()
     }
 
     /// Releases the blobs of an intent whose deletion was submitted with `ticket`.

@@ -55,7 +55,8 @@ impl<'a> ValueScrubber<'a> {
         let damage = self.core.replica.damage();
         let mut met: BTreeSet<DamagedPart> = damage.parts().into_keys().collect();
         met.retain(|part| matches!(part, DamagedPart::Value(_)));
-        let mut left = BTreeSet::new();
+        // Read the intents before the rows, to which their blobs pass.
+        let mut left = BTreeSet::from_iter(self.core.replica.intents().damaged_blobs());
         for region in self.core.replica.regions().collect::<Vec<_>>() {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
