@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
 
 use super::place::coordinator;
-use super::process::{Cluster, Node, eventually, holdings, program};
+use super::process::{Cluster, Node, eventually, holdings, program, signal};
 use super::wire::{Value, Wire, request};
 
 const WORDS: &[&str] = &["--partitions", "8", "--peer-timeout-ms", "5000"];
@@ -229,6 +229,37 @@ fn a_command_that_reads_a_damaged_blob_succeeds_and_the_blob_is_repaired() {
     }
     check(node, key, BLOB);
     assert_eq!(node.figure("redynamo_damage_found_total"), 7);
+    assert_eq!(replaced(node), 0);
+}
+
+#[test]
+fn a_damaged_blob_of_a_write_that_no_peer_has_fetched_does_not_stop_the_cluster() {
+    // The coordinator must not miss its paused peers before it has stored the write.
+    let mut cluster = Cluster::of(3, &[WORDS, &["--failure-timeout-ms", "10000"]].concat());
+    let key = "key:0";
+    set(&cluster.nodes[0], key, SMALL);
+    let at = coordinator_of(&cluster, key);
+    cluster.nodes.swap(0, at);
+    let (node, others) = cluster.nodes.split_first().unwrap();
+    let (mut writer, large) = (node.wire(), value(key, BLOB));
+    let set = request(&[&b"SET"[..], key.as_bytes(), &large]);
+    others.iter().for_each(|it| signal(it.pid(), "STOP"));
+    writer.send(&set).unwrap();
+    eventually("the blob is written", || {
+        let is_whole = |path| fs::metadata(path).is_ok_and(|it| it.len() >= BLOB as u64);
+        files(&node.dir.join("blobs")).into_iter().any(is_whole)
+    });
+    spoil(node, "blobs", key, BLOB);
+    others.iter().for_each(|it| signal(it.pid(), "CONT"));
+    node.wait_until_it_says("Stored data is damaged");
+    let is_confirmed = !writer.read().unwrap().is_error();
+    eventually("the key is served", || {
+        !others[0].wire().call(&["STRLEN", key]).is_error()
+    });
+    await_health(node);
+    for each in &cluster.nodes {
+        check(each, key, if is_confirmed { BLOB } else { SMALL });
+    }
     assert_eq!(replaced(node), 0);
 }
 
