@@ -113,7 +113,7 @@ pub(super) struct ApplyPath<'a> {
     hints: &'a Hints,
     stamps: &'a Stamps,
     taps: &'a ChangeTrackers,
-    watches: &'a Watches,
+    pub(super) watches: &'a Watches,
     observer: &'a ObserverSlot,
     arrivals: &'a RemoteWriteCounts,
 }
@@ -374,11 +374,6 @@ impl ApplyPath<'_> {
             .map(Some)
     }
 
-    /// Records that a region's clock gains dots whose rows this replica has not seen.
-    pub(super) fn invalidate_watches(&self, region: Region) {
-        self.watches.forget_region(region);
-    }
-
     fn count_remote_write(&self, row: &Bytes, before: &Cell, after: &Cell) {
         if after.dots().any(|dot| !before.holds(dot)) {
             self.arrivals.record(row);
@@ -570,7 +565,7 @@ impl ApplyPath<'_> {
             if self.watches.any_active() {
                 let key = KeyId(region.db, head.token);
                 self.watches
-                    .invalidate_if_changed(key, &head.before, &head.after);
+                    .invalidate_if_changed(key, (&head.before, &head.after), gained);
             }
             let shown = state.clear.is_none().then_some(&*head.before);
             self.store_large_values(state, pages, (&head.row, shown), &mut head.after)?;

@@ -102,7 +102,7 @@ pub use self::sync::region_snapshot::Snapshot;
 pub(crate) use self::sync::weight::{ROW_COST_BYTES, row_and_byte_counts};
 pub(crate) use self::tap::{ChangeTracker, ChangeTrackers, TapError};
 pub(crate) use self::terms::{TERM_KEYS, TermTable};
-pub use self::watches::{RegionWatches, SentWatch};
+pub use self::watches::RegionWatches;
 pub(crate) use self::watches::{Watches, fingerprint};
 
 /// This node's rows, and the components that guard and observe their changes.

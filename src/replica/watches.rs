@@ -3,6 +3,9 @@
 //! A string's dots show every write to it. An absent key or a collection can return to an earlier state: the key comes and goes,
 //! or a member does. Such a key gets a random **offset** when it is watched, which is part of its [`fingerprint`]. The first
 //! write removes the offset, so the fingerprint never returns. Losing an offset for any other reason is safe: `EXEC` then aborts.
+//!
+//! The other owners hold copies, so that a watch survives its coordinator. A copy counts only if every write that its replica has
+//! applied was checked against the watch, here or on another owner.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,15 +20,13 @@ use crate::base::kind::Kind;
 use crate::base::wire::wire;
 use crate::causality::dot::put_dots;
 use crate::causality::{Cell, Clock, Dot, KeySummary, Payload};
-use crate::memory::HEADROOM;
+use crate::model::KeySet;
 use crate::model::intent::KeyId;
 use crate::model::key_reader::kind_of_head;
-use crate::model::{KeySet, RowKey, RowSource};
 use crate::ring::partition::Partitions;
 
-/// After this many new watches, without `maxmemory` and with it, those that no client needs any more are removed.
-const WATCHES_PER_SWEEP: usize = 50_000;
-const WATCHES_PER_SWEEP_WITH_MAXMEMORY: usize = 3_500;
+/// After this many new watches, those that no client needs any more are removed.
+const WATCHES_PER_SWEEP: usize = 3_500;
 
 /// The offsets of the watched keys.
 pub(crate) struct Watches {
@@ -36,12 +37,10 @@ pub(crate) struct Watches {
 
 #[derive(Default)]
 struct Table {
-    recent: HashMap<KeyId, Watch>,
-    /// The watches that began before the last sweep did.
-    older: HashMap<KeyId, Watch>,
+    regions: BTreeMap<Region, HashMap<KeyId, Watch>>,
+    count: usize,
+    count_after_sweep: usize,
     is_sweeping: bool,
-    /// How often each region has learned of writes without seeing their rows. Any of them may have been to a watched key.
-    gaps: BTreeMap<Region, u64>,
 }
 
 struct Watch {
@@ -50,13 +49,17 @@ struct Watch {
     /// already expired is no change.
     seen: Option<u128>,
     at: u64,
-    /// The region's count of gaps when the watch began.
-    gaps: u64,
+    /// Writes that another owner had checked before they arrived here. Those to the key are older than the watch.
+    checked_elsewhere: Clock,
+    /// Writes that this replica has applied and nobody is known to have checked. Any of them may have been to the key.
+    unchecked: Clock,
+    /// Whether the watch began after the last sweep did.
+    is_recent: bool,
 }
 
-/// A watch as it is sent to a new coordinator.
+/// A watch as it is sent to another owner.
 #[derive(Debug, Clone)]
-pub struct SentWatch {
+struct SentWatch {
     key: KeyId,
     offset: u128,
     seen: Option<u128>,
@@ -65,8 +68,15 @@ pub struct SentWatch {
 
 wire!(struct SentWatch { key, offset, seen, at });
 
-/// A replica's watches in one region, and a clock of the writes that it has checked against them.
-pub type RegionWatches = (Region, (Clock, Vec<SentWatch>));
+/// Watches in one region, and a clock of the writes that their sender has checked against them.
+#[derive(Debug, Clone)]
+pub struct RegionWatches {
+    region: Region,
+    checked: Clock,
+    watches: Vec<SentWatch>,
+}
+
+wire!(struct RegionWatches { region, checked, watches });
 
 /// Returns what `WATCH` compares of a key; empty if the key is absent and has no offset.
 pub(crate) fn fingerprint(cell: &Cell, now: u64, offset: u128) -> Bytes {
@@ -93,6 +103,21 @@ fn fingerprint_hash(cell: &Cell, now: u64, offset: u128) -> Option<u128> {
     Some(xxh3_128(&out))
 }
 
+impl Watch {
+    fn is_valid(&self) -> bool {
+        self.unchecked.is_empty()
+    }
+
+    fn to_sent(&self, key: KeyId) -> Option<SentWatch> {
+        self.is_valid().then_some(SentWatch {
+            key,
+            offset: self.offset,
+            seen: self.seen,
+            at: self.at,
+        })
+    }
+}
+
 impl Watches {
     pub(super) fn new(partitions: Partitions) -> Watches {
         Watches {
@@ -109,79 +134,141 @@ impl Watches {
 
     /// Returns a key's offset, if it is watched.
     pub(crate) fn digest_offset(&self, key: KeyId) -> Option<u128> {
-        self.with_watch(key, |watch| watch.as_ref().map(|it| it.offset))
+        self.with_watch(key, |watch| {
+            Some(watch.as_ref().filter(|it| it.is_valid())?.offset)
+        })
     }
 
-    /// Watches a key whose head row is `cell`, and returns its offset. That is `fresh` unless the key is watched already. The
-    /// caller holds the key's lock.
-    pub(crate) fn watch_key(&self, key: KeyId, cell: &Cell, now: u64, fresh: u128) -> u128 {
-        let is_current =
-            |it: &Watch| it.offset != 0 && it.seen == fingerprint_hash(cell, now, it.offset);
-        let known = self.with_watch(key, |watch| watch.take().filter(is_current));
-        self.insert(key, cell, now, known.map_or(fresh, |it| it.offset))
+    /// Watches a key whose head row is `cell`, and returns its offset. That is `new_offset` unless the key is watched already.
+    /// The caller holds the key's lock.
+    pub(crate) fn watch_key(&self, key: KeyId, cell: &Cell, now: u64, new_offset: u128) -> u128 {
+        let is_current = |it: &Watch| {
+            it.is_valid() && it.offset != 0 && it.seen == fingerprint_hash(cell, now, it.offset)
+        };
+        self.with_watch(key, |watch| {
+            let offset = watch
+                .take()
+                .filter(is_current)
+                .map_or(new_offset, |it| it.offset);
+            *watch = Some(Watch {
+                offset,
+                seen: fingerprint_hash(cell, now, offset),
+                at: now,
+                checked_elsewhere: Clock::new(),
+                unchecked: Clock::new(),
+                is_recent: true,
+            });
+            offset
+        })
     }
 
-    /// Changes a key's offset by `by`, which cancels a change of its digest that `WATCH` must not see. A second call with the same
-    /// value undoes the first.
-    pub(crate) fn xor_digest_offset(&self, head: &[u8], by: u128) {
+    /// Changes a key's offset to cancel a change of its digest that `WATCH` must not see. A second call with the same value
+    /// undoes the first.
+    pub(crate) fn xor_digest_offset(&self, head: &[u8], digest_change: u128) {
         if let Some(key) = KeyId::of_row(head) {
-            self.with_watch(key, |watch| watch.iter_mut().for_each(|it| it.offset ^= by));
+            self.with_watch(key, |watch| {
+                watch.iter_mut().for_each(|it| it.offset ^= digest_change)
+            });
         }
     }
 
-    /// Ends the watch of a key if this change of its head row is visible.
-    pub(super) fn invalidate_if_changed(&self, key: KeyId, before: &Cell, after: &Cell) {
+    /// Ends the watch of a key if this change of its head row, which adds `new_dots` to the clock, is visible.
+    pub(super) fn invalidate_if_changed(
+        &self,
+        key: KeyId,
+        (before, after): (&Cell, &Cell),
+        new_dots: &[Dot],
+    ) {
         let is_written = |it: &mut Watch| {
-            kind_of_head(before, it.at) != kind_of_head(after, it.at)
-                || fingerprint_hash(after, it.at, it.offset) != it.seen
+            // Without a new dot a change only removes versions, and so alters the fingerprint for good.
+            let is_older = !it.checked_elsewhere.is_empty()
+                && new_dots
+                    .iter()
+                    .all(|dot| it.checked_elsewhere.contains(*dot));
+            !is_older
+                && (kind_of_head(before, it.at) != kind_of_head(after, it.at)
+                    || fingerprint_hash(after, it.at, it.offset) != it.seen)
         };
         self.with_watch(key, |watch| watch.take_if(is_written));
     }
 
     /// Ends the watch of a key if versions came and went without ever being in this row: within one step, or on other nodes.
-    /// `unseen` are the dots that the change adds to the clock. One of them may only number the removal of older versions, if
-    /// `may_mark` allows that.
+    /// `new_dots` are those that the change adds to the clock. One of them may only number the removal of older versions, if
+    /// `may_be_marker` allows that.
     pub(super) fn invalidate_if_unseen_writes<'d>(
         &self,
         row: &[u8],
         (before, after): (&Cell, &Cell),
-        unseen: impl Iterator<Item = &'d Dot>,
-        may_mark: impl Fn(Dot) -> bool,
+        new_dots: impl Iterator<Item = &'d Dot>,
+        may_be_marker: impl Fn(Dot) -> bool,
     ) {
         // A version that stays changes the fingerprint.
         if after.versions().iter().any(|it| !it.payload.is_tombstone()) {
             return;
         }
-        let mut gone = unseen.filter(|dot| !after.holds(**dot));
-        let is_written = match (gone.next(), gone.next()) {
-            (None, _) => false,
-            (Some(dot), None) => !may_mark(*dot) || before.dots().all(|it| after.holds(it)),
-            _ => true,
+        let is_written = |watch: &mut Watch| {
+            let mut gone = new_dots
+                .filter(|dot| !after.holds(**dot) && !watch.checked_elsewhere.contains(**dot));
+            match (gone.next(), gone.next()) {
+                (None, _) => false,
+                (Some(dot), None) => {
+                    !may_be_marker(*dot) || before.dots().all(|it| after.holds(it))
+                }
+                _ => true,
+            }
         };
-        if let Some(key) = KeyId::of_row(row).filter(|_| is_written) {
-            self.with_watch(key, |watch| *watch = None);
+        if let Some(key) = KeyId::of_row(row) {
+            self.with_watch(key, |watch| watch.take_if(is_written));
         }
     }
 
-    /// Ends all watches in a region.
-    pub(super) fn forget_region(&self, region: Region) {
-        if self.any_active() {
-            *self.table.lock().gaps.entry(region).or_default() += 1;
+    /// Records that a region joins a peer's clock, and so gains `new_dots` without seeing their rows.
+    pub(super) fn record_clock_join(&self, region: Region, peer_clock: &Clock, new_dots: &Clock) {
+        let mut table = self.table.lock();
+        let watches = table
+            .regions
+            .get_mut(&region)
+            .into_iter()
+            .flat_map(HashMap::values_mut);
+        for watch in watches.filter(|it| !it.checked_elsewhere.covers(new_dots)) {
+            // The whole clock has few intervals, whereas the new dots may have very many.
+            watch.unchecked.join(peer_clock);
+        }
+    }
+
+    pub(crate) fn any_has_unchecked_writes(&self, region: Region) -> bool {
+        let table = self.table.lock();
+        table
+            .regions
+            .get(&region)
+            .is_some_and(|it| !it.values().all(Watch::is_valid))
+    }
+
+    /// Counts the writes that a peer has checked as checked, for those of its watches that this replica has too.
+    pub(crate) fn merge_checked_writes(&self, theirs: &RegionWatches) {
+        let mut table = self.table.lock();
+        let Some(watches) = table.regions.get_mut(&theirs.region) else {
+            return;
+        };
+        for sent in &theirs.watches {
+            if let Some(watch) = watches
+                .get_mut(&sent.key)
+                .filter(|it| it.offset == sent.offset)
+            {
+                watch.unchecked = watch.unchecked.without(&theirs.checked);
+            }
         }
     }
 
     /// Returns whether enough watches have begun for a sweep. If so, the caller must call [`Watches::end_sweep`].
     pub(crate) fn begin_sweep(&self) -> bool {
-        let most = if HEADROOM.is_limited() {
-            WATCHES_PER_SWEEP_WITH_MAXMEMORY
-        } else {
-            WATCHES_PER_SWEEP
-        };
         let table = &mut *self.table.lock();
         // With many watches in use, sweep less often, so that the cost per watch stays constant.
-        let is_due = !table.is_sweeping && table.recent.len() >= most.max(table.older.len());
+        let due_at = table.count_after_sweep + WATCHES_PER_SWEEP.max(table.count_after_sweep);
+        let is_due = !table.is_sweeping && table.count >= due_at;
         if is_due {
-            table.older.extend(std::mem::take(&mut table.recent));
+            let watches = table.regions.values_mut().flat_map(HashMap::values_mut);
+            watches.for_each(|watch| watch.is_recent = false);
             table.is_sweeping = true;
         }
         is_due
@@ -189,60 +276,34 @@ impl Watches {
 
     /// Removes the watches that began before the sweep did and are not `in_use`.
     pub(crate) fn end_sweep(&self, in_use: &HashSet<KeyId>) {
-        let mut table = self.table.lock();
-        table.older.retain(|key, _| in_use.contains(key));
-        table.older.shrink_to_fit();
+        let table = &mut *self.table.lock();
+        for watches in table.regions.values_mut() {
+            watches.retain(|key, watch| watch.is_recent || in_use.contains(key));
+            watches.shrink_to_fit();
+        }
+        table.count = table.regions.values().map(HashMap::len).sum();
+        table.count_after_sweep = table.count;
         table.is_sweeping = false;
     }
 
-    fn insert(&self, key: KeyId, cell: &Cell, at: u64, offset: u128) -> u128 {
-        let seen = fingerprint_hash(cell, at, offset);
-        self.insert_sent_watch(SentWatch {
-            key,
-            offset,
-            seen,
-            at,
-        });
-        offset
-    }
-
-    fn insert_sent_watch(&self, watch: SentWatch) {
-        let (key, mut table) = (watch.key, self.table.lock());
-        let watch = Watch {
-            offset: watch.offset,
-            seen: watch.seen,
-            at: watch.at,
-            gaps: table.unseen_write_count(key.region(self.partitions)),
-        };
-        table.older.remove(&key);
-        table.recent.insert(key, watch);
-        self.any.store(true, Ordering::SeqCst);
-    }
-
-    /// Calls `work` with a key's watch, which it may change or remove.
+    /// Calls `work` with a key's watch, which it may add, change or remove.
     fn with_watch<T>(&self, key: KeyId, work: impl FnOnce(&mut Option<Watch>) -> T) -> T {
-        let mut table = self.table.lock();
-        let found = table.recent.remove(&key);
-        let is_recent = found.is_some();
-        let found = found.or_else(|| table.older.remove(&key));
-        let mut watch =
-            found.filter(|it| it.gaps == table.unseen_write_count(key.region(self.partitions)));
+        let table = &mut *self.table.lock();
+        let watches = table
+            .regions
+            .entry(key.region(self.partitions))
+            .or_default();
+        let elsewhere = table.count - watches.len();
+        let mut watch = watches.remove(&key);
         let result = work(&mut watch);
-        match watch {
-            Some(watch) if is_recent => drop(table.recent.insert(key, watch)),
-            Some(watch) => drop(table.older.insert(key, watch)),
-            None if table.recent.is_empty() && table.older.is_empty() => {
-                self.any.store(false, Ordering::SeqCst)
-            }
-            None => {}
+        if let Some(watch) = watch {
+            watches.insert(key, watch);
+        }
+        table.count = elsewhere + watches.len();
+        if self.any_active() != (table.count > 0) {
+            self.any.store(table.count > 0, Ordering::SeqCst);
         }
         result
-    }
-}
-
-impl Table {
-    fn unseen_write_count(&self, region: Region) -> u64 {
-        self.gaps.get(&region).copied().unwrap_or(0)
     }
 }
 
@@ -251,71 +312,67 @@ impl Replica {
         &self.watches
     }
 
-    /// Watches a key as its coordinator does, so that the watch survives a failover. `clock` holds the writes that the coordinator
-    /// has checked. If this replica has applied any other, that may have been to the key, and nothing is done.
-    pub(crate) fn adopt_coordinator_watch(
+    /// Returns this replica's watches in a region for another owner, if it has any.
+    pub(crate) fn watches_in(
         &self,
-        head: &Bytes,
-        offset: u128,
-        clock: &Clock,
-        now: u64,
-    ) {
-        let Some(key) = KeyId::of_row(head).filter(|_| RowKey::is_head(head)) else {
-            return;
-        };
-        let region = key.region(self.partitions);
-        if !self.is_valid_region(region) || self.is_held_by_long_work(region, &KeySet::all) {
-            return;
+        region: Region,
+        only_key: Option<KeyId>,
+    ) -> Option<RegionWatches> {
+        if !self.watches.any_active() || !self.can_lock_promptly(region) {
+            return None;
         }
-        let state = self.regions.lock(region);
-        if clock.covers(&state.clock)
-            && let Ok(cell) = self.reader().rows(&state).read_row(head)
-        {
-            self.watches.insert(key, &cell, now, offset);
-        }
-    }
-
-    /// Returns this replica's watches in some regions, for a new coordinator.
-    pub(crate) fn watches_in(&self, regions: &[Region]) -> Vec<RegionWatches> {
-        if !self.watches.any_active() {
-            return Vec::new();
-        }
-        // Read the clocks first: a watch that still exists afterwards has seen all writes in them.
-        let is_free = |it: &&Region| {
-            self.is_valid_region(**it) && !self.is_held_by_long_work(**it, &KeySet::all)
-        };
-        let clocks = regions.iter().filter(is_free);
-        let mut found = BTreeMap::from_iter(clocks.map(|it| (*it, (self.clock(*it), Vec::new()))));
+        // Read the clock first: a watch that is still valid afterwards has seen all writes in it.
+        let checked = self.clock(region);
         let table = self.watches.table.lock();
-        for (&key, watch) in table.recent.iter().chain(&table.older) {
-            let region = key.region(self.partitions);
-            if let Some((_, watches)) = found.get_mut(&region)
-                && watch.gaps == table.unseen_write_count(region)
-            {
-                watches.push(SentWatch {
-                    key,
-                    offset: watch.offset,
-                    seen: watch.seen,
-                    at: watch.at,
-                });
-            }
-        }
-        found.retain(|_, (_, watches)| !watches.is_empty());
-        found.into_iter().collect()
+        let all = table.regions.get(&region)?;
+        let watches: Vec<_> = match only_key {
+            Some(key) => vec![all.get(&key)?.to_sent(key)?],
+            None => all
+                .iter()
+                .filter_map(|(key, it)| it.to_sent(*key))
+                .collect(),
+        };
+        (!watches.is_empty()).then_some(RegionWatches {
+            region,
+            checked,
+            watches,
+        })
     }
 
-    /// Takes over the watches of an owner that has checked every write that this replica has applied.
-    pub(crate) fn adopt_watches(&self, (region, (clock, watches)): RegionWatches) {
-        if !self.is_valid_region(region) || self.is_held_by_long_work(region, &KeySet::all) {
-            return;
+    /// Copies another owner's watches. Returns whether all their keys now have a valid watch here.
+    pub(crate) fn adopt_watches(&self, theirs: &RegionWatches) -> bool {
+        if !self.can_lock_promptly(theirs.region) {
+            return false;
         }
-        let state = self.regions.lock(region);
-        for watch in watches.into_iter().filter(|_| clock.covers(&state.clock)) {
-            if watch.key.region(self.partitions) == region
-                && self.watches.digest_offset(watch.key).is_none()
-            {
-                self.watches.insert_sent_watch(watch);
-            }
+        let state = self.regions.lock(theirs.region);
+        self.watches.merge_checked_writes(theirs);
+        let checked_elsewhere = theirs.checked.without(&state.clock);
+        let unchecked = state.clock.without(&theirs.checked);
+        let is_in_region = |it: &&SentWatch| it.key.region(self.partitions) == theirs.region;
+        let mut are_valid = true;
+        for sent in theirs.watches.iter().filter(is_in_region) {
+            // Of two watches on one key, only the later can still be in use.
+            let is_outdated = |own: &Watch| {
+                own.offset != sent.offset
+                    && (own.at < sent.at || own.at == sent.at && unchecked.is_empty())
+            };
+            are_valid &= self.watches.with_watch(sent.key, |watch| {
+                watch.take_if(|own| is_outdated(own));
+                let copy = || Watch {
+                    offset: sent.offset,
+                    seen: sent.seen,
+                    at: sent.at,
+                    checked_elsewhere: checked_elsewhere.clone(),
+                    unchecked: unchecked.clone(),
+                    is_recent: true,
+                };
+                watch.get_or_insert_with(copy).is_valid()
+            });
         }
+        are_valid
+    }
+
+    fn can_lock_promptly(&self, region: Region) -> bool {
+        self.is_valid_region(region) && !self.is_held_by_long_work(region, &KeySet::all)
     }
 }

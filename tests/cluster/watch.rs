@@ -83,11 +83,11 @@ fn a_watch_of_an_absent_key_survives_a_failover() {
     assert_eq!(watchers.each_mut().map(is_aborted), [true, true, false]);
 }
 
-/// `maxmemory` makes nodes sweep their watches after a few thousand.
+/// Nodes sweep their watches after a few thousand.
 #[test]
 fn a_watch_outlasts_any_number_of_other_watches() {
     for count in [1, 3] {
-        let cluster = Cluster::of(count, &["--maxmemory", "500mb"]);
+        let cluster = Cluster::of(count, &[]);
         let mut watchers = Vec::from_iter(cluster.nodes.iter().map(Node::wire));
         for (at, watcher) in watchers.iter_mut().enumerate() {
             say_all(watcher, [&*format!("WATCH early:{at}")]);

@@ -15,6 +15,7 @@ use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
 use redynamo::coordinator::Coordinator;
 use redynamo::env::Env;
+use redynamo::node::Failover;
 use redynamo::peer::{CommandRequest, Request as PeerRequest};
 use redynamo::replication::routing::pipeline::Pipeline;
 use redynamo::replication::shared::transaction;
@@ -22,6 +23,7 @@ use redynamo::replication::{Finished, Task};
 use redynamo::resp::{Arguments, Reply};
 use simulator::World;
 use simulator::net::{Cut, PendingCall};
+use simulator::world::Crash;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -29,7 +31,7 @@ use super::list_append::history::Outcome;
 use super::list_append::requests::{Command, Connection, Request};
 use super::list_append::workload::pipelines::Pipelining;
 use super::ranked::Cluster;
-use super::scenarios::config;
+use super::scenarios::{config, send, started};
 use super::serializable::{Case, Keys, Run, Shape, SimConnection, TIMEOUT, is_calm, received};
 use super::simulate;
 use super::wire::Value;
@@ -340,4 +342,105 @@ fn a_watch_survives_a_failover_to_an_owner_that_missed_writes_to_other_keys() {
         }
         cluster.world.end();
     });
+}
+
+/// Watches a key through node 2 just after writing it, and checks after `pause` that `EXEC` aborts only if it was written again.
+async fn check_watch(world: &World, key: String, pause: Duration) {
+    let (watcher, quorum) = (
+        world.node(2).unwrap().0.coordinator.clone(),
+        Quorum::default(),
+    );
+    let write =
+        async |line: &str| assert!(!send(world, 2, &line.replace('#', &key)).await.is_error());
+    write("SADD # kept").await;
+    if world.below(2) == 0 {
+        write("DEL #").await;
+    }
+    let keys = [Bytes::from(key.clone())];
+    let watched = watcher
+        .fetch_fingerprints(Db(0), quorum, &keys)
+        .await
+        .unwrap();
+    let is_written = world.below(3) == 0;
+    if is_written {
+        write("SADD # member").await;
+        write("SREM # member").await;
+    }
+    sleep(pause).await;
+    let task = transaction::exec_task(Db(0), quorum, &watched, std::iter::empty());
+    let reply = watcher.run(task).await.reply;
+    assert!(!reply.is_error(), "{reply:?}");
+    assert_eq!(reply == Reply::NilArray, is_written, "{key}");
+}
+
+/// Makes keys come and go until `end`, so that the owners always differ a little.
+async fn write_other_keys(world: &World, end: Instant) {
+    let client = async |number| {
+        while Instant::now() < end {
+            send(world, 1, &format!("SET other:{number} v")).await;
+            send(world, 1, &format!("DEL other:{number}")).await;
+        }
+    };
+    join_all((0..3).map(client)).await;
+}
+
+/// Three nodes with one partition, which node 0 coordinates.
+async fn one_region(seed: u64) -> Arc<World> {
+    let mut config = config(3, 3, 1);
+    config.spread = false;
+    config.faults.weather.delay_ms = 1 + seed % 8;
+    started(config, seed).await
+}
+
+#[test]
+fn planned_handovers_under_load_abort_only_the_watches_of_written_keys() {
+    for seed in 0..super::number("REDYNAMO_SEEDS").unwrap_or(8) {
+        simulate(async {
+            let world = &one_region(seed).await;
+            let end = Instant::now() + Duration::from_secs(3);
+            let client = async |client| {
+                for round in (0..).take_while(|_| Instant::now() < end) {
+                    let pause = Duration::from_millis(world.below(4 << client));
+                    check_watch(world, format!("{seed}:{client}:{round}"), pause).await;
+                }
+            };
+            let operator = async {
+                for to in (1..).take_while(|_| Instant::now() < end) {
+                    sleep(Duration::from_millis(500)).await;
+                    let gossip = &world.node(0).unwrap().0.gossip;
+                    gossip.fail_over(Failover::To(world.id(to % 3))).unwrap();
+                }
+            };
+            join3(
+                join_all((0..10).map(client)),
+                write_other_keys(world, end),
+                operator,
+            )
+            .await;
+            world.end();
+        });
+    }
+}
+
+/// Anti-entropy runs several times between `WATCH` and the kill.
+#[test]
+fn the_death_of_a_busy_coordinator_aborts_only_the_watches_of_written_keys() {
+    for seed in 0..super::number("REDYNAMO_SEEDS").unwrap_or(8) {
+        simulate(async {
+            let world = &one_region(seed).await;
+            let time = Duration::from_secs(3);
+            let client = |client| check_watch(world, format!("{seed}:{client}"), time * 2);
+            let kill = async {
+                sleep(time).await;
+                world.crash(0, Crash::Kill);
+            };
+            join3(
+                join_all((0..10).map(client)),
+                write_other_keys(world, Instant::now() + time),
+                kill,
+            )
+            .await;
+            world.end();
+        });
+    }
 }

@@ -70,9 +70,9 @@ messages! {
         14 => AcceptNumbered { intent: Intent, number: u64, is_divisible: bool },
         /// To an owner: sync to disk what it has stored so far, after `delay_ms` at the latest.
         16 => Sync { delay_ms: u64 },
-        /// To an owner: note changes to a watched key too. The sender has seen none among the writes in `clock`.
-        15 => Watch { head: Bytes, offset: u128, clock: Clock },
-        /// To an owner: return its watches in these regions, which the sender is taking over.
+        /// To an owner: note changes to a watched key too. It declines if it has applied writes that the sender had not checked.
+        15 => Watch { watches: RegionWatches },
+        /// To an owner: return its watches in these regions.
         17 => Watches { regions: Vec<Region> },
         /// To any node: return the keys that its clients watch.
         18 => WatchedKeys,

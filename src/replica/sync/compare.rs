@@ -156,8 +156,10 @@ impl AntiEntropy<'_> {
         }
         if !state.clock.covers(&peer.clock) {
             state.record_remote_change();
-            self.apply_path.invalidate_watches(region);
             let news = peer.clock.without(&state.clock);
+            self.apply_path
+                .watches
+                .record_clock_join(region, &peer.clock, &news);
             // These dots enter the clock without their versions, which are superseded. Tell the region's other running syncs,
             // because the peers that they pull from may still hold those versions.
             state.syncs_in_flight.record_superseded(&news);

@@ -29,6 +29,7 @@ use crate::replication::leadership::lease::HeldLeases;
 use crate::replication::leadership::term::{GrantedTerm, HeldTerms};
 use crate::replication::shared::large::{TransferError, Transfers};
 use crate::replication::shared::throttle::WorkPriority;
+use crate::replication::shared::watched::fetch_watches;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// The number of partitions whose Merkle roots one message requests.
@@ -440,6 +441,13 @@ impl Syncs {
                 None => return Err(SyncError::Changed),
             }
         };
+        // The peer has seen the rows of the writes that arrived here only as dots. See rule 24 (watches).
+        let watches = self.core.replica.watches();
+        if watches.any_has_unchecked_writes(region) {
+            for theirs in Box::pin(fetch_watches(&self.core, peer, &[region])).await {
+                watches.merge_checked_writes(&theirs);
+            }
+        }
         let stored = self.core.replica.committer().wait(ticket);
         stored.await.map_err(Fault::from)?;
         metrics::SYNCED_REGIONS.increment();

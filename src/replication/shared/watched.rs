@@ -3,23 +3,25 @@
 //!
 //! Adding an existing member gives it a new dot, so that it survives a concurrent removal, and deliveries to a group write rows
 //! of the stream. Redis sees no change in either, so the coordinator cancels such writes in the key's offset. The other owners do
-//! not, so after a failover they count as changes.
+//! not, so they count as changes if the coordinator fails.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 
+use crate::base::id::{NodeId, Region};
 use crate::base::kind::Kind;
 use crate::cluster::WATCHES;
 use crate::commands::events::{has_changed_nothing, may_change_nothing};
 use crate::commands::{Answer, Call};
 use crate::model::intent::KeyId;
 use crate::model::key_reader::kind_of_head;
-use crate::model::{Draft, KeySet, KeyTransition, RowKey, View};
+use crate::model::{Draft, KeyTransition, View};
 use crate::peer::{Request, Response, StepRequest, StepResponse};
-use crate::replica::fingerprint;
+use crate::replica::{RegionWatches, fingerprint};
 use crate::replication::CoordinatorCore;
 use crate::resp::Reply;
 use crate::ring::Token;
@@ -84,8 +86,11 @@ impl KeyWatcher {
         };
         let id = KeyId(db, Token::of(key));
         let offset = self.core.replica.watches().watch_key(id, &cell, now, fresh);
-        if offset == fresh && fresh != 0 && !members.is_sole_member() {
-            self.send_watch_to_owners(id, RowKey::head(db, key));
+        if fresh != 0 && !members.is_sole_member() {
+            // In a task of its own, because the caller holds the region's lock.
+            self.core
+                .env
+                .spawn(Box::pin(send_watch_to_owners(self.core.clone(), id)));
         }
         self.sweep_if_due();
         Ok(Reply::Bulk(fingerprint(&cell, now, offset)))
@@ -112,29 +117,6 @@ impl KeyWatcher {
             }
             in_use.extend(own.keys());
             core.replica.watches().end_sweep(&in_use);
-        }));
-    }
-
-    /// Sends a new watch to the key's other owners. This needs a task of its own, because the caller holds the region's lock.
-    fn send_watch_to_owners(&self, key: KeyId, head: Bytes) {
-        let core = self.core.clone();
-        self.core.env.spawn(Box::pin(async move {
-            let (replica, region) = (&core.replica, key.region(core.replica.partitions()));
-            if replica.is_held_by_long_work(region, &KeySet::all) {
-                return;
-            }
-            // Read the clock first: a watch that still exists afterwards has seen all writes in it.
-            let clock = replica.clock(region);
-            if let Some(offset) = replica.watches().digest_offset(key) {
-                let request = Request::Step(Box::new(StepRequest::Watch {
-                    head,
-                    offset,
-                    clock,
-                }));
-                for peer in core.view.load().live_joint_peers(region) {
-                    drop(core.env.call(peer, &request));
-                }
-            }
         }));
     }
 
@@ -169,4 +151,44 @@ impl KeyWatcher {
             noted.push((became.head, by));
         }
     }
+}
+
+/// Copies a key's watch to its other owners.
+async fn send_watch_to_owners(core: Arc<CoordinatorCore>, key: KeyId) {
+    let region = key.region(core.replica.partitions());
+    let send_to = |peer| {
+        let watches = core.replica.watches_in(region, Some(key))?;
+        Some(core.ask(
+            peer,
+            &Request::Step(Box::new(StepRequest::Watch { watches })),
+        ))
+    };
+    let copy_to = |peer| async move {
+        // Writes have overtaken the copy if it is declined. By now this node has checked them.
+        if matches!(send_to(peer)?.await?, Response::Step(it) if matches!(*it, StepResponse::Declined))
+        {
+            send_to(peer)?.await;
+        }
+        Some(())
+    };
+    let peers = core.view.load().live_joint_peers(region);
+    join_all(peers.into_iter().map(copy_to)).await;
+}
+
+/// Returns a peer's watches in `regions`; none if it does not respond.
+pub(in crate::replication) async fn fetch_watches(
+    core: &CoordinatorCore,
+    peer: NodeId,
+    regions: &[Region],
+) -> Vec<RegionWatches> {
+    let regions = regions.to_vec();
+    let request = Request::Step(Box::new(StepRequest::Watches { regions }));
+    let is_supported = core.view.load().supports(peer, WATCHES);
+    if is_supported
+        && let Some(Response::Step(response)) = core.ask(peer, &request).await
+        && let StepResponse::Watches { watches } = *response
+    {
+        return watches;
+    }
+    Vec::new()
 }

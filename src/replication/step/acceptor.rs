@@ -131,17 +131,16 @@ fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRe
         StepRequest::Delivered { id } => ready_response(done_if(
             !id.is_fenced() && replica.intents().remove(&id).is_ok(),
         )),
-        StepRequest::Watch {
-            head,
-            offset,
-            clock,
-        } => {
-            replica.adopt_coordinator_watch(&head, offset, &clock, steps.core.env.now_ms());
+        StepRequest::Watch { watches } => {
+            let is_valid = replica.adopt_watches(&watches);
             steps.watched.sweep_if_due();
-            ready_response(StepResponse::Done)
+            ready_response(done_if(is_valid))
         }
         StepRequest::Watches { regions } => ready_response(StepResponse::Watches {
-            watches: replica.watches_in(&regions),
+            watches: regions
+                .iter()
+                .filter_map(|it| replica.watches_in(*it, None))
+                .collect(),
         }),
         StepRequest::WatchedKeys => ready_response(StepResponse::WatchedKeys {
             keys: steps.watched.in_use.keys(),

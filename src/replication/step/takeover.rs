@@ -23,8 +23,8 @@ use super::verdict::StuckRegions;
 use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::{check, enforce};
-use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
-use crate::cluster::{ClusterView, INTERNAL_STEPS, WATCHES};
+use crate::base::timeouts::replication::{FENCE_FOR_PEER, LATE_WATCHES, STEP, STEP_POLL};
+use crate::cluster::{ClusterView, INTERNAL_STEPS};
 use crate::metrics;
 use crate::model::KeySet;
 use crate::model::intent::{Fence, Intent};
@@ -34,6 +34,7 @@ use crate::replication::CoordinatorCore;
 use crate::replication::shared::quorum::Nodes;
 use crate::replication::shared::throttle::WorkPriority;
 use crate::replication::shared::trace::{self, TraceEvent};
+use crate::replication::shared::watched::fetch_watches;
 
 /// The number of regions pulled from one peer concurrently.
 const MAX_CONCURRENT_PULLS: usize = 16;
@@ -382,6 +383,7 @@ async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) ->
     let (decided, intents) = compute_fences(steps, terms).await;
     decided.first()?;
     store_on_majority(steps, &view, wanted, &decided, &intents).await?;
+    Box::pin(adopt_watches(steps, &view, &decided)).await;
     for intent in &intents {
         lock_keys_of(steps, intent).await;
     }
@@ -437,7 +439,6 @@ async fn gather_from_majority(
             .buffer_unordered(MAX_CONCURRENT_PULLS)
             .collect()
             .await;
-        Box::pin(adopt_watches(steps, peer, wanted.db, claims)).await;
         Some((peer, BTreeSet::from_iter(missed.into_iter().flatten())))
     };
     let peers = view.live_joint_peers(wanted);
@@ -463,25 +464,28 @@ async fn gather_from_majority(
     }
 }
 
-/// Copies a peer's watches, which this node lacks if it has missed writes or is a new owner. See rule 24 (watches).
-async fn adopt_watches(
-    steps: &Arc<StepEngine>,
-    peer: NodeId,
-    db: Db,
-    claims: &[(Partition, Term)],
-) {
-    if !steps.core.view.load().supports(peer, WATCHES) {
+/// Copies the owners' watches, once the fences keep the former coordinator from beginning more. See rule 24 (watches).
+async fn adopt_watches(steps: &StepEngine, view: &ClusterView, fences: &[(Region, Fence)]) {
+    let regions = &Vec::from_iter(fences.iter().map(|(region, _)| *region));
+    let Some(&region) = regions.first() else {
         return;
-    }
-    let region = |&(partition, _): &(Partition, Term)| Region { db, partition };
-    let regions = claims.iter().map(region).collect();
-    let request = StepRequest::Watches { regions };
-    if let StepResponse::Watches { watches } =
-        call_with_deadline(steps, peer, request, steps.core.call_deadline()).await
+    };
+    let adopt_from = |peer| async move {
+        for watches in fetch_watches(&steps.core, peer, regions).await {
+            steps.replica.adopt_watches(&watches);
+        }
+        peer
+    };
+    let peers = view.live_joint_peers(region);
+    let mut pending: FuturesUnordered<_> = peers.into_iter().map(adopt_from).collect();
+    let mut asked = Nodes::from_slice(&[view.me]);
+    while !view.is_majority(region, |node| asked.contains(&node))
+        && let Some(peer) = pending.next().await
     {
-        let adopt = |watches| steps.replica.adopt_watches(watches);
-        watches.into_iter().for_each(adopt);
+        asked.push(peer);
     }
+    // The former coordinator may be among the rest. It has the latest watches, but may be sick.
+    let _ = timeout(LATE_WATCHES, pending.count()).await;
 }
 
 /// Asks a peer to grant the terms in `claims`, and merges the peer's fences and intents into the local ones.
