@@ -27,11 +27,13 @@ struct RoundTrips {
 }
 
 impl PingDelays {
-    /// Records a ping to `peer` that was `sent` then, and `took` this long. The delay of a peer that `is_busy` does not count.
+    /// Records a ping to `peer` that was `sent` then, and `took` this long. The delay of a peer that `is_busy` does not count. A ping
+    /// does not wait for the peer's disk, but commands do, so `disk_delay` is added.
     pub(crate) fn record_ping(
         &mut self,
         peer: NodeId,
         (took, is_busy): (Duration, bool),
+        disk_delay: Duration,
         sent: Duration,
         failure_timeout: Duration,
     ) {
@@ -48,7 +50,7 @@ impl PingDelays {
         }
         trips.last_at = Some(sent);
         let took = if is_busy { trips.fastest } else { took };
-        trips.recent.push_back(took);
+        trips.recent.push_back(took + disk_delay);
         if trips.recent.len() > PINGS_KEPT {
             trips.recent.pop_front();
         }
@@ -149,7 +151,7 @@ mod tests {
             for (peer, (distance, delay, is_busy)) in PEERS.into_iter().zip(peers) {
                 let took = Duration::from_millis(distance + if ping < 20 { 0 } else { delay });
                 let now = Duration::from_millis(250 * ping);
-                delays.record_ping(peer, (took, is_busy), now, TIMEOUT);
+                delays.record_ping(peer, (took, is_busy), Duration::ZERO, now, TIMEOUT);
             }
         }
         delays.slow_among(&PEERS, TIMEOUT)

@@ -121,25 +121,26 @@ impl Leadership {
         round_trip: Option<Duration>,
     ) {
         let (now, timeout) = (self.liveness.now(), self.core.options.failure_timeout);
-        // Pings may wait behind the data of a large command.
-        let is_busy = theirs.is_busy || self.has_large_work();
+        // Pings and writes may wait behind the data of a large command.
+        let (is_busy, disk_wait) = if self.has_large_work() {
+            (true, Duration::ZERO)
+        } else {
+            (theirs.is_busy, Duration::from_millis(theirs.disk_wait_ms))
+        };
         let mut state = self.state.lock();
         state.demotions.merge(&theirs.demotions);
         state.slow.insert(peer, theirs.slow);
         if let Some(took) = round_trip {
             let sent = now.saturating_sub(took);
-            // A ping does not wait for the disk, but commands do.
-            let disk_wait = Duration::from_millis(theirs.disk_wait_ms);
-            let took = took + disk_wait.saturating_sub(timeouts::node::usual_disk_wait(timeout));
+            let disk_delay = disk_wait.saturating_sub(timeouts::node::usual_disk_wait(timeout));
             state
                 .delays
-                .record_ping(peer, (took, is_busy), sent, timeout);
+                .record_ping(peer, (took, is_busy), disk_delay, sent, timeout);
         }
     }
 
     /// Samples how long writes wait for this node's disk, so that peers can tell if it is slow.
     pub(super) async fn disk_wait_loop(self: Arc<Self>) {
-        let committer = self.core.replica().committer();
         let (timeout, mut suspect_until) = (self.core.options.failure_timeout, Instant::now());
         while !self.core.is_stopping() {
             if !self.core.view().is_sole_member() {
@@ -147,16 +148,30 @@ impl Leadership {
                 if Instant::now() < suspect_until {
                     self.await_next_write().await;
                 }
-                let began = Instant::now();
-                // A store that has failed makes the node unready.
-                let _ = committer.wait(committer.last_submitted()).await;
-                let waited = began.elapsed();
+                let waited = self.measure_disk_wait().await;
                 self.state.lock().disk_wait = waited;
                 if waited > timeouts::node::usual_disk_wait(timeout) {
                     suspect_until = Instant::now() + timeout;
                 }
             }
             sleep(timeouts::node::ping_sample(timeout)).await;
+        }
+    }
+
+    /// Returns for how long the writes submitted so far were seen to be uncommitted. The time until this task is woken would also
+    /// include its wait for a busy thread.
+    async fn measure_disk_wait(&self) -> Duration {
+        let committer = self.core.replica().committer();
+        let (interval, _) = timeouts::node::next_write(self.core.options.failure_timeout);
+        let (last, began, mut waited) =
+            (committer.last_submitted(), Instant::now(), Duration::ZERO);
+        loop {
+            let elapsed = began.elapsed();
+            if committer.committed() >= last || committer.has_failed() {
+                return waited;
+            }
+            waited = elapsed;
+            sleep(interval).await;
         }
     }
 

@@ -400,7 +400,7 @@ fn planned_handovers_under_load_abort_only_the_watches_of_written_keys() {
             let end = Instant::now() + Duration::from_secs(3);
             let client = async |client| {
                 for round in (0..).take_while(|_| Instant::now() < end) {
-                    let pause = Duration::from_millis(world.below(4 << client));
+                    let pause = Duration::from_millis(world.below(4_u64 << client));
                     check_watch(world, format!("{seed}:{client}:{round}"), pause).await;
                 }
             };

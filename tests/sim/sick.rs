@@ -2,7 +2,6 @@
 //!
 //! Clients of every node increment counters while one node is sick, and after it has returned. [`Service`] judges what they got.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,24 +116,21 @@ impl Service {
     /// Describes each increment, through any node, that returned no more than one that had ended before it began, or the same as
     /// another.
     fn wrong_counts(&self) -> Vec<String> {
-        let count = |it: &Call| match it.reply {
-            Reply::Int(count) => Some((it.key, count)),
+        let counted = self.calls.iter().filter_map(|call| match call.reply {
+            Reply::Int(count) => Some(((call.key, count), call)),
             _ => None,
-        };
-        let mut seen = BTreeSet::new();
-        let is_wrong = |call: &&Call| {
-            let Some(own) = count(call) else { return false };
-            let earlier = self
-                .calls
-                .iter()
-                .filter(|it| it.key == call.key && it.ended < call.began);
-            !seen.insert(own) || earlier.filter_map(count).any(|it| it >= own)
-        };
-        self.calls
-            .iter()
-            .filter(is_wrong)
-            .map(|it| format!("{it:?}"))
-            .collect()
+        });
+        let mut counted = Vec::from_iter(counted);
+        counted.sort_by_key(|(count, _)| *count);
+        // From the highest count down, note when the first call with a higher count ended.
+        let (mut first_end, mut former, mut wrong) = ([Duration::MAX; KEYS], None, Vec::new());
+        for (count, call) in counted.into_iter().rev() {
+            if former.replace(count) == Some(count) || first_end[call.key] < call.began {
+                wrong.push(format!("{call:?}"));
+            }
+            first_end[call.key] = first_end[call.key].min(call.ended);
+        }
+        wrong
     }
 
     /// Returns the median time of the calls that nodes other than `sick` began within `period`, for the slowest key.
@@ -153,6 +149,29 @@ impl Service {
         };
         (0..KEYS).map(of_key).max().unwrap()
     }
+}
+
+#[test]
+fn the_checker_finds_a_count_that_repeats_or_goes_back() {
+    let wrong_among = |calls: [(u64, i64); 2]| {
+        let call = |(began, count)| Call {
+            node: 0,
+            key: 0,
+            began: seconds(began),
+            ended: seconds(began + 2),
+            reply: Reply::Int(count),
+        };
+        Service {
+            calls: calls.map(call).into(),
+            changes: 0,
+        }
+        .wrong_counts()
+        .len()
+    };
+    assert_eq!(wrong_among([(0, 1), (3, 2)]), 0);
+    assert_eq!(wrong_among([(0, 2), (1, 1)]), 0, "they overlap");
+    assert_eq!(wrong_among([(0, 2), (3, 1)]), 1);
+    assert_eq!(wrong_among([(0, 1), (1, 1)]), 1);
 }
 
 fn coordinators(world: &World, observer: usize) -> Vec<Option<NodeId>> {
@@ -311,11 +330,14 @@ fn clients_are_served_by_another_node_while_a_disk_is_slow() {
 }
 
 #[test]
-fn a_slow_disk_is_noticed_although_it_is_idle_much_of_the_time() {
+fn a_slow_disk_is_noticed_although_it_is_often_idle_or_the_cpu_is_busy() {
     for seed in 0..10 {
         simulate(async {
             let world = in_use(Shape::Three.config(), seed).await;
             world.set_slow_disk(0, true);
+            if seed % 2 == 1 {
+                world.node(0).unwrap().1.set_busy();
+            }
             let began = Instant::now();
             while coordinators(&world, 1).contains(&Some(world.id(0))) {
                 assert!(began.elapsed() < LEFT_WITHIN, "seed {seed}");
@@ -368,37 +390,52 @@ fn a_node_that_was_isolated_claims_no_term_and_deposes_nobody() {
     }
 }
 
+/// Restarts node 0 with its clock an hour ahead. Returns how many locks were lost or granted twice, and that node's fault.
+fn locks_broken_by_a_fast_clock(config: SimConfig) -> (usize, Option<DemotionReason>) {
+    simulate(async {
+        let world = in_use(config, 1).await;
+        world.crash(0, Crash::Stop);
+        sleep(seconds(3)).await;
+        let keys: Vec<String> = (0..40).map(|at| format!("lock:{at}")).collect();
+        for key in &keys {
+            assert_eq!(
+                send(&world, 1, &format!("SET {key} anna EX 1800")).await,
+                Reply::ok()
+            );
+        }
+        world.set_clock(0, 3_600_000);
+        world.start(0);
+        let mut broken = 0;
+        for (round, key) in keys.iter().enumerate().take(30) {
+            sleep(Duration::from_millis(500)).await;
+            let second_lock = send(&world, round % 3, &format!("SET {key} ben NX")).await;
+            broken += usize::from(second_lock != Reply::Nil);
+        }
+        for key in &keys {
+            broken += usize::from(send(&world, 1, &format!("EXISTS {key}")).await != Reply::Int(1));
+        }
+        let view = world.node(1).unwrap().0.coordinator.view().load_full();
+        let fault = view.active_fault(world.id(0));
+        world.end();
+        (broken, fault)
+    })
+}
+
 #[test]
 fn a_node_that_restarts_with_a_fast_clock_expires_nothing() {
     for shape in Shape::ALL {
-        simulate(async {
-            let world = in_use(shape.config(), 1).await;
-            world.crash(0, Crash::Stop);
-            sleep(seconds(3)).await;
-            let keys: Vec<String> = (0..40).map(|at| format!("session:{at}")).collect();
-            for key in &keys {
-                assert_eq!(
-                    send(&world, 1, &format!("SET {key} anna EX 1800")).await,
-                    Reply::ok()
-                );
-            }
-            world.set_clock(0, 3_600_000);
-            world.start(0);
-            let exists = format!("EXISTS {}", keys.join(" "));
-            for (round, key) in keys.iter().enumerate().take(30) {
-                sleep(Duration::from_millis(500)).await;
-                let second_lock = send(&world, round % 3, &format!("SET {key} ben NX")).await;
-                assert_eq!(second_lock, Reply::Nil, "{shape:?}");
-            }
-            assert_eq!(send(&world, 1, &exists).await, Reply::Int(40), "{shape:?}");
-            let view = world.node(1).unwrap().0.coordinator.view().load_full();
-            assert_eq!(
-                view.active_fault(world.id(0)),
-                Some(DemotionReason::WrongClock)
-            );
-            world.end();
-        });
+        let found = locks_broken_by_a_fast_clock(shape.config());
+        assert_eq!(found, (0, Some(DemotionReason::WrongClock)), "{shape:?}");
     }
+}
+
+#[test]
+fn a_fast_clock_breaks_locks_in_a_cluster_without_demotions() {
+    let config = SimConfig {
+        hidden_features: DEMOTIONS,
+        ..Shape::Three.config()
+    };
+    assert_ne!(locks_broken_by_a_fast_clock(config).0, 0);
 }
 
 /// Pauses node 0, and returns how long after its return it coordinates again; `None` if not within five minutes.

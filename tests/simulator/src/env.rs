@@ -77,6 +77,7 @@ pub struct SimEnv {
     tasks: Mutex<JoinSet<()>>,
     gate: Arc<Gate>,
     slow_disk: AtomicBool,
+    is_busy: AtomicBool,
     /// Closed while the disk hangs.
     disk_gate: Arc<Gate>,
     has_ended: AtomicBool,
@@ -146,6 +147,7 @@ impl SimEnv {
             tasks: Mutex::default(),
             gate: Arc::default(),
             slow_disk: AtomicBool::new(false),
+            is_busy: AtomicBool::new(false),
             disk_gate: Arc::default(),
             has_ended: AtomicBool::new(false),
         })
@@ -167,6 +169,11 @@ impl SimEnv {
 
     pub fn set_slow_disk(&self, slow: bool) {
         self.slow_disk.store(slow, Ordering::Relaxed);
+    }
+
+    /// Makes the node report that it uses a whole core.
+    pub fn set_busy(&self) {
+        self.is_busy.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn set_hung_disk(&self, hung: bool) {
@@ -209,6 +216,14 @@ impl SimEnv {
 impl Env for SimEnv {
     fn now_ms(&self) -> u64 {
         self.clock.now_ms()
+    }
+
+    fn cpu_time(&self) -> Duration {
+        if self.is_busy.load(Ordering::Relaxed) {
+            Duration::from_millis(self.net.now_ms())
+        } else {
+            Duration::ZERO
+        }
     }
 
     fn uptime_ms(&self) -> u64 {
