@@ -49,7 +49,7 @@ struct Watch {
     /// already expired is no change.
     seen: Option<u128>,
     at: u64,
-    /// Writes that another owner had checked before they arrived here. Those to the key are older than the watch.
+    /// Writes that another owner has checked, and that may yet arrive here. Those to the key are older than the watch.
     checked_elsewhere: Clock,
     /// Writes that this replica has applied and nobody is known to have checked. Any of them may have been to the key.
     unchecked: Clock,
@@ -236,12 +236,9 @@ impl Watches {
         }
     }
 
-    pub(crate) fn any_has_unchecked_writes(&self, region: Region) -> bool {
+    pub(crate) fn any_in(&self, region: Region) -> bool {
         let table = self.table.lock();
-        table
-            .regions
-            .get(&region)
-            .is_some_and(|it| !it.values().all(Watch::is_valid))
+        table.regions.get(&region).is_some_and(|it| !it.is_empty())
     }
 
     /// Counts the writes that a peer has checked as checked, for those of its watches that this replica has too.
@@ -256,6 +253,7 @@ impl Watches {
                 .filter(|it| it.offset == sent.offset)
             {
                 watch.unchecked = watch.unchecked.without(&theirs.checked);
+                watch.checked_elsewhere.join(&theirs.checked);
             }
         }
     }

@@ -389,6 +389,7 @@ async fn one_region(seed: u64) -> Arc<World> {
     let mut config = config(3, 3, 1);
     config.spread = false;
     config.faults.weather.delay_ms = 1 + seed % 8;
+    config.faults.weather.reordering = if seed.is_multiple_of(2) { 0.3 } else { 0.0 };
     started(config, seed).await
 }
 
@@ -397,7 +398,7 @@ fn planned_handovers_under_load_abort_only_the_watches_of_written_keys() {
     for seed in 0..super::number("REDYNAMO_SEEDS").unwrap_or(8) {
         simulate(async {
             let world = &one_region(seed).await;
-            let end = Instant::now() + Duration::from_secs(3);
+            let end = Instant::now() + Duration::from_secs(4);
             let client = async |client| {
                 for round in (0..).take_while(|_| Instant::now() < end) {
                     let pause = Duration::from_millis(world.below(4_u64 << client));
@@ -406,7 +407,7 @@ fn planned_handovers_under_load_abort_only_the_watches_of_written_keys() {
             };
             let operator = async {
                 for to in (1..).take_while(|_| Instant::now() < end) {
-                    sleep(Duration::from_millis(500)).await;
+                    sleep(Duration::from_millis(1_200)).await;
                     let gossip = &world.node(0).unwrap().0.gossip;
                     gossip.fail_over(Failover::To(world.id(to % 3))).unwrap();
                 }

@@ -77,8 +77,6 @@ pub(crate) const OUTCOME: PeerTimeouts = times(4);
 pub(crate) const STEP: PeerTimeouts = times(5);
 /// The pause before an undecided step is checked again.
 pub(crate) const STEP_POLL: Duration = Duration::from_millis(20);
-/// How long a takeover waits for the watches of the other owners, once it has those of a majority.
-pub(crate) const LATE_WATCHES: Duration = Duration::from_millis(25);
 /// A forwarded command times out this much earlier on its coordinator than on the forwarding node, to leave time for the reply.
 pub(crate) const REPLY_MARGIN: PeerTimeouts = HALF;
 /// How long a peer's request waits for this node to finish taking over as coordinator.

@@ -428,6 +428,13 @@ impl Syncs {
         self.verify_pull((peer, region), &theirs, &pulling, &differed)
             .await?;
         pulling.mark_verified();
+        // The peer has seen the rows of the writes that will arrive here only as dots. See rule 24 (watches).
+        let watches = self.core.replica.watches();
+        if watches.any_in(region) {
+            for theirs in Box::pin(fetch_watches(&self.core, peer, &[region])).await {
+                watches.merge_checked_writes(&theirs);
+            }
+        }
         let ticket = loop {
             let doubtful = pulling.take_rows_to_recheck().ok_or(SyncError::Changed)?;
             try_join_all(doubtful.iter().map(|row| self.sync_row(peer, region, row))).await?;
@@ -441,13 +448,6 @@ impl Syncs {
                 None => return Err(SyncError::Changed),
             }
         };
-        // The peer has seen the rows of the writes that arrived here only as dots. See rule 24 (watches).
-        let watches = self.core.replica.watches();
-        if watches.any_has_unchecked_writes(region) {
-            for theirs in Box::pin(fetch_watches(&self.core, peer, &[region])).await {
-                watches.merge_checked_writes(&theirs);
-            }
-        }
         let stored = self.core.replica.committer().wait(ticket);
         stored.await.map_err(Fault::from)?;
         metrics::SYNCED_REGIONS.increment();

@@ -23,8 +23,8 @@ use super::verdict::StuckRegions;
 use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::{check, enforce};
-use crate::base::timeouts::replication::{FENCE_FOR_PEER, LATE_WATCHES, STEP, STEP_POLL};
-use crate::cluster::{ClusterView, INTERNAL_STEPS};
+use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
+use crate::cluster::{ClusterView, DemotionReason, INTERNAL_STEPS};
 use crate::metrics;
 use crate::model::KeySet;
 use crate::model::intent::{Fence, Intent};
@@ -380,10 +380,14 @@ async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) ->
     // owners lack.
     steps.lost_copies.mark_handoff_incomplete();
     let terms = gather_from_majority(steps, &view, wanted, claims).await;
+    let former_coordinators = terms
+        .keys()
+        .filter_map(|it| Some(log.fence(*it)?.term.node))
+        .collect();
     let (decided, intents) = compute_fences(steps, terms).await;
     decided.first()?;
     store_on_majority(steps, &view, wanted, &decided, &intents).await?;
-    Box::pin(adopt_watches(steps, &view, &decided)).await;
+    Box::pin(copy_watches(steps, &decided, former_coordinators)).await;
     for intent in &intents {
         lock_keys_of(steps, intent).await;
     }
@@ -464,28 +468,44 @@ async fn gather_from_majority(
     }
 }
 
-/// Copies the owners' watches, once the fences keep the former coordinator from beginning more. See rule 24 (watches).
-async fn adopt_watches(steps: &StepEngine, view: &ClusterView, fences: &[(Region, Fence)]) {
-    let regions = &Vec::from_iter(fences.iter().map(|(region, _)| *region));
+/// Copies the watches of a majority of the owners, and of each former coordinator that is not sick. The new `fences` keep those
+/// from beginning more. See rule 24 (watches).
+async fn copy_watches(
+    steps: &StepEngine,
+    fences: &[(Region, Fence)],
+    mut former_coordinators: BTreeSet<NodeId>,
+) {
+    let (view, regions) = (
+        steps.core.view.load_full(),
+        &Vec::from_iter(fences.iter().map(|it| it.0)),
+    );
     let Some(&region) = regions.first() else {
         return;
     };
-    let adopt_from = |peer| async move {
+    former_coordinators.retain(|node| {
+        *node != view.me
+            && view.is_live(*node)
+            && matches!(
+                view.active_fault(*node),
+                None | Some(DemotionReason::Stopping)
+            )
+    });
+    let copy_from = |peer| async move {
         for watches in fetch_watches(&steps.core, peer, regions).await {
             steps.replica.adopt_watches(&watches);
         }
         peer
     };
-    let peers = view.live_joint_peers(region);
-    let mut pending: FuturesUnordered<_> = peers.into_iter().map(adopt_from).collect();
-    let mut asked = Nodes::from_slice(&[view.me]);
-    while !view.is_majority(region, |node| asked.contains(&node))
+    let mut peers = former_coordinators.clone();
+    peers.extend(view.live_joint_peers(region));
+    let mut pending: FuturesUnordered<_> = peers.into_iter().map(copy_from).collect();
+    let mut done = BTreeSet::from([view.me]);
+    while !(done.is_superset(&former_coordinators)
+        && view.is_majority(region, |node| done.contains(&node)))
         && let Some(peer) = pending.next().await
     {
-        asked.push(peer);
+        done.insert(peer);
     }
-    // The former coordinator may be among the rest. It has the latest watches, but may be sick.
-    let _ = timeout(LATE_WATCHES, pending.count()).await;
 }
 
 /// Asks a peer to grant the terms in `claims`, and merges the peer's fences and intents into the local ones.
